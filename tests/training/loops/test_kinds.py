@@ -57,6 +57,16 @@ def script(header="x in loader", result="step", **parts):
     return TEMPLATE.format(header=header, result=result, **filled)
 
 
+PATIENT = """
+def patient():
+    last, left = -1, 3
+    for epoch in range(9):
+        yield epoch
+        left -= step > last
+        last = step
+        if left < 0: return
+"""
+
 EXACT = {
     "cached results that have state": script(
         set_up="""
@@ -72,6 +82,50 @@ EXACT = {
         after="statistics()['seen'] += len(x)",
         epilogue="data.scale += noise(seed=3).normal() / 100 + others(4).normal() / 100",
         result="statistics()",
+    ),
+    "caches that training fills and reorders": script(
+        set_up="""
+        @functools.lru_cache(8)
+        def mask(size, *, scale):
+            return torch.ones(size) * scale
+        count = functools.lru_cache(8)(lambda name: [0]); count("a"), count("b")
+        rate = functools.cache(lambda epoch: 0.01 / (1 + epoch))
+        """,
+        before="x = x * mask(4, scale=1 + step // 7); optimizer.param_groups[0]['lr'] = rate(epoch)",
+        epilogue="count('b')[0] += 1; count('a')[0] += 2",
+        result="count('a'), count('b')",
+    ),
+    "rows of large data that change later": script(
+        set_up="""
+        class Row:
+            def __init__(self): self.ids = [0]
+        plain = [{"ids": [0, 1]} for _ in range(3000)]
+        objects = {number: Row() for number in range(3000)}
+        tensors, table = [torch.zeros(2) for _ in range(3000)], np.array([[0], [0, 1]], dtype=object)
+        order, current, kept = plain[:40], plain[0], None
+        """,
+        prologue="random.shuffle(order)",
+        after="""
+        if step == 7:
+            current, kept = plain[2900], (plain[8]["ids"], objects[9].ids, tensors[2000][1:], table[1])
+        if step == 35:
+            current["ids"][0] += 1; order[0]["ids"][1] += 1
+            for part in kept: part[0] += 1
+        """,
+        result="plain[2900], plain[:40], objects[9].ids, tensors[2000], table[1]",
+    ),
+    "a tensor in the middle of an array": script(
+        set_up="array = np.zeros((9, 4), np.float32); window = torch.from_numpy(array[0])",
+        before="x = x + window; array += 0.01",
+        after="if step == 7: window = torch.from_numpy(array[5])",
+    ),
+    "sets whose order matters or does not": script(
+        set_up="pool = set(range(0, 600, 3)); seen = set()",
+        after="pool -= set(list(pool)[3:7]); seen.update(random.sample(range(10**6), 9))",
+        result="list(pool), sorted(seen)",
+    ),
+    "an outer generator that a variable holds": script(set_up=f"{PATIENT}\nepochs = patient()", result="step").replace(
+        "for epoch in range(4)", "for _, epoch in enumerate(epochs)"
     ),
     "values of many types": script(
         set_up="""
@@ -286,26 +340,28 @@ AT_ONCE = {
         script(set_up="import pandas; table = pandas.DataFrame({'a': [0]})", after="table.loc[0, 'a'] += 1"),
         "main.table is a DataFrame",
     ),
+    "a cache of random numbers": (
+        script(set_up="noise = functools.cache(lambda: random.random())", epilogue="data.scale += noise() / 100"),
+        "main.noise",
+    ),
+    "a counter in a library": (script(set_up="np.epochs = 0", epilogue="np.epochs += 1"), "changes numpy.epochs"),
+    "a counter in Python itself": (
+        script(set_up="import builtins; builtins.epochs = 0", epilogue="builtins.epochs += 1"),
+        "changes builtins.epochs",
+    ),
     "a counter that is used twice": (script(after="for epoch in range(2): pass"), "variable epoch again"),
 }
 
 ON_RESUME = {
-    "a cache that training fills": (
-        script(
-            set_up="noise = functools.cache(lambda: random.random())",
-            epilogue="data.scale += noise() / 100",
-        ),
-        "main.noise",
-    ),
-    "a cache whose entries have changed places": (
-        script(
-            set_up="count = functools.lru_cache(8)(lambda name: [0]); count('a'), count('b')",
-            epilogue="count('b')[0] += 1; count('a')[0] += 2",
-            result="count('a'), count('b')",
-        ),
-        "main.count",
-    ),
     "a prologue that saves": (script(prologue="torch.save(model.state_dict(), f'start{epoch}.pt')"), "start2.pt"),
+    "a set whose order depends on its past": (
+        script(set_up="pool = set()", after="pool.update(random.sample(range(10**6), 9))", result="list(pool)"),
+        "main.pool has another content, order",
+    ),
+    "an outer generator that no variable holds": (
+        script(set_up=PATIENT).replace("for epoch in range(4)", "for _, epoch in enumerate(tqdm(patient()))"),
+        "an iterator with state",
+    ),
     "a prologue that changes weights": (script(prologue="model[0].weight.data.mul_(0.5)"), "changes the weights"),
     "a prologue that takes another way": (
         script(prologue="if step % 10: break", result="step"),
@@ -329,8 +385,8 @@ ON_RESUME = {
         ),
         "does not give the same batches",
     ),
-    "state in a library": (
-        script(set_up="np.hidden = 0", before="np.hidden += 1; x = x + np.hidden / 100"),
+    "state in native code": (
+        script(set_up="import ctypes; native = ctypes.CDLL(None); native.srand(1)", before="x = x + native.rand() % 9"),
         "step 25 has another loss",
     ),
     "a graph that is kept": (
@@ -343,7 +399,8 @@ QUICK = {
     "cached results that have state",
     "a header that the body changes",
     "a prologue that saves",
-    "state in a library",
+    "state in native code",
+    "rows of large data that change later",
 }
 
 

@@ -1,6 +1,7 @@
 """What a captured loop does about edits, the script's own checkpoints, stops, and the script's needs."""
 
 import json
+import re
 import signal
 import time
 
@@ -104,6 +105,29 @@ def test_an_edit_elsewhere_is_named_if_the_resume_undoes_it_and_can_be_kept(make
     assert torch.load(job.work / "result.pt")[1] == 2
 
 
+def test_settings_and_data_that_the_resume_undoes_are_named_at_any_depth(make_loop):
+    set_up = """
+    note = int(os.environ.get("NOTE", 1))
+    cfg = {"loss": {"weight": note, "phases": [note, 9]}}
+    data.rows[7] *= note
+    history = []
+    """
+    job = make_loop(script(set_up=set_up, after="history.append(step)", result="cfg, history"))
+    job.attempt(KILLED)
+    (warning,) = job.attempt(NOTE="2").warnings
+    named = set(re.findall(r"main\.[^\s,]+", warning))
+    assert named == {"main.cfg[loss][weight]", "main.cfg[loss][phases]", "main.data.rows"}
+
+
+def test_another_number_of_ranks_is_refused_before_the_script_runs(make_loop):
+    job = make_loop(script())
+    job.attempt(KILLED)
+    job.ranks = 2
+    last = job.attempt()
+    assert (last.code, last.resumed_at) == (0, 0)
+    assert any("ranks has changed from 1 to 2" in risk for risk in last.risks)
+
+
 def test_a_flag_that_a_signal_has_set_is_not_restored(make_loop):
     set_up = """
     asked = False
@@ -138,6 +162,53 @@ def test_a_header_is_followed_into_another_module(make_loop):
     set_up = "from limits import Budget; budget = Budget(); budget.spend()"
     text = script(set_up=set_up, header="row in range(budget.steps())", before="x = data.rows[row]; budget.spend()")
     assert "changes main.budget.left" in make_loop(text, {"limits.py": budget}).attempt().risks[0]
+
+
+LIBRARY = {
+    "site-packages/augment/__init__.py": """
+    from augment.noise import draw
+
+    def counter():
+        calls = 0
+        def count():
+            nonlocal calls
+            calls += 1
+            return calls
+        return count
+    """,
+    "site-packages/augment/noise.py": """
+    import random, types
+    _state = types.SimpleNamespace(generator=random.Random(0))
+    _formats = {}
+
+    def draw():
+        return _state.generator.random()
+
+    def register(name):
+        _formats[name] = draw
+    """,
+}
+WITH_LIBRARY = "import sys; sys.path.append(os.path.abspath('site-packages')); import augment"
+
+
+def test_a_library_that_keeps_a_generator_is_refused_unless_that_is_exempt(make_loop):
+    job = make_loop(script(set_up=WITH_LIBRARY, epilogue="data.scale += augment.draw()"), LIBRARY)
+    assert "changes augment.noise._state.generator" in job.attempt().risks[0]
+    job = make_loop(job.files["train.py"], LIBRARY)
+    job.change(transient=["augment.*"])
+    assert job.attempt().risks == []
+
+
+def test_the_closure_of_a_library_is_restored_and_its_registry_may_grow(make_loop):
+    set_up = f"{WITH_LIBRARY}; count = augment.counter()"
+    text = script(set_up=set_up, epilogue="count(); augment.noise.register(str(epoch))", result="count()")
+    assert make_loop(text, LIBRARY).kill_and_resume() is None
+
+
+def test_a_prologue_that_writes_a_file_is_named_while_the_job_is_healthy(make_loop):
+    text = script(prologue="torch.save(model.state_dict(), f'start{epoch}.pt')", epilogue="torch.save(0, 'end.pt')")
+    (warning,) = make_loop(text).attempt().warnings
+    assert "start1.pt, so zrun would refuse" in warning
 
 
 def test_a_second_training_is_refused(make_loop):

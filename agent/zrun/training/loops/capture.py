@@ -29,7 +29,7 @@ from zrun.state.tensors.shards import is_sharded
 from zrun.training.loops import refusal
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.loops.resuming import exits, plan
-from zrun.training.loops.resuming.files import Logs
+from zrun.training.loops.resuming.files import Logs, PrologueWatch
 from zrun.training.loops.resuming.plan import Plan
 from zrun.training.loops.resuming.reentry import Reentry
 from zrun.training.loops.resuming.repeated_steps import RepeatedSteps
@@ -94,6 +94,7 @@ class Capture:
         self._nest: Nest | None = None
         self._state: LoopState | None = None
         self._saver: LoopSaver | None = None
+        self._prologue: PrologueWatch | None = None
         self._components: Components | None = None
         self._saved: Mapping[str, Any] = {}
         self._restored: Progress | None = None
@@ -200,6 +201,8 @@ class Capture:
             return True
         if self._stage is _Stage.LEFT or not self._is_inside(innermost):
             raise RefusalError(f"the script trains outside the loop at {self._loops.levels[0].place} too")
+        if self._prologue is not None:
+            self._prologue.report()
         is_due = self._saver is None or self._saver.is_due()
         if self._tracer.is_armed or not is_due:
             return self._tracer.is_armed
@@ -344,6 +347,7 @@ class Capture:
     def _take_baseline(self) -> LoopSaver:
         saver = LoopSaver(self.rank, self.tracker, self._loop_state, self._steps, self._guard)
         self._saver = saver
+        self._prologue = PrologueWatch(self.tracker, self._loops)
         self._loop_state.try_to_take()
         self._loop_state.leave()
         saver.agree_on_refusal()
@@ -489,6 +493,8 @@ class Capture:
         """Let go of the script's objects. This starts no collective."""
         self._tracer.disarm()
         self.passes.is_on = False
+        if self._prologue is not None:
+            self._prologue.end()
         ddp_buckets.forget_early()
         saver = self._saver
         self._saver = None

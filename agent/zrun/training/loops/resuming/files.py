@@ -2,6 +2,7 @@
 
 import os
 import re
+import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -12,6 +13,7 @@ from zrun.core import env
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Entry
 from zrun.training.loops.refusal import RefusalError
+from zrun.training.loops.script.nest import Nest
 from zrun.training.script_saves.tracker import Tracker
 from zrun.worker.process import script_logs
 
@@ -106,6 +108,35 @@ def _copy_start(source: Path, target: str, size: int) -> None:
         while block := old.read(min(_BLOCK_BYTES, size - new.tell())):
             new.write(block)
         new.truncate()
+
+
+class PrologueWatch:
+    """Finds out while the job is healthy that PrologueFiles would refuse a resume.
+
+    That is only a warning, because the prologue of another epoch may write nothing.
+    """
+
+    def __init__(self, tracker: Tracker, nest: Nest) -> None:
+        self._tracker = tracker
+        self._nest = nest
+        self._written: Path | None = None
+        tracker.before_change = self._before_change
+
+    def _before_change(self, path: Path, _kind: Kind | None) -> None:
+        if _is_the_scripts(str(path)) and self._nest.is_in_prologue(sys._getframe()):  # noqa: SLF001 - documented
+            self._written = path
+
+    def report(self) -> None:
+        """Call after a step. A temporary file is gone by then."""
+        path = self._written
+        self._written = None
+        if path is not None and path.exists():
+            self.end()
+            what = f"the start of an epoch has written {path}"
+            self._tracker.rank.warn(f"{what}, so zrun would refuse a resume in this epoch; write it at the epoch's end")
+
+    def end(self) -> None:
+        self._tracker.before_change = None
 
 
 class PrologueFiles:

@@ -2,6 +2,7 @@
 
 import ast
 import importlib
+import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence, Sized
 from contextlib import suppress
@@ -11,6 +12,7 @@ from typing import Any, Final, NoReturn, Protocol
 from zrun.core.strings.formatting import format_list
 from zrun.state.capture import rng
 from zrun.training.attributes.attribute_values import find_class
+from zrun.training.audit import sources
 from zrun.training.audit.exemptions import Exemptions
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.loops.resuming.files import Logs, PrologueFiles
@@ -35,7 +37,6 @@ from zrun.training.loops.variables.atoms import MISSING
 from zrun.training.loops.variables.comparison import Comparison
 from zrun.training.loops.variables.graph import Graph, Node
 from zrun.training.loops.variables.restoring import Restorer
-from zrun.training.loops.variables.survey import scope_of_class
 from zrun.training.loops.variables.views import Kind, Viewer
 from zrun.training.script_saves.tracker import Tracker
 from zrun.worker.rank.context import RankContext
@@ -43,7 +44,8 @@ from zrun.worker.rank.context import RankContext
 _SPARE_PASSES: Final = 1000
 _PASSES_PER_STEP: Final = 256
 """A loop that skips more than these allow will never come to its saved pass."""
-_SETTINGS_CLASSES: Final = ("Namespace", "Config", "Arguments", "Args", "dict")
+_SETTINGS_CLASSES: Final = ("Namespace", "Config", "Arguments", "Args", "Dataset")
+_SETTINGS_NAMES: Final = re.compile(r"[._](args|cfg|conf|config|hparams|options|settings|defaults|data|dataset)[.\[]")
 
 
 class Host(Protocol):
@@ -95,7 +97,8 @@ class Reentry:
         self._has_put = False
         self._layers: list[Any] = []
         """See `headers.layers_of`."""
-        self._all_layers: list[Any] = []
+        self._all_layers: list[tuple[int, Any]] = []
+        """Each with its level."""
         self._skipped = 0
         self._feeders: Feeders | None = None
         self._feeding: list[Pass] = []
@@ -139,7 +142,7 @@ class Reentry:
         if not level:  # its header has seen what it saw in the first attempt
             self._put(frame)
         self._layers = headers.layers_of(iterable)
-        self._all_layers += self._layers
+        self._all_layers += [(level, layer) for layer in self._layers]
         if (hidden := headers.hidden_position(self._layers)) is not None:
             raise RefusalError(f"the loop at {self._place} uses {hidden}, whose position cannot be seen")
         if self._is_innermost:
@@ -287,7 +290,7 @@ class Reentry:
     def _scopes(self, frame: FrameType) -> list[Scope]:
         scopes = [*self._nest.scopes(frame, only_live=False), *scope_of_loaders(self._feeding)]
         classes = (find_class(*name) for name in self.graph.classes.values())
-        scopes += [scope_of_class(kind) for kind in classes if kind is not None]
+        scopes += [frames.scope_of_class(kind) for kind in classes if kind is not None]
         return scopes + (self._feeders.scopes() if self._feeders is not None else [])
 
     def _put(self, frame: FrameType, *, final: bool = False) -> Restorer | None:
@@ -317,8 +320,8 @@ class Reentry:
         if paths and self._host.rank.rank == 0:
             names = format_list(paths, 8)
             self._host.rank.warn(f"the resume gives {names} their saved values, and not those of the set-up. {hint}")
-        if self._edited and self._host.rank.rank == 0:
-            files = format_list(self._edited, 3)
+        if (self._edited or sources.was_edited()) and self._host.rank.rank == 0:
+            files = format_list(self._edited, 3) if self._edited else "a file of settings"
             what = "the resume gives all variables and optimizer settings their saved values"
             self._host.rank.warn(f"{files} was edited, but {what}. {hint}")
 
@@ -333,9 +336,7 @@ class Reentry:
         self._put(frame)
         restorer = self._put(frame, final=True)
         assert restorer is not None
-        # The loops hold these too, and would go on with them even if a variable got another.
-        if misplaced := [restorer.misplaced[id(one)] for one in self._all_layers if id(one) in restorer.misplaced]:
-            raise RefusalError(f"{misplaced[0]} has other items than before, because the start of the epoch runs again")
+        self._check_layers(restorer)
         idle = self._state.loaded["idle"]
         loaders = {name: restorer.value_of(int(name)) for name in idle["named"]}
         host.passes.restore_idle(idle, {name: one for name, one in loaders.items() if one is not MISSING})
@@ -358,11 +359,20 @@ class Reentry:
         host.resumed(frame, feeders)
         rng.apply(generators)
 
+    def _check_layers(self, restorer: Restorer) -> None:
+        """The loops go on with what their headers have given them, even if a variable has got something else."""
+        for level, layer in self._all_layers:
+            if (path := restorer.misplaced.get(id(layer))) is not None:
+                raise RefusalError(f"{path} has other items than before, because the start of the epoch runs again")
+            if level < self._level and headers.keeps_state(layer, is_saved=restorer.has_paired(layer)):
+                place = self._nest.levels[level].place
+                raise RefusalError(f"the loop at {place} has an iterator with state; assign that to a variable first")
+
     def _compare(self, frame: FrameType) -> None:
         assert self._facts is not None
         assert self._components is not None
         held = names_by_id(self._components.held())
-        comparison = Comparison(self.graph, Viewer(self._nest.own, held), held, was_edited=self.was_edited)
+        comparison = Comparison(self.graph, self._nest.own, held, was_edited=self.was_edited)
         if differences := comparison.compare(self._scopes(frame)):
             raise RefusalError(format_list(differences, 3))
         now = self._state.describe_surroundings()
@@ -400,9 +410,12 @@ class Reentry:
 
 
 def _is_setting(holder: Node, path: str) -> bool:
-    """Whether it is a variable or looks like a part of a configuration. Other values may change in the first step."""
-    name = path.rpartition(".")[2]
-    if holder["kind"] == Kind.SCOPE or holder["path"].endswith(".defaults"):
-        return not frames.is_special(name)
+    """Whether it is a variable, or looks like a part of a configuration or of the data.
+
+    Other values often change in the first step only, which the surveys cannot tell from an edit.
+    """
+    is_variable = holder["kind"] == Kind.SCOPE or (path.count(".") == 1 and "[" not in path)
     is_near = holder["path"].count(".") == 1 and "[" not in holder["path"]
-    return is_near and holder["kind"] in {Kind.OBJECT, Kind.DICT} and holder["shape"][1].endswith(_SETTINGS_CLASSES)
+    name_of_class = holder["shape"][1] if holder["kind"] in {Kind.OBJECT, Kind.DICT} else ""
+    is_in_settings = name_of_class.endswith(_SETTINGS_CLASSES) or (is_near and name_of_class == "dict")
+    return is_variable or is_in_settings or bool(_SETTINGS_NAMES.search(path))

@@ -13,7 +13,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from zrun.data import digests
-from zrun.data.walker import Found, Walker
+from zrun.data.walker import CONTAINERS, Found, Walker
 from zrun.state.capture import rng
 from zrun.state.capture.optimizer import tensors_in, with_nested
 from zrun.state.capture.train_state import TrainState
@@ -50,7 +50,7 @@ class _Search(Walker):
 
     def members(self, found: Found) -> Mapping[str, Any] | None:
         value = found.value
-        is_data = issubclass(type(value), bulk.CONTAINERS) and bulk.is_large(value)
+        is_data = issubclass(type(value), CONTAINERS) and bulk.is_large(value)
         if is_data or atoms.encode(value) is not MISSING:
             return None
         with suppress(UnseenError):  # the survey reports it

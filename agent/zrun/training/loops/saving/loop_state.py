@@ -19,6 +19,8 @@ from zrun.training.loops.script.frames import Scope
 from zrun.training.loops.script.nest import Level, Nest
 from zrun.training.loops.script.tracer import Feeders
 from zrun.training.loops.variables import atoms
+from zrun.training.loops.variables.graph import CONTENT
+from zrun.training.loops.variables.libraries import LibraryGlobals
 from zrun.training.loops.variables.survey import History, Survey, Watched
 
 Mark = list[Any]
@@ -89,6 +91,7 @@ class LoopState:
         self.loaded: dict[str, Any] | None = None
         self.marks: list[Mark] = []
         self._nest = nest
+        self._libraries = LibraryGlobals(nest.own)
         self._passes = followed
         self._logs = logs
         self._inherited = inherited
@@ -153,6 +156,7 @@ class LoopState:
         graph = survey.run(scopes)
         self._check_headers(survey.watched)
         self._check_reached(survey, held)
+        self._libraries.check(survey.values)
 
         under_way = list(feeding)
         for node, iterator in survey.passes:
@@ -217,5 +221,6 @@ class LoopState:
             dataset = nodes[index]["members"].get("dataset")
             if type(dataset) is list and loader.persistent_workers:
                 inside = f"{nodes[dataset[0]]['path']}."
-                if changed := [path for path in self.history.changed if path.startswith(inside)]:
+                assigned = (path for path in self.history.changed if not path.endswith(CONTENT))
+                if changed := [path for path in assigned if path.startswith(inside)]:
                     raise RefusalError(f"training changes {min(changed)}, of which persistent workers have old copies")

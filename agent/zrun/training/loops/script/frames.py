@@ -33,6 +33,19 @@ class Scope:
     """Of a suspended generator."""
 
 
+def scope_of_class(kind: type) -> Scope:
+    """Return the data attributes of a class."""
+    members = vars(kind).items()
+    data = {name: one for name, one in members if not is_special(name) and not hasattr(type(one), "__get__")}
+    data.pop("_abc_impl", None)
+    return Scope(f"{kind.__module__}.{kind.__qualname__}", data, functools.partial(_assign_to_class, kind))
+
+
+def _assign_to_class(kind: type, changes: dict[str, Any]) -> None:
+    for name, value in changes.items():
+        setattr(kind, name, value)
+
+
 def check_python() -> None:
     """Raise RefusalError unless this interpreter's frames and traces are known to work."""
     if sys.implementation.name != "cpython" or sys.version_info[:2] not in PYTHONS:

@@ -6,15 +6,16 @@ import itertools
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from types import CodeType, GeneratorType
 from typing import Any, Final
 
-from zrun.training.loops.script import syntax
+from zrun.training.loops.script import liveness, syntax
 from zrun.training.loops.script.syntax import Source
 
 _DISPLAY: Final = frozenset({"desc", "description", "postfix", "initial", "total", "disable"})
 """Arguments of progress bars."""
 _CALL_DEPTH: Final = 2
-_DRAWS: Final = re.compile(r"rand(om|int|range|perm|n)?|shuffle|permutation|choices?|sample|integers|multinomial")
+DRAWS: Final = re.compile(r"rand(om|int|range|perm|n)?|shuffle|permutation|choices?|sample|integers|multinomial")
 _COUNTING: Final = (range, enumerate, itertools.count, type(iter(range(0))))
 _PASSING_ON: Final = (zip, map, enumerate, itertools.islice)
 _WITH_HIDDEN_STATE: Final = frozenset({"chain", "cycle", "repeat", "tee", "takewhile", "dropwhile"})
@@ -35,7 +36,7 @@ class Header:
         """Return why it would give other items in a resume. The outermost one sees the same set-up both times."""
         if hidden := self.calls & _WITH_HIDDEN_STATE:
             return f"uses {min(hidden)}(), whose position cannot be seen"
-        if not is_outermost and (draws := set(filter(_DRAWS.fullmatch, self.calls))):
+        if not is_outermost and (draws := set(filter(DRAWS.fullmatch, self.calls))):
             return f"draws random numbers with {min(draws)}(); assign them to a variable first"
         return None
 
@@ -62,7 +63,7 @@ def read_header(source: Source, loop: ast.For, texts: Mapping[str, str], *, is_o
     attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
     keys = (node.slice for node in nodes if isinstance(node, ast.Subscript))
     attributes |= {str(key.value) for key in keys if isinstance(key, ast.Constant)}
-    calls |= set(filter(_DRAWS.fullmatch, (_name_of_call(node) for node in nodes if isinstance(node, ast.Call))))
+    calls |= set(filter(DRAWS.fullmatch, (_name_of_call(node) for node in nodes if isinstance(node, ast.Call))))
     declarations = (node for node in ast.walk(source.tree) if isinstance(node, (ast.Global, ast.Nonlocal)))
     shared = {name for node in declarations for name in node.names}
     return Header(frozenset(variables), frozenset(attributes), frozenset(calls), frozenset(shared))
@@ -97,8 +98,8 @@ def _name_of_call(call: ast.Call) -> str:
     return ast.unparse(call.func).rpartition(".")[2]
 
 
-def _yields(function: ast.FunctionDef) -> bool:
-    return any(isinstance(node, (ast.Yield, ast.YieldFrom)) for node in ast.walk(function))
+def _yields(statement: ast.stmt) -> bool:
+    return any(isinstance(node, (ast.Yield, ast.YieldFrom)) for node in ast.walk(statement))
 
 
 def layers_of(iterable: Any) -> list[Any]:
@@ -107,6 +108,8 @@ def layers_of(iterable: Any) -> list[Any]:
     for layer in layers:  # grows during the iteration
         if type(layer).__module__.startswith("tqdm"):
             layers.append(layer.iterable)
+        elif type(layer) is GeneratorType and layer.__qualname__.startswith("tqdm") and layer.gi_frame is not None:
+            layers.append(layer.gi_frame.f_locals["self"])
         elif type(layer) in _PASSING_ON:
             held = [one for part in gc.get_referents(layer) for one in (part if type(part) is tuple else (part,))]
             layers += [one for one in held if hasattr(type(one), "__next__")]
@@ -120,6 +123,36 @@ def is_counted(layers: list[Any]) -> bool:
             return False
         if type(layer) in _COUNTING:
             return True
+    return False
+
+
+def keeps_state(layer: Any, *, is_saved: bool) -> bool:
+    """Whether a layer of an outer loop's header has state that a resume would lose. Only a step loop's is traced."""
+    kind = type(layer)
+    if kind.__module__.partition(".")[0] in {"torch", "tqdm"}:
+        return False
+    if kind is GeneratorType:
+        return not is_saved and not layer.__qualname__.startswith("tqdm") and _carries_variables(layer.gi_code)
+    if hasattr(getattr(kind, "__next__", None), "__code__"):
+        return not is_saved
+    code = getattr(getattr(kind, "__iter__", None), "__code__", None)
+    return code is not None and _carries_variables(code)
+
+
+def _carries_variables(code: CodeType) -> bool:
+    """Whether a generator computes a value between its items, and keeps it for later without yielding it."""
+    function = syntax.source_of(code.co_filename).scope_of(code)
+    if not isinstance(function, ast.FunctionDef):
+        return code.co_name != "<genexpr>"
+    later = list(itertools.dropwhile(lambda statement: not _yields(statement), function.body))
+    nodes = [node for statement in later for node in ast.walk(statement)]
+    counters = syntax.stored_names(node.target for node in nodes if isinstance(node, ast.For))
+    computed = syntax.stored_names(later) - counters
+    for node in nodes:
+        if isinstance(node, (ast.Yield, ast.YieldFrom)):
+            live = liveness.live_at(code, code.co_filename, node.lineno)
+            if (computed if live is None else computed & live) - liveness.reads(node):
+                return True
     return False
 
 

@@ -48,6 +48,11 @@ class OwnCode:
         files = (file_of(name) for name in ("__main__", *self.modules()))
         return {file: _read(file) for file in files if file is not None and file.endswith(".py")}
 
+    def may_iterate_over(self, name: str) -> bool:
+        """Whether the order of a set with this name may matter. It does not if the script only fills and asks it."""
+        files = [file for file, text in self.texts().items() if name in text]
+        return not name.isidentifier() or any(syntax.source_of(file).may_iterate_over(name) for file in files)
+
     def frames(self, innermost: FrameType) -> list[FrameType]:
         """Return the script's frames on the stack, the outermost first."""
         return [frame for frame in frames.callers(innermost) if self.has(frames.module_of(frame))][::-1]
@@ -130,6 +135,14 @@ class Nest:
         return marker is not None and any(
             frame.f_trace is marker and _is_inside(level.loop, frame.f_lineno) for frame in frames.callers(innermost)
         )
+
+    def is_in_prologue(self, innermost: FrameType) -> bool:
+        """Whether the stack is inside the outermost loop, but above the step loop or a call that leads to it."""
+        statements = [*(call for _, call in self.calls), self.levels[-1].loop]
+        for frame, statement in zip(self.own.frames(innermost), statements, strict=False):
+            if not statement.lineno <= frame.f_lineno <= syntax.last_line(statement):
+                return frame.f_lineno < statement.lineno and self.is_running(innermost)
+        return False
 
     def step_frame(self, innermost: FrameType) -> FrameType | None:
         """Return the frame of the step loop, if the stack is inside that."""

@@ -16,6 +16,7 @@ from zrun.training.loops.refusal import RefusalError
 Loop = ast.For | ast.While
 FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
 _SCOPES: Final = (*FUNCTIONS, ast.ClassDef)
+_WITHOUT_ORDER: Final = frozenset({"add", "update", "discard", "remove", "clear", "len", "sorted", "min", "max"})
 
 
 class Source:
@@ -51,6 +52,14 @@ class Source:
             names.update(symbol.get_name() for symbol in table.get_symbols() if symbol.is_global())
         return frozenset(names)
 
+    def may_iterate_over(self, name: str) -> bool:
+        """Whether the file uses a variable or attribute with this name in a way that could show a set's order."""
+        return any(
+            name in {getattr(node, "id", None), getattr(node, "attr", None)} and not _ignores_order(parent, node)
+            for parent in ast.walk(self.tree)
+            for node in ast.iter_child_nodes(parent)
+        )
+
     def name_of(self, statement: ast.stmt) -> str:
         """Identify a statement by its content, and by its order among equal ones."""
         content = ast.dump(statement)
@@ -63,6 +72,14 @@ class Source:
         statements = (one for one in ast.walk(self.tree) if isinstance(one, ast.stmt) and not isinstance(one, _SCOPES))
         equal = [one for one in statements if _digest(ast.dump(one)) == digest]
         return equal[int(index)] if len(equal) == int(count) else None
+
+
+def _ignores_order(parent: ast.AST, use: ast.AST) -> bool:
+    if isinstance(parent, ast.Attribute):
+        return parent.attr in _WITHOUT_ORDER
+    if isinstance(parent, ast.Call):
+        return ast.unparse(parent.func) in _WITHOUT_ORDER
+    return isinstance(parent, ast.Compare) or isinstance(getattr(use, "ctx", None), ast.Store)
 
 
 @functools.cache

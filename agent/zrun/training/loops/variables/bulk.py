@@ -6,7 +6,6 @@ digest of the whole. That takes time, which the account for snapshots pays for l
 
 import marshal
 import time
-from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import islice
@@ -16,11 +15,10 @@ from zlib import crc32
 import torch
 
 from zrun.data import digests
-from zrun.data.walker import attributes_of, is_pure_python
+from zrun.data.walker import CONTAINERS, attributes_of, is_pure_python
 from zrun.state.tensors.checksums import checksums
-from zrun.training.loops.variables import atoms
+from zrun.training.loops.variables import atoms, parts
 
-CONTAINERS: Final = (list, tuple, dict, set, frozenset, deque)
 LARGE_BYTES: Final = 1 << 20
 _LEAST_ITEMS: Final = 64
 _LARGE_WEIGHT: Final = 20_000
@@ -45,7 +43,7 @@ class Digests:
 
     changed: set[str] = field(default_factory=set)
     cost_s: float = 0.0
-    """The estimated time for the digests of all values that `begin` has seen."""
+    """The estimated time to read all values that `begin` has seen."""
     _samples: dict[str, int] = field(default_factory=dict)
     _wholes: dict[str, str] = field(default_factory=dict)
 
@@ -113,7 +111,9 @@ def _chunks(value: Any) -> Iterator[Any]:
 
 def _time_first_items(value: Any) -> float:
     began = time.thread_time()
-    crc32(_to_bytes(list(islice(dict.items(value) if isinstance(value, dict) else value, _CHUNK))))
+    chunk = list(islice(dict.items(value) if isinstance(value, dict) else value, _CHUNK))
+    crc32(_to_bytes(chunk))
+    parts.find(chunk, {})
     return time.thread_time() - began
 
 

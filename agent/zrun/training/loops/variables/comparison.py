@@ -10,24 +10,27 @@ import torch
 
 from zrun.training.loops.saving import passes
 from zrun.training.loops.script.frames import Scope
-from zrun.training.loops.variables import atoms, bulk, graph
+from zrun.training.loops.script.nest import OwnCode
+from zrun.training.loops.variables import atoms, bulk, graph, parts
 from zrun.training.loops.variables.atoms import MISSING
 from zrun.training.loops.variables.graph import Graph, Node
-from zrun.training.loops.variables.views import Kind, UnseenError, View, Viewer
+from zrun.training.loops.variables.views import DIGESTED, Kind, UnseenError, View, Viewer
 
 
 class Comparison:
     """Walks the graph and the live objects side by side. `held` is as for a Viewer."""
 
-    def __init__(self, saved: Graph, viewer: Viewer, held: Mapping[int, str], *, was_edited: bool) -> None:
+    def __init__(self, saved: Graph, own: OwnCode, held: Mapping[int, str], *, was_edited: bool) -> None:
         self.differences: list[str] = []
         self._graph = saved
-        self._viewer = viewer
+        self._own = own
+        self._viewer = Viewer(own, held)
         self._held = held
         self._was_edited = was_edited
         self._values: dict[int, Any] = {}
         self._nodes: dict[int, int] = {}
-        self._addresses: dict[str, int] = {}
+        self._addresses: dict[int, int] = {}
+        """Of each live value with memory, by its id."""
         self._waiting: list[int] = []
 
     def compare(self, scopes: list[Scope]) -> list[str]:
@@ -43,7 +46,8 @@ class Comparison:
                 problem = "is something else now"
             if problem:
                 self.differences.append(f"{node['path']} {problem}")
-        self._compare_sharing()
+        if not self.differences:
+            self._compare_sharing()
         return self.differences
 
     def _match(self, reference: Any, value: Any, path: str) -> None:
@@ -81,13 +85,13 @@ class Comparison:
         if view.kind is Kind.OBJECT and node.get("held") != self._held.get(id(value)):
             return "is not the model or optimizer that it was"
         if not self._has_content(node, value, view):
-            return "has another content or position"
+            return "has another content, order or position"
         return self._compare_children(node, view)
 
     def _has_content(self, node: Node, value: Any, view: View) -> bool:
         content: Any = node.get("content")
         if view.data is not None:
-            self._addresses[node["path"]] = view.data.data_ptr()
+            self._addresses[id(value)] = view.data.data_ptr()
             saved = self._graph.bytes_of(node)
             return (
                 bulk.digest(view.data) == content["digest"]
@@ -103,6 +107,8 @@ class Comparison:
             return found is not None and found.restored == content and found.is_in_place
         if view.kind is Kind.LOG or (view.kind is Kind.FUNCTION and self._was_edited):
             return True
+        if view.kind is Kind.SET and not self._own.may_iterate_over(node["path"].rpartition(".")[2]):
+            return sorted(map(repr, view.content)) == sorted(map(repr, content))
         return atoms.is_same(view.content, content)
 
     def _compare_children(self, node: Node, view: View) -> str | None:
@@ -132,8 +138,16 @@ class Comparison:
         return None
 
     def _compare_sharing(self) -> None:
-        """An array and a tensor may use the same memory without referring to each other."""
-        for node in self._graph.nodes:
-            other = node["content"].get("shares") if node["path"] in self._addresses else None
-            if other is not None and self._addresses.get(other) != self._addresses[node["path"]]:
-                self.differences.append(f"{node['path']} no longer shares its memory with {other}")
+        """Values may be parts of others without a reference in the graph."""
+        for index, value in self._values.items():
+            node = self._graph.nodes[index]
+            if node["kind"] in DIGESTED:
+                saved = {part for part, _ in node.get("parts", ()) if part in self._values}
+                moved = saved ^ {part for part, _ in parts.find(value, self._nodes)}
+                paths = [self._graph.nodes[part]["path"] for part in sorted(moved)]
+                self.differences += [f"{path} does not share what it did with {node['path']}" for path in paths]
+            elif "within" in node and node["within"][0] in self._values:
+                owner, offset = node["within"]
+                if self._addresses[id(value)] != self._addresses[id(self._values[owner])] + offset:
+                    other = self._graph.nodes[owner]["path"]
+                    self.differences.append(f"{node['path']} no longer shares its memory with {other}")

@@ -9,7 +9,8 @@ node has a *reference*:
     {"left": true}                  the restarted script keeps its own value
 
 The content of a node with memory is {"hex": text}, {"tensor": name} or, if training has not changed it, {"digest":
-text}. A module or optimizer of the TrainState has its name there in `held`.
+text}. If that memory lies inside another node's, `within` has that node and the offset. A node that has only a digest
+lists the nodes that are its `parts` (parts.py). A module or optimizer of the TrainState has its name there in `held`.
 """
 
 import json
@@ -24,6 +25,8 @@ from zrun.state.tensors.byte_view import view_of
 Node = dict[str, Any]
 LEFT: Final = {"left": True}
 CLOCK: Final = "clock"
+CONTENT: Final = " (content)"
+"""After a path, it stands for what a list or some memory holds."""
 _BLOCK: Final = 1 << 14
 """The text is padded to a multiple of this, so that the layout of snapshots rarely changes."""
 

@@ -29,8 +29,9 @@ from zrun.training.attributes.attribute_values import find_class
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.loops.script import frames
 from zrun.training.loops.script.frames import Scope
-from zrun.training.loops.variables import atoms, graph, views
+from zrun.training.loops.variables import atoms, caches, graph, parts, views
 from zrun.training.loops.variables.atoms import MISSING
+from zrun.training.loops.variables.bulk import LARGE_BYTES
 from zrun.training.loops.variables.graph import Graph, Node
 from zrun.training.loops.variables.views import Kind, UnseenError, View, Viewer
 
@@ -77,7 +78,7 @@ class Restorer:
 
     def __init__(self, resume: Resume, viewer: Viewer, held: Mapping[str, Any], *, final: bool) -> None:
         self.overridden: list[tuple[Node, str]] = []
-        """The holder and path of each atom that training had not changed, and that the set-up has set differently."""
+        """The holder and path of each value that training had not changed, and that the set-up has set differently."""
         self.misplaced: dict[int, str] = {}
         """By id, the path of each built-in iterator that was not at its saved position."""
         self._resume = resume
@@ -87,6 +88,8 @@ class Restorer:
         self._final = final
         self._paired: dict[int, tuple[Any, View]] = {}
         self._taken = set(map(id, held.values()))
+        self._parts = {index: MISSING for node in self._nodes for index, _ in node.get("parts", ())}
+        """The only value that each part of unchanged data may be paired with, once that data has been found."""
         self._values: dict[int, Any] = {}
         self._unfilled: list[int] = []
 
@@ -110,10 +113,12 @@ class Restorer:
                     self._pair_all([pair])
         self._pair_all(late[::-1])
 
-        # A tensor that shares an array's memory must find it restored.
-        for index in sorted(self._paired, key=lambda index: self._nodes[index]["kind"] != Kind.ARRAY):
+        for index in self._paired:
             self.value_of(index)
         self._fill_all()
+
+    def has_paired(self, value: Any) -> bool:
+        return id(value) in self._taken
 
     # Pairing
 
@@ -126,6 +131,8 @@ class Restorer:
     def _pair(self, index: int, value: Any) -> bool:
         node = self._nodes[index]
         if index in self._paired or value is MISSING or id(value) in self._taken or atoms.encode(value) is not MISSING:
+            return False
+        if self._parts.get(index, value) is not value:
             return False
         if node["kind"] == Kind.UNCHANGED:
             view = View(Kind.UNCHANGED, atoms.name_of(type(value)))
@@ -145,6 +152,9 @@ class Restorer:
             view = self._advance(value, node)
         self._paired[index] = value, view
         self._taken.add(id(value))
+        if listed := node.get("parts"):
+            live = parts.follow(value, (route for _, route in listed))
+            self._parts.update(zip((part for part, _ in listed), live, strict=True))
         return True
 
     def _can_take(self, node: Node, view: View) -> bool:
@@ -166,6 +176,7 @@ class Restorer:
         node = self._nodes[index]
         _, view = self._paired[index]
         found = [(reference, view.members.get(name, MISSING)) for name, reference in node.get("members", {}).items()]
+        found += [([part], self._parts[part]) for part, _ in node.get("parts", ())]
         items = node.get("items", ())
         if view.keys is None:
             return found + list(zip(items, view.items, strict=False))
@@ -233,12 +244,16 @@ class Restorer:
             self._fill(self._unfilled.pop())
 
     def _with_memory(self, node: Node, live: Any, view: View | None) -> Any:
+        if "within" in node and (owner := self.value_of(node["within"][0])) is not MISSING:
+            return self._within(node, live, view, owner)
         saved = self._resume.graph.bytes_of(node)
         if saved is None:
             return live
         if view is not None and view.data is not None:
             if torch.equal(view.data.cpu(), saved.cpu()):
                 return live
+            if view.data.is_cpu and view.data.numel() <= LARGE_BYTES:
+                self._note_content(node)
             if _owns_memory(live):
                 view.data.copy_(saved)
                 return live
@@ -254,6 +269,20 @@ class Restorer:
         assert data is not None
         data.copy_(saved)
         return made
+
+    def _within(self, node: Node, live: Any, view: View | None, owner: Any) -> Any:
+        """Return a value in the memory of `owner`, which has been restored. Only a storage can be made there."""
+        offset = node["within"][1]
+        memory = self._viewer.view(owner).data
+        assert memory is not None
+        if view is not None and view.data is not None and view.data.data_ptr() == memory.data_ptr() + offset:
+            return live
+        if node["kind"] == Kind.STORAGE:
+            with suppress(AttributeError, ValueError):  # the owner is no array, or ends too early
+                flat = owner.ravel(order="K")
+                part = torch.frombuffer(flat, dtype=torch.uint8, count=node["shape"][0], offset=offset)
+                return part.untyped_storage()
+        return MISSING
 
     def _tensor(self, node: Node, live: Any, storage: torch.UntypedStorage) -> Any:
         name, dtype, size, stride, offset, is_attached = node["shape"]
@@ -300,14 +329,22 @@ class Restorer:
             view = self._viewer.view(value)
         if kind == Kind.DICT:
             self._fill_dict(node, value, view)
+        elif kind == Kind.CACHE:
+            self._fill_cache(node, value)
         elif kind == Kind.LIST and (items := self._resolve_items(node, view)) is not None:
             base: Any = deque if isinstance(value, deque) else list
             if not _are_same(view.items, items):
+                if paired is value:
+                    self._note_content(node)
                 base.clear(value)
                 base.extend(value, items)
         elif view.content != node.get("content"):
             _set_content(node, value)
         self._fill_members(node, value, view)
+
+    def _note_content(self, node: Node) -> None:
+        if node["path"] + graph.CONTENT not in self._resume.changed:
+            self.overridden.append((node, node["path"].removesuffix(".(0)")))  # a storage goes by its tensor
 
     def _fill_dict(self, node: Node, value: dict[Any, Any], view: View) -> None:
         assert view.keys is not None
@@ -326,6 +363,12 @@ class Restorer:
             base.clear(value)
             for key, item in pairs:
                 base.__setitem__(value, key, item)
+
+    def _fill_cache(self, node: Node, cache: Any) -> None:
+        """The next pass pairs the results. The calls need complete arguments, so they wait for a final one."""
+        calls = [self._resolve(call) for call in node["keys"]]
+        if self._final and not any(call is MISSING for call in calls):
+            caches.repeat(cache, calls)
 
     def _fill_members(self, node: Node, value: Any, view: View) -> None:
         saved = node.get("members", {})
@@ -497,8 +540,10 @@ def _set_content(node: Node, value: Any) -> None:
     if kind == Kind.RANDOM:
         worker_generators.write(value, worker_generators.State(bytes.fromhex(content[0]), content[1]))
     elif kind == Kind.SET and isinstance(value, set):
-        set.clear(value)
-        set.update(value, map(atoms.decode, content))
+        saved = dict.fromkeys(map(atoms.decode, content))
+        for item in [item for item in value if item not in saved]:
+            set.discard(value, item)  # one by one, as in training, because the order depends on the table's size
+        set.update(value, iter(saved))
     elif kind == Kind.INPUT:
         value.seek(content)
     elif kind in {Kind.TENSOR, Kind.HELD} and value.is_leaf:

@@ -4,7 +4,6 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import Enum
-from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
 from zlib import crc32
@@ -13,7 +12,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from zrun.data import digests
-from zrun.data.walker import Found, Walker
+from zrun.data.walker import CONTAINERS, Found, Walker
 from zrun.state.tensors.byte_view import view_of
 from zrun.training.attributes.clocks import offset_s
 from zrun.training.audit.exemptions import Exemptions, declared_transient
@@ -21,10 +20,10 @@ from zrun.training.loops.refusal import RefusalError
 from zrun.training.loops.script import frames
 from zrun.training.loops.script.frames import Scope
 from zrun.training.loops.script.nest import OwnCode
-from zrun.training.loops.variables import atoms, bulk, graph, readings
+from zrun.training.loops.variables import atoms, bulk, graph, parts, readings
 from zrun.training.loops.variables.atoms import MISSING, PLAIN
 from zrun.training.loops.variables.graph import Graph, Node
-from zrun.training.loops.variables.views import Kind, UnseenError, View, Viewer
+from zrun.training.loops.variables.views import DIGESTED, Kind, UnseenError, View, Viewer
 
 _INLINE_BYTES: Final = 256
 _MAX_TENSORS: Final = 16_384
@@ -44,16 +43,22 @@ class History:
     has_baseline: bool = False
     large: bulk.Digests = field(default_factory=bulk.Digests)
     first: dict[str, Any] = field(default_factory=dict)
-    """The atoms at the baseline, by path."""
+    """The atoms at the baseline by path, and digests of what small lists and tensors held."""
     changed: set[str] = field(default_factory=set)
-    """The paths of the atoms that training has changed, in any attempt."""
+    """The paths of those that training has changed, in any attempt."""
     scopes: set[str] = field(default_factory=set)
-    fixed: set[str | int] = field(default_factory=set)
-    """The paths and ids of the values at the baseline that a resume could not make."""
+    fixed: dict[str | int, tuple[int, Any]] = field(default_factory=dict)
+    """The values at the baseline that a resume could not make: the id and shape of each, by its path and by its id."""
 
     @classmethod
     def of(cls, own: OwnCode) -> "History":
         return cls(own, readings.VariableClocks(own))
+
+    def note(self, path: str, atom: Any) -> None:
+        if not self.has_baseline:
+            self.first[path] = atom
+        elif not atoms.is_same(self.first.get(path, MISSING), atom):
+            self.changed.add(path)
 
 
 class Watched(NamedTuple):
@@ -70,22 +75,9 @@ def _outline(value: Any) -> str:
     if digests.is_dense(value) or digests.is_array(value):
         sample = digests.sample_of(value).cpu() if digests.is_dense(value) and value.numel() else value
         return f"{tuple(value.shape)} {digests.sampled_digest(sample)}"
-    if type(value) in bulk.CONTAINERS:
+    if type(value) in CONTAINERS:
         return repr([len(value), *map(atoms.encode, islice(value.values() if type(value) is dict else value, 16))])
     return repr(atoms.encode(value))
-
-
-def scope_of_class(kind: type) -> Scope:
-    """Return the data attributes of a class."""
-    members = vars(kind).items()
-    data = {name: one for name, one in members if not frames.is_special(name) and not hasattr(type(one), "__get__")}
-    data.pop("_abc_impl", None)
-    return Scope(f"{kind.__module__}.{kind.__qualname__}", data, partial(_assign_to_class, kind))
-
-
-def _assign_to_class(kind: type, changes: dict[str, Any]) -> None:
-    for name, value in changes.items():
-        setattr(kind, name, value)
 
 
 class Survey(Walker):
@@ -106,6 +98,8 @@ class Survey(Walker):
         """By node."""
         self.watched: dict[Watched, str] = {}
         """An outline of each value that has one of the `names`."""
+        self.values: list[Any] = []
+        """By node."""
         self._names = names
         self._history = history
         self._held = held
@@ -113,11 +107,11 @@ class Survey(Walker):
         self._exemptions = Exemptions()
         self._signal_flags = readings.names_in_signal_handlers(history.own)
         self._indexes: dict[int, int] = {}
-        self._values: list[Any] = []
         self._classes: dict[type, None] = {}
         self._inside: dict[int, tuple[list[tuple[Any, Any]], dict[str, Any]]] = {}
         """The items and attributes to follow, from the description of a value until the walk enters it."""
-        self._addresses: dict[int, str] = {}
+        self._memory: list[tuple[int, int, int]] = []
+        """The start, end and node of each block of the host's memory."""
         self._is_late = False
 
     def run(self, scopes: list[Scope]) -> Graph:
@@ -134,10 +128,29 @@ class Survey(Walker):
         self._follow(late)
         self._follow_classes()
         self.graph.modules = [name for name in history.own.modules() if name in self.graph.scopes]
-        if not history.has_baseline:
+        if history.has_baseline:
+            self._link_parts()
+            self._link_memory()
+        else:
             history.has_baseline = True
             history.scopes = set(self.graph.scopes)
         return self.graph
+
+    def _link_parts(self) -> None:
+        for node, value in zip(self.graph.nodes, self.values, strict=True):
+            if node["kind"] in DIGESTED and (found := parts.find(value, self._indexes)):
+                node["parts"] = found
+
+    def _link_memory(self) -> None:
+        """An array and a tensor may use the same memory without referring to each other. The array then owns it."""
+        nodes = self.graph.nodes
+        blocks = sorted(self._memory, key=lambda one: (one[0], -one[1], nodes[one[2]]["kind"] == Kind.STORAGE))
+        owner_start, owner_end, owner = 0, 0, 0
+        for start, end, index in blocks:
+            if start < owner_end:
+                nodes[index]["within"] = [owner, start - owner_start]
+            else:
+                owner_start, owner_end, owner = start, end, index
 
     # Walking
 
@@ -154,7 +167,7 @@ class Survey(Walker):
         while done < len(self._classes):  # their attributes may lead to further ones
             kind = list(self._classes)[done]
             done += 1
-            scope = scope_of_class(kind)
+            scope = frames.scope_of_class(kind)
             if scope.variables and scope.name not in self.graph.scopes:
                 self.graph.classes[scope.name] = atoms.name_of(kind)
                 self._follow([(f"{scope.name}.{name}", one) for name, one in self._add_scope(scope).items()])
@@ -176,8 +189,8 @@ class Survey(Walker):
                 self._note_class(value)
             return atom
         if id(value) not in self._indexes:
-            self._indexes[id(value)] = len(self._values)
-            self._values.append(value)
+            self._indexes[id(value)] = len(self.values)
+            self.values.append(value)
             self.graph.nodes.append({})
         return [self._indexes[id(value)]]
 
@@ -214,6 +227,9 @@ class Survey(Walker):
             self.passes.append((node, value))
         self._check_can_be_made(found, view)
         self._link(found, node, view)
+        if view.kind is Kind.LIST:
+            atomic = [None if graph.is_node(item) else item for item in node.get("items", ())]
+            self._history.note(found.path + graph.CONTENT, bulk.digest(atomic))
 
     def _note_object(self, node: Node, index: int, value: Any) -> None:
         self._note_class(type(value))
@@ -234,7 +250,7 @@ class Survey(Walker):
                     raise RefusalError(f"{found.path} has keys that look like addresses, which differ in a restart")
                 reference = self._named(node, key, item, None) if type(key) is str else self._reference(item)
                 node["items"].append(reference)
-                items += [(key, item)] if graph.is_node(reference) else []
+                items += [(key if view.kind is Kind.DICT else position, item)] if graph.is_node(reference) else []
                 items += [(f"key {position}", key)] if graph.is_node(node["keys"][position]) else []
         elif view.items and PLAIN.issuperset(map(type, view.items)):
             node["items"] = list(view.items)
@@ -271,34 +287,37 @@ class Survey(Walker):
         if name in self._names:
             self.watched[Watched(path, name, is_variable, is_variable and name in owner.late)] = _outline(value)
         reference = self._reference(value)
-        history = self._history
-        if graph.is_node(reference):
-            if path in history.first:
-                history.changed.add(path)
-        elif not history.has_baseline:
-            history.first[path] = reference
-        elif not atoms.is_same(history.first.get(path, MISSING), reference):
-            history.changed.add(path)
+        if not graph.is_node(reference):
+            self._history.note(path, reference)
+        elif path in self._history.first:
+            self._history.changed.add(path)
         return reference
 
     def _check_can_be_made(self, found: Found, view: View) -> None:
         """Refuse now what a resume would be sure to miss."""
         is_inner_function = view.kind is Kind.FUNCTION and "<" in view.shape[1]
-        if not (is_inner_function or view.kind in {Kind.FIXED, Kind.GENERATOR, Kind.INPUT}):
+        if not (is_inner_function or view.kind in {Kind.FIXED, Kind.CACHE, Kind.GENERATOR, Kind.INPUT}):
             return
         history = self._history
+        now = id(found.value), view.shape
         if not history.has_baseline:
-            history.fixed.update((found.path, id(found.value)))
-        elif not self._is_late and history.fixed.isdisjoint((found.path, id(found.value))):
-            what = f"a {type(found.value).__name__} that training has created"
-            raise RefusalError(f"{found.path} is {what}, and that a resume could not create again")
+            history.fixed |= {found.path: now, id(found.value): now}
+            return
+        if self._is_late:
+            return
+        what = f"{found.path} is a {type(found.value).__name__} that training has"
+        first = history.fixed.get(found.path)
+        if first is None and id(found.value) not in history.fixed:
+            raise RefusalError(f"{what} created, and that a resume could not create again")
+        if first is not None and first[0] == now[0] and first != now:
+            raise RefusalError(f"{what} changed, and that a resume could not change again")
 
     # Contents
 
     def _digest_if_unchanged(self, found: Found) -> str | None:
         value = found.value
         is_text = type(value) in {str, bytes}
-        if not is_text and not (issubclass(type(value), bulk.CONTAINERS) and bulk.is_large(value)):
+        if not is_text and not (issubclass(type(value), CONTAINERS) and bulk.is_large(value)):
             return None
         try:
             digest = self._digest(found.path, value)
@@ -325,16 +344,17 @@ class Survey(Walker):
         if view.data is None:
             return view.content
         data = view.data
-        has_address = data.is_cpu and data.numel() > 0
-        first_user = self._addresses.setdefault(data.data_ptr(), found.path) if has_address else found.path
-        shared = {} if first_user == found.path else {"shares": first_user}
+        if data.is_cpu and data.numel():
+            self._memory.append((data.data_ptr(), data.data_ptr() + data.numel(), self._indexes[id(found.value)]))
         is_gradient = ".grad." in found.path
         is_large = data.numel() > bulk.LARGE_BYTES and not is_gradient
         if is_large and (digest := self._digest(found.path, data)) is not None:
-            return {"digest": digest, **shared}
+            return {"digest": digest}
+        if data.is_cpu and not (is_large or is_gradient):
+            self._history.note(found.path + graph.CONTENT, digests.checksum(data))
         if data.is_cpu and data.numel() <= _INLINE_BYTES:
-            return {"hex": view_of(data).hex(), **shared}
-        return {"tensor": self._keep(found.path, data), **shared}
+            return {"hex": view_of(data).hex()}
+        return {"tensor": self._keep(found.path, data)}
 
     def _digest_table(self, found: Found) -> str:
         try:

@@ -14,10 +14,12 @@ import operator
 import random
 import re
 import sys
+import threading
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from types import BuiltinFunctionType, FunctionType, GeneratorType, MethodType, SimpleNamespace
+from numbers import Number
+from types import BuiltinFunctionType, FunctionType, GeneratorType, MethodType
 from typing import Any, Final
 
 import torch
@@ -28,13 +30,13 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from zrun.core.compat import StrEnum
 from zrun.data import digests, worker_generators
-from zrun.data.walker import attributes_of, dict_of, is_generator, members_of
+from zrun.data.walker import CONTAINERS, attributes_of, dict_of, is_generator, members_of
 from zrun.state.tensors.shards import is_sharded, is_wrapper
 from zrun.training.loops.saving import passes
-from zrun.training.loops.script import frames
+from zrun.training.loops.script import frames, headers
 from zrun.training.loops.script.frames import Scope
 from zrun.training.loops.script.nest import OwnCode
-from zrun.training.loops.variables import atoms, bulk
+from zrun.training.loops.variables import atoms, bulk, caches
 from zrun.training.loops.variables.atoms import MISSING, name_of
 
 
@@ -54,6 +56,8 @@ class Kind(StrEnum):
     FUNCTION = "function"
     METHOD = "method"
     PARTIAL = "partial"
+    CACHE = "cache"
+    """A function under `lru_cache`."""
     TENSOR = "tensor"
     SHARDED = "sharded"
     STORAGE = "storage"
@@ -77,6 +81,9 @@ class Kind(StrEnum):
     """It cannot be made. The set-up must have made it, and only what it holds is restored."""
     UNCHANGED = "unchanged"
     """A large container or text, of which a state has only the digest."""
+
+
+DIGESTED: Final = frozenset({Kind.TABLE, Kind.UNCHANGED})
 
 
 @dataclass(slots=True)
@@ -119,6 +126,7 @@ SERVICES: Final = (
     *("torch.distributed.tensor", "torch.distributed._composable", "torch._C._distributed_c10d", "zrun"),
 )
 """The modules of objects whose state does not reach the training, or that the set-up creates alike every time."""
+_NAMESPACES: Final = frozenset({"types.SimpleNamespace", "argparse.Namespace"})
 _MANAGE_HOOKS: Final = ("zrun", "torch.distributed.fsdp")
 _CONCURRENT: Final = ("queue", "_queue", "concurrent", "multiprocessing", "subprocess", "socket", "asyncio")
 _CONSTANT_TYPES: Final = re.compile(
@@ -148,7 +156,7 @@ class Viewer:
         kind = type(value)
         if kind is Scope:
             return View(Kind.SCOPE, value.position, members=dict(value.variables))
-        if issubclass(kind, bulk.CONTAINERS):
+        if issubclass(kind, CONTAINERS):
             return _of_container(value)
         if issubclass(kind, (str, bytes)):
             return View(Kind.TEXT, name_of(kind))
@@ -156,7 +164,7 @@ class Viewer:
             return self._of_memory(value)
         if issubclass(kind, (nn.Module, Optimizer, DataLoader, torch.amp.GradScaler)):
             return _of_torch_object(value)
-        if kind in {FunctionType, MethodType, BuiltinFunctionType, functools.partial} or _is_cache(kind):
+        if kind in {FunctionType, MethodType, BuiltinFunctionType, functools.partial} or caches.is_cache(kind):
             return self._of_callable(value)
         if is_generator(value) and not issubclass(kind, random.SystemRandom):
             state = worker_generators.read(value)
@@ -208,9 +216,11 @@ class Viewer:
         if kind is BuiltinFunctionType:
             return View(Kind.FIXED, value.__qualname__, items=[value.__self__])
         is_own = self._own.has(str(value.__module__))
-        if _is_cache(kind):
+        if caches.is_cache(kind):
             return _of_cache(value) if is_own or not _is_exported(value) else View(Kind.FIXED, [*name_of(value), 0])
-        if is_own and self._own.has(str(value.__globals__.get("__name__"))):
+        home = str(value.__globals__.get("__name__"))
+        is_made_by_library = value.__closure__ and is_plain_library(home) and "__wrapped__" not in vars(value)
+        if (is_own and self._own.has(home)) or is_made_by_library:
             members = (members_of(value) or {}) | {f"{name}[attribute]": one for name, one in vars(value).items()}
             return View(Kind.FUNCTION, name_of(value), value.__code__.co_firstlineno, members=members)
         wrapped = vars(value).get("__wrapped__")
@@ -219,11 +229,12 @@ class Viewer:
     def _of_instance(self, value: Any) -> View:
         kind = type(value)
         module = str(kind.__module__)
-        is_namespace = kind is SimpleNamespace or name_of(kind) == ["argparse", "Namespace"]
-        if _is_service(value) and not is_namespace and not self._own.has(module):
+        is_namespace = ".".join(name_of(kind)) in _NAMESPACES
+        has_local_values = kind is threading.local and bool(vars(value))
+        if is_service(kind) and not has_local_values and not self._own.has(module):
             return View(Kind.FIXED, name_of(kind))
         is_shared_value = module == "multiprocessing.sharedctypes"
-        is_thread = issubclass(kind, sys.modules["threading"].Thread)
+        is_thread = issubclass(kind, threading.Thread)
         if is_thread or (_is_in(module, _CONCURRENT) and not is_shared_value and not self._own.has(module)):
             raise UnseenError(f"a {kind.__name__}, and so belongs to another thread or process")
         if not (is_namespace or is_python_class(kind)):
@@ -231,14 +242,20 @@ class Viewer:
         return View(Kind.OBJECT, name_of(kind), members=_attributes(value))
 
 
-def _is_service(value: Any) -> bool:
-    kind = type(value)
+def is_service(kind: type) -> bool:
+    """Whether the instances of a library's class are constants, or belong to one of the SERVICES."""
     name = ".".join(name_of(kind))
-    holds_values = name.startswith("weakref.") and name.endswith("Dictionary")
-    if holds_values or (name == "_thread._local" and vars(value)):
+    is_weak_table = name.startswith("weakref.") and name.endswith("Dictionary")
+    if is_weak_table or name in _NAMESPACES:
         return False
     is_constant = _CONSTANT_TYPES.fullmatch(name) or issubclass(kind, random.SystemRandom)
     return bool(is_constant) or _is_in(str(kind.__module__), SERVICES)
+
+
+def is_plain_library(module: str) -> bool:
+    """Whether a module that is not the script's may have state of the training in its globals and closures."""
+    package = module.partition(".")[0]
+    return package != "torch" and package not in sys.stdlib_module_names and not _is_in(module, SERVICES)
 
 
 def is_python_class(kind: type) -> bool:
@@ -268,10 +285,6 @@ def _is_in(module: str, packages: Sequence[str]) -> bool:
     return f"{module}.".startswith(tuple(f"{package}." for package in packages))
 
 
-def _is_cache(kind: type) -> bool:
-    return name_of(kind) == ["functools", "_lru_cache_wrapper"]
-
-
 def _is_exported(function: Any) -> bool:
     """Return whether its module has it under its name. A script may also wrap a library's function itself."""
     module = sys.modules.get(str(function.__module__))
@@ -279,20 +292,20 @@ def _is_exported(function: Any) -> bool:
 
 
 def _of_cache(cache: Any) -> View:
-    """Describe a function under `lru_cache`. No entry can be added, but the cached results may have state."""
-    items = []
-    for held in gc.get_referents(cache):  # the only way to its function, keys and results
-        is_index = type(held) is dict and any(type(one).__name__ == "_lru_list_elem" for one in held.values())
-        if not (is_index or held is vars(cache) or isinstance(held, type)):
-            items.append(held)
-    shape = [*name_of(cache), cache.cache_info().currsize]
-    return View(Kind.FIXED, shape, items=items, members=_attributes(cache))
+    """A resume makes the calls again. That cannot give back a random number, so their count is then in its shape."""
+    entries = caches.entries_of(cache)
+    results = [result for _, result in entries]
+    names = getattr(getattr(cache.__wrapped__, "__code__", None), "co_names", ())
+    has_draws = any(map(headers.DRAWS.fullmatch, names))
+    drawn = sum(atoms.encode(result) is not MISSING for result in results) if has_draws else 0
+    members = _attributes(cache) | {"[function]": cache.__wrapped__}
+    return View(Kind.CACHE, [*name_of(cache), drawn], None, [call for call, _ in entries], results, members)
 
 
 def _of_container(value: Any) -> View:
     """It runs none of a subclass's code."""
     kind = type(value)
-    members = _attributes(value) if kind not in bulk.CONTAINERS else {}
+    members = _attributes(value) if kind not in CONTAINERS else {}
     if isinstance(value, dict):
         pairs = list((OrderedDict if isinstance(value, OrderedDict) else dict).items(value))
         if isinstance(value, defaultdict):
@@ -302,7 +315,8 @@ def _of_container(value: Any) -> View:
         encoded = [atoms.encode(item) for item in value]
         if any(item is MISSING for item in encoded):  # their order differs between processes
             return View(Kind.FIXED, sorted(map(_name_of_member, value)))
-        return View(Kind.SET, name_of(kind), sorted(encoded, key=repr))
+        has_fixed_order = all(isinstance(leaf, Number) for leaf in digests.leaves(list(value)))
+        return View(Kind.SET, name_of(kind), encoded if has_fixed_order else sorted(encoded, key=repr))
     base: Any = next(one for one in (list, tuple, deque) if issubclass(kind, one))
     shape = [*name_of(kind), value.maxlen if base is deque else None]
     return View(Kind.TUPLE if base is tuple else Kind.LIST, shape, items=list(base.__iter__(value)), members=members)

@@ -1,0 +1,37 @@
+"""Reads and refills a function under `functools.lru_cache`, which has no interface for its entries."""
+
+import gc
+from collections.abc import Iterable
+from typing import Any, Final
+
+Call = tuple[Any, ...]
+"""The positional arguments. If there are others, `...` follows, and then each name and value."""
+_OF_CACHE: Final = frozenset({"_lru_cache_wrapper", "_lru_list_elem"})
+
+
+def is_cache(kind: type) -> bool:
+    return (kind.__module__, kind.__name__) == ("functools", "_lru_cache_wrapper")
+
+
+def entries_of(cache: Any) -> list[tuple[Call, Any]]:
+    """Return each call with its result, in the order in which they would be evicted."""
+    held = [one for one in gc.get_referents(cache) if not (type(one) is type and one.__name__ in _OF_CACHE)]
+    if cache.cache_info().maxsize is None:
+        pairs = list(next(one for one in held if type(one) is dict and one is not vars(cache)).items())
+    else:
+        listed = held[: 2 * cache.cache_info().currsize]
+        pairs = list(zip(listed[::2], listed[1::2], strict=True))
+    return [(_call_of(key), result) for key, result in pairs]
+
+
+def _call_of(key: Any) -> Call:
+    parts = key if type(key) is tuple else (key,)
+    return tuple(... if type(part) is object else part for part in parts)
+
+
+def repeat(cache: Any, calls: Iterable[Call]) -> None:
+    """Make these calls, so that the cache has their entries in this order."""
+    for call in calls:
+        count = next((position for position, part in enumerate(call) if part is ...), len(call))
+        named = call[count + 1 :]
+        cache(*call[:count], **dict(zip(named[::2], named[1::2], strict=True)))
