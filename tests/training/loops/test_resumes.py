@@ -48,7 +48,7 @@ def test_the_scripts_option_is_left_empty_for_a_resume_and_filled_in_after_a_ref
 
 
 def test_a_much_newer_checkpoint_of_the_script_wins_and_the_loop_is_captured_anew(make_loop):
-    hurry = "import fault, zrun.training.loops.capture as capture; capture.WORTH_REPEATING_S = 0"
+    hurry = "import fault, zrun.training.loops.resuming.choice as choice; choice.WORTH_REPEATING_S = 0"
     job = make_loop(own_resume().replace("range(4)", "range(9)").replace("import fault", hurry))
     job.change(save_every_steps=35)
     job.attempt(kill_at=62)

@@ -28,7 +28,7 @@ from zrun.state.tensors.reader import FrozenMissingError
 from zrun.state.tensors.shards import is_sharded
 from zrun.training.loops import refusal
 from zrun.training.loops.refusal import RefusalError
-from zrun.training.loops.resuming import exits, plan
+from zrun.training.loops.resuming import choice, exits, plan
 from zrun.training.loops.resuming.files import Logs, PrologueWatch
 from zrun.training.loops.resuming.plan import Plan
 from zrun.training.loops.resuming.reentry import Reentry
@@ -37,10 +37,10 @@ from zrun.training.loops.saving.components import Components, find_routes, follo
 from zrun.training.loops.saving.loop_state import LoopState
 from zrun.training.loops.saving.passes import Passes
 from zrun.training.loops.saving.saver import LoopSaver
-from zrun.training.loops.script import nest
-from zrun.training.loops.script.nest import LoopKey, Nest
+from zrun.training.loops.script import finding
+from zrun.training.loops.script.finding import LoopKey
+from zrun.training.loops.script.nest import Nest
 from zrun.training.loops.script.tracer import Feeders, Tracer
-from zrun.training.resume.chooser import FEW_STEPS
 from zrun.training.resume.state_sequence import StateSequence, Use
 from zrun.training.saves.state_saver import DiskPolicy
 from zrun.training.script_saves.tracker import Tracker
@@ -50,8 +50,6 @@ from zrun.worker.guard import Guard, summarize
 from zrun.worker.rank import sigterm
 from zrun.worker.rank.context import RankContext
 
-WORTH_REPEATING_S: Final = 600.0
-"""A script's own resume is rarely exact, so an exact one is worth repeating this much training."""
 _SESSION: Final = "zrun.training.session.session"
 _MAX_SEARCHED_STEPS: Final = 100
 _NOT_CAPTURED: Final = "zrun does not save this loop"
@@ -78,7 +76,7 @@ class Capture:
     while the script is inside the nest, because the script may need their memory afterwards.
     """
 
-    def __init__(self, rank: RankContext, tracker: Tracker, logs: Logs, facts: exits.Start) -> None:
+    def __init__(self, rank: RankContext, tracker: Tracker, logs: Logs, facts: plan.Start) -> None:
         self.rank = rank
         self.tracker = tracker
         self.logs = logs
@@ -167,7 +165,7 @@ class Capture:
         if self._tracer.was_displaced:
             raise RuntimeError("another trace function has replaced zrun's")
         if self._stage is _Stage.SEARCHING and self._is_plain_loop():
-            self._around_backward |= nest.keys_of(nest.loops_around(sys._getframe()))  # noqa: SLF001 - documented
+            self._around_backward |= finding.keys_of(finding.loops_around(sys._getframe()))  # noqa: SLF001 - documented
             for wrapper in self._wrappers:
                 ddp_buckets.record_early(wrapper)
         self._steps.backward(self._training.step + 1, roots)
@@ -258,7 +256,7 @@ class Capture:
         found = None
         outcome: Any = None
         try:
-            found = nest.find_nest(innermost, self._around_backward, lambda *at: bool(self.passes.read_at(*at)))
+            found = finding.find_nest(innermost, self._around_backward, lambda *at: bool(self.passes.read_at(*at)))
             outcome = None if found is None else [level.place for level in found[0].levels]
         except RefusalError as error:
             outcome = error.reason
@@ -363,8 +361,9 @@ class Capture:
         ranks = self._sequence.open()
         newest = self._sequence.newest
         values = newest.run_state if newest is not None else {}
-        own = self._weigh_own_checkpoint(values if values.get("training") == planned.training else None)
-        reason, needs_restart = ranks.broadcast_from_rank_zero(own if self.rank.rank == 0 else None)
+        state = values if values.get("training") == planned.training else None
+        own = choice.weigh_own_checkpoint(self.tracker, state) if self.rank.rank == 0 else None
+        reason, needs_restart = ranks.broadcast_from_rank_zero(own)
         if reason is None:
             self._saved = values
             return values
@@ -376,24 +375,6 @@ class Capture:
             self.rank.say(f"the loop does not resume from zrun's state, because {reason}")
         self._stage = _Stage.SEARCHING
         return None
-
-    def _weigh_own_checkpoint(self, state: Mapping[str, Any] | None) -> tuple[str | None, bool]:
-        """Return why the state is not used, if so, and whether the script must first be given its checkpoint."""
-        if self.rank.rank:
-            return None, False
-        with self.tracker.paused():
-            checkpoint = self.tracker.handover.newest
-            has_loaded = self.tracker.resumption.has_resumed()
-        can_be_given = checkpoint is not None and self.tracker.handover.describe_restart() is not None
-        needs_restart = can_be_given and not has_loaded
-        if state is None:
-            return "none was left", needs_restart
-        if checkpoint is None or not (can_be_given or has_loaded) or self.rank.settings.rollback_step is not None:
-            return None, False
-        repeated = checkpoint.step - state["step"]
-        if repeated > FEW_STEPS and repeated * state["position"]["step_s"] > WORTH_REPEATING_S:
-            return f"it is of step {state['step']}, and the script has saved step {checkpoint.step}", needs_restart
-        return None, False
 
     def load(self, models: list[Any], optimizers: list[Any]) -> Components:
         assert self._plan is not None

@@ -55,9 +55,9 @@ class Loops:
             refusal.report(rank, "zrun does not save this loop", declined)
             return
         with Guard("checkpoint.capture_loop", rank.warn), tracker.paused():
-            self._prepare(tracker, exits.Start(list(arguments), env.snapshot()))
+            self._prepare(tracker, plan.Start(list(arguments), env.snapshot()))
 
-    def _prepare(self, tracker: Tracker, start: exits.Start) -> None:
+    def _prepare(self, tracker: Tracker, start: plan.Start) -> None:
         rank = self._rank
         entry = self._agreed_entry(tracker)
         logs = Logs(tracker)
@@ -84,7 +84,7 @@ class Loops:
             found += map(json.loads, restart_args.of_any_rank(self._rank, own, event))
         return plan.newest_entry(found)
 
-    def _edit_loops(self, start: exits.Start, entry: Entry) -> exits.Start:
+    def _edit_loops(self, start: plan.Start, entry: Entry) -> plan.Start:
         try:
             planned = plan.read_plan(entry)
             nest = planned.find_nest(self._rank.world_size, start.arguments)
@@ -100,7 +100,7 @@ class Loops:
                 when_imported(module, partial(_edit_module, nest, module))
         return replace(start, plan=planned, nest=nest)
 
-    def _install(self, tracker: Tracker, logs: Logs, start: exits.Start, _torch: ModuleType) -> None:
+    def _install(self, tracker: Tracker, logs: Logs, start: plan.Start, _torch: ModuleType) -> None:
         if self._rank.child:
             return
         try:

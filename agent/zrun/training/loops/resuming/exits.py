@@ -7,9 +7,7 @@ rank reports the error and exits, without unwinding the script.
 import os
 import sys
 import traceback
-from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Final, NoReturn
 
 from zrun.core.diagnosis.device_errors import device_error_code
@@ -19,8 +17,6 @@ from zrun.core.errors import CheckpointError
 from zrun.core.ipc.heartbeat import Flag
 from zrun.training.loops import refusal
 from zrun.training.loops.refusal import RefusalError
-from zrun.training.loops.resuming.plan import Plan
-from zrun.training.loops.script.nest import Nest
 from zrun.training.training import training_of
 from zrun.worker.errors import report
 from zrun.worker.guard import summarize
@@ -28,16 +24,6 @@ from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.sigterm import EndedByAgent
 
 _LASTING: Final = (FileNotFoundError, FileExistsError, IsADirectoryError, NotADirectoryError)
-
-
-@dataclass(frozen=True, slots=True)
-class Start:
-    """What is known before the script runs. It has a plan and its nest if the loops have been edited."""
-
-    arguments: list[str]
-    environment: Mapping[str, str]
-    plan: Plan | None = None
-    nest: Nest | None = None
 
 
 def refuse_resume(rank: RankContext, declined: RefusalError) -> NoReturn:

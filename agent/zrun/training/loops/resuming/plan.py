@@ -6,7 +6,7 @@ It is a ledger entry, because the states themselves can be read only once the sc
 import ast
 import hashlib
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -14,7 +14,8 @@ from typing import Any, Final
 from zrun.formats.script_saves.ledger import Entry
 from zrun.training.loops.refusal import REFUSED, RefusalError
 from zrun.training.loops.script import syntax
-from zrun.training.loops.script.nest import Level, Nest, OwnCode
+from zrun.training.loops.script.nest import Level, Nest
+from zrun.training.loops.script.own_code import OwnCode
 
 PLANNED: Final = "loop"
 """A ledger event: this attempt has taken a state of the loop."""
@@ -62,6 +63,16 @@ class Plan:
             assert isinstance(loop, (ast.For, ast.While))
             levels.append(Level(depth, module, source, loop))
         return Nest(OwnCode(self.package), levels, [_find(*call) for call in self.calls])
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """What is known before the script runs. It has a plan and its nest if the loops have been edited."""
+
+    arguments: list[str]
+    environment: Mapping[str, str]
+    plan: Plan | None = None
+    nest: Nest | None = None
 
 
 def describe_nest(nest: Nest) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from zrun.state.tensors.shards import inner_tensors, local_of
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.loops.resuming.plan import Route
 from zrun.training.loops.script.frames import Scope
-from zrun.training.loops.script.nest import OwnCode
+from zrun.training.loops.script.own_code import OwnCode
 from zrun.training.loops.variables import atoms, bulk
 from zrun.training.loops.variables.atoms import MISSING
 from zrun.training.loops.variables.views import UnseenError, Viewer

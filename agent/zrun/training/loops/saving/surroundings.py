@@ -11,7 +11,7 @@ import torch
 from zrun.core import env
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.loops.script import frames, syntax
-from zrun.training.loops.script.nest import OwnCode
+from zrun.training.loops.script.own_code import OwnCode
 
 _STARTERS: Final = ("threading", "concurrent.")
 _SETTINGS: Final[dict[str, Callable[[], Any]]] = {

@@ -10,7 +10,7 @@ import torch
 
 from zrun.training.loops.saving import passes
 from zrun.training.loops.script.frames import Scope
-from zrun.training.loops.script.nest import OwnCode
+from zrun.training.loops.script.own_code import OwnCode
 from zrun.training.loops.variables import atoms, bulk, graph, parts
 from zrun.training.loops.variables.atoms import MISSING
 from zrun.training.loops.variables.graph import Graph, Node

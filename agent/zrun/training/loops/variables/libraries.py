@@ -24,7 +24,7 @@ from zrun.data.walker import CONTAINERS, FUNCTIONS, Found, Walker, dict_of, is_g
 from zrun.training.audit.exemptions import Exemptions
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.loops.script import frames
-from zrun.training.loops.script.nest import OwnCode
+from zrun.training.loops.script.own_code import OwnCode
 from zrun.training.loops.variables import views
 
 _BOOKKEEPING: Final = re.compile(r"cache|warn|logg|registry|initiali[sz]ed", re.IGNORECASE)

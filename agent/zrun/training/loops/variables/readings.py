@@ -7,7 +7,7 @@ from typing import Final
 
 from zrun.training.attributes.clocks import Clocks
 from zrun.training.attributes.method_source import MethodSource
-from zrun.training.loops.script.nest import OwnCode
+from zrun.training.loops.script.own_code import OwnCode
 
 _ASSIGNMENT: Final = re.compile(r"(\w+)['\"]?\]?(?::[^=\n]+)? *=(?!=) *([^#\n]*)")
 _WORD: Final = re.compile(r"(\w+)(\(?)")

@@ -7,29 +7,22 @@ cannot be built is left out, and the comparison that follows reports it.
 
 import itertools
 import os
-import random
 import sys
-from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Mapping
+from collections import OrderedDict, deque
+from collections.abc import Collection, Mapping
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
-from types import MethodType
 from typing import Any, Final, NoReturn, Protocol
 
 import torch
-from torch import nn
-from torch.utils.data import DataLoader
 
-from zrun.data import worker_generators
 from zrun.data.walker import set_attribute
 from zrun.state.tensors.shards import is_sharded
 from zrun.training.attributes import clocks
 from zrun.training.attributes.attribute_values import find_class
 from zrun.training.loops.refusal import RefusalError
-from zrun.training.loops.script import frames
 from zrun.training.loops.script.frames import Scope
-from zrun.training.loops.variables import atoms, caches, graph, parts, views
+from zrun.training.loops.variables import atoms, building, caches, graph, parts, views
 from zrun.training.loops.variables.atoms import MISSING
 from zrun.training.loops.variables.bulk import LARGE_BYTES
 from zrun.training.loops.variables.graph import Graph, Node
@@ -224,7 +217,11 @@ class Restorer:
             return self._with_memory(node, live, view)
         if kind not in {*_IMMUTABLE, Kind.TENSOR, Kind.SHARDED, Kind.PASS}:
             is_stale = view is not None and type(live) is frozenset and kind == Kind.SET
-            return _build(node) if live is MISSING or (is_stale and view and view.content != node["content"]) else live
+            return (
+                building.build(node)
+                if live is MISSING or (is_stale and view and view.content != node["content"])
+                else live
+            )
         if (items := self._resolve_items(node, view)) is None:
             return live
         if kind == Kind.PASS:
@@ -233,11 +230,11 @@ class Restorer:
         if kind == Kind.TENSOR:
             return self._tensor(node, live, items[0])
         is_intact = view is not None and _are_same(view.items, items)
-        if is_intact and (kind != Kind.ITERATOR or _seek(node, live, view)):
+        if is_intact and (kind != Kind.ITERATOR or building.seek(node, live, view)):
             return live
         if kind == Kind.ITERATOR:
             self.misplaced[id(live)] = node["path"]
-        return self._sharded(node, items[0]) if kind == Kind.SHARDED else _assemble(node, items)
+        return self._sharded(node, items[0]) if kind == Kind.SHARDED else building.assemble(node, items)
 
     def _fill_all(self) -> None:
         while self._unfilled:
@@ -339,7 +336,7 @@ class Restorer:
                 base.clear(value)
                 base.extend(value, items)
         elif view.content != node.get("content"):
-            _set_content(node, value)
+            building.set_content(node, value)
         self._fill_members(node, value, view)
 
     def _note_content(self, node: Node) -> None:
@@ -379,7 +376,7 @@ class Restorer:
             if member is not MISSING and not _are_same([current], [member]):
                 changes[name] = member
         if changes:
-            _assign(value, view.kind, changes)
+            building.assign(value, view.kind, changes)
         if view.kind in {Kind.OBJECT, Kind.DICT}:
             for name in view.members.keys() - saved.keys() - views.MODULE_DEFAULTS:
                 with suppress(AttributeError):
@@ -425,154 +422,3 @@ def _owns_memory(value: Any) -> bool:
         return value.resizable() or (value.device.type == "cpu" and value.is_shared() and value.filename is None)
     flags = getattr(value, "flags", None)
     return flags is None or bool(flags.owndata and flags.writeable)
-
-
-def _seek(node: Node, iterator: Any, view: View | None) -> bool:
-    """Move a built-in iterator to its saved position if that is possible, and return whether it is there."""
-    assert view is not None
-    saved: Any = node.get("content")
-    if view.content == saved:
-        return True
-    if view.shape == "sequence":
-        iterator.__setstate__(len(view.items[0]) - saved)
-        return True
-    if view.shape in {"range", "count"} and view.content[1:] == saved[1:]:
-        stride = saved[-1] if len(saved) > 1 else 1
-        steps, rest = divmod(saved[0] - view.content[0], stride or 1)
-        if steps > 0 and not rest:
-            deque(itertools.islice(iterator, steps), maxlen=0)
-            return True
-    return False
-
-
-def _assemble(node: Node, items: list[Any]) -> Any:
-    """Make an immutable value from its items."""
-    kind = node["kind"]
-    if kind == Kind.METHOD:
-        return MethodType(*items)
-    if kind == Kind.PARTIAL:
-        made = partial(items[0])
-        made.__setstate__((*items, None))  # type: ignore[attr-defined]  # it keeps the dict, which is filled later
-        return made
-    if kind == Kind.TUPLE:
-        with suppress(TypeError):
-            return tuple.__new__(find_class(*node["shape"][:2]), items)  # type: ignore[arg-type]
-        return MISSING
-    if kind == Kind.ARRAY_VIEW:
-        dtype, shape, strides, offset = node["shape"]
-        if isinstance(items[0], torch.Tensor):
-            return items[0].detach().numpy()
-        with suppress(ValueError):
-            return sys.modules["numpy"].ndarray(shape, dtype, items[0], offset, strides)
-        return MISSING
-    return _ITERATORS[node["shape"]](node.get("content"), items)
-
-
-def _iterator_at(left: int, items: list[Any]) -> Any:
-    iterator = iter(items[0])
-    with suppress(AttributeError):
-        iterator.__setstate__(max(0, len(items[0]) - left))
-    return iterator
-
-
-_ITERATORS: Final[dict[str, Callable[[Any, list[Any]], Any]]] = {
-    views.ENDED: lambda *_: iter(()),
-    "sequence": _iterator_at,
-    "range": lambda bounds, _: iter(range(*bounds)),
-    "count": lambda numbers, _: itertools.count(*numbers),
-    "enumerate": lambda index, items: enumerate(items[0], index),
-    "zip": lambda _, items: zip(*items, strict=False),
-    "map": lambda _, items: map(*items),
-}
-
-
-def _build(node: Node) -> Any:
-    """Make a value that `_fill` completes."""
-    kind = node["kind"]
-    shape: Any = node.get("shape")
-    if kind == Kind.TEXT:
-        return bytes.fromhex(node["content"]) if shape[1] == "bytes" else node["content"]
-    if kind == Kind.FUNCTION:
-        found = atoms.look_up(*shape)
-        return found if callable(found) and atoms.name_of(found) == shape else MISSING
-    if kind == Kind.LOG and Path(node["content"]).exists():
-        return open(node["content"], f"a{shape}")  # noqa: PTH123 - the script closes it
-    if kind == Kind.CLOSED:
-        with open(os.devnull) as closed:  # noqa: PTH123
-            return closed
-    if kind == Kind.RANDOM:
-        return _build_generator(*shape)
-    made: Any = find_class(*shape[:2]) if kind in {Kind.OBJECT, Kind.DICT, Kind.LIST, Kind.SET} else None
-    if made is None or "held" in node:
-        return MISSING
-    if kind == Kind.SET:
-        items = [atoms.decode(item) for item in node["content"]]
-        return made(items) if made in {set, frozenset} else MISSING
-    return _build_instance(made, shape)
-
-
-def _build_instance(kind: Any, shape: list[Any]) -> Any:
-    bases = (OrderedDict, defaultdict, dict, list, deque, type(sys.implementation), object)
-    base: Any = next(one for one in bases if issubclass(kind, one))
-    made = base.__new__(kind)
-    if base is deque:
-        deque.__init__(made, (), shape[2])
-    elif issubclass(kind, nn.Module):
-        nn.Module.__init__(made)
-    elif issubclass(kind, DataLoader):
-        set_attribute(made, "_iterator", None)
-    return made
-
-
-def _build_generator(module: str, name: str, bits: str, device: str) -> Any:
-    kind = find_class(module, name)
-    if kind is torch.Generator:
-        return torch.Generator(device)
-    if kind is random.Random or name == "RandomState":
-        return MISSING if kind is None else kind()
-    of_numpy = getattr(sys.modules.get("numpy.random"), bits, None)
-    return MISSING if kind is None or of_numpy is None or name != "Generator" else kind(of_numpy())
-
-
-def _set_content(node: Node, value: Any) -> None:
-    kind = node["kind"]
-    content: Any = node.get("content")
-    if kind == Kind.RANDOM:
-        worker_generators.write(value, worker_generators.State(bytes.fromhex(content[0]), content[1]))
-    elif kind == Kind.SET and isinstance(value, set):
-        saved = dict.fromkeys(map(atoms.decode, content))
-        for item in [item for item in value if item not in saved]:
-            set.discard(value, item)  # one by one, as in training, because the order depends on the table's size
-        set.update(value, iter(saved))
-    elif kind == Kind.INPUT:
-        value.seek(content)
-    elif kind in {Kind.TENSOR, Kind.HELD} and value.is_leaf:
-        value.requires_grad = content
-
-
-def _assign(owner: Any, kind: Kind, changes: dict[str, Any]) -> None:
-    if kind is Kind.SCOPE:
-        owner.assign(changes)
-    elif kind is Kind.GENERATOR:
-        frames.assign(owner.gi_frame, changes)
-    elif kind is Kind.FUNCTION:
-        _assign_to_function(owner, changes)
-    else:
-        for name, value in changes.items():
-            if (name == "grad" and kind in {Kind.TENSOR, Kind.HELD}) or name == "default_factory":
-                object.__setattr__(owner, name, value)
-            elif not name.endswith("]"):
-                set_attribute(owner, name, value)
-
-
-def _assign_to_function(function: Any, changes: dict[str, Any]) -> None:
-    cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
-    for name, value in changes.items():
-        if name in cells:
-            cells[name].cell_contents = value
-        elif name.endswith("[attribute]"):
-            setattr(function, name.removesuffix("[attribute]"), value)
-        elif name.startswith("__defaults__"):
-            defaults = list(function.__defaults__)
-            defaults[int(name.removeprefix("__defaults__").strip("[]"))] = value
-            function.__defaults__ = tuple(defaults)

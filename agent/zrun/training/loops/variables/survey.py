@@ -19,7 +19,7 @@ from zrun.training.audit.exemptions import Exemptions, declared_transient
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.loops.script import frames
 from zrun.training.loops.script.frames import Scope
-from zrun.training.loops.script.nest import OwnCode
+from zrun.training.loops.script.own_code import OwnCode
 from zrun.training.loops.variables import atoms, bulk, graph, parts, readings
 from zrun.training.loops.variables.atoms import MISSING, PLAIN
 from zrun.training.loops.variables.graph import Graph, Node

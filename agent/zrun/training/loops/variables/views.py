@@ -35,7 +35,7 @@ from zrun.state.tensors.shards import is_sharded, is_wrapper
 from zrun.training.loops.saving import passes
 from zrun.training.loops.script import frames, headers
 from zrun.training.loops.script.frames import Scope
-from zrun.training.loops.script.nest import OwnCode
+from zrun.training.loops.script.own_code import OwnCode
 from zrun.training.loops.variables import atoms, bulk, caches
 from zrun.training.loops.variables.atoms import MISSING, name_of
 
