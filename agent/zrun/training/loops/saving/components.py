@@ -6,7 +6,7 @@ graph. A restart finds each member by its route, before it has read the graph.
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -100,6 +100,13 @@ def follow(own: OwnCode, scopes: list[Scope], route: Route) -> Any:
     return value
 
 
+class Loaded(NamedTuple):
+    """What a restore has put into the Components."""
+
+    checksums: dict[str, str]
+    buffers: dict[str, torch.Tensor]
+
+
 class Components(TrainState):
     """The TrainState of a loop. `variables` is its only extra."""
 
@@ -147,12 +154,12 @@ class Components(TrainState):
         indexes = self.indexes().items()
         return {f"{component}/{name}": one for component, index in indexes for name, one in index.buffers.items()}
 
-    def remember(self) -> "Loaded":
+    def remember(self) -> Loaded:
         """Call after a restore, and before the prologue."""
         self._named()
         return Loaded(self._checksums(), {name: one.detach().clone() for name, one in self._buffers().items()})
 
-    def undo_prologue(self, loaded: "Loaded") -> None:
+    def undo_prologue(self, loaded: Loaded) -> None:
         """Put the buffers back, which a forward pass may change. Raises RefusalError if anything else has changed."""
         self._named()
         now = self._checksums()
@@ -170,14 +177,6 @@ class Components(TrainState):
         named = self._tensors(buffers=False).items()
         tensors = {key: local_of(inner) for name, one in named for key, inner in inner_tensors(name, one).items()}
         return dict(zip(tensors, pack_checksums([one.detach() for one in tensors.values()]), strict=True))
-
-
-class Loaded:
-    """What a restore has put into the Components."""
-
-    def __init__(self, checksums: dict[str, str], buffers: dict[str, torch.Tensor]) -> None:
-        self.checksums = checksums
-        self.buffers = buffers
 
 
 def names_by_id(held: Mapping[str, Any]) -> dict[int, str]:

@@ -100,7 +100,7 @@ class LoopState:
         self._is_fed = False
         """The step loop's header reads from a DataLoader."""
         self._first_surroundings: dict[str, Any] = {}
-        self._previous: tuple[list[Mark], Mapping[Watched, str]] = [], {}
+        self._previous: tuple[list[Mark], Mapping[Watched, Any]] = [], {}
 
     @property
     def was_taken(self) -> bool:
@@ -194,7 +194,7 @@ class LoopState:
             raise RefusalError(f"training changes {name}")
         return now
 
-    def _check_headers(self, now: Mapping[Watched, str]) -> None:
+    def _check_headers(self, now: Mapping[Watched, Any]) -> None:
         """Refuse an inner loop whose header names a value that may have changed since that loop began.
 
         Surveys are too rare to tell when a value has changed. So any change counts, unless it is of a variable that
@@ -202,7 +202,7 @@ class LoopState:
         """
         marks, before = self._previous
         self._previous = self.marks, now
-        changed = [place for place, outline in now.items() if before and before.get(place) != outline]
+        changed = [place for place, one in now.items() if before and before.get(place) != one]
         for number, header in self._nest.headers.items():
             is_same_run = marks[:number] == self.marks[:number]
             for place in changed if number else ():

@@ -4,7 +4,6 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import Enum
-from itertools import islice
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
@@ -26,6 +25,7 @@ from zrun.training.loops.variables.graph import Graph, Node
 from zrun.training.loops.variables.views import DIGESTED, Kind, UnseenError, View, Viewer
 
 _INLINE_BYTES: Final = 256
+_WATCHED_ITEMS: Final = 16
 _MAX_TENSORS: Final = 16_384
 _MAX_WEIGHT: Final = 4_000_000
 """Of a container that training changes."""
@@ -61,6 +61,14 @@ class History:
             self.changed.add(path)
 
 
+class _Block(NamedTuple):
+    """The addresses of a node's memory on the host."""
+
+    start: int
+    end: int
+    node: int
+
+
 class Watched(NamedTuple):
     """A place whose name a loop's header mentions."""
 
@@ -68,16 +76,6 @@ class Watched(NamedTuple):
     name: str
     is_variable: bool
     is_late: bool
-
-
-def _outline(value: Any) -> str:
-    """Return text that changes with an atom, a tensor, or a container's length or first atoms. Objects have none."""
-    if digests.is_dense(value) or digests.is_array(value):
-        sample = digests.sample_of(value).cpu() if digests.is_dense(value) and value.numel() else value
-        return f"{tuple(value.shape)} {digests.sampled_digest(sample)}"
-    if type(value) in CONTAINERS:
-        return repr([len(value), *map(atoms.encode, islice(value.values() if type(value) is dict else value, 16))])
-    return repr(atoms.encode(value))
 
 
 class Survey(Walker):
@@ -96,8 +94,8 @@ class Survey(Walker):
         """The nodes of loaders' iterators, with those. The caller gives them their content."""
         self.loaders: dict[int, Any] = {}
         """By node."""
-        self.watched: dict[Watched, str] = {}
-        """An outline of each value that has one of the `names`."""
+        self.watched: dict[Watched, Any] = {}
+        """The fingerprint of each value that has one of the `names`."""
         self.values: list[Any] = []
         """By node."""
         self._names = names
@@ -110,8 +108,7 @@ class Survey(Walker):
         self._classes: dict[type, None] = {}
         self._inside: dict[int, tuple[list[tuple[Any, Any]], dict[str, Any]]] = {}
         """The items and attributes to follow, from the description of a value until the walk enters it."""
-        self._memory: list[tuple[int, int, int]] = []
-        """The start, end and node of each block of the host's memory."""
+        self._memory: list[_Block] = []
         self._is_late = False
 
     def run(self, scopes: list[Scope]) -> Graph:
@@ -144,13 +141,13 @@ class Survey(Walker):
     def _link_memory(self) -> None:
         """An array and a tensor may use the same memory without referring to each other. The array then owns it."""
         nodes = self.graph.nodes
-        blocks = sorted(self._memory, key=lambda one: (one[0], -one[1], nodes[one[2]]["kind"] == Kind.STORAGE))
-        owner_start, owner_end, owner = 0, 0, 0
-        for start, end, index in blocks:
-            if start < owner_end:
-                nodes[index]["within"] = [owner, start - owner_start]
+        blocks = sorted(self._memory, key=lambda one: (one.start, -one.end, nodes[one.node]["kind"] == Kind.STORAGE))
+        owner = _Block(0, 0, 0)
+        for block in blocks:
+            if block.start < owner.end:
+                nodes[block.node]["within"] = [owner.node, block.start - owner.start]
             else:
-                owner_start, owner_end, owner = start, end, index
+                owner = block
 
     # Walking
 
@@ -180,6 +177,9 @@ class Survey(Walker):
     def members(self, found: Found) -> Mapping[str, Any] | None:
         inside = self._inside.pop(id(found.value), None)
         return None if inside is None else inside[1]
+
+    def of_object(self, *_: Any) -> None:
+        """A header depends on an object through its attributes, which are watched by their own names."""
 
     # Nodes
 
@@ -285,7 +285,8 @@ class Survey(Walker):
         if kind in _MAY_BE_READINGS and (clock := self._history.clocks.clock_of(value, object, name)) is not None:
             return {graph.CLOCK: [clock, offset_s(clock, value)]}
         if name in self._names:
-            self.watched[Watched(path, name, is_variable, is_variable and name in owner.late)] = _outline(value)
+            place = Watched(path, name, is_variable, is_variable and name in owner.late)
+            self.watched[place] = self.fingerprint(value, _WATCHED_ITEMS, nesting=1)
         reference = self._reference(value)
         if not graph.is_node(reference):
             self._history.note(path, reference)
@@ -345,7 +346,8 @@ class Survey(Walker):
             return view.content
         data = view.data
         if data.is_cpu and data.numel():
-            self._memory.append((data.data_ptr(), data.data_ptr() + data.numel(), self._indexes[id(found.value)]))
+            start = data.data_ptr()
+            self._memory.append(_Block(start, start + data.numel(), self._indexes[id(found.value)]))
         is_gradient = ".grad." in found.path
         is_large = data.numel() > bulk.LARGE_BYTES and not is_gradient
         if is_large and (digest := self._digest(found.path, data)) is not None:
