@@ -127,6 +127,30 @@ EXACT = {
     "an outer generator that a variable holds": script(set_up=f"{PATIENT}\nepochs = patient()", result="step").replace(
         "for epoch in range(4)", "for _, epoch in enumerate(epochs)"
     ),
+    "methods with state, spawned generators and a flag that a signal could set too": script(
+        set_up="""
+        def counting(method):
+            calls = 0
+            def counted(self):
+                nonlocal calls
+                calls += 1
+                return method(self) + calls
+            return counted
+        class Judge:
+            @counting
+            def score(self, history=[]):
+                history.append(step)
+                return sum(history)
+        judge, parent, is_done = Judge(), np.random.default_rng(0), False
+        def on_signal(*_):
+            nonlocal is_done
+            is_done = True
+        signal.signal(signal.SIGUSR1, on_signal)
+        """,
+        after="if step == 5: is_done = True",
+        epilogue="data.scale += judge.score() / 1000 + parent.spawn(1)[0].random()",
+        result="is_done",
+    ),
     "values of many types": script(
         set_up="""
         @dataclasses.dataclass(slots=True)
@@ -220,7 +244,7 @@ EXACT = {
         prologue="optimizer.param_groups[0]['lr'] = 0.01 / int(rates.readline())",
     ),
     "logs that the set-up empties and the prologue adds to": script(
-        set_up="log = open('log.txt', 'w'); print('step,loss', file=log); open('epochs.csv', 'w').close()",
+        set_up="log = open('log.txt', 'w+'); print('step,loss', file=log); open('epochs.csv', 'w').close()",
         prologue="print('epoch', epoch, 'at', step, file=log)\nwith open('epochs.csv', 'a') as rows: print(step, file=rows)",
         after="print(step, loss.item(), file=log)",
     ),
@@ -343,6 +367,10 @@ AT_ONCE = {
     "a cache of random numbers": (
         script(set_up="noise = functools.cache(lambda: random.random())", epilogue="data.scale += noise() / 100"),
         "main.noise",
+    ),
+    "an outer generator without a counter": (
+        script(set_up=PATIENT).replace("for epoch in range(4)", "for epoch in patient()"),
+        "draws from patient()",
     ),
     "a counter in a library": (script(set_up="np.epochs = 0", epilogue="np.epochs += 1"), "changes numpy.epochs"),
     "a counter in Python itself": (

@@ -116,7 +116,7 @@ def test_settings_and_data_that_the_resume_undoes_are_named_at_any_depth(make_lo
     job.attempt(KILLED)
     (warning,) = job.attempt(NOTE="2").warnings
     named = set(re.findall(r"main\.[^\s,]+", warning))
-    assert named == {"main.cfg[loss][weight]", "main.cfg[loss][phases]", "main.data.rows"}
+    assert named == {"main.cfg[loss][weight]", "main.cfg[loss][phases]", "main.loader.dataset.rows"}
 
 
 def test_another_number_of_ranks_is_refused_before_the_script_runs(make_loop):
@@ -209,6 +209,46 @@ def test_a_prologue_that_writes_a_file_is_named_while_the_job_is_healthy(make_lo
     text = script(prologue="torch.save(model.state_dict(), f'start{epoch}.pt')", epilogue="torch.save(0, 'end.pt')")
     (warning,) = make_loop(text).attempt().warnings
     assert "start1.pt, so zrun would refuse" in warning
+
+
+def test_what_the_set_up_replaces_or_deletes_is_put_back(make_loop):
+    set_up = """
+    import shutil
+    shutil.rmtree("out", ignore_errors=True); os.mkdir("out")
+    torch.save(model.state_dict(), "best.pt")
+    """
+    epilogue = """
+    torch.save(model.state_dict(), f"out/{epoch}.pt")
+    with open("out/log.txt", "a") as log: print(step, file=log)
+    if epoch == 1: torch.save(model.state_dict(), "best.pt")
+    """
+    assert make_loop(script(set_up=set_up, epilogue=epilogue)).kill_and_resume() is None
+
+
+def test_what_the_loop_has_deleted_after_the_state_can_be_deleted_again(make_loop):
+    epilogue = """
+    os.makedirs(str(epoch), exist_ok=True); torch.save(step, f"{epoch}/a.pt"); torch.save(step, f"{epoch}.pt")
+    if epoch: import shutil; shutil.rmtree(str(epoch - 1)); os.remove(f"{epoch - 1}.pt")
+    """
+    assert make_loop(script(epilogue=epilogue)).kill_and_resume(kill_at=33) is None
+
+
+@pytest.mark.parametrize(
+    ("epilogue", "refusal"),
+    [
+        ("if epoch: data.scale += torch.load('a.pt') / 99\ntorch.save(step, 'a.pt')", "the loop reads"),
+        ("torch.save(step, 'a.pt')\ndata.scale += torch.load('a.pt') / 99", None),
+        ("os.mkdir(str(epoch)); torch.save(step, f'{epoch}/a.pt')", "the loop fails at"),
+    ],
+)
+def test_a_file_that_is_ahead_of_the_state_is_refused_until_it_is_written_again(make_loop, epilogue, refusal):
+    job = make_loop(script(epilogue=epilogue))
+    job.attempt(kill_at=33)
+    second = job.attempt()
+    if refusal is None:
+        assert (second.code, second.resumed_at, job.differences()) == (0, SAVED, []), second.story()
+    else:
+        assert refusal in second.risks[0]
 
 
 def test_a_second_training_is_refused(make_loop):

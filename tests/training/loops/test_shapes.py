@@ -162,9 +162,43 @@ def test_an_epoch_function_in_another_module(make_loop, ranks, wrap, workers):
     assert make_loop(epochs(wrap, workers), MODULES, ranks=ranks).kill_and_resume() is None
 
 
-def test_a_result_that_no_variable_holds_is_refused(make_loop):
-    text = epochs().replace("means.append(train_one", "means.append(average[0].sum().item() + train_one")
-    assert "holds the result of another call" in make_loop(text, MODULES).attempt().risks[0]
+MANAGERS = """
+import contextlib, time
+
+@contextlib.contextmanager
+def timed(name):
+    began = time.time()
+    yield
+    print(name, time.time() - began)
+
+@contextlib.contextmanager
+def drift(tensor):
+    before = tensor.clone()
+    yield
+    print(tensor - before)
+
+class Drift(contextlib.nullcontext):
+    def __init__(self, tensor):
+        self.enter_result = self
+        self.before = tensor.clone()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("start", "named"),
+    [
+        ("means.append(average[0].sum().item() + ", "holds the result of another call"),
+        ("means.append(optimizer.param_groups[0]['lr'] + ", "holds optimizer.param_groups[0]['lr']"),
+        ("with managers.drift(average[0]):\n            means.append(", "context manager at train.py"),
+        ("with managers.Drift(average[0]):\n            means.append(", "context manager at train.py"),
+        ("with managers.timed('a'), managers.Drift(average[0]) as one:\n            means.append(epoch + ", None),
+    ],
+)
+def test_a_value_that_no_variable_holds_is_refused(make_loop, start, named):
+    text = epochs().replace("means.append(", start).replace("import fault", "import fault, managers")
+    risks = make_loop(text, MODULES | {"managers.py": MANAGERS}).attempt().risks
+    assert named in risks[0] if named else not risks
 
 
 def test_a_while_loop_with_an_endless_generator_and_an_iterator_that_it_replaces(make_loop):

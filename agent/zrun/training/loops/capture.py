@@ -29,6 +29,7 @@ from zrun.state.tensors.shards import is_sharded
 from zrun.training.loops import refusal
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.loops.resuming import choice, exits, plan
+from zrun.training.loops.resuming.changed_files import ChangedFiles
 from zrun.training.loops.resuming.files import Logs, PrologueWatch
 from zrun.training.loops.resuming.plan import Plan
 from zrun.training.loops.resuming.reentry import Reentry
@@ -76,10 +77,11 @@ class Capture:
     while the script is inside the nest, because the script may need their memory afterwards.
     """
 
-    def __init__(self, rank: RankContext, tracker: Tracker, logs: Logs, facts: plan.Start) -> None:
+    def __init__(self, rank: RankContext, tracker: Tracker, logs: Logs, files: ChangedFiles, facts: plan.Start) -> None:
         self.rank = rank
         self.tracker = tracker
         self.logs = logs
+        self.files = files
         self.passes = Passes(rank)
         self.reentry: Reentry | None = None
         self._start = facts
@@ -235,6 +237,8 @@ class Capture:
                 self._training.end_step()
         finally:
             if self._saver is not None:
+                if self._loop_state.was_taken:
+                    self.files.state_taken()
                 self._saver.depart()
             elif self._state is not None:
                 self._state.leave()
@@ -324,6 +328,7 @@ class Capture:
         self._sequence.saver.save_initial(None)
         saver.on_first_state = self._record_plan
         saver.start(components, self._plan.training)
+        self.files.begin(self._plan.training)
         self._stage = _Stage.SAVING
 
     def _attach(self, models: list[Any], optimizers: list[Any]) -> Components:
@@ -406,6 +411,8 @@ class Capture:
         self._sequence.continue_after(step)
         self._sequence.saver.save_initial(self._restored)
         saver.start(self._components, self._plan.training)
+        self.files.begin(self._plan.training)
+        self.files.resume(step, self.refuse)
         with self.tracker.paused():
             self._record_plan()
             self._steps.expect_after(step, self._saved["attempt"])
@@ -467,6 +474,8 @@ class Capture:
             return
         if self._stage is _Stage.REENTERING and self.reentry is not None:
             exits.end_before_resume(self.rank, error, has_begun=self.reentry.has_begun)
+        if (declined := self.files.explain(error)) is not None:
+            self.refuse(declined)
         self._leave(failed=isinstance(error, Exception))
         gc.callbacks.remove(self._collecting)
 
@@ -500,6 +509,7 @@ class Capture:
 
     def _switch_off(self) -> None:
         self._stage = _Stage.OFF
+        self.files.end()
         self._release(failed=False)
 
     def _refuse_while_healthy(self, declined: RefusalError) -> None:

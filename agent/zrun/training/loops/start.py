@@ -18,6 +18,7 @@ from zrun.formats.script_saves.ledger import Entry
 from zrun.training.loops import refusal
 from zrun.training.loops.refusal import REFUSED, RefusalError
 from zrun.training.loops.resuming import exits, plan, rewriting
+from zrun.training.loops.resuming.changed_files import ChangedFiles
 from zrun.training.loops.resuming.files import Logs
 from zrun.training.loops.script import frames
 from zrun.training.loops.script.nest import Nest
@@ -61,6 +62,7 @@ class Loops:
         rank = self._rank
         entry = self._agreed_entry(tracker)
         logs = Logs(tracker)
+        files = ChangedFiles(tracker)
         if entry is not None and rank.settings.committed is not None:
             # zrun's checkpoints are the loop's, and must not keep the script from being given its own.
             rank.settings = replace(rank.settings, committed=None)
@@ -71,7 +73,9 @@ class Loops:
             logs.preserve(tracker.entries, entry["attempt"])
             start = self._edit_loops(start, entry)
             tracker.handover.is_withheld = start.plan is not None
-        when_imported("torch", partial(self._install, tracker, logs, start))
+            if start.plan is not None:
+                files.protect(start.plan.training, entry["attempt"])
+        when_imported("torch", partial(self._install, tracker, logs, files, start))
 
     def _agreed_entry(self, tracker: Tracker) -> Entry | None:
         """Nodes may see different ledgers. A refusal on any of them counts."""
@@ -100,13 +104,15 @@ class Loops:
                 when_imported(module, partial(_edit_module, nest, module))
         return replace(start, plan=planned, nest=nest)
 
-    def _install(self, tracker: Tracker, logs: Logs, start: plan.Start, _torch: ModuleType) -> None:
+    def _install(
+        self, tracker: Tracker, logs: Logs, files: ChangedFiles, start: plan.Start, _torch: ModuleType
+    ) -> None:
         if self._rank.child:
             return
         try:
             from zrun.training.loops.capture import Capture
 
-            capture = Capture(self._rank, tracker, logs, start)
+            capture = Capture(self._rank, tracker, logs, files, start)
             capture.install()
             self._capture = capture
         except Exception as error:

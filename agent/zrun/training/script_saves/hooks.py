@@ -127,6 +127,8 @@ def _report(tracker: Tracker, event: str, args: tuple[Any, ...]) -> None:
 
 
 def _removed(tracker: Tracker, path: Path, *, is_tree: bool) -> None:
+    if tracker.before_removal is not None:
+        tracker.before_removal(path, is_tree)
     if (shielding := shield.current()) is not None:
         shielding.removing(path, is_tree=is_tree)
     if is_tree == path.is_dir():

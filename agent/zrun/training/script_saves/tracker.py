@@ -76,8 +76,11 @@ class Tracker:
         self._checkpoints = self.resumption.checkpoints
         self.open_save = OpenSave(rank)
         self.finished_saves = FinishedSaves()
-        self.before_change: Callable[[Path, Kind | None], object] | None = None
+        self.change_listeners: list[Callable[[Path, Kind | None], object]] = []
         """Called with each file or folder that is about to be written, replaced or deleted."""
+        self.before_read: Callable[[Path], object] | None = None
+        self.before_removal: Callable[[Path, bool], object] | None = None
+        """Called even if the path does not exist, and with whether a whole tree is to go."""
         self.ignored: list[Path] = []
         """Directories that zrun itself writes to."""
         self._saved_after: set[int] = set()
@@ -91,7 +94,7 @@ class Tracker:
 
     @property
     def awaits_read(self) -> bool:
-        return self.resumption.awaits_read
+        return self.resumption.awaits_read or self.before_read is not None
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -114,7 +117,13 @@ class Tracker:
     # File operations
 
     def read(self, path: Path) -> None:
+        if self.before_read is not None:
+            self.before_read(path)
         self.resumption.read(path)
+
+    def _before_change(self, path: Path, kind: Kind | None) -> None:
+        for listener in tuple(self.change_listeners):
+            listener(path, kind)
 
     def make_folder(self, path: Path) -> None:
         """A save may be cut off before its first file, and a script may take its empty directory for a checkpoint."""
@@ -128,8 +137,7 @@ class Tracker:
             self._append_part("made", path)
 
     def write(self, path: Path, kind: Kind, holds: Holds | None = None) -> None:
-        if self.before_change is not None:
-            self.before_change(path, kind)
+        self._before_change(path, kind)
         if (final := staging.final_name(path)) != path:
             path = final
             kind = kind or file_types.kind_of_name(final)
@@ -156,9 +164,8 @@ class Tracker:
     def move(self, source: Path, target: Path) -> None:
         if source == target or not source.exists():
             return
-        if self.before_change is not None:
-            self.before_change(source, None)
-            self.before_change(target, file_types.kind_of_name(target))
+        self._before_change(source, None)
+        self._before_change(target, file_types.kind_of_name(target))
         if (shielding := shield.current()) is not None:
             shielding.moving(source, target)
         known = target in self.earlier
@@ -184,8 +191,7 @@ class Tracker:
             )
 
     def remove(self, root: Path) -> None:
-        if self.before_change is not None:
-            self.before_change(root, None)
+        self._before_change(root, None)
         self._keep_last_healthy(root, in_place=False)
         for path in map(staging.final_name, _files(root)) if self.earlier or self._written else ():
             if path in self.earlier or path in self._written:

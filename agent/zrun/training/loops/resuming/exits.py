@@ -32,9 +32,7 @@ def refuse_resume(rank: RankContext, declined: RefusalError) -> NoReturn:
         _exit(rank, EndedByAgent())
     refusal.record(declined)
     error: BaseException = CheckpointError(
-        f"zrun does not resume the loop: {declined.reason}",
-        hint="the next attempt leaves the resume to the script",
-        code=ErrorCode.LOOP_REFUSED,
+        f"zrun does not resume the loop: {declined.reason}", code=ErrorCode.LOOP_REFUSED
     )
     try:
         refusal.report(rank, "zrun does not resume this loop", declined)

@@ -24,7 +24,7 @@ _MAX_LOGS: Final = 32
 _BLOCK_BYTES: Final = 1 << 20
 
 
-def _is_the_scripts(path: str) -> bool:
+def is_the_scripts(path: str) -> bool:
     folders = env.select((env.RUN_DIR, env.SPOOL_DIR, env.ATTEMPT_DIR, env.SHM_DIR, env.CHECKPOINT_DIR)).values()
     own = tuple(f"{name}/" for folder in folders for name in (folder, os.path.realpath(folder)))
     return not path.startswith(own) and not _NOT_THE_SCRIPTS.search(path)
@@ -32,15 +32,15 @@ def _is_the_scripts(path: str) -> bool:
 
 def _open_files() -> dict[Any, str]:
     """Return the path of each of the script's files that are open for adding to them."""
-    found = {buffer: _path_of(buffer) for buffer in script_logs.open_buffers()}
+    found = {buffer: path_of(buffer) for buffer in script_logs.open_buffers()}
     return {buffer: path for buffer, path in found.items() if path is not None}
 
 
-def _path_of(buffer: Any) -> str | None:
+def path_of(buffer: Any) -> str | None:
     if isinstance(buffer.name, int):
         return None
     path = os.path.abspath(os.fsdecode(buffer.name))  # noqa: PTH100 - as in Appends
-    return path if _is_the_scripts(path) else None
+    return path if is_the_scripts(path) else None
 
 
 class Logs:
@@ -59,7 +59,7 @@ class Logs:
 
     def _opened(self, buffer: Any) -> None:
         is_new = "a" in buffer.mode and len(self._appended) < _MAX_LOGS * _MAX_LOGS
-        if is_new and (path := _path_of(buffer)) is not None:
+        if is_new and (path := path_of(buffer)) is not None:
             self._appended.add(path)
 
     def set_up_ended(self) -> None:
@@ -120,10 +120,10 @@ class PrologueWatch:
         self._tracker = tracker
         self._nest = nest
         self._written: Path | None = None
-        tracker.before_change = self._before_change
+        tracker.change_listeners.append(self._before_change)
 
     def _before_change(self, path: Path, _kind: Kind | None) -> None:
-        if _is_the_scripts(str(path)) and self._nest.is_in_prologue(sys._getframe()):  # noqa: SLF001 - documented
+        if is_the_scripts(str(path)) and self._nest.is_in_prologue(sys._getframe()):  # noqa: SLF001 - documented
             self._written = path
 
     def report(self) -> None:
@@ -136,7 +136,8 @@ class PrologueWatch:
             self._tracker.rank.warn(f"{what}, so zrun would refuse a resume in this epoch; write it at the epoch's end")
 
     def end(self) -> None:
-        self._tracker.before_change = None
+        if self._before_change in self._tracker.change_listeners:
+            self._tracker.change_listeners.remove(self._before_change)
 
 
 class PrologueFiles:
@@ -155,13 +156,13 @@ class PrologueFiles:
         self._thread = threading.get_ident()
 
     def begin(self) -> None:
-        self._tracker.before_change = self._before_change
+        self._tracker.change_listeners.append(self._before_change)
         script_logs.listeners.append(self._mute)
         for buffer in _open_files():
             self._mute(buffer)
 
     def end(self) -> None:
-        self._tracker.before_change = None
+        self._tracker.change_listeners.remove(self._before_change)
         script_logs.listeners.remove(self._mute)
         for buffer, real in self._muted:
             if not buffer.closed:
@@ -171,7 +172,7 @@ class PrologueFiles:
         self._muted.clear()
 
     def _mute(self, buffer: Any) -> None:
-        path = _path_of(buffer)
+        path = path_of(buffer)
         if path is None or threading.get_ident() != self._thread or Path(os.path.realpath(path)) in self._created:
             return
         buffer.flush()
@@ -181,7 +182,7 @@ class PrologueFiles:
         os.close(nowhere)
 
     def _before_change(self, path: Path, kind: Kind | None) -> None:
-        if path in self._created or not _is_the_scripts(str(path)) or threading.get_ident() != self._thread:
+        if path in self._created or not is_the_scripts(str(path)) or threading.get_ident() != self._thread:
             return
         if path.is_file() or (path.is_dir() and any(one not in self._created for one in path.iterdir())):
             self._refuse(RefusalError(f"the start of the epoch runs again, and would replace or delete {path}"))

@@ -15,6 +15,7 @@ from zrun.training.attributes.attribute_values import find_class
 from zrun.training.audit import sources
 from zrun.training.audit.exemptions import Exemptions
 from zrun.training.loops.refusal import RefusalError
+from zrun.training.loops.resuming.changed_files import ChangedFiles
 from zrun.training.loops.resuming.files import Logs, PrologueFiles
 from zrun.training.loops.resuming.plan import Plan
 from zrun.training.loops.saving import passes, surroundings
@@ -55,6 +56,7 @@ class Host(Protocol):
     tracker: Tracker
     passes: Passes
     logs: Logs
+    files: ChangedFiles
 
     def choose_state(self, plan: Plan) -> Mapping[str, Any] | None:
         """Return the values of the state to resume from, or None if the script is to run on without one."""
@@ -175,6 +177,7 @@ class Reentry:
         return self._nest.levels[self._level].place
 
     def _choose(self) -> bool:
+        self._host.files.set_up_ended()
         saved = self._host.choose_state(self._plan)
         self.is_over = saved is None
         self._saved = saved or {}
@@ -351,6 +354,7 @@ class Reentry:
         history.large.changed = set(self._facts.changed_large)
         self._state.read_checkpoint = self._facts.read_checkpoint
         host.on_all_ranks(True)
+        host.files.put_back()
         host.logs.set_up_ended()
         host.logs.put_back(self._facts.logs)
         feeders = self._feeders or Feeders(frame)

@@ -3,12 +3,11 @@
 import ast
 import sys
 from collections.abc import Callable, Collection, Iterable
-from itertools import islice
 from types import CodeType, FrameType
-from typing import Any, Final
+from typing import Final
 
 from zrun.training.loops.refusal import RefusalError
-from zrun.training.loops.script import frames, syntax
+from zrun.training.loops.script import frames, pending, syntax
 from zrun.training.loops.script.nest import Level, Nest
 from zrun.training.loops.script.own_code import OwnCode
 from zrun.worker.process.own_modules import is_user_module
@@ -87,22 +86,10 @@ def _check(nest: Nest, stack: list[FrameType]) -> None:
         if is_import or frames.is_generator_frame(frame):
             place = syntax.describe_line(frame.f_code.co_filename, frame.f_lineno)
             raise RefusalError(f"{place} trains {'during an import' if is_import else 'inside a generator'}")
-    for depth in range(nest.levels[0].depth, len(stack) - 1):
-        source, statement = nest.calls[depth]
-        if _has_called_before(stack[depth], statement):
-            place = syntax.describe_line(source.file, statement.lineno)
-            raise RefusalError(f"{place} holds the result of another call while it trains; assign that to a variable")
+    pending.check(nest, stack)
     for number, level in enumerate(nest.levels):
         if problem := _find_obstacle(nest, number):
             raise RefusalError(f"the loop at {level.place} {problem}")
-
-
-def _has_called_before(frame: FrameType, statement: ast.stmt) -> bool:
-    """Whether a call has ended before the current one began. Its result would be computed again, from later weights."""
-    positions: Iterable[tuple[Any, ...]] = getattr(frame.f_code, "co_positions", tuple)()
-    line, _, column, _ = next(islice(positions, frame.f_lasti // 2, None), (None,) * 4)
-    calls = (node for node in ast.walk(statement) if isinstance(node, ast.Call))
-    return any((syntax.last_line(call), call.end_col_offset or 0) <= (line or 0, column or 0) for call in calls)
 
 
 def _find_obstacle(nest: Nest, number: int) -> str | None:
@@ -120,6 +107,9 @@ def _find_obstacle(nest: Nest, number: int) -> str | None:
     changed = (header.variables & (assigned | targets)) | (header.attributes & {node.attr for node in stored})
     if number and changed:
         return f"changes {min(changed)}, on which its header depends"
+    is_outer = number + 1 < len(nest.levels)
+    if is_outer and header.generators and header.calls.isdisjoint({"enumerate", "zip"}):
+        return f"draws from {min(header.generators)}(); assign that to a variable, and use enumerate()"
     return header.obstacle(is_outermost=not number)
 
 

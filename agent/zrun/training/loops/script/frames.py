@@ -7,7 +7,7 @@ import inspect
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from types import CodeType, FrameType
+from types import CodeType, FrameType, FunctionType
 from typing import Any, Final
 
 from zrun.training.loops.refusal import RefusalError
@@ -16,6 +16,7 @@ from zrun.worker import script
 
 PYTHONS: Final = ((3, 11), (3, 12), (3, 13), (3, 14))
 """On 3.10, a trace function cannot read a frame's variables without keeping them alive."""
+_CONSTANTS: Final = frozenset({type(None), bool, int, float, str})
 _COPIES_VARIABLES: Final = sys.version_info < (3, 13)
 """`f_locals` is a copy that the frame keeps, and that `locals()` returns too."""
 
@@ -33,17 +34,38 @@ class Scope:
     """Of a suspended generator."""
 
 
-def scope_of_class(kind: type) -> Scope:
-    """Return the data attributes of a class."""
+def data_of_class(kind: type) -> dict[str, Any]:
+    """Return the attributes of a class other than its methods and properties."""
     members = vars(kind).items()
     data = {name: one for name, one in members if not is_special(name) and not hasattr(type(one), "__get__")}
     data.pop("_abc_impl", None)
-    return Scope(f"{kind.__module__}.{kind.__qualname__}", data, functools.partial(_assign_to_class, kind))
+    return data
+
+
+def scope_of_class(kind: type) -> Scope:
+    """Return the data of a class, and those of its methods that may have state of their own."""
+    variables = data_of_class(kind)
+    for name, member in vars(kind).items():
+        method: Any = member.fget if type(member) is property else member
+        method = method.__func__ if type(method) in {staticmethod, classmethod} else method
+        if name not in variables and not name.startswith("__annotat") and _may_have_state(method):
+            variables[f"{name}[method]"] = method
+    return Scope(f"{kind.__module__}.{kind.__qualname__}", variables, functools.partial(_assign_to_class, kind))
+
+
+def _may_have_state(method: Any) -> bool:
+    if type(method) is not FunctionType:
+        is_python_descriptor = type(getattr(type(method), "__get__", None)) is FunctionType
+        return is_python_descriptor or hasattr(type(method), "cache_info")
+    defaults = (*(method.__defaults__ or ()), *(method.__kwdefaults__ or {}).values())
+    has_objects = any(type(one) not in _CONSTANTS for one in defaults)
+    return has_objects or bool(vars(method)) or not {"__class__"}.issuperset(method.__code__.co_freevars)
 
 
 def _assign_to_class(kind: type, changes: dict[str, Any]) -> None:
     for name, value in changes.items():
-        setattr(kind, name, value)
+        if not name.endswith("]"):
+            setattr(kind, name, value)
 
 
 def check_python() -> None:

@@ -29,6 +29,8 @@ class Header:
     attributes: frozenset[str]
     """Also constant keys."""
     calls: frozenset[str]
+    generators: frozenset[str]
+    """Those of the calls that are the script's own generator functions."""
     shared: frozenset[str]
     """The variables that some function of the file assigns from outside their scope."""
 
@@ -48,12 +50,15 @@ def read_header(source: Source, loop: ast.For, texts: Mapping[str, str], *, is_o
     """
     nodes = list(_relevant(loop.iter, skips_start=is_outermost))
     variables = {node.id for node in nodes if isinstance(node, ast.Name)}
-    calls = {_name_of_call(node) for node in nodes if isinstance(node, ast.Call)}
+    calls = {name_of_call(node) for node in nodes if isinstance(node, ast.Call)}
+    direct = {name_of_call(call) for call in (loop.iter, *getattr(loop.iter, "args", ())) if isinstance(call, ast.Call)}
+    is_consumed = not direct.isdisjoint({"list", "sorted", "tuple"})
+    generators = {one.name for one in find_functions(direct, texts) if yields(one) and not is_consumed}
     followed: set[str] = set()
     for _ in range(_CALL_DEPTH):
         names = variables | {node.attr for node in nodes if isinstance(node, ast.Attribute)}
         names |= {"__len__"} if "len" in names else set()
-        for function in _find_functions(names - followed, texts):
+        for function in find_functions(names - followed, texts):
             inside = _evaluated_once(function)
             arguments = {node.arg for node in ast.walk(function.args) if isinstance(node, ast.arg)}
             own = syntax.stored_names(function.body) | arguments
@@ -63,13 +68,11 @@ def read_header(source: Source, loop: ast.For, texts: Mapping[str, str], *, is_o
     attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
     keys = (node.slice for node in nodes if isinstance(node, ast.Subscript))
     attributes |= {str(key.value) for key in keys if isinstance(key, ast.Constant)}
-    calls |= set(filter(DRAWS.fullmatch, (_name_of_call(node) for node in nodes if isinstance(node, ast.Call))))
-    declarations = (node for node in ast.walk(source.tree) if isinstance(node, (ast.Global, ast.Nonlocal)))
-    shared = {name for node in declarations for name in node.names}
-    return Header(frozenset(variables), frozenset(attributes), frozenset(calls), frozenset(shared))
+    calls |= set(filter(DRAWS.fullmatch, (name_of_call(node) for node in nodes if isinstance(node, ast.Call))))
+    return Header(frozenset(variables), frozenset(attributes), frozenset(calls), frozenset(generators), source.shared)
 
 
-def _find_functions(names: set[str], texts: Mapping[str, str]) -> Iterator[ast.FunctionDef]:
+def find_functions(names: set[str], texts: Mapping[str, str]) -> Iterator[ast.FunctionDef]:
     for file, text in texts.items():
         if any(f"def {name}(" in text for name in names):
             functions = (node for node in ast.walk(syntax.source_of(file).tree) if isinstance(node, ast.FunctionDef))
@@ -78,7 +81,7 @@ def _find_functions(names: set[str], texts: Mapping[str, str]) -> Iterator[ast.F
 
 def _evaluated_once(function: ast.FunctionDef) -> list[ast.AST]:
     """A generator's variables are restored, but not the iterators of its own loops."""
-    if not _yields(function):
+    if not yields(function):
         return list(ast.walk(function))
     return [node for loop in ast.walk(function) if isinstance(loop, ast.For) for node in ast.walk(loop.iter)]
 
@@ -88,17 +91,17 @@ def _relevant(node: ast.AST, *, skips_start: bool) -> Iterator[ast.AST]:
         return
     yield node
     children = list(ast.iter_child_nodes(node))
-    if skips_start and isinstance(node, ast.Call) and _name_of_call(node) in {"range", "trange"} and node.args[1:]:
+    if skips_start and isinstance(node, ast.Call) and name_of_call(node) in {"range", "trange"} and node.args[1:]:
         children.remove(node.args[0])
     for child in children:
         yield from _relevant(child, skips_start=skips_start)
 
 
-def _name_of_call(call: ast.Call) -> str:
+def name_of_call(call: ast.Call) -> str:
     return ast.unparse(call.func).rpartition(".")[2]
 
 
-def _yields(statement: ast.stmt) -> bool:
+def yields(statement: ast.stmt) -> bool:
     return any(isinstance(node, (ast.Yield, ast.YieldFrom)) for node in ast.walk(statement))
 
 
@@ -144,7 +147,7 @@ def _carries_variables(code: CodeType) -> bool:
     function = syntax.source_of(code.co_filename).scope_of(code)
     if not isinstance(function, ast.FunctionDef):
         return code.co_name != "<genexpr>"
-    later = list(itertools.dropwhile(lambda statement: not _yields(statement), function.body))
+    later = list(itertools.dropwhile(lambda statement: not yields(statement), function.body))
     nodes = [node for statement in later for node in ast.walk(statement)]
     counters = syntax.stored_names(node.target for node in nodes if isinstance(node, ast.For))
     computed = syntax.stored_names(later) - counters

@@ -130,7 +130,8 @@ _flow_of: Final = functools.cache(_Flow)
 def live_at(code: CodeType, file: str, line: int, top_of: syntax.Loop | None = None) -> Names | None:
     """Return the live variables of a frame within `line`, or before the body of the loop `top_of`. None means all.
 
-    Those in the headers of the enclosing loops are among them, because a resume evaluates the headers again.
+    Those in the headers of the enclosing loops are among them, because a resume evaluates the headers again. So
+    are those of the enclosing `with` statements, whose objects have yet to be exited.
     """
     try:
         source = syntax.source_of(file)
@@ -148,6 +149,8 @@ def live_at(code: CodeType, file: str, line: int, top_of: syntax.Loop | None = N
     live = {*code.co_cellvars, *code.co_freevars}
     live.update(*(flow.live[statement] for statement in current))
     live |= reads(*map(syntax.header_of, syntax.loops_at(scope, line)))
+    managers = [item for one in syntax.statements_at(scope, line) if isinstance(one, ast.With) for item in one.items]
+    live |= reads(*(item.context_expr for item in managers)) | _bound(item.optional_vars for item in managers)
     if scope is source.tree:
         live |= source.globals_of_functions
     return frozenset(live) if current and _REFLECTION.isdisjoint(live) else None

@@ -1,6 +1,7 @@
 """Tells the script's code from that of its libraries."""
 
 import functools
+import re
 import sys
 from pathlib import Path
 from types import FrameType, ModuleType
@@ -32,6 +33,11 @@ class OwnCode:
         """Return the text of each file, as it was when first asked for."""
         files = (file_of(name) for name in ("__main__", *self.modules()))
         return {file: _read(file) for file in files if file is not None and file.endswith(".py")}
+
+    @functools.cached_property
+    def words(self) -> frozenset[str]:
+        """All that occur in the files. Ask once the script has imported its modules."""
+        return frozenset(word for text in self.texts().values() for word in re.findall(r"\w+", text))
 
     def may_iterate_over(self, name: str) -> bool:
         """Whether the order of a set with this name may matter. It does not if the script only fills and asks it."""

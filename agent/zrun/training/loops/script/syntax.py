@@ -52,6 +52,12 @@ class Source:
             names.update(symbol.get_name() for symbol in table.get_symbols() if symbol.is_global())
         return frozenset(names)
 
+    @functools.cached_property
+    def shared(self) -> frozenset[str]:
+        """The variables that some function of the file may assign from outside their scope."""
+        declarations = (node for node in ast.walk(self.tree) if isinstance(node, (ast.Global, ast.Nonlocal)))
+        return frozenset(name for node in declarations for name in node.names)
+
     def may_iterate_over(self, name: str) -> bool:
         """Whether the file uses a variable or attribute with this name in a way that could show a set's order."""
         return any(

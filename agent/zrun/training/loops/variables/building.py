@@ -137,6 +137,10 @@ def set_content(node: Node, value: Any) -> None:
     kind = node["kind"]
     content: Any = node.get("content")
     if kind == Kind.RANDOM:
+        for seed in content[2:]:
+            bits = value.bit_generator
+            with suppress(ValueError, TypeError):  # before NumPy 2
+                bits.__setstate__((bits.state, type(bits.seed_seq)(**seed)))
         worker_generators.write(value, worker_generators.State(bytes.fromhex(content[0]), content[1]))
     elif kind == Kind.SET and isinstance(value, set):
         saved = dict.fromkeys(map(atoms.decode, content))

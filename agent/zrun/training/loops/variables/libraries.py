@@ -90,10 +90,6 @@ class LibraryGlobals:
         self._own = own
         self._first: dict[str, Any] = {}
 
-    @functools.cached_property
-    def _words(self) -> frozenset[str]:
-        return frozenset(word for text in self._own.texts().values() for word in re.findall(r"\w+", text))
-
     def check(self, saved: Collection[Any]) -> None:
         """Raise RefusalError if one has changed. `saved` has the objects of the script's own graph."""
         scan = _Scan(saved)
@@ -105,20 +101,20 @@ class LibraryGlobals:
     def _roots(self) -> Iterator[tuple[str, Any]]:
         for name, module in list(sys.modules.items()):
             package = name.partition(".")[0]
-            if package not in self._words or self._own.has(name):
+            if package not in self._own.words or self._own.has(name):
                 continue
             members = dict(dict_of(module))
             if views.is_plain_library(name):
                 yield from _data_of_module(name, members)
             elif name == package:
-                named = self._words.intersection(members)
+                named = self._own.words.intersection(members)
                 yield from ((f"{name}.{key}", members[key]) for key in named if type(members[key]) in SCALARS)
 
 
 def _data_of_module(module: str, members: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     for name, value in members.items():
         if issubclass(type(value), type) and vars(value).get("__module__") == module:
-            data = frames.scope_of_class(value).variables
+            data = frames.data_of_class(value)
             yield from ((f"{module}.{name}.{key}", one) for key, one in data.items())
         elif _is_data(value) and not frames.is_special(name):
             yield f"{module}.{name}", value

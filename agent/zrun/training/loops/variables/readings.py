@@ -3,6 +3,7 @@
 import functools
 import re
 import signal
+from collections import Counter
 from typing import Final
 
 from zrun.training.attributes.clocks import Clocks
@@ -41,11 +42,18 @@ class VariableClocks(Clocks):
 
 
 def names_in_signal_handlers(own: OwnCode) -> set[str]:
-    """Return the names that the script's signal handlers use. A restored flag would end the next attempt at once."""
+    """Return the names that only the script's signal handlers set. A restored flag would end the next attempt."""
+    codes = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
+    texts = own.texts()
     names: set[str] = set()
-    for number in signal.valid_signals():
-        handler = signal.getsignal(number)
-        code = getattr(handler, "__code__", None)
-        if code is not None and own.has(str(handler.__module__)):
+    inside: Counter[str] = Counter()
+    for code in codes:
+        if code is not None and code.co_filename in texts:
             names.update(code.co_names, code.co_freevars, (one for one in code.co_consts if isinstance(one, str)))
-    return names
+            last = max(line or 0 for _, _, line in code.co_lines())
+            inside += _raised_in("\n".join(texts[code.co_filename].splitlines()[code.co_firstlineno - 1 : last]))
+    return names - set(_raised_in("\n".join(texts.values())) - inside) if names else names
+
+
+def _raised_in(text: str) -> Counter[str]:
+    return Counter(name for name, value in _ASSIGNMENT.findall(text) if not value.startswith(("False", "None")))

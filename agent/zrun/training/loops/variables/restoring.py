@@ -9,8 +9,9 @@ import itertools
 import os
 import sys
 from collections import OrderedDict, deque
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NoReturn, Protocol
 
@@ -331,7 +332,7 @@ class Restorer:
         elif kind == Kind.LIST and (items := self._resolve_items(node, view)) is not None:
             base: Any = deque if isinstance(value, deque) else list
             if not _are_same(view.items, items):
-                if paired is value:
+                if paired is value and not any(map(graph.is_node, node.get("items", ()))):
                     self._note_content(node)
                 base.clear(value)
                 base.extend(value, items)

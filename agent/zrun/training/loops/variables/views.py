@@ -10,6 +10,7 @@ import functools
 import gc
 import io
 import itertools
+import json
 import operator
 import random
 import re
@@ -167,10 +168,7 @@ class Viewer:
         if kind in {FunctionType, MethodType, BuiltinFunctionType, functools.partial} or caches.is_cache(kind):
             return self._of_callable(value)
         if is_generator(value) and not issubclass(kind, random.SystemRandom):
-            state = worker_generators.read(value)
-            bits = getattr(value, "bit_generator", value)
-            shape = [*name_of(kind), type(bits).__name__, str(getattr(value, "device", ""))]
-            return View(Kind.RANDOM, shape, [state.words.hex(), state.rest], members=_attributes(value))
+            return self._of_random(value)
         if kind is GeneratorType:
             return _of_generator(value)
         if issubclass(kind, _BaseDataLoaderIter):
@@ -180,6 +178,16 @@ class Viewer:
         if issubclass(kind, io.IOBase) and not self._own.has(kind.__module__):
             return _of_file(value)
         return _of_library_value(value) or self._of_instance(value)
+
+    def _of_random(self, value: Any) -> View:
+        state = worker_generators.read(value)
+        content = [state.words.hex(), state.rest]
+        bits = getattr(value, "bit_generator", value)
+        seed = getattr(getattr(bits, "seed_seq", None), "state", None)
+        if seed is not None and (seed["n_children_spawned"] or "spawn" in self._own.words):
+            content.append(json.loads(json.dumps(seed, default=lambda one: one.tolist())))  # NumPy spawns from it
+        shape = [*name_of(type(value)), type(bits).__name__, str(getattr(value, "device", ""))]
+        return View(Kind.RANDOM, shape, content, members=_attributes(value))
 
     def _of_memory(self, value: Any) -> View:
         if isinstance(value, torch.UntypedStorage):
@@ -407,8 +415,9 @@ def _of_file(value: Any) -> View:
     name = getattr(value, "name", None)
     if not isinstance(name, str) or name.startswith(("<", "/dev/")):
         return View(Kind.FIXED, "stream")
-    if not value.readable():
-        return View(Kind.LOG, "b" if not isinstance(value, io.TextIOBase) else "", name)
+    is_for_writing = value.writable() and "r" not in getattr(value, "mode", "")
+    if is_for_writing or not value.readable():
+        return View(Kind.LOG, "+" * value.readable() + "b" * (not isinstance(value, io.TextIOBase)), name)
     try:
         return View(Kind.INPUT, name, value.tell())
     except OSError:
