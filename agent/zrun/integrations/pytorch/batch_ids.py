@@ -31,7 +31,8 @@ from zrun.worker.rank.context import RankContext
 _MAX_AHEAD: Final = 2
 _MAX_PARTS: Final = 1024
 """A script that reads more batches in a row skips them."""
-_CALLER_DEPTH: Final = 8
+_CALLER_DEPTH: Final = 32
+"""A captured loop reads its skipped batches from deep inside zrun."""
 _LEADS: Final = {
     ("accelerate.data_loader", "__iter__"): 1,
     ("accelerate.data_loader", "_fetch_batches"): _MAX_AHEAD + 1,  # reads for all ranks, so no batch is named
