@@ -24,7 +24,7 @@ saved, but gets a digest (variables/bulk.py).
 as its first statement (resuming/rewriting.py). The set-up runs as usual, and `enumerate`, tqdm and the like advance by
 themselves (resuming/reentry.py). The variables are put back before and after the *prologue*, which is the code between
 an outer loop's top and the next loop, so that `lr *= 0.5` counts once (variables/restoring.py). The prologue may change
-no file (resuming/files.py).
+no file (resuming/files.py), and the loop may read none that is newer than the state (resuming/changed_files.py).
 
 **Checking.** A resume is exact or *refused*:
 

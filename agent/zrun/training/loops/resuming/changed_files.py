@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
 
+from zrun.formats.script_saves.file_types import Kind
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.loops.resuming.files import is_the_scripts, path_of
 from zrun.training.script_saves.tracker import Tracker
@@ -23,7 +24,7 @@ from zrun.worker.process import script_logs
 _CHANGED: Final = "loop-file"
 """A ledger event: the loop has changed this file `after` the state of that step. `at` is None if it only adds to it."""
 _MAX_FILES: Final = 256
-"""Between two states."""
+"""Between two states, besides checkpoints."""
 
 
 class _Ahead(NamedTuple):
@@ -66,15 +67,17 @@ class ChangedFiles:
         self._id = None
         self._forget_ahead()
 
-    def _record(self, path: Path, _kind: object) -> None:
-        self._append(path, self._recorded, self._training.step)
+    def _record(self, path: Path, kind: Kind | None) -> None:
+        if kind or len(self._recorded) < _MAX_FILES:
+            self._append(path, self._recorded, self._training.step)
 
     def _record_log(self, buffer: Any) -> None:
-        if self._id is not None and "a" in buffer.mode and (name := path_of(buffer)) is not None:
+        is_wanted = self._id is not None and "a" in buffer.mode and len(self._appended) < _MAX_FILES
+        if is_wanted and (name := path_of(buffer)) is not None:
             self._append(Path(name), self._appended, None)
 
     def _append(self, path: Path, known: set[Path], step: int | None) -> None:
-        is_new = self._id is not None and path not in known and len(known) < _MAX_FILES
+        is_new = self._id is not None and path not in known
         if is_new and is_the_scripts(str(path)) and not self._tracker.rank.child:
             known.add(path)
             with self._tracker.paused():
@@ -128,7 +131,7 @@ class ChangedFiles:
 
     def _before_read(self, path: Path) -> None:
         if self._refuse is not None and any(map(self._is_ahead, (path, path.parent))):
-            self._refuse(RefusalError(f"the loop reads {path}, which was changed after zrun's state", lasting=False))
+            self._refuse(RefusalError(f"the loop reads {path}, which was changed after zrun's state"))
         if all(self._training.step > ahead.step for ahead in self._ahead.values()):
             self._forget_ahead()
 
@@ -147,7 +150,7 @@ class ChangedFiles:
         named = Path(error.filename).resolve()
         if not any(path.is_relative_to(named) and self._is_ahead(path) for path in self._ahead):
             return None
-        return RefusalError(f"the loop fails at {named}, which was changed after zrun's state", lasting=False)
+        return RefusalError(f"the loop fails at {named}, which was changed after zrun's state")
 
 
 def _version_of(path: Path) -> tuple[int, int] | None:

@@ -415,7 +415,7 @@ def _of_file(value: Any) -> View:
     name = getattr(value, "name", None)
     if not isinstance(name, str) or name.startswith(("<", "/dev/")):
         return View(Kind.FIXED, "stream")
-    is_for_writing = value.writable() and "r" not in getattr(value, "mode", "")
+    is_for_writing = value.writable() and "r" not in str(getattr(value, "mode", ""))
     if is_for_writing or not value.readable():
         return View(Kind.LOG, "+" * value.readable() + "b" * (not isinstance(value, io.TextIOBase)), name)
     try:
