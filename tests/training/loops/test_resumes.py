@@ -238,6 +238,7 @@ def test_what_the_loop_has_deleted_after_the_state_can_be_deleted_again(make_loo
     [
         ("if epoch: data.scale += torch.load('a.pt') / 99\ntorch.save(step, 'a.pt')", "the loop reads"),
         ("torch.save(step, 'a.pt')\ndata.scale += torch.load('a.pt') / 99", None),
+        ("try: open('sign')\nexcept OSError: open('sign', 'w').close(); os.remove('sign')", None),
         ("os.mkdir(str(epoch)); torch.save(step, f'{epoch}/a.pt')", "the loop fails at"),
     ],
 )

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
 
 from zrun.formats.script_saves.file_types import Kind
+from zrun.training.audit.exemptions import Exemptions
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.loops.resuming.files import is_the_scripts, path_of
 from zrun.training.script_saves.tracker import Tracker
@@ -130,7 +131,9 @@ class ChangedFiles:
         return ahead is not None and self._training.step <= ahead.step and ahead.version == _version_of(path)
 
     def _before_read(self, path: Path) -> None:
-        if self._refuse is not None and any(map(self._is_ahead, (path, path.parent))):
+        """A read of a deleted file fails by itself. A script that expects that is only waiting for a sign."""
+        is_wrong = any(map(self._is_ahead, (path, path.parent))) and path.exists()
+        if is_wrong and self._refuse is not None and not Exemptions().covers(path.name):
             self._refuse(RefusalError(f"the loop reads {path}, which was changed after zrun's state"))
         if all(self._training.step > ahead.step for ahead in self._ahead.values()):
             self._forget_ahead()
