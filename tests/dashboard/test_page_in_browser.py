@@ -47,6 +47,11 @@ def test_a_headline_is_split_and_not_repeated(show: Show, open_page: Open) -> No
         "/srv/toy.py:27, step 6, batch e0-s000006-6aba46a7",
     ]
     assert page.evaluate(read, ["splitHeadline", "node a was lost (no lease)"]) == ["node a was lost (no lease)", ""]
+    hang = "rank 0 stopped by a signal (phase step, step 9); 1 of 2 ranks in all_reduce #4 (at train.py:37)"
+    assert page.evaluate(read, ["splitHeadline", hang]) == [
+        "rank 0 stopped by a signal; 1 of 2 ranks in all_reduce #4 (at train.py:37)",
+        "phase step, step 9",
+    ]
     reason = f"the job ended FAILED: {headline}: the same failure twice ({headline})"
     assert page.evaluate(read, ["withoutHeadline", reason, headline]) == "the job ended FAILED: the same failure twice"
     assert (

@@ -8,6 +8,7 @@ import { address, jobHistory, series } from "./store.js";
 import { number } from "./format.js";
 
 const HEIGHT = 92;
+const TICK_SPACE = 14; // a quarter of the plot, so that any range gets two ticks
 const DEFAULT_CHARTS = 2;
 export const FONT = "11px Inter, system-ui, sans-serif";
 export const dark = matchMedia("(prefers-color-scheme: dark)");
@@ -19,7 +20,7 @@ export function Charts({ scale, usage }) {
   if (!charts.length) return html`<p class="quiet-line">${usage ? "No use of memory or GPUs has been recorded." : "Step time and loss appear with the first steps."}</p>`;
   const rest = usage ? [] : charts.slice(DEFAULT_CHARTS);
   return html`${charts.slice(0, all || usage ? charts.length : DEFAULT_CHARTS).map((chart) => html`<${Strip} key=${chart.id} chart=${chart} scale=${scale} />`)}
-    ${rest.length > 0 && html`<button type="button" class="more" onClick=${() => showAll(!all)}>${all ? "Fewer metrics" : `${rest.length} more: ${rest.slice(0, 4).map(({ label }) => label).join(", ")}`}</button>`}`;
+    ${rest.length > 0 && html`<button type="button" class="more" onClick=${() => showAll(!all)}>${all ? "Fewer metrics" : `${rest.length} more: ${rest.slice(0, 4).map(({ label }) => label).join(", ")}${rest.length > 4 ? ", …" : ""}`}</button>`}`;
 }
 
 function Strip({ chart, scale }) {
@@ -73,7 +74,7 @@ function plotOptions(chart, now, onCursor) {
     },
     axes: [
       { show: false },
-      { size: LEFT, gap: 3, font: FONT, stroke: ink, ticks: { show: false, size: 0 }, grid: { stroke: hair, width: 1 }, space: 24, ...ticksFor(chart), values: (u, all) => all.map((one) => chart.format(one)) },
+      { size: LEFT, gap: 3, font: FONT, stroke: ink, ticks: { show: false, size: 0 }, grid: { stroke: hair, width: 1 }, space: TICK_SPACE, ...ticksFor(chart), values: (u, all) => all.map((one) => chart.format(one)) },
     ],
     series: [{}, { stroke: curve, width: 1.5, points: { show: (u) => u.data[0].length < 3 }, spanGaps: false }],
     cursor: { y: false, drag: { x: false, y: false }, sync: { key: "zrun" }, points: { size: 6 } },

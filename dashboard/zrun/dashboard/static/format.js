@@ -66,11 +66,13 @@ const ESCAPES = /\x1b\[[0-9;?]*[ -/]*[@-~]|\x1b\][^\x07\x1b]*(\x07|\x1b\\)|[\x00
 /** Removes ANSI escapes and other control characters. */
 export const plain = (text) => String(text ?? "").replace(ESCAPES, "");
 
-/** Splits "rank 0: ValueError: … (data.py:10, step 6)" into [cause, location]. */
+/** Splits "rank 0: ValueError: … (data.py:10, step 6)" into [cause, location]. A hang's location may be in the middle. */
 export function splitHeadline(headline) {
   const text = plain(headline);
   const found = /^(.+) \(([^()]*\b(?:steps? \d|batch |phase )[^()]*)\)$/s.exec(text);
-  return found ? [found[1], found[2]] : [text, ""];
+  if (found) return [found[1], found[2]];
+  const hang = /^(.+?) \((phase [^()]*)\)(; .+)$/s.exec(text);
+  return hang ? [hang[1] + hang[3], hang[2]] : [text, ""];
 }
 
 /** Removes the headline from a text that is displayed next to it. */
