@@ -3,6 +3,7 @@
 test_python_choice.py has the rules' other cases, without installing anything.
 """
 
+import importlib.metadata
 import json
 import os
 import pwd
@@ -11,7 +12,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import tomllib
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -72,7 +73,9 @@ class User:
 
     def ranks_in(self, output):
         """Return the number of ranks that have run probe.py. Fail unless all had the training environment alone."""
-        found = re.findall(r"prefix=.*", output)
+        found = re.findall(
+            r"^(?:\[rank 0\] )?(prefix=.*)", output, re.MULTILINE
+        )  # a verdict repeats lines, but indents them
         assert set(found) == {f"prefix={self.train} leaked=[] root=False"}, output
         return len(found)
 
@@ -120,17 +123,21 @@ def by_uv(user):
 
 @pytest.fixture(scope="module")
 def by_pipx(user):
-    """With a torch of its own, so that a job would succeed on the wrong Python too. It is lent, to save the download."""
-    project = tomllib.loads((wheel_job.ROOT / "pyproject.toml").read_text())["project"]
-    others = [requirement for requirement in project["dependencies"] if not requirement.startswith("torch")]
-    (user.home / "others.txt").write_text("\n".join(others))
-    user.run("""
+    """pipx insists on a torch. To save the download, it gets a wheel that lends it the training environment's."""
+    version = importlib.metadata.version("torch").partition("+")[0]
+    (user.home / "lent").mkdir()
+    wheel = user.home / f"lent/torch-{version}-py3-none-any.whl"
+    with zipfile.ZipFile(wheel, "w") as files:
+        files.writestr("torch.pth", f"{wheel_job.site_of(user.train / 'bin/python')}\n")
+        files.writestr(
+            f"torch-{version}.dist-info/METADATA", f"Metadata-Version: 2.1\nName: torch\nVersion: {version}\n"
+        )
+        files.writestr(f"torch-{version}.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
+        files.writestr(f"torch-{version}.dist-info/RECORD", "")
+    user.run(f"""
         export PIPX_HOME=~/pipx PIPX_BIN_DIR=~/pipx-bin PIPX_DEFAULT_BACKEND=pip
-        installers/bin/pipx install --quiet --pip-args=--no-deps ./*.whl
-        installers/bin/pipx runpip zrun install --quiet --no-compile -r others.txt
+        installers/bin/pipx install --quiet --preinstall {wheel} --pip-args=--no-compile ./*.whl
     """)
-    site = wheel_job.site_of(user.home / "pipx/venvs/zrun/bin/python")
-    (site / "torch.pth").write_text(f"{wheel_job.site_of(user.train / 'bin/python')}\n")
     return user.home / "pipx-bin/zrun"
 
 
