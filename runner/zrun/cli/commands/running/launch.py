@@ -176,6 +176,7 @@ def launch(
             *(["--agent-zrun", agent_zrun] if agent_zrun else []),
             *(["--run-dir", str(run_dir.absolute())] if run_dir else []),
         )
+        inherited.print_python(spec_to_dict(spec))  # the batch script inherits this PATH
         asked = RenderRequest(spec, file.absolute(), find_executable(), again, arguments)
         return submit(asked, choose_runs_folder(file.absolute().parent, run_dir), detach=detach, as_json=as_json)
     spec = inherited.inherit_non_utf8(spec)
