@@ -116,14 +116,14 @@ for batch in torch.utils.data.DataLoader(Rows(), 4, num_workers=1):
 
 
 def test_incidents_logs_and_the_command_agree(make_job):
-    job = make_job("train.py", nproc=1, restart="max_restarts: 2")
+    job = make_job("train.py", nproc=1, restart="max_restarts: 2", extra="data: {quarantine_after: 0}\n")
     (job.folder / "train.py").write_text(BAD_SAMPLE)
     assert job.run() != 0, job.story()
     incidents = job.verdict["incidents"]
     (batch,) = {incident["batch"] for incident in incidents}
     assert len(incidents) > 1
     assert f"step 4, batch {batch}, sample 13)" in incidents[0]["headline"]
-    assert not job.verdict["quarantined"], "zrun cannot skip a batch of this script"
+    assert not job.verdict["quarantined"], "no sample is replaced under quarantine_after: 0"
     assert f"rank 0, {batch}: 12, 13, 14, 15" in job.zrun("batches", "--id", batch).stdout
     (line,) = [line for line in job.log_lines(1, 0) if line["msg"] == "trained on 4 5 6 7"]
     second = json.loads(job.zrun("batches", "--step", "2", "--json").stdout)
