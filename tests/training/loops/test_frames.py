@@ -2,6 +2,7 @@
 
 import builtins
 import gc
+import subprocess
 import sys
 import tempfile
 import textwrap
@@ -211,12 +212,18 @@ def test_edited_loops_skip_to_a_pass_and_keep_their_lines():
         return level == 0 and frames.variables_of(frame)["epoch"] < 2
 
     hooks = SimpleNamespace(enter=entered.append, over=lambda _, items: items, skips=skips, leave=lambda _: None)
+    hooks.awaits = lambda _: False
     variables, _ = load(text, {6: 0, 9: 1})
     setattr(builtins, rewriting.HOOKS, hooks)
     try:
         assert variables["outer"]() == ["prologue", (2, 2, 11), "done"]
     finally:
         delattr(builtins, rewriting.HOOKS)
+
+
+def test_the_entry_leaves_the_import_of_torch_to_the_script():
+    program = "import sys, zrun.training.loops.start; assert 'torch' not in sys.modules"
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 def test_an_object_in_a_frames_trace_slot_dies_with_the_frame():

@@ -151,6 +151,17 @@ EXACT = {
         epilogue="data.scale += judge.score() / 1000 + parent.spawn(1)[0].random()",
         result="is_done",
     ),
+    "a seed from the clock, a stream, and a while loop in its last pass": script(
+        set_up="""
+        class Stream(torch.utils.data.IterableDataset):
+            def __iter__(self):
+                return iter(data.rows)
+        loader, epoch, started = DataLoader(Stream(), 4), 0, time.time_ns()
+        name = f"run {started}"
+        """,
+        prologue="epoch += 1",
+        result="name == f'run {started}'",
+    ).replace("for epoch in range(4)", "while epoch < 3"),
     "values of many types": script(
         set_up="""
         @dataclasses.dataclass(slots=True)
@@ -371,6 +382,21 @@ AT_ONCE = {
     "an outer generator without a counter": (
         script(set_up=PATIENT).replace("for epoch in range(4)", "for epoch in patient()"),
         "draws from patient()",
+    ),
+    "a header that asks the model": (
+        script(
+            set_up="count = lambda net: 10 + int(net[0].bias.sum() > 9)",
+            header="row in range(count(model))",
+            before="x = data.rows[row]",
+        ),
+        "uses main.model",
+    ),
+    "a sampler whose weights the body changes": (
+        script(
+            set_up="sampler = torch.utils.data.WeightedRandomSampler([1] * 40, 40); loader = DataLoader(data, 4, sampler=sampler)",
+            after="sampler.weights[step] *= 1.01",
+        ),
+        "changes the sampler of Rows",
     ),
     "a counter in a library": (script(set_up="np.epochs = 0", epilogue="np.epochs += 1"), "changes numpy.epochs"),
     "a counter in Python itself": (

@@ -59,6 +59,16 @@ def test_a_much_newer_checkpoint_of_the_script_wins_and_the_loop_is_captured_ane
     assert (last.code, last.resumed_at) == (0, 71), last.story()
 
 
+def test_a_script_that_has_loaded_a_later_epoch_by_itself_is_captured_anew(make_loop):
+    set_up = "first = torch.load('last.pt')['epoch'] if os.path.exists('last.pt') else 0"
+    text = script(set_up=set_up, epilogue="torch.save({'epoch': epoch + 1, **model.state_dict()}, 'last.pt')")
+    job = make_loop(text.replace("range(4)", "range(first, 7)"))
+    job.attempt(kill_at=33)
+    assert "a checkpoint of its own that is newer" in job.attempt().risks[0]
+    assert job.attempt().code == 0
+    assert list(job.work.glob("run/checkpoints/step-*"))
+
+
 def test_a_refused_resume_runs_no_more_of_the_script(make_loop):
     text = script(prologue="model[0].weight.data.mul_(0.5)")
     job = make_loop(text.replace("\nmain()", "\ntry:\n    main()\nfinally:\n    open('cleaned', 'w')"))

@@ -26,6 +26,7 @@ from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.tensors.reader import FrozenMissingError
 from zrun.state.tensors.shards import is_sharded
+from zrun.training.audit.exemptions import Exemptions
 from zrun.training.loops import refusal
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.loops.resuming import choice, exits, plan
@@ -412,7 +413,7 @@ class Capture:
         self._sequence.saver.save_initial(self._restored)
         saver.start(self._components, self._plan.training)
         self.files.begin(self._plan.training)
-        self.files.resume(step, self.refuse)
+        self.files.resume(step, self.refuse, Exemptions().covers)
         with self.tracker.paused():
             self._record_plan()
             self._steps.expect_after(step, self._saved["attempt"])

@@ -137,6 +137,9 @@ class Loops:
         self._call("over", level, iterable)
         return iterable
 
+    def awaits(self, level: int) -> bool:
+        return bool(self._call("awaits", level))
+
     def skips(self, level: int) -> bool:
         return bool(self._call("skips", level))
 

@@ -6,6 +6,8 @@ The ledger has the first change of each file after each state. That serves a res
 - A file that was changed after the state is *ahead* until the loop has come to that change again. Reading it is
   refused, and so is an error that it causes.
 - A file that is ahead because it was deleted can be deleted again.
+
+This module must not import torch.
 """
 
 import shutil
@@ -15,7 +17,6 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
 
 from zrun.formats.script_saves.file_types import Kind
-from zrun.training.audit.exemptions import Exemptions
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.loops.resuming.files import is_the_scripts, path_of
 from zrun.training.script_saves.tracker import Tracker
@@ -51,6 +52,7 @@ class ChangedFiles:
         self._copies: dict[Path, Path] = {}
         self._ahead: dict[Path, _Ahead] = {}
         self._refuse: Callable[[RefusalError], NoReturn] | None = None
+        self._is_exempt: Callable[[str], bool] = lambda _: False
         tracker.change_listeners.append(self._record)
         script_logs.listeners.append(self._record_log)
 
@@ -115,7 +117,7 @@ class ChangedFiles:
 
     # After a resume
 
-    def resume(self, step: int, refuse: Callable[[RefusalError], NoReturn]) -> None:
+    def resume(self, step: int, refuse: Callable[[RefusalError], NoReturn], is_exempt: Callable[[str], bool]) -> None:
         """Watch the files that are ahead of the state of `step`. Call it after every rank's `put_back`."""
         later = (one for one in self._earlier if one["at"] is not None and (one["at"] > step or one["after"] >= step))
         for entry in sorted(later, key=lambda entry: -entry["at"]):  # the earliest change counts
@@ -123,6 +125,7 @@ class ChangedFiles:
         self._earlier = []
         if self._ahead:
             self._refuse = refuse
+            self._is_exempt = is_exempt
             self._tracker.before_read = self._before_read
             self._tracker.before_removal = self._before_removal
 
@@ -133,7 +136,7 @@ class ChangedFiles:
     def _before_read(self, path: Path) -> None:
         """A read of a deleted file fails by itself. A script that expects that is only waiting for a sign."""
         is_wrong = any(map(self._is_ahead, (path, path.parent))) and path.exists()
-        if is_wrong and self._refuse is not None and not Exemptions().covers(path.name):
+        if is_wrong and self._refuse is not None and not self._is_exempt(path.name):
             self._refuse(RefusalError(f"the loop reads {path}, which was changed after zrun's state"))
         if all(self._training.step > ahead.step for ahead in self._ahead.values()):
             self._forget_ahead()

@@ -71,7 +71,7 @@ class Host(Protocol):
 
 
 class Reentry:
-    """The edited loops call `enter`, `over`, `skips` and `leave` with their level and frame. See rewriting.py.
+    """The edited loops call its hooks with their level and frame. See rewriting.py.
 
     It deals with one level at a time, from the outermost. The state is loaded at the first `enter` at which the models
     exist, and the variables are put back before each inner header is evaluated, and once more at the end.
@@ -97,6 +97,7 @@ class Reentry:
         self._generators: dict[str, Any] = {}
         self._edited: list[str] = []
         self._has_put = False
+        self._has_own_checkpoint = False
         self._layers: list[Any] = []
         """See `headers.layers_of`."""
         self._all_layers: list[tuple[int, Any]] = []
@@ -151,6 +152,9 @@ class Reentry:
             self._host.passes.before_read = self._before_read
             self._trace(frame)
 
+    def awaits(self, level: int, frame: FrameType) -> bool:
+        return self._is_current(level, frame)
+
     def skips(self, level: int, frame: FrameType) -> bool:
         if not self._is_current(level, frame):
             return False
@@ -167,8 +171,11 @@ class Reentry:
         return False
 
     def leave(self, level: int, frame: FrameType) -> None:
-        if self._is_current(level, frame):
-            raise RefusalError(f"the loop at {self._place} has ended before it came to the saved pass")
+        if not self._is_current(level, frame):
+            return
+        if not level and self._has_own_checkpoint:
+            raise RefusalError("the script has loaded a checkpoint of its own that is newer", lasting=False)
+        raise RefusalError(f"the loop at {self._place} has ended before it came to the saved pass")
 
     # Loading
 
@@ -178,6 +185,8 @@ class Reentry:
 
     def _choose(self) -> bool:
         self._host.files.set_up_ended()
+        with self._host.tracker.paused():
+            self._has_own_checkpoint = self._host.tracker.resumption.has_resumed()
         saved = self._host.choose_state(self._plan)
         self.is_over = saved is None
         self._saved = saved or {}

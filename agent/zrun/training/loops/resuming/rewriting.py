@@ -11,6 +11,8 @@ try:
         ...
 finally:
     HOOKS.leave(level)
+
+A `while` loop gets `while HOOKS.awaits(level) or test`, because the saved pass may have made its own test false.
 """
 
 import ast
@@ -30,6 +32,7 @@ try:
 finally:
     {hooks}.leave({level})
 {hooks}.over({level})
+{hooks}.awaits({level}) or None
 if {hooks}.skips({level}):
     continue
 {hooks}.leave({level})
@@ -53,13 +56,18 @@ class _Editor(ast.NodeTransformer):
         template = ast.parse(_TEMPLATE.format(hooks=HOOKS, level=self._levels[loop.lineno]))
         for node in ast.walk(template):
             ast.copy_location(node, syntax.header_of(loop))
-        guard, over, skip, leave = template.body
+        guard, over, awaits, skip, leave = template.body
         assert isinstance(guard, ast.Try)
         assert isinstance(over, ast.Expr)
         assert isinstance(over.value, ast.Call)
         if isinstance(loop, ast.For):
             over.value.args.append(loop.iter)
             loop.iter = over.value
+        else:
+            assert isinstance(awaits, ast.Expr)
+            assert isinstance(awaits.value, ast.BoolOp)
+            awaits.value.values[1] = loop.test
+            loop.test = awaits.value
         loop.body.insert(0, skip)
         if loop.orelse:
             loop.orelse.insert(0, ast.copy_location(leave, loop.orelse[0]))

@@ -21,7 +21,7 @@ from zrun.training.loops.script.tracer import Feeders
 from zrun.training.loops.variables import atoms
 from zrun.training.loops.variables.graph import CONTENT
 from zrun.training.loops.variables.libraries import LibraryGlobals
-from zrun.training.loops.variables.survey import History, Survey, Watched
+from zrun.training.loops.variables.survey import MODEL, History, Survey, Watched
 
 Mark = list[Any]
 """What tells one pass of a `for` loop from the others: the integers among its targets, and a digest of all of them."""
@@ -204,12 +204,15 @@ class LoopState:
         self._previous = self.marks, now
         changed = [place for place, one in now.items() if before and before.get(place) != one]
         for number, header in self._nest.headers.items():
+            where = self._nest.levels[number].place
+            models = [place.path for place, one in now.items() if one is MODEL and place.name in header.used]
+            if number and models:
+                raise RefusalError(f"the header of the loop at {where} uses {models[0]}, whose weights change")
             is_same_run = marks[:number] == self.marks[:number]
             for place in changed if number else ():
                 is_named = place.name in (header.variables if place.is_variable else header.attributes)
                 is_of_outer_loop = place.is_late and place.name not in header.shared and not is_same_run
                 if is_named and not is_of_outer_loop:
-                    where = self._nest.levels[number].place
                     raise RefusalError(f"training changes {place.path}, on which the loop at {where} may depend")
 
     def _check_reached(self, survey: Survey, held: Mapping[int, str]) -> None:

@@ -17,7 +17,9 @@ from types import CodeType
 from typing import Any, Final
 
 from zrun.core.hooks.patches import Patches
+from zrun.data import digests
 from zrun.data.seeding import GlobalStates, current_states
+from zrun.data.walker import Walker, dict_of
 from zrun.state.capture import rng
 from zrun.training.loaders.loader_workers import OtherLoaders
 from zrun.training.loaders.reading import EpochReader
@@ -55,6 +57,8 @@ class Pass:
         """None once it has ended."""
         self.first_read: dict[str, Any] | GlobalStates | None = None
         """The generators before its first batch. Without workers, that is when the sampler shuffles."""
+        self.sampled_from: list[Any] | None = None
+        """What its sampler held after the first batch. See `_contents_of_sampler`."""
         self.callers: list[tuple[CodeType, int]] = []
         """The lines on the stack at its latest read."""
         self.restored: int | None = None
@@ -88,6 +92,21 @@ class Pass:
 def pass_of(iterator: Any) -> Pass | None:
     found: Pass | None = vars(iterator).get(_ATTRIBUTE)
     return found
+
+
+def _contents_of_sampler(loader: Any) -> list[Any]:
+    """Return fingerprints of its weights and lists. A resume draws the order again, from what they are by then."""
+    samplers = [loader.sampler, loader.batch_sampler]
+    for sampler in samplers:  # grows during the iteration
+        inner = (dict_of(sampler).get(name) for name in ("sampler", "batch_sampler"))
+        samplers += [one for one in inner if all(one is not known for known in samplers)]
+    values = (one for sampler in samplers for one in dict_of(sampler).values() if one is not loader.dataset)
+    walker = Walker()
+    return [
+        walker.fingerprint(one, nesting=1)
+        for one in values
+        if type(one) is list or digests.is_array(one) or (digests.is_dense(one) and one.is_cpu)
+    ]
 
 
 class Passes:
@@ -148,11 +167,15 @@ class Passes:
             return original(source)
         self._note_read(found)
         try:
-            return found.reader.read(lambda: original(source))
+            batch = found.reader.read(lambda: original(source))
         except StopIteration:
             found.reader = None
             found.loader = None  # with persistent workers, it refers to the iterator
             raise
+        if found.sampled_from is None:
+            with self._guard:
+                found.sampled_from = _contents_of_sampler(found.loader)
+        return batch
 
     def _note_read(self, found: Pass) -> None:
         if threading.get_ident() != self._thread:
@@ -173,6 +196,9 @@ class Passes:
         loader = found.loader
         if loader.num_workers > 1 and not getattr(loader, "in_order", True):
             raise RefusalError(f"the DataLoader of {type(loader.dataset).__name__} has in_order=False")
+        if found.sampled_from not in (None, _contents_of_sampler(loader)):
+            name = type(loader.dataset).__name__
+            raise RefusalError(f"training changes the sampler of {name}, which has drawn this epoch's order already")
         if isinstance(found.first_read, GlobalStates):
             found.first_read = rng.capture(devices=False, states=found.first_read)
         return {"reader": found.reader.state_dict(), "first_read": found.first_read}
@@ -212,10 +238,11 @@ class Passes:
             reader.begin_epoch()
             replay = _Replay(loader, state["first_read"], is_reread=state["reader"]["batches"] <= _Replay.RECORDED)
             reader.replay(replay, by_index=True)
-            successor = replay.iterator or iter(loader)
+            successor = iter(loader) if replay.iterator is None else replay.iterator
         finally:
             self._is_restoring = False
         found.first_read = state["first_read"]
+        found.sampled_from = _contents_of_sampler(loader) if reader.batches else None
         found.restored = number
         if serves:
             found.unserved = reader.batches

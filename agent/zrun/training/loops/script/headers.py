@@ -29,6 +29,8 @@ class Header:
     attributes: frozenset[str]
     """Also constant keys."""
     calls: frozenset[str]
+    used: frozenset[str]
+    """The variables and attributes that are called, passed to a call, or whose method is called."""
     generators: frozenset[str]
     """Those of the calls that are the script's own generator functions."""
     shared: frozenset[str]
@@ -69,7 +71,15 @@ def read_header(source: Source, loop: ast.For, texts: Mapping[str, str], *, is_o
     keys = (node.slice for node in nodes if isinstance(node, ast.Subscript))
     attributes |= {str(key.value) for key in keys if isinstance(key, ast.Constant)}
     calls |= set(filter(DRAWS.fullmatch, (name_of_call(node) for node in nodes if isinstance(node, ast.Call))))
-    return Header(frozenset(variables), frozenset(attributes), frozenset(calls), frozenset(generators), source.shared)
+    used = frozenset(name for node in nodes if isinstance(node, ast.Call) for name in _used_by(node))
+    return Header(
+        frozenset(variables), frozenset(attributes), frozenset(calls), used, frozenset(generators), source.shared
+    )
+
+
+def _used_by(call: ast.Call) -> set[str]:
+    parts = [call.func, getattr(call.func, "value", None), *call.args, *(keyword.value for keyword in call.keywords)]
+    return {getattr(part, "id", "") or getattr(part, "attr", "") for part in parts} - {"self"}
 
 
 def find_functions(names: set[str], texts: Mapping[str, str]) -> Iterator[ast.FunctionDef]:

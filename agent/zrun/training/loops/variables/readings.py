@@ -4,13 +4,14 @@ import functools
 import re
 import signal
 from collections import Counter
-from typing import Final
+from typing import Any, Final
 
 from zrun.training.attributes.clocks import Clocks
 from zrun.training.attributes.method_source import MethodSource
 from zrun.training.loops.script.own_code import OwnCode
 
 _ASSIGNMENT: Final = re.compile(r"(\w+)['\"]?\]?(?::[^=\n]+)? *=(?!=) *([^#\n]*)")
+_MEASUREMENT: Final = re.compile(r"^.*(?:[<>]|[\w)\]] *- *[\w(]).*$", re.MULTILINE)
 _WORD: Final = re.compile(r"(\w+)(\(?)")
 
 
@@ -29,6 +30,17 @@ class VariableClocks(Clocks):
                 if "-" not in value:  # a difference is a duration
                     found.setdefault(name, []).append(value)
         return found
+
+    def clock_of(self, value: Any, owner: type, attribute: str) -> str | None:
+        """A seed or a name that was made from the time must be restored. The script measures nothing with those."""
+        clock = super().clock_of(value, owner, attribute)
+        is_label = clock is not None and type(value) is int and attribute not in self._in_measurements
+        return None if is_label or "seed" in attribute.lower() else clock
+
+    @functools.cached_property
+    def _in_measurements(self) -> set[str]:
+        lines = (line for text in self._own.texts().values() for line in _MEASUREMENT.findall(text))
+        return {word for line in lines for word, _ in _WORD.findall(line)}
 
     def _calls_behind(self, owner: type, attribute: str) -> set[str]:
         if (owner, attribute) not in self._calls:

@@ -24,6 +24,8 @@ from zrun.training.loops.variables.atoms import MISSING, PLAIN
 from zrun.training.loops.variables.graph import Graph, Node
 from zrun.training.loops.variables.views import DIGESTED, Kind, UnseenError, View, Viewer
 
+MODEL: Final = "(a model)"
+"""What is noted for a watched value that is one."""
 _INLINE_BYTES: Final = 256
 _WATCHED_ITEMS: Final = 16
 _MAX_TENSORS: Final = 16_384
@@ -178,8 +180,9 @@ class Survey(Walker):
         inside = self._inside.pop(id(found.value), None)
         return None if inside is None else inside[1]
 
-    def of_object(self, *_: Any) -> None:
-        """A header depends on an object through its attributes, which are watched by their own names."""
+    def of_object(self, value: Any, *_: Any) -> str | None:
+        """A header depends on other objects than models through their attributes, which are watched by name."""
+        return MODEL if id(value) in self._held and isinstance(value, torch.nn.Module) else None
 
     # Nodes
 
