@@ -43,6 +43,7 @@ from zrun.client.lookup import Target
 from zrun.coordinator.api.responses import DashboardState
 from zrun.coordinator.jobs.run_files import decision_line, event_line
 from zrun.coordinator.journal.log import Entry
+from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.rows import RowFlag, pack_rows
@@ -58,6 +59,7 @@ from zrun.machine.views.status import LiveNode, job_view, verdict_view
 from zrun.spec.job import Restart, Torchrun
 
 OOM = "CUDA out of memory. Tried to allocate 2.00 GiB. " + "Of the allocated memory much is reserved. " * 12
+REFUSED = "zrun does not resume this loop: main.noise differs"
 HOST_OOM = "DefaultCPUAllocator: can't allocate memory: you tried to allocate 8 GB. " + "Error code 12. " * 30
 
 
@@ -129,6 +131,7 @@ FAULTS = {
     FaultClass.POISON: ("bad sample", lambda: twice(with_spares(""), error("b"))),
     FaultClass.DISK: ("No space left", lambda: fail(with_spares(), error("b", "No space left on device"))),
     FaultClass.HARDWARE: ("uncorrectable ECC", lambda: fail(with_spares(), error("b", ECC))),
+    FaultClass.REFUSAL: (REFUSED, lambda: fail(with_spares(), error("b", REFUSED, code=ErrorCode.LOOP_REFUSED))),
 }
 
 

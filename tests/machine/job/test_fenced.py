@@ -60,7 +60,7 @@ def test_lost_steps_are_unknown_and_no_node_is_blamed_if_nothing_saw_the_attempt
     play.given(heard("a", boot="a2"), After(5), heard("a", "running", 2, boot="a2"), started(2, resumed=20))
     assert [incident.steps_lost for incident in play.job.incidents] == [lost]
     assert sum(isinstance(one, StrikeNode) for *_, actions in play.journal for one in actions) == adopted
-    assert format_steps(attempt_summary(play.job.attempts[0], None, lambda _: None)) == shown
+    assert format_steps(attempt_summary(play.job, play.job.attempts[0], None, lambda _: None)) == shown
 
 
 def on_shared_nodes() -> Playbook:
