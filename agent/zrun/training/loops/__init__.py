@@ -2,7 +2,7 @@
 
     start.py      the entry: decides before the script runs whether this attempt resumes
     capture.py    connects the folders to the rank's hooks and its Training
-    script/       reads the script's source and frames
+    script/       reads the script's source, its frames and its passes over DataLoaders
     variables/    turns the script's objects into a graph and back
     saving/       puts a state together, and decides when
     resuming/     leads a restart back into the loops
@@ -14,13 +14,13 @@ to the top of the step loop's next pass (script/tracer.py). That is the Training
 
     the models, optimizers and global generators    a TrainState                          saving/components.py
     all that the script's variables reach           a graph of plain values and bytes     variables/survey.py
-    the passes over DataLoaders that are under way  their EpochReaders                    saving/passes.py
+    the passes over DataLoaders that are under way  their EpochReaders                    script/passes.py
     the current pass of each loop                   the values of its targets             saving/loop_state.py
 
 Variables that are assigned before they are read again are left out (script/liveness.py). A data set in memory is not
 saved, but gets a digest (variables/bulk.py).
 
-**Resuming.** The ledger tells a restart which loops to edit (resuming/plan.py). Each gets `if not there yet: continue`
+**Resuming.** The ledger tells a restart which loops to edit (saving/plan.py). Each gets `if not there yet: continue`
 as its first statement (resuming/rewriting.py). The set-up runs as usual, and `enumerate`, tqdm and the like advance by
 themselves (resuming/reentry.py). The variables are put back before and after the *prologue*, which is the code between
 an outer loop's top and the next loop, so that `lr *= 0.5` counts once (variables/restoring.py). The prologue may change
@@ -29,7 +29,7 @@ no file (resuming/files.py), and the loop may read none that is newer than the s
 **Checking.** A resume is exact or *refused*:
 
 1. Once the loops are in place, the live objects must equal the saved graph (variables/comparison.py).
-2. The first steps must have the losses, rates, generators and weights of before (resuming/repeated_steps.py).
+2. The first steps must have the losses, rates, generators and weights of before (saving/repeated_steps.py).
 
 Neither check sees what the graph does not hold. So each snapshot refuses, while the job is still healthy, every value
 that it cannot see into (variables/views.py), and every change outside the graph that it notices

@@ -29,19 +29,21 @@ from zrun.state.tensors.shards import is_sharded
 from zrun.training.audit.exemptions import Exemptions
 from zrun.training.loops import refusal
 from zrun.training.loops.refusal import RefusalError
-from zrun.training.loops.resuming import choice, exits, plan
+from zrun.training.loops.resuming import choice, exits
 from zrun.training.loops.resuming.changed_files import ChangedFiles
-from zrun.training.loops.resuming.files import Logs, PrologueWatch
-from zrun.training.loops.resuming.plan import Plan
+from zrun.training.loops.resuming.files import PrologueWatch
 from zrun.training.loops.resuming.reentry import Reentry
-from zrun.training.loops.resuming.repeated_steps import RepeatedSteps
+from zrun.training.loops.saving import plan
 from zrun.training.loops.saving.components import Components, find_routes, follow
+from zrun.training.loops.saving.logs import Logs
 from zrun.training.loops.saving.loop_state import LoopState
-from zrun.training.loops.saving.passes import Passes
+from zrun.training.loops.saving.plan import Plan
+from zrun.training.loops.saving.repeated_steps import RepeatedSteps
 from zrun.training.loops.saving.saver import LoopSaver
 from zrun.training.loops.script import finding
 from zrun.training.loops.script.finding import LoopKey
 from zrun.training.loops.script.nest import Nest
+from zrun.training.loops.script.passes import Passes
 from zrun.training.loops.script.tracer import Feeders, Tracer
 from zrun.training.resume.state_sequence import StateSequence, Use
 from zrun.training.saves.state_saver import DiskPolicy

@@ -17,9 +17,10 @@ from zrun.core.hooks import patches
 from zrun.formats.script_saves.ledger import Entry
 from zrun.training.loops import refusal
 from zrun.training.loops.refusal import REFUSED, RefusalError
-from zrun.training.loops.resuming import exits, plan, rewriting
+from zrun.training.loops.resuming import exits, rewriting
 from zrun.training.loops.resuming.changed_files import ChangedFiles
-from zrun.training.loops.resuming.files import Logs
+from zrun.training.loops.saving import plan
+from zrun.training.loops.saving.logs import Logs
 from zrun.training.loops.script import frames
 from zrun.training.loops.script.nest import Nest
 from zrun.training.script_saves import hooks, restart_args

@@ -1,1 +1,1 @@
-"""Leads a restarted script back into its loops, protects its files on the way, and checks the first steps."""
+"""Leads a restarted script back into its loops, and protects its files on the way."""

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from zrun.formats.script_saves.file_types import Kind
 from zrun.training.loops.refusal import RefusalError
-from zrun.training.loops.resuming.files import is_the_scripts, path_of
+from zrun.training.loops.saving.logs import is_the_scripts, path_of
 from zrun.training.script_saves.tracker import Tracker
 from zrun.training.training import training_of
 from zrun.worker.process import script_logs

@@ -16,10 +16,10 @@ from zrun.training.audit import sources
 from zrun.training.audit.exemptions import Exemptions
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.loops.resuming.changed_files import ChangedFiles
-from zrun.training.loops.resuming.files import Logs, PrologueFiles
-from zrun.training.loops.resuming.plan import Plan
-from zrun.training.loops.saving import passes, surroundings
+from zrun.training.loops.resuming.files import PrologueFiles
+from zrun.training.loops.saving import surroundings
 from zrun.training.loops.saving.components import Components, Loaded, follow, names_by_id
+from zrun.training.loops.saving.logs import Logs
 from zrun.training.loops.saving.loop_state import (
     Facts,
     LoopState,
@@ -29,10 +29,11 @@ from zrun.training.loops.saving.loop_state import (
     mark_of,
     scope_of_loaders,
 )
-from zrun.training.loops.saving.passes import Pass, Passes
-from zrun.training.loops.script import frames, headers
+from zrun.training.loops.saving.plan import Plan
+from zrun.training.loops.script import frames, headers, passes
 from zrun.training.loops.script.frames import Scope
 from zrun.training.loops.script.nest import Nest
+from zrun.training.loops.script.passes import Pass, Passes
 from zrun.training.loops.script.tracer import Feeders, trace_feeders
 from zrun.training.loops.variables.atoms import MISSING
 from zrun.training.loops.variables.comparison import Comparison

@@ -1,1 +1,1 @@
-"""Puts the state of a loop together at its safe point, and decides when to save it."""
+"""Puts the state of a loop together at its safe point, decides when to save it, and records its next steps."""

@@ -20,7 +20,7 @@ from zrun.state.capture.train_state import TrainState
 from zrun.state.tensors.checksums import pack_checksums
 from zrun.state.tensors.shards import inner_tensors, local_of
 from zrun.training.loops.refusal import RefusalError
-from zrun.training.loops.resuming.plan import Route
+from zrun.training.loops.saving.plan import Route
 from zrun.training.loops.script.frames import Scope
 from zrun.training.loops.script.own_code import OwnCode
 from zrun.training.loops.variables import atoms, bulk

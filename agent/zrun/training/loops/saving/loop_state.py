@@ -10,13 +10,13 @@ from zlib import crc32
 
 from zrun.data import digests
 from zrun.training.loops.refusal import RefusalError
-from zrun.training.loops.resuming.files import Logs
-from zrun.training.loops.saving import passes, surroundings
+from zrun.training.loops.saving import surroundings
 from zrun.training.loops.saving.components import names_by_id
-from zrun.training.loops.saving.passes import Pass, Passes
-from zrun.training.loops.script import syntax
+from zrun.training.loops.saving.logs import Logs
+from zrun.training.loops.script import passes, syntax
 from zrun.training.loops.script.frames import Scope
 from zrun.training.loops.script.nest import Level, Nest
+from zrun.training.loops.script.passes import Pass, Passes
 from zrun.training.loops.script.tracer import Feeders
 from zrun.training.loops.variables import atoms
 from zrun.training.loops.variables.graph import CONTENT

@@ -10,9 +10,9 @@ from typing import Final
 from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.state.capture.train_state import TrainState
 from zrun.training.loops.refusal import RefusalError
-from zrun.training.loops.resuming import repeated_steps
-from zrun.training.loops.resuming.repeated_steps import RepeatedSteps
+from zrun.training.loops.saving import repeated_steps
 from zrun.training.loops.saving.loop_state import LoopState
+from zrun.training.loops.saving.repeated_steps import RepeatedSteps
 from zrun.training.resume.state_sequence import StateSequence, Use
 from zrun.training.saver import Saver, SaveStatus
 from zrun.training.saves.cadence import EverySeconds

@@ -1,1 +1,1 @@
-"""Reads the script's source and frames: where its loops are, which variables they have, and when one turns."""
+"""Reads the script's source and frames: its loops, their variables, their DataLoaders, and when one turns."""

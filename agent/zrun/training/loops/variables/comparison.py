@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from zrun.training.loops.saving import passes
+from zrun.training.loops.script import passes
 from zrun.training.loops.script.frames import Scope
 from zrun.training.loops.script.own_code import OwnCode
 from zrun.training.loops.variables import atoms, bulk, graph, parts

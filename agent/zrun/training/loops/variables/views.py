@@ -33,8 +33,7 @@ from zrun.core.compat import StrEnum
 from zrun.data import digests, worker_generators
 from zrun.data.walker import CONTAINERS, attributes_of, dict_of, is_generator, members_of
 from zrun.state.tensors.shards import is_sharded, is_wrapper
-from zrun.training.loops.saving import passes
-from zrun.training.loops.script import frames, headers
+from zrun.training.loops.script import frames, headers, passes
 from zrun.training.loops.script.frames import Scope
 from zrun.training.loops.script.own_code import OwnCode
 from zrun.training.loops.variables import atoms, bulk, caches
