@@ -394,9 +394,19 @@ AT_ONCE = {
     "a sampler whose weights the body changes": (
         script(
             set_up="sampler = torch.utils.data.WeightedRandomSampler([1] * 40, 40); loader = DataLoader(data, 4, sampler=sampler)",
-            after="sampler.weights[step] *= 1.01",
+            after="sampler.weights[step % 40] *= 1.01",
         ),
         "changes the sampler of Rows",
+    ),
+    "a data set that changes beside its workers": (
+        script(set_up="loader = DataLoader(data, 4, num_workers=1)", after="data.scale = 1 + step / 100"),
+        "changes Rows.scale during an epoch",
+    ),
+    "a mapped file that the loop fills": (
+        script(
+            set_up="losses = np.lib.format.open_memmap('a.npy', 'w+', 'f', (41,))", after="losses[step] = loss.item()"
+        ),
+        "main.losses",
     ),
     "a counter in a library": (script(set_up="np.epochs = 0", epilogue="np.epochs += 1"), "changes numpy.epochs"),
     "a counter in Python itself": (
@@ -424,6 +434,10 @@ ON_RESUME = {
     "an iterator that the prologue makes from a counter": (
         script(prologue="rows = iter(range(step, step + 10))", header="row in rows", before="x = data.rows[row]"),
         "main.rows has other items",
+    ),
+    "a method that is replaced": (
+        script(set_up="Rows.factor = lambda _: 1", epilogue="Rows.factor = lambda _: 2", result="data.factor()"),
+        "Rows.factor",
     ),
     "passes that are alike": (script(header="x in [data.rows[:4]] * 10"), "tells the passes"),
     "a loader that depends on a counter": (

@@ -332,3 +332,29 @@ def test_the_step_before_a_recurring_exception_is_saved(make_loop):
     assert job.attempt().code == 1
     (manifest,) = job.work.glob("run/checkpoints/step-*/manifest.json")
     assert json.loads(manifest.read_text())["step"] == 16
+
+
+def test_a_log_that_the_set_up_deletes_gets_no_row_twice(make_loop):
+    set_up = "import shutil; shutil.rmtree('out', ignore_errors=True); os.mkdir('out')"
+    after = "with open('out/log.txt', 'a') as log: print(step, file=log)"
+    assert make_loop(script(set_up=set_up, after=after)).kill_and_resume() is None
+
+
+def test_a_log_that_gets_rows_twice_is_named(make_loop):
+    job = make_loop(script(after="with open('log.txt', 'a') as log: print(step, file=log)"))
+    job.attempt(KILLED)
+    assert "log.txt after zrun's state will be there twice" in job.attempt().err()
+
+
+def test_listing_a_folder_that_is_ahead_gets_a_warning(make_loop):
+    after = "if step == 26: open(f'out/{len(os.listdir(\"out\"))}.txt', 'w').close()"
+    job = make_loop(script(set_up="os.makedirs('out', exist_ok=True)", after=after))
+    job.attempt(KILLED)
+    (warning,) = job.attempt().warnings
+    assert "where 0.txt was created after zrun's state" in warning
+
+
+def test_a_new_file_of_a_repeated_prologue_is_named(make_loop):
+    job = make_loop(script(prologue="open(f'{model[0].bias[0].item()}.txt', 'w').close()"))
+    job.attempt(KILLED)
+    assert any("has run again with later weights, and has written" in one for one in job.attempt().warnings)

@@ -120,10 +120,16 @@ def _report(tracker: Tracker, event: str, args: tuple[Any, ...]) -> None:
         if path := _entry(args[0], args[2]):
             tracker.make_folder(path)
     elif event in {"os.listdir", "os.scandir"}:
-        if (shielding := shield.current()) is not None and (path := real_path(args[0] or ".")):
-            shielding.listing(path)
+        _listed(tracker, args[0] or ".")
     elif path := _entry(*args):
         _removed(tracker, path, is_tree=event == "shutil.rmtree")
+
+
+def _listed(tracker: Tracker, name: Any) -> None:
+    if (shielding := shield.current()) is not None and (path := real_path(name)):
+        shielding.listing(path)
+    if tracker.before_listing is not None and (path := real_path(name)):
+        tracker.before_listing(path)
 
 
 def _removed(tracker: Tracker, path: Path, *, is_tree: bool) -> None:

@@ -79,6 +79,7 @@ class Tracker:
         self.change_listeners: list[Callable[[Path, Kind | None], object]] = []
         """Called with each file or folder that is about to be written, replaced or deleted."""
         self.before_read: Callable[[Path], object] | None = None
+        self.before_listing: Callable[[Path], object] | None = None
         self.before_removal: Callable[[Path, bool], object] | None = None
         """Called even if the path does not exist, and with whether a whole tree is to go."""
         self.ignored: list[Path] = []

@@ -4,14 +4,17 @@ The ledger has the first change of each file after each state. That serves a res
 
 - What the set-up replaces or deletes is copied first, and put back.
 - A file that was changed after the state is *ahead* until the loop has come to that change again. Reading it is
-  refused, and so is an error that it causes.
+  refused, and so is an error that it causes. Listing its folder gets a warning, because that is how most scripts
+  find their old checkpoints to delete.
 - A file that is ahead because it was deleted can be deleted again.
 
 This module must not import torch.
 """
 
+import os
 import shutil
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
@@ -19,12 +22,14 @@ from typing import Any, Final, NamedTuple, NoReturn
 from zrun.formats.script_saves.file_types import Kind
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.loops.saving.logs import is_the_scripts, path_of
+from zrun.training.loops.script import frames
 from zrun.training.script_saves.tracker import Tracker
 from zrun.training.training import training_of
 from zrun.worker.process import script_logs
 
 _CHANGED: Final = "loop-file"
-"""A ledger event: the loop has changed this file `after` the state of that step. `at` is None if it only adds to it."""
+"""A ledger event: the loop has changed this file `after` the state of that step. `at` is None if it only adds to it.
+`existed` is as before the change."""
 _MAX_FILES: Final = 256
 """Between two states, besides checkpoints."""
 
@@ -34,6 +39,8 @@ class _Ahead(NamedTuple):
     """The number of steps that were complete at the change."""
     version: tuple[int, int] | None
     """See `_version_of`."""
+    existed: bool
+    """Before the change."""
 
 
 class ChangedFiles:
@@ -85,7 +92,7 @@ class ChangedFiles:
             known.add(path)
             with self._tracker.paused():
                 self._tracker.ledger.append(
-                    _CHANGED, training=self._id, path=str(path), after=self._state_step, at=step
+                    _CHANGED, training=self._id, path=str(path), after=self._state_step, at=step, existed=path.exists()
                 )
 
     # The set-up of a restart
@@ -108,12 +115,14 @@ class ChangedFiles:
         if self._preserve in self._tracker.change_listeners:
             self._tracker.change_listeners.remove(self._preserve)
 
-    def put_back(self) -> None:
+    def put_back(self, log_sizes: Mapping[str, int]) -> None:
         """Call once the resume is certain. It writes in place, because the script may have a file open."""
         with self._tracker.paused():
             for path, copy in self._copies.items():
                 path.parent.mkdir(parents=True, exist_ok=True)
                 shutil.copyfile(copy, path)
+                if (size := log_sizes.get(str(path))) is not None and size < path.stat().st_size:
+                    os.truncate(path, size)
 
     # After a resume
 
@@ -121,12 +130,14 @@ class ChangedFiles:
         """Watch the files that are ahead of the state of `step`. Call it after every rank's `put_back`."""
         later = (one for one in self._earlier if one["at"] is not None and (one["at"] > step or one["after"] >= step))
         for entry in sorted(later, key=lambda entry: -entry["at"]):  # the earliest change counts
-            self._ahead[Path(entry["path"])] = _Ahead(entry["at"], _version_of(Path(entry["path"])))
+            path = Path(entry["path"])
+            self._ahead[path] = _Ahead(entry["at"], _version_of(path), entry.get("existed", True))
         self._earlier = []
         if self._ahead:
             self._refuse = refuse
             self._is_exempt = is_exempt
             self._tracker.before_read = self._before_read
+            self._tracker.before_listing = self._before_listing
             self._tracker.before_removal = self._before_removal
 
     def _is_ahead(self, path: Path) -> bool:
@@ -141,12 +152,24 @@ class ChangedFiles:
         if all(self._training.step > ahead.step for ahead in self._ahead.values()):
             self._forget_ahead()
 
+    def _before_listing(self, folder: Path) -> None:
+        if any(frames.module_of(frame).startswith("importlib") for frame in frames.callers(sys._getframe())):  # noqa: SLF001 - documented
+            return
+        for path, ahead in self._ahead.items():
+            if path.parent == folder and ahead.existed != path.exists() and self._is_ahead(path):
+                self._tracker.before_listing = None
+                change = "deleted" if ahead.existed else "created"
+                what = f"the loop lists {folder}, where {path.name} was {change} after zrun's state"
+                self._tracker.rank.warn(f"{what}. The resume is not exact if the training depends on that list")
+                return
+
     def _before_removal(self, path: Path, is_tree: bool) -> None:
         if self._is_ahead(path) and self._ahead[path].version is None:
             (path.mkdir if is_tree else path.touch)(exist_ok=True)
 
     def _forget_ahead(self) -> None:
         self._tracker.before_read = None
+        self._tracker.before_listing = None
         self._tracker.before_removal = None
 
     def explain(self, error: BaseException | None) -> RefusalError | None:

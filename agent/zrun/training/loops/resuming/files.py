@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
 
+from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves.file_types import Kind
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.loops.saving.logs import is_the_scripts, open_files, path_of
@@ -75,6 +76,9 @@ class PrologueFiles:
                 os.dup2(real, buffer.fileno(), inheritable=False)
             os.close(real)
         self._muted.clear()
+        if written := sorted(str(path) for path in self._created if path.is_file()):
+            what = f"the start of the epoch has run again with later weights, and has written {format_list(written, 3)}"
+            self._tracker.rank.warn(what)
 
     def _mute(self, buffer: Any) -> None:
         path = path_of(buffer)

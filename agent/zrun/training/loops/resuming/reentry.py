@@ -364,7 +364,7 @@ class Reentry:
         history.large.changed = set(self._facts.changed_large)
         self._state.read_checkpoint = self._facts.read_checkpoint
         host.on_all_ranks(True)
-        host.files.put_back()
+        host.files.put_back(self._facts.logs)
         host.logs.set_up_ended()
         host.logs.put_back(self._facts.logs)
         feeders = self._feeders or Feeders(frame)

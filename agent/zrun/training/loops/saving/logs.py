@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves.ledger import Entry
 from zrun.training.script_saves.tracker import Tracker
 from zrun.worker.process import script_logs
@@ -39,9 +40,10 @@ def path_of(buffer: Any) -> str | None:
 
 
 class Logs:
-    """The files that the set-up empties and the loop adds to. A state has their sizes.
+    """The files that the loop adds to. A state has their sizes.
 
-    A restart copies them before the script runs. A resume then puts back what they held at the saved step.
+    A restart copies those that the set-up empties before the script runs. A resume then puts back what they held at the
+    saved step. Other logs may have more writers than this job, so they are never cut.
     """
 
     def __init__(self, tracker: Tracker) -> None:
@@ -61,16 +63,19 @@ class Logs:
         self._emptied = self._tracker.appends.emptied_paths()
 
     def sizes(self) -> dict[str, int]:
-        """Return the size of each log, and enter new ones in the ledger."""
-        found = {}
-        for path in sorted(self._emptied & {*self._appended, *open_files().values()})[:_MAX_LOGS]:
+        """Return the size of each log, and enter the emptied ones in the ledger."""
+        writers = open_files()
+        logs = sorted({*self._appended, *writers.values()})
+        for path in [one for one in logs if one in self._emptied][:_MAX_LOGS]:
             if path not in self._known:
                 self._known.add(path)
                 self._tracker.ledger.append(_LOG, path=path)
-        for buffer, path in open_files().items():
-            if path in self._known:
+        measured = {*self._known, *logs[:_MAX_LOGS]}
+        for buffer, path in writers.items():
+            if path in measured:
                 buffer.flush()
-        for path in self._known:
+        found = {}
+        for path in measured:
             with suppress(OSError):
                 found[path] = Path(path).stat().st_size
         return found
@@ -95,6 +100,15 @@ class Logs:
             for buffer in writers:
                 buffer.seek(0, os.SEEK_END)
             self._appended.add(path)
+        if longer := sorted(path for path, size in sizes.items() if _size_of(path) > size):
+            self._tracker.rank.say(f"what was added to {format_list(longer, 3)} after zrun's state will be there twice")
+
+
+def _size_of(path: str) -> int:
+    try:
+        return Path(path).stat().st_size
+    except OSError:
+        return 0
 
 
 def _copy_start(source: Path, target: str, size: int) -> None:

@@ -43,12 +43,15 @@ def data_of_class(kind: type) -> dict[str, Any]:
 
 
 def scope_of_class(kind: type) -> Scope:
-    """Return the data of a class, and those of its methods that may have state of their own."""
+    """Return the data of a class, and those of its methods that were assigned to it or may have state of their own."""
     variables = data_of_class(kind)
     for name, member in vars(kind).items():
         method: Any = member.fget if type(member) is property else member
         method = method.__func__ if type(method) in {staticmethod, classmethod} else method
-        if name not in variables and not name.startswith("__annotat") and _may_have_state(method):
+        is_assigned = type(method) is FunctionType and method.__qualname__ != f"{kind.__qualname__}.{name}"
+        is_generated = is_special(name) and is_assigned  # as by dataclass
+        is_watched = (is_assigned and not is_generated) or _may_have_state(method)
+        if name not in variables and not name.startswith("__annotat") and is_watched:
             variables[f"{name}[method]"] = method
     return Scope(f"{kind.__module__}.{kind.__qualname__}", variables, functools.partial(_assign_to_class, kind))
 

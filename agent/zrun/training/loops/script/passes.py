@@ -13,7 +13,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import islice
-from types import CodeType
+from types import CodeType, ModuleType
 from typing import Any, Final
 
 from zrun.core.hooks.patches import Patches
@@ -21,6 +21,7 @@ from zrun.data import digests
 from zrun.data.seeding import GlobalStates, current_states
 from zrun.data.walker import Walker, dict_of
 from zrun.state.capture import rng
+from zrun.training.audit.exemptions import Exemptions
 from zrun.training.loaders.loader_workers import OtherLoaders
 from zrun.training.loaders.reading import EpochReader
 from zrun.training.loops.refusal import RefusalError
@@ -32,6 +33,7 @@ from zrun.worker.rank.context import RankContext
 _ATTRIBUTE: Final = "_zrun_pass"
 """Of torch's iterator. A table would keep a loader with persistent workers alive, because that refers to its key."""
 _CALLER_DEPTH: Final = 16
+_SETTINGS_DEPTH: Final = 3
 
 
 class _NoOtherLoaders(OtherLoaders):
@@ -57,8 +59,8 @@ class Pass:
         """None once it has ended."""
         self.first_read: dict[str, Any] | GlobalStates | None = None
         """The generators before its first batch. Without workers, that is when the sampler shuffles."""
-        self.sampled_from: list[Any] | None = None
-        """What its sampler held after the first batch. See `_contents_of_sampler`."""
+        self.premises: dict[str, Any] | None = None
+        """As they were after the first batch. See `_premises_of`."""
         self.callers: list[tuple[CodeType, int]] = []
         """The lines on the stack at its latest read."""
         self.restored: int | None = None
@@ -94,8 +96,32 @@ def pass_of(iterator: Any) -> Pass | None:
     return found
 
 
+def _premises_of(loader: Any) -> dict[str, Any]:
+    """Return what a pass takes from its loader at its beginning. A resume begins it again, with later values."""
+    name = type(loader.dataset).__name__
+    premises: dict[str, Any] = {}
+    premises[f"the sampler of {name}, which has drawn this epoch's order already"] = _contents_of_sampler(loader)
+    if loader.num_workers:
+        exemptions = Exemptions()
+        for path, value in _settings_of(loader.dataset, name):
+            if not exemptions.covers(path):
+                premises[f"{path} during an epoch, while the loader's workers have old copies"] = repr(value)
+    return premises
+
+
+def _settings_of(owner: Any, path: str, depth: int = _SETTINGS_DEPTH) -> Iterator[tuple[str, Any]]:
+    """Yield the numbers and words among the attributes of an object, and of the objects that it holds."""
+    for name, value in list(dict_of(owner).items()):
+        if name.startswith("_") or isinstance(value, (type, ModuleType)):
+            continue
+        if type(value) in digests.SCALARS:
+            yield f"{path}.{name}", value
+        elif depth > 1:
+            yield from _settings_of(value, f"{path}.{name}", depth - 1)
+
+
 def _contents_of_sampler(loader: Any) -> list[Any]:
-    """Return fingerprints of its weights and lists. A resume draws the order again, from what they are by then."""
+    """Return fingerprints of its weights and lists."""
     samplers = [loader.sampler, loader.batch_sampler]
     for sampler in samplers:  # grows during the iteration
         inner = (dict_of(sampler).get(name) for name in ("sampler", "batch_sampler"))
@@ -172,9 +198,9 @@ class Passes:
             found.reader = None
             found.loader = None  # with persistent workers, it refers to the iterator
             raise
-        if found.sampled_from is None:
+        if found.premises is None:
             with self._guard:
-                found.sampled_from = _contents_of_sampler(found.loader)
+                found.premises = _premises_of(found.loader)
         return batch
 
     def _note_read(self, found: Pass) -> None:
@@ -196,9 +222,10 @@ class Passes:
         loader = found.loader
         if loader.num_workers > 1 and not getattr(loader, "in_order", True):
             raise RefusalError(f"the DataLoader of {type(loader.dataset).__name__} has in_order=False")
-        if found.sampled_from not in (None, _contents_of_sampler(loader)):
-            name = type(loader.dataset).__name__
-            raise RefusalError(f"training changes the sampler of {name}, which has drawn this epoch's order already")
+        if found.premises is not None:
+            for what, value in _premises_of(loader).items():
+                if value != found.premises.get(what):
+                    raise RefusalError(f"training changes {what}")
         if isinstance(found.first_read, GlobalStates):
             found.first_read = rng.capture(devices=False, states=found.first_read)
         return {"reader": found.reader.state_dict(), "first_read": found.first_read}
@@ -242,7 +269,7 @@ class Passes:
         finally:
             self._is_restoring = False
         found.first_read = state["first_read"]
-        found.sampled_from = _contents_of_sampler(loader) if reader.batches else None
+        found.premises = _premises_of(loader) if reader.batches else None
         found.restored = number
         if serves:
             found.unserved = reader.batches

@@ -16,6 +16,7 @@ import random
 import re
 import sys
 import threading
+import zlib
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -142,6 +143,8 @@ RANGE_ITERATOR: Final = type(iter(range(0)))
 FINITE_ITERATORS: Final = (*SEQUENCE_ITERATORS, RANGE_ITERATOR)
 ENDED: Final = "ended"
 _LOOKED_AT_ROWS: Final = 4
+_COMPARED_MAP_BYTES: Final = 64 << 20
+"""NumPy maps a file for writing by default, and a larger one is likely to be a data set."""
 
 
 class Viewer:
@@ -461,7 +464,10 @@ def _of_array(value: Any) -> View:
     base = value.base
     numpy = sys.modules["numpy"]
     if type(base).__name__ == "mmap" and getattr(value, "mode", "") != "c":  # its content is a file's
-        return View(Kind.FIXED, [*shape, str(getattr(value, "filename", "")).rpartition("/")[2]])
+        shape.append(str(getattr(value, "filename", "")).rpartition("/")[2])
+        if value.flags.writeable and len(base) <= _COMPARED_MAP_BYTES:
+            shape.append(zlib.crc32(base))
+        return View(Kind.FIXED, shape)
     if isinstance(base, torch.Tensor):
         return View(Kind.ARRAY_VIEW, [*shape, address - base.data_ptr()], items=[base])
     if isinstance(base, numpy.ndarray):
