@@ -21,7 +21,7 @@ def calls_the_script(script: Callable[[], None]) -> None:
         return
 
 
-def judged(text: str) -> list[bool]:
+def judged(text: str, **more: object) -> list[bool]:
     """What is thought of the exception in flight at each call of `ask()` in the script."""
     answers: list[bool] = []
     me = threading.get_ident()
@@ -31,7 +31,7 @@ def judged(text: str) -> list[bool]:
         assert error is not None, "nothing is in flight"
         answers.append(unwinding.predict_outcome(error, me, calls_the_script.__code__) is unwinding.Outcome.LEAVES)
 
-    names: dict[str, Any] = {"__name__": "__main__", "ask": ask, "Session": Session}
+    names: dict[str, Any] = {"__name__": "__main__", "ask": ask, "Session": Session, **more}
     code = compile(textwrap.dedent(text), "script.py", "exec")
     calls_the_script(lambda: exec(code, names))
     return answers
@@ -515,3 +515,31 @@ def test_the_exception_table_is_read_as_python_reads_it() -> None:
     assert function.handler_of(first.start) == function.handler_of(first.end - 2) == first.target
     assert function.handler_of(first.end) != first.target
     assert function.handler_of(len(guarded.__code__.co_code)) is None
+
+
+def test_the_analysis_leaves_no_cycle_that_would_keep_the_scripts_variables():
+    text = """
+    import gc, weakref
+    class Model: pass
+    def train(model, clean_up):
+        try:
+            raise ValueError
+        except ValueError as error:
+            ask()
+            clean_up()
+            raise
+    gc.disable()
+    try:
+        model = Model()
+        left = weakref.ref(model)
+        try:
+            train(model, dict)
+        except ValueError:
+            del model
+        freed.append(left() is None)
+    finally:
+        gc.enable()
+    """
+    freed = []
+    judged(text, freed=freed)
+    assert freed == [True]

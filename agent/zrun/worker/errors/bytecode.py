@@ -18,7 +18,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import Enum
 from functools import lru_cache
-from types import CodeType, FrameType, FunctionType, ModuleType
+from types import CodeType, FrameType, FunctionType, ModuleType, TracebackType
 from typing import Any, Final, NamedTuple
 
 UNKNOWN: Final = object()
@@ -39,7 +39,7 @@ class Names(NamedTuple):
 
     @classmethod
     def of_frame(cls, frame: FrameType) -> "Names":
-        return cls(frame.f_globals, frame.f_builtins, lambda: frame.f_locals)
+        return cls(frame.f_globals, frame.f_builtins, lambda: _locals_of(frame))
 
     @classmethod
     def of_globals(cls, global_names: Mapping[str, Any]) -> "Names":
@@ -61,6 +61,22 @@ class Names(NamedTuple):
         if instruction.opname in _GLOBALS:
             return self.global_names.get(name, self.builtin.get(name, UNKNOWN))
         return UNKNOWN
+
+
+def _locals_of(frame: FrameType) -> Mapping[str, Any]:
+    """Before Python 3.13, reading a function's variables leaves a copy of them in its frame.
+
+    An exception in that copy would form a cycle with the frame, and keep the script's models until the next collection.
+    A trace function writes the copy back, so it must stay whole under one.
+    """
+    kept = frame.f_locals
+    found = dict(kept)
+    is_copy = type(kept) is dict and bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)
+    if is_copy and frame.f_trace is None:
+        for name, value in found.items():
+            if issubclass(type(value), (BaseException, TracebackType)):
+                kept.pop(name, None)
+    return found
 
 
 def attribute(value: Any, name: str) -> Any:
