@@ -162,6 +162,20 @@ EXACT = {
         prologue="epoch += 1",
         result="name == f'run {started}'",
     ).replace("for epoch in range(4)", "while epoch < 3"),
+    "a sampler that counts its epochs": script(
+        set_up="""
+        class Buckets:
+            epoch = 0
+            def __init__(self):
+                self.calls = 0
+            def __iter__(self):
+                self.epoch += 1
+                self.calls += 1
+                return iter(np.random.default_rng(self.epoch + self.calls).permutation(40).reshape(10, 4).tolist())
+        loader = DataLoader(data, batch_sampler=Buckets())
+        """,
+        result="loader.batch_sampler.epoch",
+    ),
     "values of many types": script(
         set_up="""
         @dataclasses.dataclass(slots=True)
@@ -407,6 +421,18 @@ AT_ONCE = {
             set_up="losses = np.lib.format.open_memmap('a.npy', 'w+', 'f', (41,))", after="losses[step] = loss.item()"
         ),
         "main.losses",
+    ),
+    "a generator that shuffles": (
+        script(
+            set_up="""
+            def minibatches():
+                order = np.random.permutation(40)
+                for start in range(0, 40, 4):
+                    yield data.rows[order[start : start + 4]]
+            """,
+            header="x in minibatches()",
+        ),
+        "draws random numbers in minibatches()",
     ),
     "a counter in a library": (script(set_up="np.epochs = 0", epilogue="np.epochs += 1"), "changes numpy.epochs"),
     "a counter in Python itself": (

@@ -16,6 +16,7 @@ _DISPLAY: Final = frozenset({"desc", "description", "postfix", "initial", "total
 """Arguments of progress bars."""
 _CALL_DEPTH: Final = 2
 DRAWS: Final = re.compile(r"rand(om|int|range|perm|n)?|shuffle|permutation|choices?|sample|integers|multinomial")
+_GLOBAL_SHUFFLE: Final = re.compile(r"((np|numpy)\.)?random\.(shuffle|permutation)|torch\.randperm")
 _COUNTING: Final = (range, enumerate, itertools.count, type(iter(range(0))))
 _PASSING_ON: Final = (zip, map, enumerate, itertools.islice)
 _WITH_HIDDEN_STATE: Final = frozenset({"chain", "cycle", "repeat", "tee", "takewhile", "dropwhile"})
@@ -33,6 +34,8 @@ class Header:
     """The variables and attributes that are called, passed to a call, or whose method is called."""
     generators: frozenset[str]
     """Those of the calls that are the script's own generator functions."""
+    shuffling: frozenset[str]
+    """Those of the generators that draw from a global random generator, and do not seed it."""
     shared: frozenset[str]
     """The variables that some function of the file assigns from outside their scope."""
 
@@ -42,6 +45,8 @@ class Header:
             return f"uses {min(hidden)}(), whose position cannot be seen"
         if not is_outermost and (draws := set(filter(DRAWS.fullmatch, self.calls))):
             return f"draws random numbers with {min(draws)}(); assign them to a variable first"
+        if not is_outermost and self.shuffling:
+            return f"draws random numbers in {min(self.shuffling)}(); assign them to a variable first"
         return None
 
 
@@ -55,7 +60,7 @@ def read_header(source: Source, loop: ast.For, texts: Mapping[str, str], *, is_o
     calls = {name_of_call(node) for node in nodes if isinstance(node, ast.Call)}
     direct = {name_of_call(call) for call in (loop.iter, *getattr(loop.iter, "args", ())) if isinstance(call, ast.Call)}
     is_consumed = not direct.isdisjoint({"list", "sorted", "tuple"})
-    generators = {one.name for one in find_functions(direct, texts) if yields(one) and not is_consumed}
+    generators = [one for one in find_functions(direct, texts) if yields(one) and not is_consumed]
     followed: set[str] = set()
     for _ in range(_CALL_DEPTH):
         names = variables | {node.attr for node in nodes if isinstance(node, ast.Attribute)}
@@ -73,8 +78,23 @@ def read_header(source: Source, loop: ast.For, texts: Mapping[str, str], *, is_o
     calls |= set(filter(DRAWS.fullmatch, (name_of_call(node) for node in nodes if isinstance(node, ast.Call))))
     used = frozenset(name for node in nodes if isinstance(node, ast.Call) for name in _used_by(node))
     return Header(
-        frozenset(variables), frozenset(attributes), frozenset(calls), used, frozenset(generators), source.shared
+        variables=frozenset(variables),
+        attributes=frozenset(attributes),
+        calls=frozenset(calls),
+        used=used,
+        generators=frozenset(one.name for one in generators),
+        shuffling=frozenset(one.name for one in generators if _shuffles(one)),
+        shared=source.shared,
     )
+
+
+def _shuffles(function: ast.FunctionDef) -> bool:
+    """Only its own statements count, because a branch or loop may draw nothing."""
+    if "seed" in ast.unparse(function):
+        return False
+    simple = (statement for statement in function.body if isinstance(statement, (ast.Assign, ast.Expr)))
+    calls = (node for statement in simple for node in ast.walk(statement) if isinstance(node, ast.Call))
+    return any(_GLOBAL_SHUFFLE.fullmatch(ast.unparse(call.func)) and not call.keywords for call in calls)
 
 
 def _used_by(call: ast.Call) -> set[str]:

@@ -19,7 +19,7 @@ from typing import Any, Final
 from zrun.core.hooks.patches import Patches
 from zrun.data import digests
 from zrun.data.seeding import GlobalStates, current_states
-from zrun.data.walker import Walker, dict_of
+from zrun.data.walker import Walker, dict_of, set_attribute
 from zrun.state.capture import rng
 from zrun.training.audit.exemptions import Exemptions
 from zrun.training.loaders.loader_workers import OtherLoaders
@@ -59,6 +59,8 @@ class Pass:
         """None once it has ended."""
         self.first_read: dict[str, Any] | GlobalStates | None = None
         """The generators before its first batch. Without workers, that is when the sampler shuffles."""
+        self.counters = _counters_of(loader)
+        """Of its samplers, before it began."""
         self.premises: dict[str, Any] | None = None
         """As they were after the first batch. See `_premises_of`."""
         self.callers: list[tuple[CodeType, int]] = []
@@ -120,12 +122,31 @@ def _settings_of(owner: Any, path: str, depth: int = _SETTINGS_DEPTH) -> Iterato
             yield from _settings_of(value, f"{path}.{name}", depth - 1)
 
 
-def _contents_of_sampler(loader: Any) -> list[Any]:
-    """Return fingerprints of its weights and lists."""
+def _samplers_of(loader: Any) -> list[Any]:
     samplers = [loader.sampler, loader.batch_sampler]
     for sampler in samplers:  # grows during the iteration
         inner = (dict_of(sampler).get(name) for name in ("sampler", "batch_sampler"))
         samplers += [one for one in inner if all(one is not known for known in samplers)]
+    return samplers
+
+
+def _counters_of(loader: Any) -> list[dict[str, int]]:
+    """Return the integers of each sampler. Many count their epochs in `__iter__`, and shuffle by that count."""
+    return [
+        {name: value for name, value in dict_of(sampler).items() if type(value) is int}
+        for sampler in _samplers_of(loader)
+    ]
+
+
+def _rewind_samplers(loader: Any, counters: list[dict[str, int]]) -> None:
+    for sampler, saved in zip(_samplers_of(loader), counters, strict=False):
+        for name in saved.keys() & dict_of(sampler).keys():
+            set_attribute(sampler, name, saved[name])
+
+
+def _contents_of_sampler(loader: Any) -> list[Any]:
+    """Return fingerprints of its weights and lists."""
+    samplers = _samplers_of(loader)
     values = (one for sampler in samplers for one in dict_of(sampler).values() if one is not loader.dataset)
     walker = Walker()
     return [
@@ -228,7 +249,7 @@ class Passes:
                     raise RefusalError(f"training changes {what}")
         if isinstance(found.first_read, GlobalStates):
             found.first_read = rng.capture(devices=False, states=found.first_read)
-        return {"reader": found.reader.state_dict(), "first_read": found.first_read}
+        return {"reader": found.reader.state_dict(), "first_read": found.first_read, "counters": found.counters}
 
     def state_of_idle(self, loaders: Mapping[str, Any], busy: Collection[Pass]) -> dict[str, Any]:
         """Return the state of the persistent workers of the loaders that are between two passes."""
@@ -256,6 +277,7 @@ class Passes:
         """Continue a saved pass. Return `iterator`, which then reads from that, or a new one if it is None."""
         if iterator is not None and not loader.persistent_workers and hasattr(iterator, "_shutdown_workers"):
             iterator._shutdown_workers()
+        _rewind_samplers(loader, state.get("counters", []))
         reader = _Reader(self._guard, loader)
         found = Pass(reader, loader)
         self._is_restoring = True
