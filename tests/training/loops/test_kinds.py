@@ -176,6 +176,17 @@ EXACT = {
         """,
         result="loader.batch_sampler.epoch",
     ),
+    "a stream that counts its epochs": script(
+        set_up="""
+        class Stream(torch.utils.data.IterableDataset):
+            def __init__(self):
+                self.epoch = 0
+            def __iter__(self):
+                self.epoch += 1
+                return iter(data.rows[np.random.default_rng(self.epoch).permutation(40)])
+        loader = DataLoader(Stream(), 4)
+        """,
+    ),
     "values of many types": script(
         set_up="""
         @dataclasses.dataclass(slots=True)

@@ -16,6 +16,8 @@ from itertools import islice
 from types import CodeType, ModuleType
 from typing import Any, Final
 
+from torch.utils.data import IterableDataset
+
 from zrun.core.hooks.patches import Patches
 from zrun.data import digests
 from zrun.data.seeding import GlobalStates, current_states
@@ -60,7 +62,7 @@ class Pass:
         self.first_read: dict[str, Any] | GlobalStates | None = None
         """The generators before its first batch. Without workers, that is when the sampler shuffles."""
         self.counters = _counters_of(loader)
-        """Of its samplers, before it began."""
+        """As they were before it began."""
         self.premises: dict[str, Any] | None = None
         """As they were after the first batch. See `_premises_of`."""
         self.callers: list[tuple[CodeType, int]] = []
@@ -130,18 +132,23 @@ def _samplers_of(loader: Any) -> list[Any]:
     return samplers
 
 
+def _sources_of_order(loader: Any) -> list[Any]:
+    is_stream = isinstance(loader.dataset, IterableDataset)
+    return [loader.dataset] if is_stream else _samplers_of(loader)
+
+
 def _counters_of(loader: Any) -> list[dict[str, int]]:
-    """Return the integers of each sampler. Many count their epochs in `__iter__`, and shuffle by that count."""
+    """Return the integers of its samplers or stream. Many count their epochs in `__iter__`, and shuffle by that."""
     return [
-        {name: value for name, value in dict_of(sampler).items() if type(value) is int}
-        for sampler in _samplers_of(loader)
+        {name: value for name, value in dict_of(source).items() if type(value) is int}
+        for source in _sources_of_order(loader)
     ]
 
 
-def _rewind_samplers(loader: Any, counters: list[dict[str, int]]) -> None:
-    for sampler, saved in zip(_samplers_of(loader), counters, strict=False):
-        for name in saved.keys() & dict_of(sampler).keys():
-            set_attribute(sampler, name, saved[name])
+def _rewind(loader: Any, counters: list[dict[str, int]]) -> None:
+    for source, saved in zip(_sources_of_order(loader), counters, strict=False):
+        for name in saved.keys() & dict_of(source).keys():
+            set_attribute(source, name, saved[name])
 
 
 def _contents_of_sampler(loader: Any) -> list[Any]:
@@ -277,7 +284,7 @@ class Passes:
         """Continue a saved pass. Return `iterator`, which then reads from that, or a new one if it is None."""
         if iterator is not None and not loader.persistent_workers and hasattr(iterator, "_shutdown_workers"):
             iterator._shutdown_workers()
-        _rewind_samplers(loader, state.get("counters", []))
+        _rewind(loader, state.get("counters", []))
         reader = _Reader(self._guard, loader)
         found = Pass(reader, loader)
         self._is_restoring = True
