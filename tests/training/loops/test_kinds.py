@@ -151,16 +151,14 @@ EXACT = {
         epilogue="data.scale += judge.score() / 1000 + parent.spawn(1)[0].random()",
         result="is_done",
     ),
-    "a seed from the clock, a stream, and a while loop in its last pass": script(
+    "a stream, and a while loop in its last pass": script(
         set_up="""
         class Stream(torch.utils.data.IterableDataset):
             def __iter__(self):
                 return iter(data.rows)
-        loader, epoch, started = DataLoader(Stream(), 4), 0, time.time_ns()
-        name = f"run {started}"
+        loader, epoch = DataLoader(Stream(), 4), 0
         """,
         prologue="epoch += 1",
-        result="name == f'run {started}'",
     ).replace("for epoch in range(4)", "while epoch < 3"),
     "a sampler that counts its epochs": script(
         set_up="""

@@ -358,3 +358,11 @@ def test_a_new_file_of_a_repeated_prologue_is_named(make_loop):
     job = make_loop(script(prologue="open(f'{model[0].bias[0].item()}.txt', 'w').close()"))
     job.attempt(KILLED)
     assert any("has run again with later weights, and has written" in one for one in job.attempt().warnings)
+
+
+def test_a_seed_from_the_clock_is_restored_and_named(make_loop):
+    set_up = "started = time.time_ns(); name = f'run {started}'"
+    job = make_loop(script(set_up=set_up, result="name == f'run {started}'"))
+    assert job.kill_and_resume() is None
+    (warning,) = job.attempts[1].warnings
+    assert "main.started" in warning
