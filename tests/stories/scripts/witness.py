@@ -23,9 +23,6 @@ if torch.cuda.is_available():
 # As for a user who has not installed it. Trainer would import it in every rank, for a quarter of a story's CPU time.
 sys.modules.setdefault("deepspeed", None)
 
-# A rank that is alone on its node gets all cores, as under torchrun, and BatchNorm would then sum in another order.
-torch.set_num_threads(1)
-
 RANK = int(os.environ["RANK"])
 WORLD = int(os.environ["WORLD_SIZE"])
 BATCH = 2
