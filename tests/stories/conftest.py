@@ -35,12 +35,9 @@ def tell(request, tmp_path_factory):
         reference = reference_of(story.script, variables)
         assert read_records(reference)[1, 0].lines[-1]["device"] == ("cuda" if story.null_gpu else "cpu")
         variables |= dict(setting for event in story.events for setting in event.null_gpu_settings)
-        if story.nodes > 1:
-            # A rank that is alone on its node gets all cores, as under torchrun, and would sum in another order.
-            variables |= {"OMP_NUM_THREADS": "1"}
         folder = tmp_path_factory.mktemp("story").joinpath("job")
         folder.mkdir()
-        job = Job(folder, prepare(folder, story.script) | variables)
+        job = Job(folder, prepare(folder, story.script, story.nodes) | variables)
         run = Run(job, story.nodes, story.settings, story.shared)
         try:
             run.launch()

@@ -22,11 +22,13 @@ OWN_FOLDERS = ("runs", "output", "lightning_logs", "state")
 """What a node without a shared file system has for itself. The files that steer and record the script stay shared."""
 
 
-def prepare(folder, script):
+def prepare(folder, script, nodes=1):
     """Put a script into `folder` as train.py, and return a user's environment."""
     shutil.copy(SCRIPTS / f"{script}.py", folder / "train.py")
     shutil.copy(SCRIPTS / "witness.py", folder)
     env = {name: value for name, value in os.environ.items() if not name.startswith(("ZRUN_", "OMP_NUM"))}
+    if nodes > 1:  # a rank that is alone on its node gets all cores, as under torchrun, and would sum in another order
+        env["OMP_NUM_THREADS"] = "1"
     return env | {"XDG_STATE_HOME": str(folder / "state")}
 
 

@@ -74,7 +74,7 @@ def test_story(tmp_path, words, story):
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin/finetool").write_text(TOOL)
     (tmp_path / "bin/finetool").chmod(0o755)
-    env = prepare(tmp_path, story.script)
+    env = prepare(tmp_path, story.script, story.nodes)
     job = LaunchedJob(tmp_path, env | {"PATH": f"{tmp_path / 'bin'}:{BIN}:{env['PATH']}"})
     settings = sorted({setting for event in story.events for setting in event.settings})
     run = CommandRun(job, story.nodes, settings, words=tuple(words.split()))
