@@ -96,7 +96,7 @@ def test_a_kill_in_a_step_that_ends_with_a_save_repeats_that_step(make_job: Make
 @pytest.mark.long
 def test_a_copy_in_memory_is_listed_among_the_checkpoints_while_it_is_there(make_job: MakeJob) -> None:
     job = make_job(f"{SCRIPTS / 'keeps.py'} fsdp 5000 kill:1:20:forward", every=1000, memory="5 steps")
-    job.start("launch", "job.yaml")
+    job.start()
 
     def listed(after: int) -> list[dict[str, Any]]:
         status = job.status()
