@@ -59,10 +59,27 @@ def test_a_much_newer_checkpoint_of_the_script_wins_and_the_loop_is_captured_ane
     assert (last.code, last.resumed_at) == (0, 71), last.story()
 
 
-def test_a_script_that_has_loaded_a_later_epoch_by_itself_is_captured_anew(make_loop):
-    set_up = "first = torch.load('last.pt')['epoch'] if os.path.exists('last.pt') else 0"
-    text = script(set_up=set_up, epilogue="torch.save({'epoch': epoch + 1, **model.state_dict()}, 'last.pt')")
-    job = make_loop(text.replace("range(4)", "range(first, 7)"))
+LOADS_ITS_EPOCH = script(
+    set_up="""
+    first = 0
+    if os.path.exists("last.pt"):
+        weights = torch.load("last.pt")
+        first = weights.pop("epoch")
+        model.load_state_dict(weights)
+    """,
+    epilogue="torch.save({'epoch': epoch + 1, **model.state_dict()}, 'last.pt')",
+)
+
+
+def test_a_script_that_has_loaded_a_later_epoch_by_itself_goes_back_to_the_saved_one(make_loop):
+    job = make_loop(LOADS_ITS_EPOCH.replace("range(4)", "range(first, 7)"))
+    job.attempt(kill_at=33)
+    last = job.attempt()
+    assert (last.code, last.resumed_at, last.risks, job.differences()) == (0, SAVED, [], []), last.story()
+
+
+def test_a_script_whose_epochs_cannot_be_wound_back_is_captured_anew(make_loop):
+    job = make_loop(LOADS_ITS_EPOCH.replace("range(4)", "list(range(first, 7))"))
     job.attempt(kill_at=33)
     assert "a checkpoint of its own that is newer" in job.attempt().risks[0]
     assert job.attempt().code == 0
@@ -343,7 +360,7 @@ def test_a_log_that_the_set_up_deletes_gets_no_row_twice(make_loop):
 def test_a_log_that_gets_rows_twice_is_named(make_loop):
     job = make_loop(script(after="with open('log.txt', 'a') as log: print(step, file=log)"))
     job.attempt(KILLED)
-    assert "log.txt after zrun's state will be there twice" in job.attempt().err()
+    assert re.search(r"may appear twice in \S+/log.txt", job.attempt().err())
 
 
 def test_listing_a_folder_that_is_ahead_gets_a_warning(make_loop):

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 from types import CodeType, ModuleType, TracebackType
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from zrun.core import env
 from zrun.core.hooks import patches
@@ -33,7 +33,6 @@ from zrun.worker.rank.context import RankContext
 if TYPE_CHECKING:
     from zrun.training.loops.capture import Capture
 
-_Iterable = TypeVar("_Iterable", bound=Iterable[Any])
 _NEEDED_HOOKS: Final = ("steps", "log-flushing", "checkpoint-tracking", "loader-workers", "batch-seeding")
 
 
@@ -134,9 +133,9 @@ class Loops:
     def enter(self, level: int) -> None:
         self._call("enter", level)
 
-    def over(self, level: int, iterable: _Iterable) -> _Iterable:
-        self._call("over", level, iterable)
-        return iterable
+    def over(self, level: int, iterable: Iterable[Any]) -> Iterable[Any]:
+        replacement = self._call("over", level, iterable)
+        return iterable if replacement is None else replacement
 
     def awaits(self, level: int) -> bool:
         return bool(self._call("awaits", level))

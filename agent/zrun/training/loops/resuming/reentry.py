@@ -140,10 +140,12 @@ class Reentry:
         if level or isinstance(self._nest.levels[level].loop, ast.While):
             self._put(frame)
 
-    def over(self, level: int, frame: FrameType, iterable: Iterable[Any]) -> None:
+    def over(self, level: int, frame: FrameType, iterable: Iterable[Any]) -> Iterable[Any]:
+        """Return what the loop is to iterate over."""
         if not self._is_current(level, frame):
-            return
+            return iterable
         if not level:  # its header has seen what it saw in the first attempt
+            iterable = self._including_saved_pass(iterable)
             self._put(frame)
         self._layers = headers.layers_of(iterable)
         self._all_layers += [(level, layer) for layer in self._layers]
@@ -152,6 +154,7 @@ class Reentry:
         if self._is_innermost:
             self._host.passes.before_read = self._before_read
             self._trace(frame)
+        return iterable
 
     def awaits(self, level: int, frame: FrameType) -> bool:
         return self._is_current(level, frame)
@@ -227,6 +230,14 @@ class Reentry:
     def _mark(self) -> Mark:
         mark: Mark = self._saved["position"]["outermost"][0] if self._facts is None else self._facts.marks[self._level]
         return mark
+
+    def _including_saved_pass(self, iterable: Iterable[Any]) -> Iterable[Any]:
+        """A script that has loaded a newer checkpoint of its own begins its range after the saved pass."""
+        integers, _ = self._mark()
+        if not self._has_own_checkpoint or type(iterable) is not range or len(integers) != 1:
+            return iterable
+        is_later = iterable.step == 1 and integers[0] < iterable.start
+        return range(integers[0], iterable.stop) if is_later else iterable
 
     def _trace(self, frame: FrameType) -> None:
         if sys.gettrace() is not None:

@@ -101,7 +101,7 @@ class Logs:
                 buffer.seek(0, os.SEEK_END)
             self._appended.add(path)
         if longer := sorted(path for path, size in sizes.items() if _size_of(path) > size):
-            self._tracker.rank.say(f"what was added to {format_list(longer, 3)} after zrun's state will be there twice")
+            self._tracker.rank.say(f"the repeated steps may appear twice in {format_list(longer, 3)}")
 
 
 def _size_of(path: str) -> int:
