@@ -15,8 +15,7 @@ from zrun.client import Job, JobState
 
 FAULTS = [(signal.SIGKILL, 1, 0.2, "dies"), (signal.SIGSTOP, 0, 0.5, "hangs")]
 """One for each attempt: the signal, the rank that gets it, after which share of the steps, and what the rank does."""
-STEPS = 500
-"""The default of train.py."""
+STEPS = 350
 POLL_S = 0.1
 GLOO_ABORT = "terminate called without an active exception"
 """On a busy machine, a Gloo thread may abort a rank while Python exits. The model is saved by then."""
@@ -32,9 +31,7 @@ def enter_new_folder() -> None:
 
 
 def start(launcher: str, output: str, steps: int, **options) -> subprocess.Popen:
-    command = [launcher, "--nproc-per-node", "2", "train.py", output]
-    if steps != STEPS:
-        command += ["--steps", str(steps)]
+    command = [launcher, "--nproc-per-node", "2", "train.py", output, "--steps", str(steps)]
     print("$", *command, flush=True)
     return subprocess.Popen(command, **options)
 
