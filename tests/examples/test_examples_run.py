@@ -97,7 +97,7 @@ def test_the_unedited_trainer_script_survives_a_kill_and_a_hang(tmp_path: Path) 
     assert "rank 1: killed by SIGKILL" in done.stderr
     assert "rank 0 stopped by a signal" in done.stderr
     assert re.findall(r"attempt (\d) resumed at step [1-9]\d* from memory", done.stderr) == ["2", "3"]
-    assert "resuming from" not in done.stderr, "a resume is told once"
+    assert "resuming from" not in done.stderr, "each resume is reported once"
     assert done.stdout.endswith("The weights of both runs are identical.\n")
     assert list(tmp_path.glob("outputs/demo-*/*/checkpoint-*")) == []
     assert [path.name for path in tmp_path.iterdir()] == ["outputs"], "a second demo must find nothing of the first"
