@@ -24,15 +24,17 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RowFlag, pack_rows, unpack_rows
 from zrun.machine.views.decoding import decode, decode_status
 from zrun.machine.views.goodput import goodput
+from zrun.machine.views.standstill import LARGE_EVERY_S, LARGE_NODES, StandstillWatch
 from zrun.spec.job import Watchdog
 
 IN_BARRIER = {"flags": RowFlag.ALIVE | RowFlag.STEPPING | RowFlag.IN_COLLECTIVE, "coll_op": "barrier", "coll_seq": 7}
 
 
 class Run:
-    def __init__(self, sim):
+    def __init__(self, sim, nodes=2):
         self.sim = sim
-        self.job = sim.submit("toy", 2, watchdog=Watchdog(enabled=False))
+        self.nodes = nodes
+        self.job = sim.submit("toy", nodes, watchdog=Watchdog(enabled=False))
         self.step = 5
         sim.passes(8.0)
 
@@ -47,12 +49,13 @@ class Run:
     def train(self, seconds):
         for _ in range(seconds):
             self.step += 10
-            self.report({}, {})
+            self.report(*[{}] * self.nodes)
         return self
 
     def stand(self, seconds, since=0):
         for age_s in range(since + 1, since + seconds + 1):
-            self.report({"age_s": age_s, "phase": Phase.EVAL}, {"age_s": age_s, **IN_BARRIER})
+            waiting = [{"age_s": age_s, **IN_BARRIER}] * (self.nodes - 1)
+            self.report({"age_s": age_s, "phase": Phase.EVAL}, *waiting)
         return self
 
     def status(self):
@@ -99,6 +102,21 @@ def test_no_view_shows_a_speed_or_a_healthy_rank_until_the_job_goes_on(run):
     assert all("steps/s" in text and "no progress" not in text for text in run.texts().values())
     assert run.texts()["status"].count(" ok ") == 2
     assert run.metric("zrun_job_no_progress_seconds") == 0
+
+
+def test_a_large_job_is_looked_at_less_often_and_its_standstill_is_still_dated_back(tmp_path, monkeypatch):
+    looks = []
+    look = StandstillWatch.look
+    monkeypatch.setattr(StandstillWatch, "look", lambda *arguments: looks.append(look(*arguments)))
+    with SimulatedCluster(tmp_path, LARGE_NODES) as sim:
+        run = Run(sim, LARGE_NODES)
+        looks.clear()
+        run.train(20)
+        assert len(looks) == pytest.approx(20 / LARGE_EVERY_S, abs=1)
+        run.stand(10)
+        assert run.metric("zrun_job_no_progress_seconds") == pytest.approx(10, abs=1)
+        run.train(2)
+        assert run.metric("zrun_job_no_progress_seconds") == 0
 
 
 def test_goodput_falls_during_a_standstill_and_does_not_jump_up_at_a_stop(run):

@@ -2,6 +2,7 @@
 
 import json
 import math
+from dataclasses import astuple
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,12 @@ def file_writer() -> Any:
     one = FileWriter(None)
     yield one
     one.close()
+
+
+@pytest.mark.parametrize("values", [[3.0], [4.0, 1.0, 1.0, 2.0], [math.nan, 2.0, math.inf, 4.0], [math.nan], []])
+def test_summarizing_values_together_equals_adding_them_one_by_one(values) -> None:
+    added = sum(map(Summary.of, values), Summary())
+    assert astuple(Summary.of_all(values)) == pytest.approx(astuple(added))
 
 
 def test_a_long_job_keeps_a_bounded_number_of_points_from_its_beginning_to_its_end(

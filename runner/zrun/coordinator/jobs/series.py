@@ -9,8 +9,6 @@ import math
 import struct
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
-from functools import reduce
-from operator import add
 from pathlib import Path
 from typing import Any, Final
 
@@ -102,7 +100,7 @@ class Series:
         for point in data.points:
             self._steps.add(data.attempt, point.x, max(0.0, now - point.at), self._charted(point.values))
         if data.rank_memory:
-            self._usage.add(data.attempt, now, now, {"rank_memory_bytes": _summarize(data.rank_memory)})
+            self._usage.add(data.attempt, now, now, {"rank_memory_bytes": Summary.of_all(data.rank_memory)})
         self._touch()
 
     def sample(self, now: float, attempt: int, rows: bytes, metrics: dict[str, Any]) -> None:
@@ -172,7 +170,7 @@ class Series:
             gpus = [gpu for place, gpu in enumerate(vitals.gpu_readings) if devices is None or place in devices]
             found["gpu_utilization"] += [gpu.utilization for gpu in gpus if gpu.utilization is not None]
             found["gpu_memory_bytes"] += [gpu.memory_used_bytes for gpu in gpus if gpu.memory_bytes]
-        if values := {name: _summarize(numbers) for name, numbers in found.items() if numbers}:
+        if values := {name: Summary.of_all(numbers) for name, numbers in found.items() if numbers}:
             self._usage.add(attempt, now, now, values)
             self._touch()
 
@@ -263,10 +261,6 @@ def _stored_loss(stored: dict[str, Any]) -> LossStatus | None:
     if not loss_priority(name) or not columns[name] or columns[name][-1] is None:
         return None
     return {"name": name, "step": int(columns["step"][-1]), "value": float(columns[name][-1])}
-
-
-def _summarize(numbers: Iterable[float]) -> Summary:
-    return reduce(add, map(Summary.of, numbers))
 
 
 def _to_columns(points: list[Point]) -> Columns:

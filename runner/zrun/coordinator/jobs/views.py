@@ -69,7 +69,7 @@ class JobViews:
         """Show the ranks' latest rows to the watch, if it is due. No row is unpacked."""
         job = self._job
         now = self._clock.now()
-        if job.current is None or not self.standstill.is_due(now):
+        if job.current is None or not self.standstill.is_due(now, len(job.current.nodes)):
             return
         nodes = filter(None, map(self._table.nodes.get, job.current.nodes))
         blocks = [NodeRows(seen.node, seen.block(job.job, job.attempt), max(0.0, now - seen.came)) for seen in nodes]

@@ -1,7 +1,7 @@
 """Downsamples values for charts, keeping the extremes and counting the values that are not finite."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -23,6 +23,13 @@ class Summary:
     @classmethod
     def of(cls, value: float) -> "Summary":
         return cls(1, value, value, value) if math.isfinite(value) else cls(non_finite=1)
+
+    @classmethod
+    def of_all(cls, values: Sequence[float]) -> "Summary":
+        finite = list(filter(math.isfinite, values))
+        if not finite:
+            return cls(non_finite=len(values))
+        return cls(len(finite), sum(finite) / len(finite), min(finite), max(finite), len(values) - len(finite))
 
     def __add__(self, other: "Summary") -> "Summary":
         count = self.count + other.count

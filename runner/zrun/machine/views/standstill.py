@@ -12,6 +12,9 @@ from zrun.machine.job.state import Job
 from zrun.machine.transitions import Stage
 
 EVERY_S: Final = 1.0
+LARGE_NODES: Final = 16
+LARGE_EVERY_S: Final = 4.0
+"""The interval for an attempt of at least LARGE_NODES nodes while it advances, because each look reads all its rows."""
 SHORTEST_S: Final = 5.0
 """A shorter silence is no standstill, however fast the steps were. Reports come once a second."""
 USUAL_STEPS: Final = 3.0
@@ -64,7 +67,7 @@ def seconds_since(at: float | None, now: float) -> float | None:
 
 
 class StandstillWatch:
-    """The coordinator passes `look` the ranks' motion every EVERY_S, and all views of the job read `latest`.
+    """The coordinator passes `look` the ranks' motion whenever that is due, and all views of the job read `latest`.
 
     A standstill is dated back to the last progress, and is forgotten at the next one: a pause counts as a slow step.
     One that lasts until its attempt ends stays as a span, or the goodput would jump up at that end. Nothing is
@@ -79,8 +82,10 @@ class StandstillWatch:
         """The attempt and its step, first seen at `_stepped_at`."""
         self._stepped_at = 0.0
 
-    def is_due(self, now: float) -> bool:
-        return now - self._looked_at >= EVERY_S
+    def is_due(self, now: float, nodes: int) -> bool:
+        advances = self.latest.no_step_since is None and self.latest.no_progress_since is None
+        every_s = LARGE_EVERY_S if advances and nodes >= LARGE_NODES else EVERY_S
+        return now - self._looked_at >= every_s
 
     def look(self, job: Job, now: float, motion: Motion | None, steps_per_s: float | None) -> None:
         """Update `latest`. `motion` is None if no rank runs, or if one is not watched."""
