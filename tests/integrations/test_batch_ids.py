@@ -37,7 +37,10 @@ def test_each_step_names_the_samples_that_it_got(observed):
     unsure = [loops["prefetched"].pop(0), loops["prefetched"].pop(0), loops["accumulated"].pop(1)]
     for name, samples in unsure:  # whether the loader reads ahead is not known yet
         assert set(samples) < set(record.samples(name))
-    for loop, steps in loops.items():
+    resumed = loops.pop("resumed")
+    for name, samples in (resumed.pop(5), resumed.pop(0)):  # each includes the batches that were skipped before it
+        assert record.samples(name)[-len(samples) :] == samples
+    for loop, steps in (loops | {"resumed": resumed}).items():
         assert [record.samples(name) for name, _ in steps] == [samples for _, samples in steps], loop
     assert [record.steps[step] for step in range(1, 13)] == [[name] for name, _ in loops["plain"]]
 
@@ -73,9 +76,9 @@ def test_order_and_random_numbers_are_those_without_zrun(observed, tmp_path):
 
 
 @pytest.mark.extended
-def test_accelerate_reads_ahead(tmp_path):
+def test_accelerate_reads_ahead_and_a_progress_bar_does_not(tmp_path):
     seen, record = run_loops(tmp_path, "accelerate")
-    steps = seen["loops"]["accelerate"] + seen["loops"]["accelerate accumulated"]
+    steps = seen["loops"]["accelerate"] + seen["loops"]["accelerate accumulated"] + seen["loops"]["progress bar"][1:]
     assert [record.samples(name) for name, _ in steps] == [samples for _, samples in steps]
 
 

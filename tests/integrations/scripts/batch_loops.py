@@ -73,10 +73,13 @@ train("whole batches", [DataLoader(torch.arange(12), None, sampler=BatchSampler(
 train("accumulated", [in_threes(loader())])
 train("two loaders", [map(torch.cat, zip(loader(), loader(), strict=False))])
 train("prefetched", [prefetched(loader())])
+train("resumed", [islice(loader(), 1, None), islice(loader(num_workers=1), 2, None)])
 train("stream", [DataLoader(Stream(), 2)])
 if "accelerate" in sys.argv:
     from accelerate.data_loader import DataLoaderShard
+    from tqdm.auto import tqdm
 
+    train("progress bar", [islice(tqdm(loader(), disable=True), 1, None)])
     train("accelerate", [DataLoaderShard(range(12), batch_size=2, shuffle=True)] * 2)
     train("accelerate accumulated", [in_threes(DataLoaderShard(range(12), batch_size=2, num_workers=1))])
 

@@ -9,12 +9,15 @@ The hooks see when a batch is *read*, which is not always when it is used:
 During a read, the rank shows the batch that it waits for, and afterwards the one that the script has received.
 """
 
+import dis
+import inspect
 import sys
 import weakref
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from types import FrameType
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -33,6 +36,8 @@ _MAX_PARTS: Final = 1024
 """A script that reads more batches in a row skips them."""
 _CALLER_DEPTH: Final = 32
 """A captured loop reads its skipped batches from deep inside zrun."""
+_PASSING_ON: Final = ("zrun.", "tqdm.")
+"""Modules that hand each batch on at once."""
 _LEADS: Final = {
     ("accelerate.data_loader", "__iter__"): 1,
     ("accelerate.data_loader", "_fetch_batches"): _MAX_AHEAD + 1,  # reads for all ranks, so no batch is named
@@ -190,13 +195,20 @@ class BatchNamer:
 
 
 def _known_lead() -> int | None:
-    """Return by how many batches the caller reads ahead, if it is a known loader."""
+    """Return by how many batches the caller reads ahead, if it is a known loader or a plain `for` loop."""
     frame = sys._getframe(1)  # noqa: SLF001
     for _ in range(_CALLER_DEPTH):
-        if not (module := frame.f_globals.get("__name__", "")).startswith("zrun.") or frame.f_back is None:
-            return _LEADS.get((module, frame.f_code.co_name))
+        module = frame.f_globals.get("__name__", "")
+        if not module.startswith(_PASSING_ON) or frame.f_back is None:
+            return 0 if _is_plain_loop(frame) else _LEADS.get((module, frame.f_code.co_name))
         frame = frame.f_back
     return None
+
+
+def _is_plain_loop(frame: FrameType) -> bool:
+    """Such a loop does not prefetch. It has a longer first burst only if it skips batches, as after a resume."""
+    code = frame.f_code
+    return not code.co_flags & inspect.CO_GENERATOR and code.co_code[frame.f_lasti] == dis.opmap["FOR_ITER"]
 
 
 def install(patches: Patches, rank: RankContext) -> None:
