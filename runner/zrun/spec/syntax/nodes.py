@@ -18,7 +18,6 @@ from ruamel.yaml.events import (
     Event,
     MappingEndEvent,
     MappingStartEvent,
-    NodeEvent,
     ScalarEvent,
     SequenceEndEvent,
     SequenceStartEvent,
@@ -160,8 +159,8 @@ class _Builder:
     def _refuse(self, span: Span, message: str, expected: str = "", suggestion: str = "") -> NoReturn:
         raise BadYaml(Problem(span, message, expected, suggestion))
 
-    def _check_tag(self, event: NodeEvent, span: Span) -> None:
-        if getattr(event, "ctag", None) is not None:
+    def _check_tag(self, event: ScalarEvent | MappingStartEvent | SequenceStartEvent, span: Span) -> None:
+        if event.tag is not None:
             self._refuse(span, "an explicit tag (!...)", "a plain value", "remove the tag")
 
     def _register(self, anchor: str | None, node: Node, weight: int) -> None:
