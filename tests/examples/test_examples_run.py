@@ -84,9 +84,11 @@ def test_the_convolutional_network_trains_with_both_strategies(strategy: str) ->
 def test_the_unedited_trainer_script_survives_a_kill_and_a_hang(tmp_path: Path) -> None:
     assert "import zrun" not in (script := (EXAMPLES / "trainer" / "train.py").read_text())
     assert "from zrun" not in script
+    work = tmp_path / "work"
+    work.mkdir()
     done = subprocess.run(
         [sys.executable, EXAMPLES / "trainer" / "demo.py"],
-        cwd=tmp_path,
+        cwd=work,
         env={**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"},
         capture_output=True,
         text=True,
@@ -99,5 +101,5 @@ def test_the_unedited_trainer_script_survives_a_kill_and_a_hang(tmp_path: Path) 
     assert re.findall(r"attempt (\d) resumed at step [1-9]\d* from memory", done.stderr) == ["2", "3"]
     assert "resuming from" not in done.stderr, "each resume is reported once"
     assert done.stdout.endswith("The weights of both runs are identical.\n")
-    assert list(tmp_path.glob("outputs/demo-*/*/checkpoint-*")) == []
-    assert [path.name for path in tmp_path.iterdir()] == ["outputs"], "a second demo must find nothing of the first"
+    assert list(work.glob("outputs/demo-*/*/checkpoint-*")) == []
+    assert [path.name for path in work.iterdir()] == ["outputs"], "a second demo must find nothing of the first"

@@ -15,6 +15,8 @@ from tests.e2e.two_agents.conftest import Cluster
 pytestmark = [pytest.mark.e2e, pytest.mark.cold]
 SCRIPT = f"{SCRIPTS / 'shown_steps.py'} 5 one 'two  words'"
 WITH = "standby: {paced: false}\n"
+OF_THE_COMMAND = {"ZRUN_COMMAND", "ZRUN_COMMAND_DIR"}
+"""A node's only rank may call a launcher. It gets a token and a folder for that, which are new in each attempt."""
 
 
 def facts(into: Path, attempt: int, rank: int) -> dict[str, Any]:
@@ -39,7 +41,7 @@ def test_a_killed_rank_comes_back_from_standbys_on_both_nodes(
     assert all('"launcher": "standbys' in cluster.log(node) for node in "ab")
     assert len(job.verdict["attempts"]) == 2, job.story()
     for rank in (0, 1):
-        found_the_same(into, rank, {"ZRUN_PEERS"})
+        found_the_same(into, rank, {"ZRUN_PEERS", *OF_THE_COMMAND})
         assert any(line["msg"] == f"the end of rank {rank}" for line in job.log_lines(2, rank))
 
 
