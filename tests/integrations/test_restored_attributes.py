@@ -171,6 +171,7 @@ def test_a_change_inside_what_cannot_be_saved_is_reported_and_costs_nothing_else
     assert second.step == 5
 
 
+@pytest.mark.extended
 def test_output_is_no_state(risks):
     from tqdm import tqdm
 
@@ -364,6 +365,7 @@ def test_a_hook_that_is_missing_after_the_resume_is_reported(risks):
     assert risks == [("model-state-not-restored", "after the resume, the number of forward hooks is 0, not 1")]
 
 
+@pytest.mark.extended
 def test_the_position_of_a_new_progress_bar_starts_over_but_not_a_count(risks):
     from tqdm import tqdm
 
@@ -506,6 +508,7 @@ def test_what_the_starting_checkpoint_has_set_survives_every_resume(risks):
 # The frameworks' own parts
 
 
+@pytest.mark.extended
 def test_an_edit_of_a_trainer_callbacks_arguments_is_kept():
     from transformers import EarlyStoppingCallback, TrainerState
 
@@ -522,6 +525,7 @@ def test_an_edit_of_a_trainer_callbacks_arguments_is_kept():
     assert (second.early_stopping_patience, second.early_stopping_patience_counter) == (5, 2)
 
 
+@pytest.mark.extended
 def test_a_metric_that_an_edit_has_reshaped_starts_over(risks):
     import lightning.pytorch as pl
     from lightning.pytorch.plugins.environments import LightningEnvironment
