@@ -35,6 +35,7 @@ def project(tmp_path, monkeypatch):
         ("./all.sh", Form.LAUNCHER, Form.LAUNCHER),
         ("accelerate launch train.py", Form.LAUNCHER, Form.RANKS),
         ("uv run deepspeed train.py", Form.LAUNCHER, Form.RANKS),
+        ("uv run not/yet/installed/torchrun train.py", Form.LAUNCHER, Form.RANKS),
         ("python -m torch.distributed.run train.py", Form.LAUNCHER, Form.RANKS),
         ("python -c pass", Form.LAUNCHER, Form.RANKS),
     ],

@@ -8,7 +8,7 @@ from typing import Final
 
 from zrun.spec.field_types.command import validate_command
 from zrun.spec.launchers import torchrun
-from zrun.spec.launchers.translate import translate
+from zrun.spec.launchers.translate import LAUNCHERS, translate
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.syntax.problem import Wrong
 
@@ -41,7 +41,8 @@ def choose_form(
         return Form.LAUNCHER if is_program and not says_run else Form.RANKS  # such as `python -c` or `time`
     is_executed = "launcher" in result.settings
     if result.names_launcher:
-        return Form.RANKS if says_run and not is_executed else Form.LAUNCHER
+        is_inside_script = is_executed and Path(result.run[0]).name not in LAUNCHERS
+        return Form.RANKS if says_run and not is_inside_script else Form.LAUNCHER
     is_tool = is_executed or Path(result.run[0]).parent.name == "bin"
     is_given_as_script = result.run == program or says_run
     return Form.RANKS if is_given_as_script and not is_tool else Form.COMMAND

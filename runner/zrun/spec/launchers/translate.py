@@ -21,7 +21,7 @@ _NESTED_LAUNCHER: Final = re.compile(
     r"(?:^\s*|[;&|(/]\s*|\b(?:exec|time|nohup|then|do|run) +|=\S* +|=[\"']|-m +)"
     r"(torchrun|deepspeed|accelerate launch|torch\.distributed\.(?:run|launch))\s"
 )
-_LAUNCHERS: Final = frozenset({"torchrun", "zrun", "deepspeed", "accelerate", "accelerate-launch"})
+LAUNCHERS: Final = frozenset({"torchrun", "zrun", "deepspeed", "accelerate", "accelerate-launch"})
 _LAUNCHER_MODULES: Final = frozenset(
     {"torch.distributed.run", "torch.distributed.launch", "deepspeed.launcher.runner", "accelerate.commands.launch"}
 )
@@ -63,7 +63,7 @@ def _remove_launcher(result: Translation) -> bool:
         result.run = rest
         return True
     folder, _, name = first.rpartition("/")
-    if result.once_per_node and (name in _LAUNCHERS or (first == "-m" and set(rest[:1]) & _LAUNCHER_MODULES)):
+    if result.once_per_node and (name in LAUNCHERS or (first == "-m" and set(rest[:1]) & _LAUNCHER_MODULES)):
         result.names_launcher = True
         return False
     if name in ("torchrun", "deepspeed", "accelerate") and folder and _is_file(result.workdir / folder / "python"):
