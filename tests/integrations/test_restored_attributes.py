@@ -171,7 +171,6 @@ def test_a_change_inside_what_cannot_be_saved_is_reported_and_costs_nothing_else
     assert second.step == 5
 
 
-@pytest.mark.extended
 def test_output_is_no_state(risks):
     from tqdm import tqdm
 
@@ -365,7 +364,6 @@ def test_a_hook_that_is_missing_after_the_resume_is_reported(risks):
     assert risks == [("model-state-not-restored", "after the resume, the number of forward hooks is 0, not 1")]
 
 
-@pytest.mark.extended
 def test_the_position_of_a_new_progress_bar_starts_over_but_not_a_count(risks):
     from tqdm import tqdm
 

@@ -2,7 +2,6 @@
 
 import pytest
 import torch
-from accelerate import Accelerator
 from tests.state.capture.test_train_state import there_and_back
 from torch import nn
 
@@ -31,12 +30,18 @@ class Paged(torch.optim.Optimizer):
         pytest.fail("it copies all of the state to the device")
 
 
-@pytest.mark.parametrize("wrapped", [False, True])
+def prepared(optimizer):
+    from accelerate import Accelerator
+
+    return Accelerator(cpu=True).prepare_optimizer(optimizer, device_placement=False)
+
+
+@pytest.mark.parametrize("wrapped", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_a_paged_optimizer_stays_paged(tmp_path, wrapped):
     def build():
         model = nn.Linear(2, 2)
         optimizer = Paged(model.parameters())
-        given = Accelerator(cpu=True).prepare_optimizer(optimizer, device_placement=False) if wrapped else optimizer
+        given = prepared(optimizer) if wrapped else optimizer
         return model, optimizer, TrainState(model, given)
 
     model, optimizer, saved = build()

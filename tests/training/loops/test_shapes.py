@@ -205,6 +205,7 @@ def test_a_while_loop_with_an_endless_generator_and_an_iterator_that_it_replaces
     assert make_loop(WHILE).kill_and_resume() is None
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.long)])
 def test_an_accelerate_loop_that_accumulates(make_loop, ranks):
     assert make_loop(ACCELERATE, ranks=ranks).kill_and_resume() is None
