@@ -1,6 +1,7 @@
 """How a feature is installed, left out and taken back, with a made-up library."""
 
 import inspect
+import subprocess
 import sys
 from types import ModuleType
 
@@ -128,3 +129,15 @@ def test_removing_restores_imported_names_and_instances_but_not_over_a_later_pat
     library.Engine.report = lambda _: 7
     acquired.remove()
     assert (user.save(0), library.save(0), vars(engine), engine.report()) == (0, 0, {}, 7)
+
+
+def test_the_audit_hook_is_silent_after_python_has_cleared_its_module():
+    program = """
+import sys
+from zrun.core.hooks import patches
+patches._listen("open", lambda *_: None)
+patches._audit_listeners = None
+sys.audit("open", "file", "r", 0)
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")

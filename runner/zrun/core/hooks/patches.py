@@ -261,6 +261,6 @@ def _listen(event: str, listener: _AuditListener) -> Callable[[], None]:
 
 @dynamo.skipped
 def _dispatch(event: str, args: tuple[Any, ...]) -> None:
-    if event in _audit_listeners:
+    if _audit_listeners and event in _audit_listeners:  # Python sets the global to None while it exits
         for listener in _audit_listeners[event]:
             listener(event, args)
