@@ -1,11 +1,13 @@
 """A fake coordinator or agent, `fake_program.py KIND RUN_DIR [PORT]`, scripted by RUN_DIR/KIND.plan.
 
 A plan is a list of lives, one taken at each start: {"for_s": …, "exit": …, "verdict": STATE, "serve": true}.
+As in a real run, a job does not end before its agent is up, however slowly that one starts.
 """
 
 import json
 import os
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -27,6 +29,13 @@ def on_term(*_: object) -> None:
         file.write(f"{os.getpid()}\n")
     if not life.get("deaf"):
         os._exit(life.get("on_term", 7))
+
+
+def publish(name: str, value: object) -> None:
+    """Write a file that no reader can see half written."""
+    temporary = folder / f".{name}.{os.getpid()}"
+    temporary.write_text(json.dumps(value))
+    temporary.replace(folder / name)
 
 
 signal.signal(signal.SIGTERM, on_term)
@@ -60,17 +69,16 @@ if life.get("serve"):
     server = ThreadingHTTPServer(("127.0.0.1", port), Handler)
     server.daemon_threads = True
     threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
-    temporary = folder / ".coordinator.json"
-    temporary.write_text(json.dumps({"address": f"http://127.0.0.1:{server.server_port}", "pid": os.getpid()}))
-    temporary.replace(folder / "coordinator.json")
-if life.get("orphan") and os.fork() == 0:
-    os.setsid()
-    (folder / "orphan").write_text(str(os.getpid()))
-    time.sleep(life["orphan"])
-    os._exit(0)
+    publish("coordinator.json", {"address": f"http://127.0.0.1:{server.server_port}", "pid": os.getpid()})
+if life.get("orphan"):
+    orphan = subprocess.Popen(["sleep", str(life["orphan"])], start_new_session=True)
+    publish("orphan", orphan.pid)
+publish(f"{kind}.up", os.getpid())
 over.wait(life.get("for_s", 0))
 if life.get("verdict"):
-    (folder / "verdict.json").write_text(json.dumps({"job": folder.name, "name": "fake", "state": life["verdict"]}))
+    while not (folder / "agent.up").exists():
+        time.sleep(0.01)
+    publish("verdict.json", {"job": folder.name, "name": "fake", "state": life["verdict"]})
 if life.get("says"):
     print(life["says"], flush=True)
 time.sleep(life.get("linger_s", 0))
