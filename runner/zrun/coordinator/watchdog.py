@@ -20,7 +20,7 @@ from zrun.machine.events import Suspected, Suspended
 from zrun.machine.hang.collective_timeout import collective_limit
 from zrun.machine.hang.patience import patience_s
 from zrun.machine.hang.timeout_conflicts import check_collective_timeout
-from zrun.machine.job.state import AttemptRecord
+from zrun.machine.job.state import LARGE_NODES, AttemptRecord
 from zrun.machine.transitions import LEAVING, TRAINING
 from zrun.machine.views.ranks import TABLE
 from zrun.wire.report import JobReport
@@ -54,8 +54,6 @@ def summarize_rows(blocks: Iterable[bytes]) -> RowSummary | None:
     return RowSummary(float(quiet.max()), float(rows["step_s"].max()), int(rows["step"].max()))
 
 
-LARGE: Final = 16
-"""Attempts with fewer nodes get a full check on every sweep."""
 QUICK_CHECK_S: Final = 1.0
 """Interval between checks of a large attempt; its agents report once per second."""
 FULL_CHECK_S: Final = 60.0
@@ -73,7 +71,7 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     current = job.state.current
     if current is None or job.state.stage not in TRAINING | LEAVING:
         return
-    if len(current.nodes) >= LARGE:
+    if len(current.nodes) >= LARGE_NODES:
         if hurried or not _is_due(job, cluster.clock.now()) or _is_healthy(cluster, job, current):
             return
         job.watch.looked_at = cluster.clock.now()

@@ -22,9 +22,10 @@ from zrun.coordinator.api.metrics import Metrics
 from zrun.coordinator.api.responses import DashboardState
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RowFlag, pack_rows, unpack_rows
+from zrun.machine.job.state import LARGE_NODES
 from zrun.machine.views.decoding import decode, decode_status
 from zrun.machine.views.goodput import goodput
-from zrun.machine.views.standstill import LARGE_EVERY_S, LARGE_NODES, StandstillWatch
+from zrun.machine.views.standstill import LARGE_EVERY_S, StandstillWatch
 from zrun.spec.job import Watchdog
 
 IN_BARRIER = {"flags": RowFlag.ALIVE | RowFlag.STEPPING | RowFlag.IN_COLLECTIVE, "coll_op": "barrier", "coll_seq": 7}

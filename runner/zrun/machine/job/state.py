@@ -6,7 +6,7 @@ the coordinator's node table and never enter the machine.
 
 import math
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from zrun.core.diagnosis.failure import Failure
 from zrun.core.ids import JobId
@@ -24,6 +24,9 @@ from zrun.wire.report import CommonAnswer, Doing, MemoryCopy, Persisted
 from zrun.wire.risks import ResumeRisk
 
 Outcome = Literal["fault", "finished", "stopped", "preempted"]
+
+LARGE_NODES: Final = 16
+"""An attempt with this many nodes is checked less often while it advances, because each check reads all its rows."""
 
 
 @dataclass(frozen=True, slots=True)

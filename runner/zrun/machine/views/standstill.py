@@ -8,13 +8,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from zrun.machine.job.state import Job
+from zrun.machine.job.state import LARGE_NODES, Job
 from zrun.machine.transitions import Stage
 
 EVERY_S: Final = 1.0
-LARGE_NODES: Final = 16
 LARGE_EVERY_S: Final = 4.0
-"""The interval for an attempt of at least LARGE_NODES nodes while it advances, because each look reads all its rows."""
+"""The interval for a large attempt while it advances."""
 SHORTEST_S: Final = 5.0
 """A shorter silence is no standstill, however fast the steps were. Reports come once a second."""
 USUAL_STEPS: Final = 3.0
