@@ -19,7 +19,7 @@ KILLED = """
 import os, signal, pathlib, time
 this.session()
 for n in range(1, 1000):
-    step(n)
+    step(n, 60 if rank == 0 and os.environ["ZRUN_ATTEMPT"] == "1" else 0.01)  # in a step when its stack is taken
     print("line", n)
     if n == 5 and rank == 1 and os.environ["ZRUN_ATTEMPT"] == "1":
         print("the last line", end="")

@@ -31,7 +31,8 @@ def test_a_diverged_run_cannot_pass_for_a_healthy_one(show, open_page, tmp_path)
         one.gpus = (GpuReading(0, 0.9, 60 << 30, 80 << 30), GpuReading(1, 0.5, 40 << 30, 80 << 30))
     node.socket.send(encode(Lines([], 0, [ChartData(show.job, 1)])))  # from now on, the latest values are not sampled
     steps = range(3000, 4001)
-    losses = [math.nan if step >= 3900 else 90.0 if step == 3500 else 2 + 0.3 * math.sin(step**2) for step in steps]
+    spike = 3330  # not on a grid line, whose grey would hide the violet at some sub-pixel positions
+    losses = [math.nan if step >= 3900 else 90.0 if step == spike else 2 + 0.3 * math.sin(step**2) for step in steps]
     points = [Point(1, step, 0.0, {"loss": Summary.of(loss)}) for step, loss in zip(steps, losses, strict=True)]
     node.socket.send(
         encode(Lines([], 0, [ChartData(show.job, 1, points, LastLoss(4000, "loss", math.nan), [3 << 30])]))

@@ -1,6 +1,6 @@
 """Stands in for `python -m zrun.worker SCRIPT ARGS`: heartbeat, notes, spool and dump signal, without torch.
 
-The script finds `heartbeat`, `notes`, `rank` and `step(n)` as globals.
+The script finds `heartbeat`, `notes`, `rank` and `step(n)` as globals. It begins once all ranks of the node are up.
 """
 
 import faulthandler
@@ -39,6 +39,12 @@ class Rank:
         self.heartbeat.enter_phase(Phase.SETUP)
         self._saved = 0
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # torchrun was started with it blocked
+
+    def meet_peers(self) -> None:
+        """Wait as init_process_group does, so that no script depends on which rank starts faster."""
+        (self.folder / f"stand-in-{self.rank}.up").touch()
+        while len(list(self.folder.glob("stand-in-*.up"))) < int(env.get("WORLD_SIZE")):
+            time.sleep(0.005)
 
     def session(self) -> None:
         self.heartbeat.raise_flag(Flag.STOPS_AT_STEP)
@@ -79,6 +85,7 @@ class Rank:
 
 def main() -> None:
     this = Rank()
+    this.meet_peers()
     names: dict[str, Any] = {
         "this": this,
         "heartbeat": this.heartbeat,
