@@ -34,6 +34,17 @@ def test_a_training_sample_is_reported_and_an_evaluations_is_not(tmp_path):
     assert all(read["spare"] not in (None, 5) for read in seen.values())
 
 
+def test_a_validation_set_that_is_read_within_steps_is_not_taken_for_training_but_zipped_loaders_are(tmp_path):
+    seen, _ = run_loops(tmp_path, "several")
+    zipped = [seen.pop("first of two"), seen.pop("second of two")]
+    assert [(read["source"], read["is_training"]) for read in zipped] == [
+        ("Labelled/12", True),
+        ("Unlabelled/12", True),
+    ]
+    assert len(seen) == 16
+    assert {name: read["is_training"] for name, read in seen.items()} == dict.fromkeys(seen, False)
+
+
 @pytest.mark.long
 def test_the_sample_is_found_if_the_workers_are_spawned(tmp_path):
     read = run_loops(tmp_path, "spawn")[0]["spawned"]

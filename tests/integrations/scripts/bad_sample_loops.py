@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 import torch
-from torch.utils.data import DataLoader, Subset
+from torch.utils.data import DataLoader, IterableDataset, Subset
 
 from zrun.worker.errors import report
 
@@ -35,6 +35,23 @@ class Lazy(Rows):
         return index
 
 
+class Validation(Rows):
+    pass
+
+
+class Labelled(Rows):
+    pass
+
+
+class Unlabelled(Rows):
+    pass
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(range(12))
+
+
 def decode(indices):
     if BAD in indices:
         raise OSError("truncated")
@@ -52,6 +69,40 @@ def read(loader, *, trains):
     except OSError as error:
         return report.describe(error).get("failed_read")
     return received
+
+
+def cycle(loader):
+    while True:
+        yield from loader
+
+
+def validate_within_steps(train, place, every):
+    """Nothing but the order of the reads shows that `validation` is not trained on."""
+    validation = cycle(DataLoader(Validation(), 1))
+    train = cycle(DataLoader(train, 1))
+
+    def validate(here, step):
+        if here == place and step % every == 0:
+            next(validation)
+
+    try:
+        for step in range(12 * every):
+            next(train)
+            validate("before the forward", step)
+            loss = model(torch.ones(1)).sum()
+            validate("before the backward", step)
+            loss.backward()
+            validate("before the update", step)
+            optimizer.step()
+            validate("after the update", step)
+    except OSError as error:
+        return report.describe(error).get("failed_read") or {"is_training": False}
+    return "the bad sample was replaced"
+
+
+def read_together(first, second):
+    pairs = zip(DataLoader(first, 2), cycle(DataLoader(second, 2)), strict=False)
+    return read(map(torch.cat, pairs), trains=True)
 
 
 if __name__ == "__main__":
@@ -73,6 +124,15 @@ if __name__ == "__main__":
     seen["subset"] = read(DataLoader(Subset(rows, range(4, 8)), 2), trains=True)
     seen["batched"] = read(DataLoader(Subset(Batched(), range(1, 9)), 4), trains=True)
     seen["collated"] = read(DataLoader(Lazy(), 4, collate_fn=decode, num_workers=1), trains=True)
+    if "several" in sys.argv:
+        seen = {
+            f"{type(train).__name__}, {place}, every {every}": validate_within_steps(train, place, every)
+            for train in (Lazy(), Stream())
+            for place in ("before the forward", "before the backward", "before the update", "after the update")
+            for every in (1, 3)
+        }
+        seen["first of two"] = read_together(Labelled(), Lazy())
+        seen["second of two"] = read_together(Lazy(), Unlabelled())
     if "spawn" in sys.argv:
         seen["spawned"] = read(DataLoader(rows, 4, num_workers=1, multiprocessing_context="spawn"), trains=True)
     Path("seen.json").write_text(json.dumps(seen))

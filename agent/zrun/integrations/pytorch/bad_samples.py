@@ -131,12 +131,13 @@ class BadSamples:
 
     def _end_read(self, batches: Any, error: Exception | None) -> None:
         if (reading := self._readings.get(batches)) is None:
+            self._roles.after_read(batches, None, has_batch=error is None)
             return
         current = reading.current
         if error is not None and not isinstance(error, StopIteration):
             self._report(batches, reading, error)
             return
-        self._roles.after_read(current, has_batch=error is None)
+        self._roles.after_read(batches, current, has_batch=error is None)
         if error is None and not (current.reads > 1 and current.source in self._spares):
             self._remember_spare(current, reading.just_read(batches))
 

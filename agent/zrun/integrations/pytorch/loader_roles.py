@@ -1,12 +1,16 @@
 """Tells the loaders that a script trains on from those that it evaluates with, and names their datasets.
 
-Trainer and Lightning say when they evaluate. A plain loop may not, so there the evidence is what follows a read:
-a batch is trained on if a backward pass or an update comes before the next read of any loader.
+Trainer and Lightning say when they evaluate. A plain loop may not, so there the evidence is what follows a read.
+A *round* is the reads between two backward passes or updates. A loader is trained on if it is the only one in a round,
+and a forward pass with gradients follows. Loaders that one `for` statement reads together, as through `zip`, count as
+one. Any other round with several loaders proves nothing, because one of them may be a validation set.
 """
 
 # ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes
 
+import dis
 import gc
+import inspect
 import sys
 import weakref
 from collections.abc import Callable
@@ -48,6 +52,8 @@ class Pass:
     reads: int = 0
     """The batches that it has handed out."""
     is_trained_on: bool = False
+    loop: object = None
+    """Identifies the `for` statement that reads it, if one does."""
 
 
 @dataclass(slots=True)
@@ -70,8 +76,10 @@ class LoaderRoles:
         """Those inside any Subset, in the order of their first loaders."""
         self._loaders: weakref.WeakSet[Any] = weakref.WeakSet()
         self._trained: dict[str, _Trained] = {}
-        self._last_read: Callable[[], Pass | None] = _gone
-        self._work_at_last_read = 0
+        self._round: weakref.WeakKeyDictionary[Any, Pass | None] = weakref.WeakKeyDictionary()
+        """The passes of the current round, by iterator. None stands for an exhausted one, or an IterableDataset."""
+        self._work_before_round = 0
+        self._nodes_at_last_read = 0
 
     def add_loader(self, loader: Any) -> None:
         self._loaders.add(loader)
@@ -105,21 +113,44 @@ class LoaderRoles:
         return self._steps.calls + backward_loss.count_passes()
 
     def before_read(self) -> None:
-        """Note whether the batch that was read last has been trained on since."""
-        last = self._last_read()
-        if last is None or last.is_trained_on or self._work() == self._work_at_last_read:
+        """End the round if the script has trained since it began, and note on which passes."""
+        work = self._work()
+        if work == self._work_before_round or not self._training.in_training_thread():
             return
-        last.is_trained_on = True
-        known = self._trained.get(last.source)
-        self._trained[last.source] = _Trained(
-            last.sampler, last.reads if known is None else min(last.reads, known.lead)
-        )
+        self._work_before_round = work
+        passes = list(self._round.values())
+        self._round.clear()
+        loops = {None if one is None else one.loop for one in passes}
+        is_one_loader = len(passes) == 1 or (len(loops) == 1 and None not in loops)
+        is_proof = is_one_loader and _autograd_nodes() != self._nodes_at_last_read
+        for one in passes:
+            if one is not None and not one.is_trained_on and (is_proof or self._continues_training(one)):
+                self._mark_trained(one)
 
-    def after_read(self, current: Pass, *, has_batch: bool) -> None:
-        current.reads += has_batch
-        if self._training.in_training_thread() and not self._is_evaluating():
-            self._last_read = weakref.ref(current) if has_batch else _gone
-            self._work_at_last_read = self._work()
+    def _continues_training(self, current: Pass) -> bool:
+        """Return whether an earlier pass of the same loader was trained on."""
+        trained = self._trained.get(current.source)
+        sampler = current.sampler()
+        return trained is not None and sampler is not None and trained.sampler() is sampler
+
+    def _mark_trained(self, current: Pass) -> None:
+        current.is_trained_on = True
+        known = self._trained.get(current.source)
+        lead = current.reads if known is None else min(current.reads, known.lead)
+        self._trained[current.source] = _Trained(current.sampler, lead)
+
+    def after_read(self, batches: Any, current: Pass | None, *, has_batch: bool) -> None:
+        """Add a read of the iterator `batches` to the round. An IterableDataset has no `current` pass."""
+        if not has_batch:
+            current = None  # a prefetcher has yet to hand out its last batch, so it stays in the round
+        if current is not None:
+            current.reads += 1
+        if not self._training.in_training_thread() or self._is_evaluating():
+            return
+        self._round[batches] = current
+        self._nodes_at_last_read = _autograd_nodes()
+        if current is not None and not current.is_trained_on:
+            current.loop = _reading_loop()
 
     def _is_evaluating(self) -> bool:
         return not torch.is_grad_enabled() or self._rank.phase()[0] is Phase.EVAL
@@ -189,6 +220,24 @@ def _shuffles(sampler: Any) -> bool:
         held = getattr(sampler, "__dict__", {})
         sampler = held["batch_sampler"] if "batch_sampler" in held else held.get("sampler")
     return False
+
+
+def _autograd_nodes() -> int:
+    """Return how many nodes this thread's forward passes have created."""
+    return int(torch.autograd._get_sequence_nr())  # type: ignore[attr-defined]
+
+
+def _reading_loop() -> object:
+    """Return the place of the `for` statement that is reading a batch, or None if it is read by a call."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None:
+        code = frame.f_code
+        is_iterator = code.co_flags & inspect.CO_GENERATOR or code.co_name == "__next__"
+        if not is_iterator and not frame.f_globals.get("__name__", "").startswith("zrun."):
+            break
+        frame = frame.f_back
+    is_for = frame.f_code.co_code[frame.f_lasti] == dis.opmap["FOR_ITER"]
+    return (frame.f_code, frame.f_lasti) if is_for else None
 
 
 def _is_in_callback() -> bool:
