@@ -24,6 +24,7 @@ from zrun.machine.job.start import BACKOFF, record_progress
 from zrun.machine.job.state import AttemptRecord, Conclusion, Incident, Outcome
 from zrun.machine.policy import Policy
 from zrun.machine.root_cause.classify import short_type
+from zrun.machine.root_cause.formatting import explain_uneven_steps
 from zrun.machine.root_cause.growth import growth_of
 from zrun.machine.transitions import Stage
 
@@ -215,6 +216,8 @@ def _advise(incident: Incident, *, recurs: bool) -> str:
             advice = in_order if stall.kind in {"mismatched", "deadlock"} else f"fix the hang{at}"
         case FaultClass.HANG if recurs:
             advice = f"fix the hang{at}, or raise watchdog.patience or watchdog.collective if it is only a long pause"
+        case FaultClass.CRASH if recurs and failure is not None and explain_uneven_steps(failure, incident.failures):
+            advice = "give all ranks the same number of batches, and make them call the same collectives"
         case FaultClass.CRASH if recurs or (failure is not None and short_type(failure) in _BUGS):
             advice = f"fix the error{at}, which would occur again"
         case _:

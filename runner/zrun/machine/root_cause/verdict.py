@@ -25,6 +25,7 @@ from zrun.machine.root_cause.formatting import (
     describe_secondary_failures,
     explain_crash,
     explain_root_cause,
+    explain_uneven_steps,
     format_headline,
     format_nodes,
     truncate_line,
@@ -136,7 +137,11 @@ def _failure_verdict(
     alike = [f for f in ordered if weigh(f) is weigh(cause) and failure_signature(f) == key]
     rest = [f for f in ordered if f not in alike]
     fault, why = _classify(cause, ran_before=ran_before)
-    reasons = [explain_root_cause(cause, alike, rest), *why, *describe_secondary_failures(rest, since=cause.at)]
+    reasons = [
+        explain_root_cause(cause, alike, rest),
+        *(explain_uneven_steps(cause, rest) or why),
+        *describe_secondary_failures(rest, since=cause.at),
+    ]
     if lost_nodes:
         reasons.append(f"node {', '.join(lost_nodes)} was also lost; the reported failure above takes precedence")
     headline = format_headline(cause)
