@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from zrun.state.capture.ddp import DdpState
 from zrun.state.capture.ddp_buckets import BucketOrder
 
 
@@ -83,3 +85,13 @@ def test_a_checkpoint_from_before_the_first_step_primes_nothing() -> None:
     assert arrivals.resume(None) is None
     ddp(torch.randn(2, 3)).sum().backward()
     assert arrivals.state() is not None
+
+
+@pytest.mark.usefixtures("_alone")
+def test_an_evaluation_before_the_resume_does_not_cancel_the_next_broadcast_of_the_buffers():
+    ddp = DistributedDataParallel(nn.BatchNorm1d(3))
+    with torch.no_grad():
+        ddp(torch.randn(2, 3))
+    assert not ddp.will_sync_module_buffers()
+    DdpState("model/", ddp).resume(SimpleNamespace(values={}))
+    assert ddp.will_sync_module_buffers()

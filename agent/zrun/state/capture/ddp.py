@@ -44,6 +44,9 @@ class DdpState:
         """
         problem = self._bucket_order.resume(source.values.get(f"arrival/{self.name}"))
         warnings = [problem] if problem else []
+        # A forward pass without gradients before the resume, such as Lightning's sanity check, makes DDP omit its next
+        # broadcast of the buffers. Each rank would then go on from its own copy in the snapshot.
+        self._ddp.require_forward_param_sync = True
         for index, state in enumerate(comm_hooks.list_states(self._ddp)):
             key = f"hook/{self.name}/{index}"
             kind = type(state).__qualname__
