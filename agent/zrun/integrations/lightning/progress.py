@@ -31,6 +31,12 @@ def install(patches: Patches, rank: RankContext) -> None:
     observers.observe("Trainer.__init__", after=lambda trainer, *_, **__: trainer.callbacks.insert(0, callback()))
     observers.as_phase("Trainer.save_checkpoint", Phase.SAVE)
 
+    def before_read(loop: Any, *_: Any, **__: Any) -> None:
+        observers.framework.on_step_begin(loop.trainer.global_step + 1)
+
+    # driver.py is installed later, so the previous step's safe point comes first.
+    observers.observe("_TrainingEpochLoop.advance", before=before_read)
+
 
 def _callback(base: Any, observers: Observers) -> Any:
     rank = observers.rank

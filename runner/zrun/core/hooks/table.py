@@ -671,6 +671,7 @@ _LIBRARIES: Final = (
         "Lightning's steps and phases are detected as in plain torch",
         (
             Hook("Trainer.__init__", "Adds a callback that reports steps and evaluations"),
+            Hook("_TrainingEpochLoop.advance", "Begins the step before its batch is read", required=False),
             *_phases("Trainer.save_checkpoint", "save"),
         ),
     ),
