@@ -12,6 +12,7 @@ from tests.worker.hooked import install
 
 from zrun.core import env
 from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.injected_faults import Drill
 from zrun.training.script_saves.appends import Appends
 
 __all__ = ["install", "start"]
@@ -20,10 +21,11 @@ __all__ = ["install", "start"]
 def test_zruns_own_files_are_not_the_scripts_data(tmp_path, monkeypatch):
     monkeypatch.setenv(env.RUN_DIR, str(tmp_path / "run"))
     monkeypatch.setenv(env.SPOOL_DIR, str(tmp_path / "spool"))
+    monkeypatch.setenv(env.DRILL, Drill(str(tmp_path / "drill")).to_json())
     reported = []
     rank = SimpleNamespace(note=lambda _kind, path, **_: reported.append(path), pollers=[])
     appends = Appends(rank, ledger=None, on_metrics=lambda *_: None)
-    for name in ("run/saves.jsonl", "spool/rank-0.err", "spool.csv"):
+    for name in ("run/saves.jsonl", "spool/rank-0.err", "drill/traces/job/attempt-1.rank-0.jsonl", "spool.csv"):
         appends.opened(tmp_path / name, os.O_WRONLY | os.O_APPEND)
     assert reported == [str(tmp_path / "spool.csv")]
 
