@@ -145,6 +145,8 @@ def _explain(report: Report) -> list[str]:
         lines.append(_MAKE_DETERMINISTIC)
     if report.answer.resume is Resume.STARTED_OVER:
         lines.append("The script has to save before a fault, and to load that checkpoint at a restart.")
+        if report.calm.ended_early:
+            lines.append(f"If its first save comes after step {report.calm.traced.last_step}, raise --steps.")
     risks = report.disturbed.verdict.get("resume_risks") or []
     return lines + [f"resume risk [{risk['code']}]: {risk['what']}" for risk in risks]
 

@@ -321,3 +321,11 @@ def test_diverged_replicas_are_a_fault_of_the_training_and_not_of_a_resume():
     text = "\n".join(verdict.format_verdict(decode_status({"state": "SUCCEEDED", "resume_risks": [risk]}), "/r"))
     assert "training  may be wrong: replicated weights have diverged: head.bias" in text
     assert "resume" not in text
+
+
+def test_the_faults_that_do_not_fit_in_the_row_are_counted():
+    incidents = [INCIDENT | {"rank": rank, "alike": [rank]} for rank in range(5)]
+    status = decode_status({"state": "SUCCEEDED", "incidents": incidents})
+    (row,) = [line for line in verdict.format_verdict(status, "/r") if "survived" in line]
+    assert [f"crash of rank {rank} " in row for rank in range(5)] == [True, False, False, True, True]
+    assert row.endswith("; and 2 more")

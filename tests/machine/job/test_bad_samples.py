@@ -1,5 +1,6 @@
 """A training sample that raises in two attempts is quarantined, and an error that hits every sample is not."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -80,6 +81,21 @@ def test_the_limit_ends_the_job() -> None:
     job = after(unreadable(77), unreadable(77), unreadable(78), unreadable(78), max_quarantined=1).done()
     assert (job.state, job.quarantined) == (JobState.FAILED, [entry(77)])
     assert "data.max_quarantined" in job.reason
+    assert job.incidents[-1].hint == "repair the data, or raise data.max_quarantined"
+
+
+def test_the_advice_says_why_a_sample_of_an_unknown_role_was_not_replaced() -> None:
+    failure = unreadable(77, is_training=False)
+    assert after(failure, failure).done().incidents[-1].hint.endswith("what it has seen to be training data")
+
+
+def test_a_sample_inside_a_subset_is_named_by_both_its_numbers() -> None:
+    assert unreadable(77).headline().endswith("sample 77)")
+    assert (
+        replace(unreadable(77), sample="11")
+        .headline()
+        .endswith("index 11 of its Subset, which is sample 77 of Images)")
+    )
 
 
 @pytest.mark.parametrize("sample", [BadSample(SOURCE, 7), BadSample("Rows/0/2", 0, 0)])

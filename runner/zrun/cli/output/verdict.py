@@ -29,6 +29,7 @@ _WIDTH: Final = 10
 _FINDINGS: Final = 4
 _FRAMES: Final = 4
 _REASONS: Final = 6
+_FAULTS: Final = 3
 _WRONG: Final = 2
 _LAST_LINES: Final = 5
 _WRAPPED_LINES: Final = 3
@@ -85,9 +86,11 @@ def _has_got_past(status: JobVerdict, fault: IncidentSummary) -> bool:
 
 
 def _list_faults(label: str, faults: list[IncidentSummary]) -> list[str]:
-    """Name the first and the last two different ones in one row."""
+    """Name the first and the last two different ones in one row, and count the others."""
     headlines = list(dict.fromkeys(map(headline, faults)))
-    return [_row(label, "; ".join([headlines[0], *headlines[1:][-2:]]))] if headlines else []
+    if len(headlines) > _FAULTS:
+        headlines = [headlines[0], *headlines[1 - _FAULTS :], f"and {len(headlines) - _FAULTS} more"]
+    return [_row(label, "; ".join(headlines))] if headlines else []
 
 
 def _format_warnings(status: JobVerdict) -> list[str]:

@@ -3,7 +3,7 @@
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
-from zrun.core.batches.bad_samples import FailedRead
+from zrun.core.batches.bad_samples import BadSample, FailedRead
 from zrun.core.compat import StrEnum
 from zrun.core.diagnosis.device_errors import (
     DEVICE_CODES,
@@ -177,6 +177,14 @@ class Failure:
         first, last = self.step_range or (self.step, self.step)
         steps = f"step {last}" if first == last else f"one of steps {first}-{last}"
         places = [p for p in (self.where, steps if last else None, f"batch {self.batch}" if self.batch else None) if p]
-        places += [f"sample {self.sample}"] if self.sample is not None else []
+        if self.sample is not None:
+            places.append(self._describe_sample())
         who = f"rank {self.rank}" if self.rank >= 0 else f"node {self.node}"
         return f"{who}: {what}" + (f" ({', '.join(places)})" if places else "")
+
+    def _describe_sample(self) -> str:
+        """Batches list the loader's indices, and the quarantine those of the dataset inside a Subset. Give both."""
+        read = self.failed_read
+        if read is None or str(read["index"]) == self.sample:
+            return f"sample {self.sample}"
+        return f"index {self.sample} of its Subset, which is {BadSample(read['source'], read['index']).label}"

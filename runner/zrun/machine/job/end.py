@@ -204,6 +204,7 @@ def _advise(incident: Incident, *, recurs: bool) -> str:
     failure, stall = verdict.failure, incident.suspected
     where = (failure.where if failure else None) or (stall.where if stall else None)
     at = f" at {where}" if where else ""
+    read = failure.failed_read if failure else None
     match verdict.fault:
         case FaultClass.OOM:
             advice = _DEVICE_MEMORY if failure is not None and failure.code == ErrorCode.DEVICE_OOM else _HOST_MEMORY
@@ -218,6 +219,8 @@ def _advise(incident: Incident, *, recurs: bool) -> str:
             advice = f"fix the hang{at}, or raise watchdog.patience or watchdog.collective if it is only a long pause"
         case FaultClass.CRASH if recurs and failure is not None and explain_uneven_steps(failure, incident.failures):
             advice = "give all ranks the same number of batches, and make them call the same collectives"
+        case FaultClass.CRASH if recurs and read is not None and not read["is_training"]:
+            advice = f"repair the sample, or fix the error{at}; zrun replaces only what it has seen to be training data"
         case FaultClass.CRASH if recurs or (failure is not None and short_type(failure) in _BUGS):
             advice = f"fix the error{at}, which would occur again"
         case _:

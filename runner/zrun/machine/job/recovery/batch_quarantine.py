@@ -5,6 +5,7 @@ quarantine is lifted.
 """
 
 from dataclasses import dataclass
+from typing import Final
 
 from zrun.core.batches.bad_samples import samples_among
 from zrun.core.batches.batch_id import names_content, names_ordinal
@@ -14,6 +15,9 @@ from zrun.machine.job.state import AttemptRecord, Job
 from zrun.machine.root_cause.classify import is_out_of_memory
 from zrun.machine.root_cause.verdict import Verdict
 
+LIMIT_HINT: Final = "repair the data, or raise data.max_quarantined"
+_BAD_LOSS_HINT: Final = "fix the cause of the bad loss, or set data.on_bad_loss=skip to leave out such batches"
+
 
 @dataclass(frozen=True, slots=True)
 class QuarantineDecision:
@@ -22,6 +26,8 @@ class QuarantineDecision:
     reason: str
     entries: tuple[str, ...] = ()
     lift: tuple[str, ...] = ()
+    hint: str = ""
+    """What the user can do if the decision ends the job."""
 
 
 def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> QuarantineDecision | None:
@@ -29,7 +35,7 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
     failure, spec = verdict.failure, job.spec
     bad_loss = failure is not None and failure.code == ErrorCode.BAD_LOSS
     if bad_loss and spec is not None and spec.data.on_bad_loss == "stop":
-        return QuarantineDecision("data.on_bad_loss is stop")
+        return QuarantineDecision("data.on_bad_loss is stop", hint=_BAD_LOSS_HINT)
     if failure is None or spec is None or not failed_in_step(job, attempt, failure):
         return None
     if failure.batch in job.quarantined:
@@ -54,9 +60,8 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
     if bad_loss:
         what = f"batch {failure.batch} gave a bad loss (data.on_bad_loss)"
     if len(job.quarantined) >= spec.data.max_quarantined:
-        return QuarantineDecision(
-            f"{what}, but {len(job.quarantined)} batches are quarantined already (data.max_quarantined)"
-        )
+        reason = f"{what}, but {len(job.quarantined)} batches are quarantined already (data.max_quarantined)"
+        return QuarantineDecision(reason, hint=LIMIT_HINT)
     return QuarantineDecision(f"{what}: it is skipped from now on", (str(failure.batch),))
 
 

@@ -387,7 +387,8 @@ def _exception_name(failure: Failure) -> str:
 
 def _decide_for_batch(job: Job, poison: QuarantineDecision, verdict: Verdict) -> Decision:
     if poison.lift or not poison.entries:
-        return Decision(restart=False, reason=poison.reason, lift=poison.lift, recurs=bool(poison.lift))
+        recurs = bool(poison.lift)
+        return Decision(restart=False, reason=poison.reason, lift=poison.lift, recurs=recurs, hint=poison.hint)
     rules = job.spec.restart.rules if job.spec is not None else ()
     rule = first_match(rules, replace(verdict, fault=FaultClass.POISON))  # the class is known only now
     if rule is not None and rule.do == "fail":

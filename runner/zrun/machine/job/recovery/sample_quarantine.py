@@ -11,7 +11,7 @@ from typing import Final
 from zrun.core.batches.bad_samples import BadSample, FailedRead, samples_among
 from zrun.core.states import FaultClass
 from zrun.core.strings.formatting import format_list
-from zrun.machine.job.recovery.batch_quarantine import QuarantineDecision, frame_of
+from zrun.machine.job.recovery.batch_quarantine import LIMIT_HINT, QuarantineDecision, frame_of
 from zrun.machine.job.state import Incident, Job
 
 _MAX_NAMED: Final = 3
@@ -41,7 +41,8 @@ def decide_for_samples(job: Job, incident: Incident) -> QuarantineDecision | Non
     labels = format_list([suspect.sample.label for suspect in guilty], _MAX_NAMED)
     what = f"{labels} raised in {strikes} attempts"
     if len(job.quarantined) + len(guilty) > data.max_quarantined:
-        return QuarantineDecision(f"{what}, but data.max_quarantined allows only {data.max_quarantined} bad samples")
+        reason = f"{what}, but data.max_quarantined allows only {data.max_quarantined} bad samples"
+        return QuarantineDecision(reason, hint=LIMIT_HINT)
     entries = tuple(str(suspect.sample) for suspect in guilty)
     return QuarantineDecision(f"{what}: restarting with a substitute", entries)
 
