@@ -45,6 +45,12 @@ def test_a_validation_set_that_is_read_within_steps_is_not_taken_for_training_bu
     assert {name: read["is_training"] for name, read in seen.items()} == dict.fromkeys(seen, False)
 
 
+def test_a_sample_of_another_shape_is_named_only_if_it_is_the_only_one_among_several(tmp_path):
+    seen, _ = run_loops(tmp_path, "ragged")
+    named = {name: read and read["index"] for name, read in seen.items()}
+    assert named == {"in the middle": 5, "first, in a worker": 4, "one of two": None, "two of four": None}
+
+
 @pytest.mark.long
 def test_the_sample_is_found_if_the_workers_are_spawned(tmp_path):
     read = run_loops(tmp_path, "spawn")[0]["spawned"]

@@ -35,6 +35,13 @@ class Lazy(Rows):
         return index
 
 
+class Ragged(Rows):
+    """Each sample can be read, but those in `bad` have another shape."""
+
+    def __getitem__(self, index):
+        return torch.full((2 if index in self.bad else 1,), index)
+
+
 class Validation(Rows):
     pass
 
@@ -66,7 +73,7 @@ def read(loader, *, trains):
             if trains:
                 model(torch.ones(1)).sum().backward()
                 optimizer.step()
-    except OSError as error:
+    except (OSError, RuntimeError) as error:
         return report.describe(error).get("failed_read")
     return received
 
@@ -133,6 +140,13 @@ if __name__ == "__main__":
         }
         seen["first of two"] = read_together(Labelled(), Lazy())
         seen["second of two"] = read_together(Lazy(), Unlabelled())
+    if "ragged" in sys.argv:
+        seen = {
+            "in the middle": read(DataLoader(Ragged([5]), 4), trains=True),
+            "first, in a worker": read(DataLoader(Ragged([4]), 4, num_workers=1), trains=True),
+            "one of two": read(DataLoader(Ragged([5]), 2), trains=True),
+            "two of four": read(DataLoader(Ragged([5, 6]), 4), trains=True),
+        }
     if "spawn" in sys.argv:
         seen["spawned"] = read(DataLoader(rows, 4, num_workers=1, multiprocessing_context="spawn"), trains=True)
     Path("seen.json").write_text(json.dumps(seen))

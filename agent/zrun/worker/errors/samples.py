@@ -19,6 +19,8 @@ _SAMPLE: Final = "_zrun_sample"
 _READ: Final = "_zrun_failed_read"
 _UNHOOKED: Final = "_zrun_from_unhooked_worker"
 _LONGEST: Final = 100
+_FEWEST_FOR_MISFIT: Final = 3
+"""Of two samples that do not fit together, either may be the odd one."""
 
 replaced: Final[set[str]] = set()
 """The quarantined indices that this process has taken out of its batches."""
@@ -110,23 +112,40 @@ def _mark(error: BaseException, index: Any) -> None:
 
 
 def search(fetcher: Any, batch: list[int], error: Exception, fetch: Callable[..., Any] | None = None) -> None:
-    """Find the sample that has made a whole batch raise, by reading each alone. No sample is named if all of them fail.
+    """Find the sample that has made a whole batch raise, by reading each alone, and then in pairs.
 
-    The global generators are left as they were, since the script may catch the error and go on.
+    No sample is named if all of them fail. The global generators are left as they were, since the script may catch the
+    error and go on.
     """
     from zrun.data.seeding import preserve_states
 
-    failing = []
-    with preserve_states():
-        for index in batch:
-            try:
-                (fetch or type(fetcher).fetch)(fetcher, [index] if fetcher.auto_collation else index)
-            except Exception as again:
-                if type(again) is not type(error):
-                    return
-                failing.append(index)
-    if failing and (len(failing) < len(batch) or len(batch) == 1):
-        _mark(error, failing[0])
+    def fails(indices: list[int]) -> bool:
+        try:
+            (fetch or type(fetcher).fetch)(fetcher, indices if fetcher.auto_collation else indices[0])
+        except Exception as again:
+            if type(again) is not type(error):
+                raise
+            return True
+        return False
+
+    with preserve_states(), suppress(Exception):  # another error makes the search inconclusive
+        failing = [index for index in batch if fails([index])]
+        if not failing and fetcher.auto_collation:
+            failing = _find_misfit(batch, fails)
+        if failing and (len(failing) < len(batch) or len(batch) == 1):
+            _mark(error, failing[0])
+
+
+def _find_misfit(batch: list[int], fails: Callable[[list[int]], bool]) -> list[int]:
+    """Return the one sample that cannot be collated with the others, such as a grey image among colour ones."""
+    if len(set(batch)) < _FEWEST_FOR_MISFIT:
+        return []
+    first, *others = dict.fromkeys(batch)
+    clashing = [index for index in others if fails([first, index])]
+    suspects = [first] if clashing == others else clashing
+    if len(suspects) != 1 or fails([index for index in batch if index not in suspects]):
+        return []
+    return suspects
 
 
 def _wrap(original: Callable[..., None], wrapper: Any, /, *args: Any, **kwargs: Any) -> None:
