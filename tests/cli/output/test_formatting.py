@@ -89,6 +89,8 @@ def test_an_attempt_names_the_checkpoints_that_it_skipped():
 def test_an_attempt_whose_start_was_missed_is_shown_by_its_last_step() -> None:
     unseen = {"attempt": 1, "outcome": "fault", "first_step": None, "last_step": 200}
     assert verdict.format_attempt(decode(AttemptSummary, unseen)) == "attempt 1: fault, steps to 200"
+    only_resumed = unseen | {"resumed_from": {"step": 200, "tier": "memory"}}
+    assert "fault, no step, from step 200" in verdict.format_attempt(decode(AttemptSummary, only_resumed))
     assert verdict.format_steps(decode(AttemptSummary, {"first_step": 0, "last_step": None})) == ""
 
 

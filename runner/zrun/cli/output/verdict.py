@@ -255,7 +255,8 @@ def format_steps(attempt: AttemptSummary) -> str:
     last = attempt["completed_step"]
     if first and attempt["end_unseen"]:
         return f"steps from {first}"
-    if not last or last < (first or 0):
+    resumed_step = attempt["resumed_from"]["step"] if attempt["resumed_from"] else 0
+    if not last or last < (first or resumed_step + 1):
         return ""
     return f"steps {first}-{last}" if first else f"steps to {last}"
 
