@@ -41,7 +41,7 @@ def test_a_validation_set_that_is_read_within_steps_is_not_taken_for_training_bu
         ("Labelled/12", True),
         ("Unlabelled/12", True),
     ]
-    assert len(seen) == 16
+    assert len(seen) == 17
     assert {name: read["is_training"] for name, read in seen.items()} == dict.fromkeys(seen, False)
 
 

@@ -107,6 +107,20 @@ def validate_within_steps(train, place, every):
     return "the bad sample was replaced"
 
 
+def validate_with_the_only_loader():
+    validation = cycle(DataLoader(Validation(), 1))
+    try:
+        for _ in range(12):
+            model(torch.ones(1)).sum().backward()
+            optimizer.step()
+            next(validation)
+            model.eval()
+            model.train()
+    except OSError as error:
+        return report.describe(error).get("failed_read") or {"is_training": False}
+    return "the bad sample was replaced"
+
+
 def read_together(first, second):
     pairs = zip(DataLoader(first, 2), cycle(DataLoader(second, 2)), strict=False)
     return read(map(torch.cat, pairs), trains=True)
@@ -138,6 +152,7 @@ if __name__ == "__main__":
             for place in ("before the forward", "before the backward", "before the update", "after the update")
             for every in (1, 3)
         }
+        seen["the only loader"] = validate_with_the_only_loader()
         seen["first of two"] = read_together(Labelled(), Lazy())
         seen["second of two"] = read_together(Lazy(), Unlabelled())
     if "ragged" in sys.argv:

@@ -2,8 +2,8 @@
 
 Trainer and Lightning say when they evaluate. A plain loop may not, so there the evidence is what follows a read.
 A *round* is the reads between two backward passes or updates. A loader is trained on if it is the only one in a round,
-and a forward pass with gradients follows. Loaders that one `for` statement reads together, as through `zip`, count as
-one. Any other round with several loaders proves nothing, because one of them may be a validation set.
+and a forward pass with gradients follows, but no `model.eval()`. Loaders that one `for` statement reads together, as
+through `zip`, count as one. Any other round with several loaders proves nothing: one of them may be a validation set.
 """
 
 # ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes
@@ -80,6 +80,7 @@ class LoaderRoles:
         """The passes of the current round, by iterator. None stands for an exhausted one, or an IterableDataset."""
         self._work_before_round = 0
         self._nodes_at_last_read = 0
+        self._evaluations_at_last_read = 0
 
     def add_loader(self, loader: Any) -> None:
         self._loaders.add(loader)
@@ -122,7 +123,9 @@ class LoaderRoles:
         self._round.clear()
         loops = {None if one is None else one.loop for one in passes}
         is_one_loader = len(passes) == 1 or (len(loops) == 1 and None not in loops)
-        is_proof = is_one_loader and _autograd_nodes() != self._nodes_at_last_read
+        has_forward = _autograd_nodes() != self._nodes_at_last_read
+        has_evaluation = self._steps.evaluations != self._evaluations_at_last_read
+        is_proof = is_one_loader and has_forward and not has_evaluation
         for one in passes:
             if one is not None and not one.is_trained_on and (is_proof or self._continues_training(one)):
                 self._mark_trained(one)
@@ -149,6 +152,7 @@ class LoaderRoles:
             return
         self._round[batches] = current
         self._nodes_at_last_read = _autograd_nodes()
+        self._evaluations_at_last_read = self._steps.evaluations
         if current is not None and not current.is_trained_on:
             current.loop = _reading_loop()
 

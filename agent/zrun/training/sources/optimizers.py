@@ -38,6 +38,8 @@ class OptimizerSteps:
         """The number of optimizer.step() calls, including nested ones."""
         self.evaluating = False
         """Phase EVAL was entered by model.eval(), and ends when training continues."""
+        self.evaluations = 0
+        """How many of those have ended."""
         self.ignore_steps = False
         """Ignore optimizer steps, because they are not training."""
         self.guard = Guard("step counter", rank.warn)
@@ -150,6 +152,7 @@ class OptimizerSteps:
         """Leave the phase that `model.eval()` has entered, if any."""
         if self.evaluating:
             self.evaluating = False
+            self.evaluations += 1
             self._rank.enter_phase(Phase.STEP)
 
     def _unwind(self, optimizer: Any) -> None:
