@@ -37,7 +37,8 @@ def test_bad_steps_are_skipped_and_a_bad_sample_is_replaced(make_job, framework,
     assert len(job.verdict["attempts"]) == 5
     assert job.verdict["resume_risks"] == []
     unreadable = [one for one in job.verdict["incidents"] if one["exception"] == "OSError"]
-    assert [one["step"] for one in unreadable] == [50 // (2 * bad_data.BATCH) + 1] * 2
+    read_in_step = {"lightning": 13, "trainer": 12}  # Accelerate reads one batch ahead
+    assert [one["step"] for one in unreadable] == [read_in_step[framework]] * 2
     assert json.loads((job.folder / "result.json").read_text()) == pytest.approx(reference({6, 10}, substitute))
 
 
