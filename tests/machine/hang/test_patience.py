@@ -240,4 +240,6 @@ def test_a_proved_mismatch_is_explained_once_and_is_not_called_a_pause() -> None
         play.given(heard("a", "running", attempt + 1))
     verdict = play.job.incidents[-1].verdict
     assert " ".join([verdict.headline, *verdict.because]).count(what) == 1
-    assert play.job.incidents[-1].hint == "make all ranks call the same collectives in the same order"
+    assert play.job.incidents[-1].hint == (
+        "give all ranks the same number of batches, and make them call the same collectives in the same order"
+    )

@@ -84,8 +84,8 @@ def test_the_limit_ends_the_job() -> None:
     assert job.incidents[-1].hint == "repair the data, or raise data.max_quarantined"
 
 
-def test_the_advice_says_why_a_sample_of_an_unknown_role_was_not_replaced() -> None:
-    failure = unreadable(77, is_training=False)
+@pytest.mark.parametrize("failure", [unreadable(77, is_training=False), raised(1, "OSError", sample="77")])
+def test_the_advice_says_why_a_sample_outside_the_training_was_not_replaced(failure: Failure) -> None:
     assert after(failure, failure).done().incidents[-1].hint.endswith("what it has seen to be training data")
 
 

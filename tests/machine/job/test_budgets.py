@@ -382,7 +382,7 @@ def test_a_bad_loss_ends_the_job_if_configured_even_without_a_batch_id(batch: st
     job = play.done()
     assert (job.state, job.quarantined) == (JobState.FAILED, [])
     assert "data.on_bad_loss is stop" in job.reason
-    assert "data.on_bad_loss=skip" in job.incidents[-1].hint
+    assert "change `stop` to `skip` in data.on_bad_loss" in job.incidents[-1].hint
 
 
 def test_one_unreadable_sample_is_skipped_in_every_epoch_even_in_the_first_step_after_a_resume() -> None:

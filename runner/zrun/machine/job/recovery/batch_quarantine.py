@@ -16,7 +16,7 @@ from zrun.machine.root_cause.classify import is_out_of_memory
 from zrun.machine.root_cause.verdict import Verdict
 
 LIMIT_HINT: Final = "repair the data, or raise data.max_quarantined"
-_BAD_LOSS_HINT: Final = "fix the cause of the bad loss, or set data.on_bad_loss=skip to leave out such batches"
+_BAD_LOSS_HINT: Final = "fix the cause, or change `stop` to `skip` in data.on_bad_loss to leave out such batches"
 
 
 @dataclass(frozen=True, slots=True)
