@@ -1,6 +1,7 @@
 """Real leaks against real limits. benchmarks/growth.py runs the other kinds."""
 
 import json
+import re
 
 import pytest
 from benchmarks.growth import JOBS, names, run_job
@@ -21,6 +22,7 @@ def test_a_leak_is_charted_warned_of_once_and_named_in_the_verdict(tmp_path, kin
     assert names(Growth.from_dict(warning["evidence"]), JOBS[kind], ranks - 1), console
     assert names(Growth.from_dict(incident["growth"]), JOBS[kind], ranks - 1), console
     assert warning["text"] in console.partition("Traceback")[0]
+    assert re.search(r"\(as of step \d+\)$", warning["text"])
     assert incident["headline"] in console
     usage = json.loads(next(tmp_path.rglob("series.json")).read_text())["usage"]
     column = {"kept-batches": "open_files:max", "memory-in-worker": "rank_memory_bytes", "gpu": "rank_gpu_bytes"}[kind]

@@ -58,7 +58,9 @@ class GrowthMonitor:
         now = time.monotonic()
         if self._take_results() and now >= self._forecast_at:
             self._forecast_at = now + _FORECAST_EVERY_S
-            self.findings += map(_to_finding, self._detector.take_warnings(total_steps, self._ends_at - now))
+            step = self._request.step if self._request is not None else 0
+            for growth in self._detector.take_warnings(total_steps, self._ends_at - now):
+                self.findings.append(_to_finding(growth, step))
 
     def shortages(self, rank: int) -> Shortages:
         """Return what can explain a failure of this rank that has just happened."""
@@ -135,7 +137,9 @@ def _allocation_left_s() -> float:
     return left_s if left_s > 0 else math.inf
 
 
-def _to_finding(growth: Growth) -> Finding:
+def _to_finding(growth: Growth, step: int) -> Finding:
     """It has no subject, so that a leak on all nodes gives one warning."""
     evidence = {**growth.to_dict(), "left_s": growth.left_s}
-    return Finding("growth", f"{growth.resource}-grows", growth.forecast(), hint=growth.advice(), evidence=evidence)
+    # The status and the verdict repeat the line later, when less time is left.
+    text = f"{growth.forecast()} (as of step {step})" if step else growth.forecast()
+    return Finding("growth", f"{growth.resource}-grows", text, hint=growth.advice(), evidence=evidence)
