@@ -8,7 +8,7 @@ import tempfile
 from importlib.metadata import version
 from pathlib import Path
 
-from tests.golden import formats, histories, interface, runs
+from tests.golden import commands, formats, histories, interface, runs
 
 from zrun.machine.job.machine import JobMachine
 
@@ -36,13 +36,15 @@ def release_name():
 def main(parts):
     target = Path(__file__).with_name(release_name())
     target.mkdir(exist_ok=True)
-    for part in parts or ["interface", "formats", "histories", *runs.RUNS]:
+    for part in parts or ["interface", "formats", "histories", *runs.RUNS, *commands.COMMANDS]:
         if part == "interface":
             (target / "interface.txt").write_text("".join(f"{fact}\n" for fact in sorted(interface.facts())))
         elif part == "formats":
             (target / "formats.jsonl").write_text("".join(f"{json.dumps(sample)}\n" for sample in formats.record()))
         elif part == "histories":
             record_histories(target)
+        elif part in commands.COMMANDS:
+            commands.record(part, target / f"command-{part}.tar.xz")
         else:
             runs.record(part, target / f"run-{part}.tar.xz")
 

@@ -31,8 +31,10 @@ RUNS = {
     "unedited-trainer": Run("unedited.py", "trainer", 1),
     "unedited-lightning": Run("unedited.py", "lightning", 1),
 }
+PYTHON = "/GOLDEN_PYTHON"
 _ARCHIVED = {"checkpoints", "journal.db", "job.yaml", "spec.json", "verdict.json", "learned.json", "series.json"}
 _LEDGERS = "node-*/saved-work.jsonl"
+_RECORDS = (_LEDGERS, "node-*/attempt-*/*.loop-steps", "command.json", "launch-*", "audit/sources-*.json")
 
 
 def record(name, archive):
@@ -44,17 +46,21 @@ def record(name, archive):
         assert _launch(run, folder, preempt="1") == 105
         _record_reference(run, root / "reference", folder)
         for run_dir in folder.glob("runs/*"):
-            _drop_logs(run_dir)
+            drop_logs(run_dir)
         _substitute(folder, {value: name for name, value in _placeholders(folder).items()})
         with tarfile.open(archive, "w:xz") as tar:
-            tar.add(folder, ".", filter=_without_owner)
+            tar.add(folder, ".", filter=without_owner)
 
 
 def unpack(archive, folder):
+    extract(archive, folder)
+    _substitute(folder, _placeholders(folder))
+
+
+def extract(archive, folder):
     with tarfile.open(archive) as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 and later
         tar.extractall(folder)
-    _substitute(folder, _placeholders(folder))
 
 
 def _record_reference(run, reference, folder):
@@ -69,10 +75,10 @@ def _record_reference(run, reference, folder):
     shutil.copy(reference / "weights.json", folder / "expected.json")
 
 
-def _drop_logs(run_dir):
-    ledgers = set(run_dir.glob(_LEDGERS))
+def drop_logs(run_dir):
+    records = {path for pattern in _RECORDS for path in run_dir.glob(pattern)}
     for path in sorted(run_dir.rglob("*"), reverse=True):  # a folder comes after its files
-        if path in ledgers or path.relative_to(run_dir).parts[0] in _ARCHIVED:
+        if path in records or path.relative_to(run_dir).parts[0] in _ARCHIVED:
             continue
         if not path.is_dir():
             path.unlink()
@@ -89,16 +95,21 @@ def _launch(run, folder, preempt):
     return subprocess.call([sys.executable, "-m", "zrun.cli.main", "launch", "job.yaml"], cwd=folder, env=env)
 
 
-def _without_owner(member):
+def without_owner(member):
     member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""
     return member
 
 
 def _placeholders(folder):
-    return {"/GOLDEN_WORKDIR": str(folder), "/GOLDEN_PYTHON": sys.executable}
+    return {"/GOLDEN_WORKDIR": str(folder), PYTHON: sys.executable}
 
 
 def _substitute(folder, replacements):
+    (run,) = folder.glob("runs/golden-*")
+    substitute_in_run(run, replacements)
+
+
+def substitute_in_run(run, replacements):
     def convert(value):
         if isinstance(value, dict):
             return {key: {} if key == "networks" else convert(item) for key, item in value.items()}
@@ -108,8 +119,7 @@ def _substitute(folder, replacements):
             value = value.replace(old, new)
         return value
 
-    (run,) = folder.glob("runs/golden-*")
-    for path in [*run.glob("*.json"), *run.glob(_LEDGERS), run / "job.yaml"]:
+    for path in [*run.glob("*.json"), *run.glob("audit/*.json"), *run.glob(_LEDGERS), run / "job.yaml"]:
         path.write_text(convert(path.read_text()))
     with closing(sqlite3.connect(run / "journal.db", isolation_level=None)) as journal:
         journal.create_function(
