@@ -12,6 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+RANK_PATH: Final = Path(__file__).absolute().with_name("rank-path")
+"""With this folder on its path, any interpreter can import zrun."""
 _RECEIPTS: Final = ("pipx_metadata.json", "uv-receipt.toml")
 """What pipx and `uv tool` write at the top of an environment that they manage."""
 _SHIM_WITHIN_S: Final = 10.0

@@ -5,12 +5,12 @@ import fcntl
 import hashlib
 import os
 import shutil
-import stat
 from pathlib import Path
 from typing import Final
 
 from zrun.core import env
 from zrun.core.host.file_system import free_bytes, is_network
+from zrun.core.host.trust import why_not_private
 
 _PLACES: Final = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108 - the directory is private, and its owner is checked
 _LEAST_FREE_BYTES: Final = 256 << 20
@@ -51,11 +51,7 @@ class LocalFolder:
 
 
 def _is_private(path: Path) -> bool:
-    try:
-        found = path.lstat()
-    except OSError:
-        return False
-    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid() and not found.st_mode & 0o077
+    return not why_not_private(path)
 
 
 def _create(path: Path) -> bool:

@@ -14,6 +14,7 @@ import msgspec
 from zrun.agent.launch import preflight
 from zrun.agent.launch.setup_environment import SetupEnvironment
 from zrun.core.host.atomic_files import write_bytes
+from zrun.core.host.trust import read_own
 from zrun.spec.job import JobSpec, Resources
 from zrun.wire.report import Vitals
 
@@ -33,9 +34,9 @@ class SetupMarkers:
         if spec.setup is None or spec.setup == self._text:
             return False
         try:
-            if self._setup_done.read_bytes() != _digest(spec.setup):
+            if read_own(self._setup_done) != _digest(spec.setup):
                 return True
-            stored = json.loads(self._environment_file.read_text()) if self._environment_file.exists() else {}
+            stored = json.loads(read_own(self._environment_file)) if self._environment_file.exists() else {}
             self.remember(spec.setup, SetupEnvironment(**stored))
         except (OSError, ValueError, TypeError):
             return True

@@ -6,6 +6,7 @@ torch looks entries up by graph, version and device, so an outdated one is never
 """
 
 import hashlib
+import os
 import threading
 from collections.abc import Callable
 from copy import copy
@@ -18,6 +19,7 @@ from zrun.core import env
 from zrun.core.hooks.patches import Patches
 from zrun.core.host.atomic_files import write_bytes
 from zrun.core.host.private_files import make_folder
+from zrun.core.host.trust import open_own
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 
@@ -61,7 +63,7 @@ class Bundle:
         self._loaded = True
         if not self._path.exists():
             return
-        with self._path.open("rb") as file:
+        with os.fdopen(open_own(self._path), "rb") as file:  # torch unpickles the entries
             digest = file.read(_DIGEST_BYTES)
             if not _marker(digest).exists():
                 data = file.read()

@@ -6,7 +6,6 @@ it. Building is slow and needs a compiler, so the agent runs this module in the 
 
 import ctypes
 import hashlib
-import os
 import platform
 import shutil
 import subprocess
@@ -19,6 +18,7 @@ from typing import Final
 import torch
 
 from zrun.core import env
+from zrun.core.host import trust
 from zrun.core.host.private_files import make_folder
 
 _ABANDONED_S: Final = 3600.0
@@ -27,11 +27,10 @@ _SOURCES: Final = (Path(__file__).parents[1] / "collectives/recorder.cpp", Path(
 
 
 def cache_path() -> Path:
-    """Return the cache path of the library for this torch version, architecture and source."""
-    cache = env.get("XDG_CACHE_HOME") or str(Path(env.get("HOME") or tempfile.gettempdir()) / ".cache")
+    """Return the cache path of the library for this torch version, architecture and source. Raises UntrustedError."""
     digest = hashlib.sha256(b"".join(source.read_bytes() for source in _SOURCES)).hexdigest()[:12]
     abi = int(torch._C._GLIBCXX_USE_CXX11_ABI)  # noqa: SLF001 - no public accessor
-    return Path(cache) / "zrun" / "recorder" / f"{torch.__version__}-{platform.machine()}-abi{abi}-{digest}.so"
+    return trust.cache_folder() / "recorder" / f"{torch.__version__}-{platform.machine()}-abi{abi}-{digest}.so"
 
 
 def load() -> ctypes.CDLL | None:
@@ -39,22 +38,15 @@ def load() -> ctypes.CDLL | None:
 
     Raises:
         OSError: If the library cannot be loaded.
-        PermissionError: If another user could have written the library.
+        UntrustedError: If another user could have written the library.
 
     """
     path = cache_path()
     if not path.exists():
         return None
-    _check_owner(path)
+    if why := trust.why_untrusted(path):
+        raise trust.UntrustedError(f"{why}; remove it so that zrun rebuilds the library")
     return ctypes.CDLL(str(path))
-
-
-def _check_owner(path: Path) -> None:
-    """Reject a library that another user could have written, because it runs with this user's privileges."""
-    for place in (path, path.parent):
-        found = place.stat()
-        if found.st_uid not in (os.getuid(), 0) or found.st_mode & 0o022:
-            raise PermissionError(f"{place} is writable by other users; remove it so that zrun rebuilds it")
 
 
 def build() -> str:
@@ -67,6 +59,8 @@ def build() -> str:
     if not (home / "include/ATen").is_dir() and (Path(sys.base_prefix) / "include/ATen").is_dir():
         home = Path(sys.base_prefix)  # conda-forge installs libtorch and its headers into the environment's prefix
     make_folder(path.parent)
+    if why := trust.why_untrusted(path.parent):
+        return why
     _remove_abandoned_builds(path.parent)
     place = Path(tempfile.mkdtemp(prefix=_BUILDING, dir=path.parent))
     made = place / path.name
@@ -119,7 +113,11 @@ def _remove_abandoned_builds(folder: Path) -> None:
 
 def main() -> int:
     """Build the library if needed. Print its path and return 0, or print the error and return 1."""
-    path = cache_path()
+    try:
+        path = cache_path()
+    except trust.UntrustedError as error:
+        print(error, file=sys.stderr)
+        return 1
     why = "" if path.exists() else build()
     print(why or path, file=sys.stderr if why else sys.stdout)
     return 1 if why else 0
