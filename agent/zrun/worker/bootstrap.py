@@ -25,6 +25,7 @@ from zrun.core import env
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.storage.path import parse_location
+from zrun.core.strings.secret_references import reveal_variables, reveal_words
 from zrun.formats.checkpoint.manifest import newest_step
 from zrun.formats.logs.spools import inlet_path, spool_path
 from zrun.training.audit import sources
@@ -281,15 +282,17 @@ def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list
     """Let an unedited script behave as under torchrun and keep its work. Returns its arguments for this attempt."""
     # torchrun fills in this placeholder, but standbys and replays start without it.
     arguments = [word.replace("${local_rank}", env.get("LOCAL_RANK", "0")) for word in arguments]
+    arguments = reveal_words(arguments, env.snapshot())
     folder = env.get(env.ATTEMPT_DIR)
     if rank.heartbeat is None or not folder:
+        env.change(reveal_variables(env.without_own(env.snapshot())))  # a replay has no agent to do this
         return arguments
     launcher_variables.apply(rank)
     host.prepare(arguments)
     rank.pollers.append(host.unless_launching(ScriptChildren(rank, saved_work.workers_have_stepped).poll))
     if rank.settings.observe:
         return arguments
-    return [*arguments, *restart_args.extra_arguments(rank)]
+    return [*arguments, *reveal_words(restart_args.extra_arguments(rank), env.snapshot())]
 
 
 def _start_flush() -> threading.Thread:

@@ -19,9 +19,11 @@ from zrun.core.host.atomic_files import write_json
 from zrun.core.host.private_files import make_unversioned_folder
 from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
+from zrun.core.strings.secret_references import hide_variables
 from zrun.machine.events import Command, Submitted
 from zrun.machine.policy import CURRENT_POLICY
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
+from zrun.spec.secret_values import hide_secrets, select_secrets
 
 _ENV_NAME: Final = re.compile(r"[^=\0]+")
 
@@ -63,6 +65,8 @@ class Commands:
             given = _validate_secrets(secrets or {}, spec)
             _require_secrets(spec, {**job.environment.secrets, **given})
             job.take_secrets(given)
+        if options and "spec" in options and spec.secrets:
+            options = options | {"spec": spec_to_dict(hide_secrets(spec, job.environment.secrets))}
         n = send_command(self.cluster, job, Command(what, who, within_s, options or {}))
         await self.cluster.until_committed(n)
         return n
@@ -87,7 +91,7 @@ class Commands:
                 "free disk space in the journal's directory",
             )
         _check_encodable([fields, run_dir])
-        spec = _parse_spec(fields)
+        spec = hide_secrets(_parse_spec(fields), secrets)
         _check_variables(env)
         _check_variables(secrets)
         _require_secrets(spec, secrets)
@@ -96,7 +100,7 @@ class Commands:
         if job in self.cluster.jobs:
             raise ConflictError(f"{job} was already submitted", f"zrun status {job}")
         await asyncio.to_thread(_write_folder, folder, spec)
-        self.cluster.environments.register(job, env, secrets)
+        self.cluster.environments.register(job, hide_variables(env, select_secrets(spec, secrets)), secrets)
         await asyncio.to_thread(self.cluster.environments.save_env, job, folder.root)
         n = submit_job(self.cluster, Submitted(job, spec_to_dict(spec), str(folder.root), fresh))
         await self.cluster.until_committed(n)

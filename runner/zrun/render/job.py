@@ -107,7 +107,7 @@ def launch_options(request: RenderRequest, flags: dict[str, str]) -> list[str]:
     spec = request.spec
     again = [
         f"{word}={spec.env[word]}" if before == "-e" and "=" not in word else word
-        for before, word in pairwise(("", *request.again))
+        for before, word in pairwise(("", *request.without_secrets(request.again)))
     ]
     python = (
         ["--set", f"python={path_in_image(request, flags, spec.python)}"] if spec.python and "/" in spec.python else []

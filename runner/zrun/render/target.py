@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from zrun.core import env
+from zrun.core.strings.secret_references import hide_words
 from zrun.spec.job import JobSpec
 
 TARGETS: Final = ("slurm", "job", "jobset", "trainjob")
@@ -29,6 +31,10 @@ class RenderRequest:
     """More arguments for the script."""
     options: tuple[str, ...] = ()
     """Scheduler options, given after `--`."""
+
+    def without_secrets(self, words: Sequence[str]) -> list[str]:
+        """Return options of `zrun launch` with references in place of the secrets' values."""
+        return hide_words(words, env.select(self.spec.secrets))
 
 
 @dataclass(frozen=True, slots=True)

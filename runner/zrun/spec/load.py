@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from zrun.core import env as environment
 from zrun.core.errors import SpecError
 from zrun.core.storage.path import parse_location
+from zrun.core.strings.redact import Redactor
 from zrun.spec.field_types.kinds import BAD, describe_node
 from zrun.spec.fields import JOB, paths
 from zrun.spec.host_check import check_machine, find
@@ -22,6 +23,7 @@ from zrun.spec.job import JobSpec, apply_observe
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.overrides import apply_overrides, variables
 from zrun.spec.resolve import apply_translation, expand_variables, list_secrets, translate_run
+from zrun.spec.secret_values import describe_exposed, hide_secrets
 from zrun.spec.spelling import normalize
 from zrun.spec.syntax.nodes import BadYaml, MappingNode, Scalar, SequenceNode, parse
 from zrun.spec.syntax.problem import Problem, Problems, Source, Span, shorten
@@ -56,7 +58,7 @@ def load_job(
         notify: Receives a notice for each launcher option in `run` that has no effect.
 
     Returns:
-        The job with all defaults applied.
+        The job with all defaults applied, and with references in place of its secrets' values.
 
     Raises:
         SpecError: The job is invalid. Its `problems` list every error.
@@ -70,17 +72,25 @@ def load_job(
     given = variables(env, caller, problems)
     folder = path.absolute().parent
     if root is None:
-        raise _to_error(path, problems)
+        raise _to_error(path, problems, Redactor())
     root = apply_overrides(normalize(root, JOB), overrides, JOB, problems)
     secrets = list_secrets(root)
     given = {name: value for name, value in (env_file or {}).items() if name not in secrets} | given
-    root, job_environment = expand_variables(root, caller, given, notify, problems)
-    root = translate_run(root, folder, job_environment, notify, problems)
+    redactor = Redactor(caller.get(name, "") for name in secrets)
+
+    def notify_safely(text: str) -> None:
+        notify(redactor.shortened(text))
+
+    root, job_environment = expand_variables(root, caller, given, notify_safely, problems)
+    root = translate_run(root, folder, job_environment, notify_safely, problems)
     if (spec := _spec(root, folder, problems)) is not None:
         spec = replace(spec, env=spec.env | given, run=[*spec.run, *args], allow_changed=list(allow_changed))
         _check(spec, root, caller if on_this_machine else None, problems)
     if problems.count or spec is None:
-        raise _to_error(path, problems)
+        raise _to_error(path, problems, redactor)
+    spec = hide_secrets(spec, caller)
+    for warning in describe_exposed(spec, caller):
+        notify(warning)
     return spec
 
 
@@ -95,15 +105,19 @@ def load_command(
     root = apply_overrides(apply_translation(MappingNode(span), command, span), overrides, JOB, problems)
     if (spec := _spec(root, command.workdir, problems)) is not None:
         _check(spec, root, command.environment if on_this_machine else None, problems)
+    redactor = Redactor(command.environment.get(secret, "") for secret in list_secrets(root))
     if problems.count or spec is None:
-        raise _to_error("command line", problems)
+        raise _to_error("command line", problems, redactor)
+    spec = hide_secrets(spec, command.environment)
+    command.notices = [*map(redactor.shortened, command.notices), *describe_exposed(spec, command.environment)]
     return spec
 
 
-def _to_error(path: Path | str, problems: Problems) -> SpecError:
+def _to_error(path: Path | str, problems: Problems, redactor: Redactor) -> SpecError:
     count = problems.count
     message = f"{path}: {count} error{'' if count == 1 else 's'}"
-    return SpecError(message, "`zrun schema` prints every field with its default", problems.rendered())
+    rendered = tuple(map(redactor.shortened, problems.rendered()))
+    return SpecError(message, "`zrun schema` prints every field with its default", rendered)
 
 
 def _source(path: Path) -> Source:

@@ -1,6 +1,6 @@
 """Writes a JobSpec as job.yaml, and generates the starter file for `zrun init`.
 
-A JobSpec contains only the names of secrets, so their values cannot be written.
+A JobSpec contains only the names of secrets and references to them, so their values cannot be written.
 """
 
 import io

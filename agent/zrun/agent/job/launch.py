@@ -24,9 +24,10 @@ from zrun.agent.machine import events as e
 from zrun.agent.shim.client import ShimClient
 from zrun.agent.shim.messages import ProcessExit
 from zrun.core.diagnosis.failure import FailureKind
-from zrun.core.env import select
+from zrun.core.env import select, without_own
 from zrun.core.errors import LaunchError
 from zrun.core.shadows import find_shadows
+from zrun.core.strings.secret_references import reveal, reveal_variables
 from zrun.spec.job import JobSpec
 from zrun.wire.order import LaunchPlan
 
@@ -74,7 +75,7 @@ class Launcher:
         assert job.shim is not None
         env = self.environment(job.machine.state.record.plan, paths)
         self._setup_text, self.setup_timeout = job.spec.setup or "", ""
-        argv = ["bash", "-c", build_script(job.spec, paths.spool_dir)]
+        argv = ["bash", "-c", reveal(build_script(job.spec, paths.spool_dir), env)]
         job.shim.spawn("setup", argv, env, job.spec.workdir, self._setup_log, None)
 
     def end_setup(self, line: ProcessExit | None) -> None:
@@ -213,4 +214,4 @@ class Launcher:
         env, dropped = torchrun.environment(job.spec, plan, paths, self._submitted_env, job.config.secrets, shim)
         if dropped:
             job.log.info("ignored launcher variables", names=dropped)
-        return env
+        return env | reveal_variables(without_own(env)) if job.spec.secrets else env

@@ -29,6 +29,7 @@ from zrun.core.diagnosis.risks import ANOTHER_TRAINING, ResumeRiskError
 from zrun.core.host.private_files import write_text
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.run_dir import RunFolder
+from zrun.core.strings.redact import Redactor
 from zrun.formats.script_saves.ledger import Entry
 from zrun.training.attributes.model_changes import FLAGS, NOT_RESTORED, ModelChanges
 from zrun.training.audit import sources
@@ -60,7 +61,9 @@ def describe(directory: object, model: Any, rates: object, requested: object, ar
     shapes = [(name, tuple(p.shape)) for name, p in model.named_parameters() if not isinstance(p, lazy)]
     signature, size = (hashlib.sha256(repr(one).encode()).hexdigest()[:16] for one in ((shapes, rates), shapes))
     in_loop = any(map(_in_loop, frames))
-    defining = settings.of_arguments(arguments) | {settings.SHAPES: size}
+    secrets = Redactor(env.select(current_rank().settings.secrets).values())
+    defining = {name: value for name, value in settings.of_arguments(arguments).items() if not secrets.finds(value)}
+    defining[settings.SHAPES] = size
     start = str(requested) if requested else None
     return Call(str(directory), site, signature, start, in_loop, defining, torch.initial_seed(), _digest_lines(frames))
 

@@ -21,6 +21,9 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.hooks.patches import acquire
 from zrun.core.host.private_files import write_text
+from zrun.core.host.trust import read_own
+from zrun.core.ipc.settings import RankSettings
+from zrun.core.strings.redact import Redactor
 from zrun.worker.guard import Guard
 from zrun.worker.process import own_modules
 from zrun.worker.rank.context import RankContext
@@ -61,9 +64,9 @@ class Record:
 
     @staticmethod
     def read(path: Path) -> "Record":
-        """A missing or damaged file gives an empty record."""
+        """A missing or damaged file gives an empty record, and so does another user's."""
         try:
-            stored = json.loads(path.read_text())
+            stored = json.loads(read_own(path))
             return Record([Import(**one) for one in stored["imports"]], stored["zrun_modules"], stored["variables"])
         except (OSError, ValueError, TypeError, KeyError):
             return Record()
@@ -191,6 +194,10 @@ def _is_running(name: str) -> bool:
 
 
 def without_secrets(variables: Variables) -> Variables:
+    """Leave out the variables that hold a declared secret, or look as if they held another."""
+    declared = Redactor(env.select(RankSettings.from_json(env.get(env.SETTINGS)).secrets).values())
     return {
-        name: value for name, value in variables.items() if not (_SECRET.search(name) or _LOGIN.search(value or ""))
+        name: value
+        for name, value in variables.items()
+        if not (_SECRET.search(name) or _LOGIN.search(value or "") or declared.finds(value or ""))
     }

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
+_LONGEST_COMMAND: Final = 60
 PROC: Final = Path("/proc")
 TICKS_S: Final = os.sysconf("SC_CLK_TCK")
 LISTS_CHILDREN: Final = (PROC / "self" / "task" / str(os.getpid()) / "children").exists()
@@ -161,7 +162,9 @@ def describe(proc: Proc) -> str:
     """Describe a process for users: `process 123 (python train.py, state D)`."""
     found = read_stat(proc.pid)
     command = read_proc(proc.pid, "cmdline").rstrip(b"\0").replace(b"\0", b" ").decode("utf-8", "replace")
-    details = [part for part in (command[:60], f"state {found.state}" if found is not None else "") if part]
+    if len(command) > _LONGEST_COMMAND:  # whole words only, because a part of a secret would not be redacted
+        command = command[: _LONGEST_COMMAND + 1].rpartition(" ")[0] or command[:_LONGEST_COMMAND]
+    details = [part for part in (command, f"state {found.state}" if found is not None else "") if part]
     return f"process {proc.pid}" + (f" ({', '.join(details)})" if details else "")
 
 

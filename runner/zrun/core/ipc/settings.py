@@ -65,6 +65,8 @@ class RankSettings:
     limited_fields: list[str] = field(default_factory=list)
     """The fields that the job sets, and that have an effect on only some scripts; see zrun.core.field_effects."""
     capture_loop: bool = False
+    secrets: list[str] = field(default_factory=list)
+    """The names of the variables whose values must not be stored."""
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))

@@ -1,0 +1,48 @@
+"""Replaces a declared secret's value with a reference such as `(secret:HF_TOKEN)`, and back.
+
+zrun stores, compares and shows only the reference. The value returns in the process that needs it, from the variable of
+that name. The form needs no quotes in YAML, and neither a job file nor torchrun expands it.
+"""
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from zrun.core.strings.redact import SHORTEST
+
+_REFERENCE: Final = re.compile(r"\(secret:(\w+)\)")
+
+
+def reference_to(name: str) -> str:
+    return f"(secret:{name})"
+
+
+def hide(text: str, secrets: Mapping[str, str]) -> str:
+    """Replace each value of `secrets`, longest first. The references that `text` already has stay as they are."""
+    references = {value: reference_to(name) for name, value in secrets.items() if len(value) >= SHORTEST}
+    if not references:
+        return text
+    values = map(re.escape, sorted(references, key=len, reverse=True))
+    return re.sub("|".join([_REFERENCE.pattern, *values]), lambda found: references.get(found[0], found[0]), text)
+
+
+def reveal(text: str, variables: Mapping[str, str]) -> str:
+    """Replace each reference with the value of its variable, if that is set."""
+    return _REFERENCE.sub(lambda found: variables.get(found[1], found[0]), text)
+
+
+def hide_words(words: Iterable[str], secrets: Mapping[str, str]) -> list[str]:
+    return [hide(word, secrets) for word in words]
+
+
+def reveal_words(words: Iterable[str], variables: Mapping[str, str]) -> list[str]:
+    return [reveal(word, variables) for word in words]
+
+
+def hide_variables(variables: Mapping[str, str], secrets: Mapping[str, str]) -> dict[str, str]:
+    return {name: hide(value, secrets) for name, value in variables.items()}
+
+
+def reveal_variables(variables: Mapping[str, str]) -> dict[str, str]:
+    """Resolve the references in an environment, which also has the secrets themselves."""
+    return {name: reveal(value, variables) for name, value in variables.items()}

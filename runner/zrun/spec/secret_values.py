@@ -1,0 +1,54 @@
+"""Takes the values of a job's declared secrets out of its spec, before anything stores, compares or shows that."""
+
+import json
+from collections.abc import Iterator, Mapping
+
+from msgspec.structs import replace
+
+from zrun.core.resume_advice import TYPED
+from zrun.core.strings.redact import Redactor
+from zrun.core.strings.secret_references import hide, hide_variables, hide_words
+from zrun.spec.job import JobSpec, spec_to_dict
+
+
+def select_secrets(spec: JobSpec, variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the secrets that the ranks get. A reference to any other could not be resolved."""
+    return {name: variables[name] for name in spec.secrets if name in variables}
+
+
+def hide_secrets(spec: JobSpec, variables: Mapping[str, str]) -> JobSpec:
+    """Return the job with references in its arguments, variables and setup commands. `variables` has the values."""
+    if not (secrets := select_secrets(spec, variables)):
+        return spec
+    form = spec.torchrun
+    if form is not None and Redactor(secrets.values()).finds(form.options.get(TYPED, "")):
+        form = replace(form, options={name: value for name, value in form.options.items() if name != TYPED})
+    program = _count_program_words(spec.run)
+    return replace(
+        spec,
+        run=[*spec.run[:program], *hide_words(spec.run[program:], secrets)],
+        env=hide_variables(spec.env, secrets),
+        setup=spec.setup and hide(spec.setup, secrets),
+        restart=replace(spec.restart, args=hide_words(spec.restart.args, secrets)),
+        torchrun=form,
+    )
+
+
+def describe_exposed(spec: JobSpec, variables: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each secret that `hide_secrets` has had to leave, as in a path or in another encoding."""
+    defaults = spec_to_dict(JobSpec("", []))
+    fields = {field: value for field, value in spec_to_dict(spec).items() if value != defaults.get(field)}
+    for name in spec.secret_names:
+        redactor = Redactor([variables.get(name, "")])
+        if found := [field for field, value in fields.items() if redactor.finds(json.dumps(value))]:
+            yield (
+                f"warning: the value of the secret {name} will be stored with the run, in {', '.join(found)}; "
+                "have the script read it from the environment"
+            )
+
+
+def _count_program_words(run: list[str]) -> int:
+    """Return how many words name the script or module, which zrun itself has to find."""
+    if run[:1] == ["-m"]:
+        return 2
+    return 0 if not run or "=" in run[0] else 1
