@@ -4,6 +4,8 @@ from typing import Annotated
 
 from typing_extensions import TypedDict
 
+from zrun.core.errors import UsageError
+from zrun.core.host.trust import why_foreign
 from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.machine.views.decoding import StatusView, decode, decode_status
@@ -79,6 +81,12 @@ class SupervisorState(StoredProcess):
 class CoordinatorAddress(TypedDict):
     pid: int
     address: str
+
+
+def check_own(folder: RunFolder) -> None:
+    """Raise UsageError unless the run is this user's. Call it before running anything that the directory names."""
+    if why := why_foreign(folder.root):
+        raise UsageError(f"{folder.job} cannot be run, because {why}", "if you trust it, make it yours with chown -R")
 
 
 def read_verdict(folder: RunFolder) -> StatusView:

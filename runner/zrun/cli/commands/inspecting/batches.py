@@ -12,7 +12,7 @@ import click
 from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
 from zrun.client.lookup import Target
-from zrun.client.stored import read_spec
+from zrun.client.stored import check_own, read_spec
 from zrun.coordinator.api.responses import BatchContents
 from zrun.core.batches.batch_id import names_content
 from zrun.core.errors import Exit, UsageError
@@ -96,4 +96,5 @@ def _replay(target: Target, batch: str, debug: bool) -> int:
     facts = read_facts(folder, checkpoints)
     if facts.kind != "sampler":  # reject an invalid id before starting the script
         describe_batch(facts, skip, step=None, batch=batch)
+    check_own(folder)
     return replay_batch(folder, facts, skip, batch, debug=debug)

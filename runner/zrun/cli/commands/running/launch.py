@@ -28,12 +28,14 @@ from zrun.cli.output.rank_output import LocalRanks
 from zrun.client import registry
 from zrun.client.lookup import Target, connect, is_supervised, read_json
 from zrun.client.runs_folder import default_runs_folder, sharing_notice
-from zrun.client.stored import read_state
+from zrun.client.stored import check_own, read_state
 from zrun.core import env, support
 from zrun.core.errors import Exit, UsageError, ZrunError
 from zrun.core.host import atomic_files
+from zrun.core.host.trust import why_foreign
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.core.strings.secret_references import reveal_variables
 from zrun.launch import command_record, runs, same_command
 from zrun.launch.choice import LaunchRequest, RunChoice, choose_run
 from zrun.launch.node_access import JoinWatch
@@ -228,6 +230,7 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             choice = command.choose()
         else:
             choice = choose_for_job_file(wanted.runs, spec.name, fresh=wanted.fresh, slurm=slurm)
+        choice = _unless_foreign(choice, is_asked=command is not None and command.resume is not None)
         if choice.message:
             console.say(f"zrun: {choice.message}")
         if choice.done:
@@ -238,7 +241,7 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             spec.name,
             resumed_job,
             fresh=wanted.fresh,
-            variables=spec.env,
+            variables=reveal_variables(env.select(spec.secrets) | spec.env),
             advise=command.resume_advice if command else None,
         )
         folder = choice.folder or runs.make_folder(wanted.runs, spec.name)
@@ -288,6 +291,15 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
     if join_watch:
         join_watch.raise_if_locked_out()
     return code_for_slurm(code, folder) if wanted.on == "slurm" else code
+
+
+def _unless_foreign(choice: RunChoice, *, is_asked: bool) -> RunChoice:
+    """Start a new run in place of one that another user may have prepared. Raises UsageError if it was asked for."""
+    if choice.folder is None or not (why := why_foreign(choice.folder.root)):
+        return choice
+    if is_asked:
+        check_own(choice.folder)
+    return RunChoice(None, f"warning: {choice.folder.job} is not resumed, because {why}; starting a new run")
 
 
 def _describe_start(spec: JobSpec, wanted: LaunchOptions, choice: RunChoice) -> str:

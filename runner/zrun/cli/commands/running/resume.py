@@ -16,7 +16,7 @@ from zrun.cli.options import allow_changed_option, env_file_option
 from zrun.cli.output import console
 from zrun.client import registry
 from zrun.client.lookup import Target, coordinator_responds, is_supervised, read_json
-from zrun.client.stored import StoredSpec, read_state
+from zrun.client.stored import StoredSpec, check_own, read_state
 from zrun.core import env
 from zrun.core.errors import NotFoundError, UsageError, ZrunError
 from zrun.core.host import atomic_files
@@ -100,6 +100,7 @@ def _resume_embedded(
     spec = _read_spec(target, allow_changed)
     stored = decode(StoredSpec, spec)
     assert folder is not None
+    check_own(folder)
     state = read_state(folder)
     if state == JobState.SUCCEEDED and not rollback:
         raise UsageError(f"{target.job} has SUCCEEDED; there is nothing to resume", _more_steps_hint(folder, stored))
