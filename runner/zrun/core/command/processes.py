@@ -4,7 +4,7 @@ import os
 import shlex
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -15,6 +15,7 @@ from zrun.core.errors import Exit
 from zrun.core.host import atomic_files, procfs, syscalls
 from zrun.core.host.procfs import PROC, Proc
 from zrun.core.ipc.command_folder import CommandFolder
+from zrun.core.strings.redact import Redactor
 
 NO_LAUNCH: Final = "the command reached no launcher, so zrun saw none of its steps and saved nothing"
 KEEP_FINISHED: Final = "the command has failed after a launch had finished; with `zrun --resume` it passes that over"
@@ -77,8 +78,9 @@ def close_launches(folder: CommandFolder, status: int) -> None:
 class Escapes:
     """Looks for ranks that a launcher has started by itself, and warns once of each launcher."""
 
-    def __init__(self, warn: Callable[[str], None]) -> None:
+    def __init__(self, warn: Callable[[str], None], secret_names: Sequence[str] = ()) -> None:
         self._warn = warn
+        self._secret_names = secret_names
         self._look_at = time.monotonic()
         self._reported: set[int] = set()
         self._first_seen: dict[Proc, float] = {}
@@ -103,10 +105,16 @@ class Escapes:
         values = [variables.get(name, b"") for name in _RANK_VARIABLES]
         return all(values[:2]) and values != self._own
 
+    def _shown_words(self, pid: int) -> list[str]:
+        """Return a process's arguments without secrets. The command may have given it other values of them."""
+        theirs = [os.fsdecode(procfs.environ(pid).get(name.encode(), b"")) for name in self._secret_names]
+        redactor = Redactor([*env.select(self._secret_names).values(), *theirs])
+        return list(map(redactor.text, _words(pid)))
+
     def _describe(self, stat: procfs.ProcessStat, now: float) -> str:
-        words = _words(stat.pid)
+        words = self._shown_words(stat.pid)
         line = shlex.join(words)
-        if "multiprocessing" in line or words == _words(stat.ppid):  # a worker, or a fork that has yet to execute
+        if "multiprocessing" in line or _words(stat.pid) == _words(stat.ppid):  # a worker, or a fork before its exec
             return ""
         if _program(stat.pid) in _REMOTE and mentions_launcher(words):
             return f"this launch is not watched, because it runs elsewhere; put zrun in front of its launcher: {line}"

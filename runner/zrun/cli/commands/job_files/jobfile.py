@@ -13,6 +13,7 @@ from zrun.core import env
 from zrun.core.errors import SpecError, UsageError, ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.ids import dns_label, to_job_name
+from zrun.core.strings.secret_references import reveal_variables
 from zrun.launch import past_runs, runs
 
 
@@ -33,7 +34,13 @@ def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], a
         from_files = read_env_files(env_files, env.snapshot())
         spec = load_job(file, overrides=overrides, env_file=from_files, on_this_machine=True, notify=_notify)
         resumed_job = past_runs.find_resumable(default_runs_folder(file.parent), spec.name)
-        runs.check_checkpoints(spec.checkpoint, spec.name, resumed_job, fresh=False, variables=spec.env)
+        runs.check_checkpoints(
+            spec.checkpoint,
+            spec.name,
+            resumed_job,
+            fresh=False,
+            variables=reveal_variables(env.select(spec.secrets) | spec.env),
+        )
     except ZrunError as error:  # main() prints it to stderr; --json also reports it on stdout
         if as_json:
             problems = error.problems if isinstance(error, SpecError) else ()

@@ -4,7 +4,6 @@ import os
 import shutil
 import signal
 import subprocess
-import tempfile
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -20,15 +19,18 @@ from zrun.core import env
 from zrun.core.command import injection, processes
 from zrun.core.errors import Exit, UsageError
 from zrun.core.host.procfs import read_or_empty
+from zrun.core.host.trust import make_temporary_folder
 from zrun.core.interpreters import training_folders
 from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandFolder
 from zrun.core.run_dir import RunFolder
+from zrun.core.strings.secret_references import reveal_words
 from zrun.launch import command_record, runs
 from zrun.launch.observer import has_only_launched, has_stepped
 from zrun.launch.same_command import Command
 from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.supervisor.process import become_subreaper, reap
 from zrun.spec.job import JobSpec
+from zrun.spec.secret_values import hide_secrets
 
 _ENDING_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 _POLL_S: Final = 0.05
@@ -36,18 +38,20 @@ _POLL_S: Final = 0.05
 
 def with_command(settings: JobSpec, words: list[str], name: str | None) -> JobSpec:
     """Return the job that has these settings, and runs the command once."""
-    return msgspec.structs.replace(settings, name=name or name_for(words), run=words, once_per_node=True)
+    spec = hide_secrets(msgspec.structs.replace(settings, run=words, once_per_node=True), env.snapshot())
+    return msgspec.structs.replace(spec, name=name or name_for(spec.run))
 
 
 def run_launcher(spec: JobSpec, runs_dir: Path) -> int:
     """Run a command that only launches, on this terminal. Return its exit status, or zrun's if that ends it."""
-    with tempfile.TemporaryDirectory(prefix="zrun-command-", ignore_cleanup_errors=True) as path:
+    with make_temporary_folder("zrun-command-") as path:
         folder = CommandFolder(Path(path))
         context = command_context(spec, runs_dir, env.snapshot())
         folder.create(replace(context, host_pid=os.getpid(), slurm_step=env.get("SLURM_STEP_ID")))
         become_subreaper()  # a launch may outlive its caller
         with SignalQueue({signal.SIGHUP, signal.SIGCHLD, *_ENDING_SIGNALS}) as signals:
-            child = _start(spec.run, env.snapshot() | injection.variables(folder, env.snapshot()))
+            words = reveal_words(spec.run, env.snapshot())
+            child = _start(words, env.snapshot() | injection.variables(folder, env.snapshot()))
             status, ending_signal = _follow(child, folder, signals)
         if (ended := folder.ended()) is not None:
             processes.end_command(ending_signal)
@@ -87,7 +91,9 @@ def _follow(child: "subprocess.Popen[bytes]", folder: CommandFolder, signals: Si
 
     Returns its exit status if it has one, and the signal for its remaining processes.
     """
-    escapes = processes.Escapes(lambda text: console.say(f"zrun: warning: {text}", "yellow"))
+    escapes = processes.Escapes(
+        lambda text: console.say(f"zrun: warning: {text}", "yellow"), folder.context().fields["secrets"]
+    )
     asked: int | None = None
     while True:
         for number in signals.wait(_POLL_S):

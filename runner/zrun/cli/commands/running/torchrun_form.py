@@ -39,6 +39,7 @@ from zrun.spec.launchers import other_options, torchrun
 from zrun.spec.launchers.translate import translate
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.load import load_command
+from zrun.spec.secret_values import hide_secrets
 from zrun.spec.syntax.problem import Wrong
 
 _OWN_FLAGS: Final = ("fresh", "observe", "capture-loop", "rank-prefix", "dry-run", "help")
@@ -108,7 +109,7 @@ def read_command(given: dict[str, str], overrides: list[str], program: list[str]
     preempt = msgspec.structs.replace(
         spec.preempt, signals=[s for s in spec.preempt.signals if s not in values.signals]
     )
-    spec = msgspec.structs.replace(spec, torchrun=values, preempt=preempt)
+    spec = hide_secrets(msgspec.structs.replace(spec, torchrun=values, preempt=preempt), command.environment)
     if spec.nodes_max != nodes or not isinstance(spec.nproc_per_node, int):
         raise Wrong("the job's size was not given by torchrun's options", "use --nnodes and --nproc-per-node")
     for notice in command.notices:
