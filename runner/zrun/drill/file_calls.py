@@ -27,8 +27,10 @@ _T = TypeVar("_T")
 class Change(Enum):
     WRITE = auto()
     """The file is opened for writing, and may be created."""
+    EMPTY = auto()
+    """Like WRITE, but the call discards the file's content."""
     CREATE = auto()
-    """A link or a special file is created."""
+    """A link or a file is created, unless the name exists."""
     MAKE_FOLDER = auto()
     REMOVE = auto()
     """A file or an empty folder is removed."""
@@ -50,7 +52,7 @@ class _Argument(NamedTuple):
 
 _ARGUMENTS: Final = {
     "open": (_Argument(Change.WRITE, 0),),
-    "creat": (_Argument(Change.WRITE, 0),),
+    "creat": (_Argument(Change.EMPTY, 0),),
     "truncate": (_Argument(Change.WRITE, 0),),
     "openat": (_Argument(Change.WRITE, 1, 0),),
     "openat2": (_Argument(Change.WRITE, 1, 0),),
@@ -249,18 +251,36 @@ def _filter(machine: _Machine) -> list[tuple[int, int, int, int]]:
 
 def _changes(call: str, thread: int, arguments: list[int]) -> Iterator[tuple[Change, Path]]:
     """Yield what a call would change. Raises OSError if the caller's memory cannot be read."""
-    if call == "openat2" and not int.from_bytes(_read(thread, arguments[2], 8), "little") & _WRITING:
+    flags = _open_flags(call, thread, arguments)
+    if flags is not None and not flags & _WRITING:
         return
     exchanges = call == "renameat2" and arguments[4] & _RENAME_EXCHANGE
     for change, at, folder_at in _ARGUMENTS[call]:
         name = os.fsdecode(_read(thread, arguments[at], _PATH_MAX).partition(b"\0")[0])
         folder = _AT_FDCWD if folder_at is None else ctypes.c_int(arguments[folder_at]).value
         start = f"/proc/{thread}/cwd" if folder == _AT_FDCWD else f"/proc/{thread}/fd/{folder}"
-        path = _resolve(Path(start, name), thread, follow=change is Change.WRITE)
-        if path is not None:
-            if exchanges:
-                yield Change.MOVE, path
-            yield Change.REPLACE if exchanges else change, path
+        path = _resolve(Path(start, name), thread, follow=change in (Change.WRITE, Change.EMPTY))
+        if path is None:
+            continue
+        if exchanges:
+            yield Change.MOVE, path
+            yield Change.REPLACE, path
+        else:
+            yield change if flags is None else _change_by_open(flags), path
+
+
+def _open_flags(call: str, thread: int, arguments: list[int]) -> int | None:
+    if call == "openat2":
+        return int.from_bytes(_read(thread, arguments[2], 8), "little")
+    return arguments[_OPEN_FLAGS_AT[call]] if call in _OPEN_FLAGS_AT else None
+
+
+def _change_by_open(flags: int) -> Change:
+    if flags & os.O_CREAT and flags & os.O_EXCL:
+        return Change.CREATE
+    if flags & os.O_TRUNC:
+        return Change.EMPTY
+    return Change.WRITE if flags & (os.O_WRONLY | os.O_RDWR) else Change.CREATE
 
 
 def _read(thread: int, address: int, size: int) -> bytes:

@@ -1,24 +1,23 @@
-"""Keeps each file that a drill's run is about to change, and afterwards puts everything back as it was."""
+"""Keeps each file that a drill's run is about to change, so that everything can be put back as it was."""
 
 import errno
 import fnmatch
-import json
 import os
 import re
-import shutil
+import secrets
 import stat
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from enum import StrEnum
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from zrun.core.host import private_files
-from zrun.core.lenient_json import parse_objects
+from zrun.core.strings.formatting import format_size
+from zrun.drill import copies
 from zrun.drill.file_calls import Change
+from zrun.drill.journal import Journal, Was, below
 
-JOURNAL: Final = "changes.jsonl"
 _CACHE_NAMES: Final = (
     "__pycache__",
     "models--*",
@@ -32,75 +31,58 @@ _CACHE_NAMES: Final = (
 """Folders of downloads and compiled code. Other jobs share them, and no result depends on them."""
 _CACHE: Final = re.compile("|".join(map(fnmatch.translate, _CACHE_NAMES)))
 _SHM: Final = Path("/dev/shm")  # noqa: S108 - the standard tmpfs mount
-_TEMPORARY: Final = ".zrun-drill"
-_LIFE_SLACK_S: Final = 5.0
-"""How long a run may have written after the last `show_life`."""
+_WRITES: Final = (Change.WRITE, Change.EMPTY)
+_ALWAYS_COPIED_BYTES: Final = 16 << 20
+"""A file up to this size is never replaced by another. It may be a lock, which must still exclude other jobs."""
 
-
-class Was(StrEnum):
-    """What a name was before the run."""
-
-    KEPT = "kept"
-    """It existed, and `originals/` has it."""
-    NEW = "new"
-    """It did not exist, and all that is there now comes from the run."""
-    NEW_FOLDER = "new folder"
-    """It did not exist. Its contents have entries of their own, because another job may write there too."""
+_Inode = tuple[int, int]
 
 
 class Originals:
-    """The record of one run's changes, in the drill's `folder`.
+    """Prepares for one run's changes, and notes them in a `journal` in the drill's `folder`. undo.py reverts them.
 
-    `before` notes in a journal what each name was before its first change. What existed is kept below `originals/`,
-    under its whole path: as a hard link or, from another file system, as a copy. A file that is to be written is first
-    replaced by a copy, so the original and its other links stay untouched.
+    A file that is deleted, renamed or replaced is kept as a hard link, so that the same file returns. The link is below
+    `originals/`, or in a hidden folder on the file's own file system. Only where no link can be made is it copied.
 
-    `put_back` needs only the journal, and may be repeated after a kill. Paths in `exempt` folders are not followed.
+    A file that is opened for writing stays where it is, and its content is copied first. A large one that the call
+    would empty needs no copy: it is kept as a link, and the run gets a new file in its place.
+
+    A change is refused if the copies would exceed `copies.MOST_BYTES`. Paths in `exempt` folders are not followed.
     """
 
     def __init__(self, folder: Path, exempt: Sequence[Path] = ()) -> None:
         self._folder = folder.resolve()
-        self._journal = self._folder / JOURNAL
-        self.kept = self._folder / "originals"
-        self.refusal = ""
-        """Why a change was refused, if one was."""
+        self.journal = Journal(self._folder)
+        self.refusal: OSError | None = None
+        """Why the first change was refused, if one was. Its `filename` is the user's file."""
         self._exempt = [self._folder, *(path.resolve() for path in exempt)]
         self._lock = threading.Lock()
-        self._was: dict[Path, Was] = {}
-        self._folder_times: dict[Path, int] = {}
-        """Rotations sort checkpoints by these."""
-        self._inodes: set[tuple[int, int]] = set()
-        """Of the files that must not be written in place, under any name."""
-        lines = self._journal.read_bytes().splitlines() if self._journal.exists() else []
-        for entry in parse_objects(lines):
-            path = Path(entry["path"])
-            self._was[path] = Was(entry["was"])
-            self._folder_times.setdefault(path.parent, entry["folder_time"])
-
-    # During the run
+        self._names: dict[_Inode, Path] = {}
+        """The name that each of the user's files had before the run, which may write it under another one."""
+        self._unnamed: set[_Inode] = set()
+        """The files that could not be linked, and have names that the drill does not know."""
+        self._copied: set[_Inode] = set()
+        self._copied_bytes = 0
+        self._stores = {_mount_point(self._folder): self.journal.originals}
 
     def before(self, change: Change, path: Path) -> None:
         """Prepare for a change. Raises OSError if it could not be undone, and so must not happen."""
-        is_own = path.is_relative_to(self.kept) or path == self._journal
-        if is_own or (change is Change.MOVE and self._folder.is_relative_to(path)):
+        needed = (self.journal.path, self.journal.originals, *self.journal.stores)
+        moves_needed = change is Change.MOVE and any(one.is_relative_to(path) for one in needed)
+        if moves_needed or any(map(path.is_relative_to, needed)):
             raise PermissionError(errno.EPERM, "the drill needs it", path)
         if self._is_exempt(change, path):
             return
         try:
-            if not self._is_covered(path):
+            if not self.journal.covers(path):
                 with self._lock:
                     self._note(change, path)
-            if change is Change.WRITE and self._is_original(path):
+            if change in _WRITES and self._find_unprotected(path):
                 with self._lock:
-                    self._replace_by_copy(path)
+                    self._protect_content(change, path)
         except OSError as error:
-            self.refusal = self.refusal or f"{path} could not be kept ({error.strerror or error})"
+            self.refusal = self.refusal or OSError(error.errno, error.strerror or str(error), str(path))
             raise
-
-    def show_life(self) -> None:
-        """Record that the run still goes on, for `put_back` after a kill."""
-        with suppress(OSError):
-            os.utime(self._journal)
 
     def _is_exempt(self, change: Change, path: Path) -> bool:
         if path.is_relative_to(_SHM):
@@ -111,121 +93,119 @@ class Originals:
             return True
         return any(map(path.is_relative_to, self._exempt)) or any(map(_CACHE.match, path.parts))
 
-    def _is_covered(self, path: Path) -> bool:
-        """Whether `put_back` will replace the path, or a folder around it, as a whole."""
-        return any(self._was.get(one) in (Was.KEPT, Was.NEW) for one in (path, *path.parents))
+    # Names
 
     def _note(self, change: Change, path: Path) -> None:
-        if self._is_covered(path):
+        if self.journal.covers(path):
             return
-        found = _status(path)
+        found = copies.status(path)
         if found is None:
             if change is Change.MAKE_FOLDER:
                 self._record(path, Was.NEW_FOLDER)
-            elif change in (Change.WRITE, Change.CREATE, Change.REPLACE):
+            elif change in (*_WRITES, Change.CREATE, Change.REPLACE):
                 self._record(path, Was.NEW)
-        elif path in self._was:  # a new folder
-            if change is Change.REPLACE and _is_lost_by(change, path, found):
+        elif path in self.journal.was:  # a new folder
+            if change is Change.REPLACE and _loses_name(change, path, found):
                 self._record(path, Was.NEW)
-        elif change is Change.LINK:
-            self._inodes.add((found.st_dev, found.st_ino))
-        elif _is_lost_by(change, path, found):
-            self._keep(path)
-            self._record(path, Was.KEPT)
+        elif change in (*_WRITES, Change.LINK):
+            self._names.setdefault(_inode(found), path)
+        elif _loses_name(change, path, found):
+            place = below(self._store_for(path), path)
+            self._keep(path, place)
+            self._record(path, Was.KEPT, place=place, inode=found.st_ino)
 
-    def _record(self, path: Path, was: Was) -> None:
-        if (folder := _status(path.parent)) is None:
-            return  # the call fails
-        time = self._folder_times.setdefault(path.parent, folder.st_mtime_ns)
-        line = json.dumps({"path": str(path), "was": was, "folder_time": time})
-        private_files.append_lines(self._journal, f"{line}\n".encode())
-        self._was[path] = was
+    def _record(self, path: Path, was: Was, **more: Any) -> None:
+        if (folder := copies.status(path.parent)) is not None:  # otherwise the call fails
+            self.journal.add(path=path, was=was, folder_time=folder.st_mtime_ns, **more)
 
-    def _keep(self, path: Path) -> None:
+    def _keep(self, path: Path, place: Path) -> None:
         """Keep a file or a whole folder, apart from the names in it that have their own entry."""
-        place = _below(self.kept, path)
-        private_files.make_folder(place.parent)
         found = path.lstat()
         if not _has_content(found):
             return
         if stat.S_ISDIR(found.st_mode):
-            place.mkdir(exist_ok=True)
+            private_files.make_folder(place)
             for child in path.iterdir():
-                if child not in self._was:
-                    self._keep(child)
-            shutil.copystat(path, place)
+                if child not in self.journal.was:
+                    self._keep(child, place / child.name)
+            copies.copy_attributes(path, place)
+        elif _link(path, place):
+            self._names.setdefault(_inode(found), path)
+        else:
+            self._copy(path, place)
+            self._names.pop(_inode(found), None)  # a new file may get its number
+            if found.st_nlink > 1:
+                self._unnamed.add(_inode(found))
+
+    def _store_for(self, path: Path) -> Path:
+        """Return the folder for the originals of a file system. It is as far from the script's folders as can be."""
+        mount = _mount_point(path.parent)
+        if mount not in self._stores:
+            above = [one for one in reversed(path.parents) if one.is_relative_to(mount) and os.access(one, os.W_OK)]
+            self._stores[mount] = self.journal.originals
+            for folder in above:
+                store = folder / f"{copies.TEMPORARY}-{secrets.token_hex(8)}"
+                self.journal.add(store=store)
+                self.journal.folder_times.setdefault(folder, folder.stat().st_mtime_ns)
+                with suppress(OSError):
+                    store.mkdir(mode=0o700)
+                    self._stores[mount] = store
+                    break
+        return self._stores[mount]
+
+    # Contents
+
+    def _find_unprotected(self, path: Path) -> os.stat_result | None:
+        """Return the status of the file, if it is the user's, can be written, and has no copy yet."""
+        found = copies.status(path)
+        if found is None or _inode(found) in self._copied:
+            return None
+        is_users = _inode(found) in self._names or _inode(found) in self._unnamed
+        return found if is_users and stat.S_ISREG(found.st_mode) and os.access(path, os.W_OK) else None
+
+    def _protect_content(self, change: Change, path: Path) -> None:
+        if (found := self._find_unprotected(path)) is None:
             return
-        self._inodes.add((found.st_dev, found.st_ino))
-        place.unlink(missing_ok=True)  # from a try that failed
+        if change is Change.EMPTY and found.st_size > _ALWAYS_COPIED_BYTES and self._swap_for_empty(path, found):
+            return
+        if (name := self._names.get(_inode(found))) is None:  # undo.py would not find it, so the run gets a copy
+            self._record(beside := path.with_name(copies.TEMPORARY), Was.NEW)
+            self._copy(path, beside)
+            beside.replace(path)
+            return
+        content = below(self.journal.originals / "in-place", name)
+        self._copy(path, content)
+        self.journal.add(path=name, content=content, inode=found.st_ino)
+        copies.sync(self.journal.path)
+        self._copied.add(_inode(found))
+
+    def _swap_for_empty(self, path: Path, found: os.stat_result) -> bool:
+        """Return whether the run now has a file of its own under that name."""
+        if not self.journal.covers(path):
+            place = below(self._store_for(path), path)
+            if not os.access(path.parent, os.W_OK) or not _link(path, place):
+                return False
+            self._record(path, Was.KEPT, place=place, inode=found.st_ino)
+        self._record(path.with_name(copies.TEMPORARY), Was.NEW)
         try:
-            os.link(path, place, follow_symlinks=False)
-        except OSError:
-            _copy(path, place)
+            copies.replace_by_empty(path)
+        except OSError:  # a sticky folder, or a file that is mounted there
+            return False
+        return True
 
-    def _is_original(self, path: Path) -> bool:
-        found = _status(path)
-        return found is not None and found.st_nlink > 1 and (found.st_dev, found.st_ino) in self._inodes
-
-    def _replace_by_copy(self, path: Path) -> None:
-        if self._is_original(path):
-            copy = path.with_name(_TEMPORARY)
-            self._record(copy, Was.NEW)
-            _copy(path, copy)
-            copy.replace(path)
-
-    # After the run
-
-    def put_back(self, aside: Path, *, after_kill: bool = False) -> list[str]:
-        """Move the run's files below `aside`, restore the originals, and return what could not be restored.
-
-        The run's files on other file systems are deleted. `after_kill`, whatever has changed since stays as it is.
-        """
-        if not self._journal.exists():
-            return []
-        ended_at = self._journal.stat().st_mtime + _LIFE_SLACK_S
-        problems = []
-        for path in sorted(self._was, reverse=True):  # a folder's contents come before it
-            if self._is_covered(path.parent):
-                continue
-            try:
-                if not (after_kill and _has_changed_since(path, ended_at)):
-                    self._put_back(path, aside)
-                elif os.path.lexists(_below(self.kept, path)):
-                    problems.append(f"{path} has been changed since")
-            except OSError as error:
-                problems.append(f"{path}: {error.strerror or error}")
-        for folder, time in self._folder_times.items() if not after_kill else ():
-            with suppress(OSError):
-                os.utime(folder, ns=(folder.stat().st_atime_ns, time))
-        if after_kill or not problems:
-            self._journal.unlink()  # first, so that no half-deleted original is ever put back
-        if not problems:
-            shutil.rmtree(self.kept, ignore_errors=True)
-        return problems
-
-    def _put_back(self, path: Path, aside: Path) -> None:
-        was = self._was[path]
-        now = _status(path)
-        if was is Was.NEW_FOLDER:
-            with suppress(OSError):  # it is gone, or has files of others
-                path.rmdir()
-            return
-        place = _below(self.kept, path)
-        original = _status(place)
-        is_back = was is Was.KEPT and (original is None or (now is not None and os.path.samestat(now, original)))
-        if is_back:
-            return
-        if now is not None:
-            _move(path, _below(aside, path), across=lambda *_: _delete(path))
-        if was is Was.KEPT:
-            _move(place, path, across=_copy_back)
+    def _copy(self, path: Path, place: Path) -> None:
+        size = path.lstat().st_size
+        if self._copied_bytes + size > copies.MOST_BYTES:
+            earlier = f", after {format_size(self._copied_bytes)} of other files" if size <= copies.MOST_BYTES else ""
+            most = format_size(copies.MOST_BYTES)
+            raise OSError(errno.EFBIG, f"too large to copy: {format_size(size)}{earlier}; the limit is {most} in all")
+        private_files.make_folder(place.parent)
+        copies.copy(path, place)
+        self._copied_bytes += size
 
 
-def _is_lost_by(change: Change, path: Path, found: os.stat_result) -> bool:
-    """Whether a call that can succeed would destroy what is at `path`, or take its name."""
-    if change is Change.WRITE:
-        is_lock = path.suffix == ".lock" and not found.st_size  # a copy would not exclude other jobs
-        return stat.S_ISREG(found.st_mode) and os.access(path, os.W_OK) and not is_lock
+def _loses_name(change: Change, path: Path, found: os.stat_result) -> bool:
+    """Whether a call that can succeed would delete what is at `path`, or take its name."""
     if change not in (Change.REMOVE, Change.REPLACE, Change.MOVE) or not os.access(path.parent, os.W_OK):
         return False
     is_full_folder = stat.S_ISDIR(found.st_mode) and any(path.iterdir())
@@ -237,63 +217,19 @@ def _has_content(found: os.stat_result) -> bool:
     return stat.S_IFMT(found.st_mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK)
 
 
-def _status(path: Path) -> os.stat_result | None:
+def _inode(found: os.stat_result) -> _Inode:
+    return found.st_dev, found.st_ino
+
+
+def _mount_point(folder: Path) -> Path:
+    return next(one for one in (folder, *folder.parents) if one.is_mount())
+
+
+def _link(path: Path, place: Path) -> bool:
+    private_files.make_folder(place.parent)
+    place.unlink(missing_ok=True)  # from a try that failed
     try:
-        return path.lstat()
-    except OSError:
-        return None
-
-
-def _below(folder: Path, path: Path) -> Path:
-    return folder / path.relative_to("/")
-
-
-def _is_folder(path: Path) -> bool:
-    return path.is_dir() and not path.is_symlink()
-
-
-def _tree(path: Path) -> Iterator[Path]:
-    yield path
-    for child in path.iterdir() if _is_folder(path) else ():
-        yield from _tree(child)
-
-
-def _has_changed_since(path: Path, time: float) -> bool:
-    return os.path.lexists(path) and any(one.lstat().st_mtime > time for one in _tree(path) if not _is_folder(one))
-
-
-def _copy(source: Path, target: Path) -> None:
-    """Leave no partial copy. Raises OSError."""
-    try:
-        if _is_folder(source):
-            shutil.copytree(source, target, symlinks=True)
-        else:
-            shutil.copy2(source, target, follow_symlinks=False)
-    except OSError:
-        _delete(target)
-        raise
-
-
-def _copy_back(place: Path, path: Path) -> None:
-    copy = path.with_name(_TEMPORARY)
-    _delete(copy)
-    _copy(place, copy)
-    copy.rename(path)
-
-
-def _move(source: Path, target: Path, across: Callable[[Path, Path], None]) -> None:
-    """Rename, or call `across` if the two are on different file systems."""
-    target.parent.mkdir(parents=True, exist_ok=True)
-    try:
-        source.rename(target)
-    except OSError as error:
-        if error.errno != errno.EXDEV:
-            raise
-        across(source, target)
-
-
-def _delete(path: Path) -> None:
-    if _is_folder(path):
-        shutil.rmtree(path)
-    else:
-        path.unlink(missing_ok=True)
+        os.link(path, place, follow_symlinks=False)
+    except OSError:  # another mount, or no hard links
+        return False
+    return True

@@ -4,6 +4,7 @@ The runs are started by a *keeper*, a child of the command in a session of its o
 killed, stops the run and puts the files back. If the keeper is killed too, the next drill in that folder does that.
 """
 
+import errno
 import fcntl
 import os
 import signal
@@ -22,13 +23,14 @@ import psutil
 from zrun.core.errors import Exit, UsageError, ZrunError
 from zrun.core.host import locks, private_files
 from zrun.drill.file_calls import FileCalls
-from zrun.drill.originals import JOURNAL, Originals
+from zrun.drill.journal import JOURNAL, Journal
+from zrun.drill.originals import Originals
+from zrun.drill.undo import put_back
 
 _ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _LEFTOVERS_S: Final = 5.0
 """How long the processes of a run may outlive its launch."""
 _TRIAL: Final = ("/bin/sh", "-c", ": > /dev/null")
-_LIFE_EVERY_S: Final = 1.0
 
 Say = Callable[[str], object]
 Start = Callable[[Callable[[], Any]], Any]
@@ -135,11 +137,11 @@ def only_drill(drills: Path, say: Say) -> Iterator[None]:
         except BlockingIOError:
             say(f"zrun: waiting for another drill in {drills}, because both may write the same files")
             locks.lock(handle, fcntl.LOCK_EX, path)
-        for journal in sorted(drills.glob(f"*/{JOURNAL}")):
-            say(f"zrun: putting back the files that were changed by the unfinished drill in {journal.parent}")
-            originals = Originals(journal.parent)
+        for folder in sorted(found.parent for found in drills.glob(f"*/{JOURNAL}")):
+            say(f"zrun: putting back the files that were changed by the unfinished drill in {folder}")
+            journal = Journal(folder.resolve())
             with _uninterrupted():
-                _require_restored(originals, originals.put_back(journal.parent / "killed-files", after_kill=True))
+                _require_restored(journal, put_back(journal, folder / "killed-files", after_kill=True))
         yield
     finally:
         os.close(handle)
@@ -155,21 +157,20 @@ def protected(folder: Path, name: str, exempt: Sequence[Path]) -> Iterator[Start
     """
     originals = Originals(folder, exempt)
     calls = FileCalls(originals.before)
-    over = threading.Event()
-    threading.Thread(target=_show_life, args=(originals, over), name="zrun-life", daemon=True).start()
-    try:
-        yield calls.start
-    finally:
-        with _uninterrupted():
-            _end_descendants()
-            calls.close()
-            problems = originals.put_back(folder / f"{name}-files")
-            over.set()
-            _require_restored(originals, problems)
-    if originals.refusal:
+    with originals.journal.showing_life():
+        try:
+            yield calls.start
+        finally:
+            with _uninterrupted():
+                _end_descendants()
+                calls.close()
+                _require_restored(originals.journal, put_back(originals.journal, folder / f"{name}-files"))
+    if (refusal := originals.refusal) is not None:
+        hint = "give the script a new output folder, or put --run-dir on a disk with more room"
+        if refusal.errno == errno.EFBIG:
+            hint = 'if the script only reads it, open it read-only, as with np.memmap(mode="r"); or use a smaller file'
         raise UnprotectedError(
-            f"the run was not allowed to change a file, because {originals.refusal}",
-            "give the script a new output folder, or put --run-dir on that file system",
+            f"the run was not allowed to change {refusal.filename}, which could not be kept ({refusal.strerror})", hint
         )
 
 
@@ -177,18 +178,14 @@ class UnprotectedError(UsageError):
     exit_code = Exit.OWN_FAILURE
 
 
-def _require_restored(originals: Originals, problems: Sequence[str]) -> None:
+def _require_restored(journal: Journal, problems: Sequence[str]) -> None:
     if problems:
         more = f", and {len(problems) - 1} more" if problems[1:] else ""
+        stores = [str(store) for store in (journal.originals, *journal.stores) if store.exists()]
         raise UnprotectedError(
             f"the drill could not put every file back: {problems[0]}{more}",
-            f"the originals are below {originals.kept}",
+            f"the originals are below {' and '.join(stores or [str(journal.originals)])}",
         )
-
-
-def _show_life(originals: Originals, over: threading.Event) -> None:
-    while not over.wait(_LIFE_EVERY_S):
-        originals.show_life()
 
 
 def _end_descendants() -> None:

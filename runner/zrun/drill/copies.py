@@ -1,0 +1,139 @@
+"""Copies, compares and moves the files that a drill keeps. All functions may raise OSError."""
+
+import errno
+import os
+import shutil
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zrun.core.host.atomic_files import fsync_folder
+
+TEMPORARY: Final = ".zrun-drill"
+"""The name of a file that is about to replace one beside it."""
+MOST_BYTES: Final = 1 << 30
+"""How much a drill copies for one run. Its folder is often in a home directory with a quota."""
+_BLOCK: Final = 1 << 20
+
+
+def status(path: Path) -> os.stat_result | None:
+    try:
+        return path.lstat()
+    except OSError:
+        return None
+
+
+def is_folder(path: Path) -> bool:
+    return path.is_dir() and not path.is_symlink()
+
+
+def tree(path: Path) -> Iterator[Path]:
+    yield path
+    for child in path.iterdir() if is_folder(path) else ():
+        yield from tree(child)
+
+
+def copy(source: Path, target: Path) -> None:
+    """Copy durably, with the owner if that is permitted. An error leaves no partial copy."""
+    try:
+        if is_folder(source):
+            target.mkdir()
+            for child in source.iterdir():
+                copy(child, target / child.name)
+        else:
+            shutil.copy2(source, target, follow_symlinks=False)
+        if not target.is_symlink():
+            sync(target)
+        copy_attributes(source, target)
+    except OSError:
+        delete(target)
+        raise
+
+
+def copy_unless_huge(source: Path, target: Path) -> None:
+    if source.stat().st_size <= MOST_BYTES:
+        copy(source, target)
+
+
+def copy_attributes(source: Path, target: Path) -> None:
+    found = source.lstat()
+    for owner, group in ((-1, found.st_gid), (found.st_uid, -1)):  # a user may be permitted to set only the group
+        with suppress(OSError):
+            os.chown(target, owner, group, follow_symlinks=False)
+    shutil.copystat(source, target, follow_symlinks=False)
+
+
+def sync(path: Path) -> None:
+    """Make a file and its name survive the loss of the node."""
+    if not path.is_dir():
+        with path.open("rb") as file:
+            os.fsync(file.fileno())
+    fsync_folder(path.parent)
+
+
+def has_same_content(one: Path, other: Path) -> bool:
+    """Compare the bytes, because a write through a memory map need not change a file's time."""
+    if not (one.is_file() and other.is_file()) or one.stat().st_size != other.stat().st_size:
+        return False
+    with one.open("rb") as first, other.open("rb") as second:
+        while block := first.read(_BLOCK):
+            if block != second.read(_BLOCK):
+                return False
+    return True
+
+
+def write_back(source: Path, target: Path) -> None:
+    """Give `target` the content and the time of `source`. It keeps its inode, and only what differs is written."""
+    original = source.stat()
+    if not has_same_content(source, target):
+        with source.open("rb") as old, os.fdopen(os.open(target, os.O_RDWR | os.O_NOFOLLOW), "r+b") as file:
+            while block := old.read(_BLOCK):
+                start = file.tell()
+                if file.read(len(block)) != block:
+                    file.seek(start)
+                    file.write(block)
+            file.truncate()
+            file.flush()
+            os.fsync(file.fileno())
+    now = target.stat()
+    if now.st_mtime_ns != original.st_mtime_ns:
+        with suppress(PermissionError):  # only the owner may set it
+            os.utime(target, ns=(now.st_atime_ns, original.st_mtime_ns))
+
+
+def replace_by_empty(path: Path) -> None:
+    """Give the name to a new, empty file with the same permissions."""
+    empty = path.with_name(TEMPORARY)
+    empty.touch(mode=0o600)
+    empty.chmod(stat.S_IMODE(path.stat().st_mode))
+    empty.replace(path)
+
+
+def move_back(source: Path, target: Path) -> None:
+    """Rename, or copy from another file system. Either way, `target` appears at once."""
+    if not rename(source, target):
+        beside = target.with_name(TEMPORARY)
+        delete(beside)
+        copy(source, beside)
+        beside.replace(target)
+
+
+def rename(source: Path, target: Path) -> bool:
+    """Return False if the two are on different file systems."""
+    target.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        source.rename(target)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        return False
+    return True
+
+
+def delete(path: Path) -> None:
+    if is_folder(path):
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)

@@ -1,0 +1,110 @@
+"""The record from which a drill's changes to files are undone, even by another process after a kill."""
+
+import json
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from enum import StrEnum
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from zrun.core.host import private_files
+from zrun.core.lenient_json import parse_objects
+
+JOURNAL: Final = "changes.jsonl"
+_LIFE_EVERY_S: Final = 1.0
+_LIFE_SLACK_S: Final = 5.0
+"""How long a drill may have written after its last sign of life."""
+
+
+class Was(StrEnum):
+    """What a name was before the run."""
+
+    KEPT = "kept"
+    """It existed, and the drill has it under another name."""
+    NEW = "new"
+    """It did not exist, and all that is there now comes from the run."""
+    NEW_FOLDER = "new folder"
+    """It did not exist. Its contents have entries of their own, because another job may write there too."""
+
+
+class Kept(NamedTuple):
+    """Where an original is. `inode` is that of the user's file; drills of earlier releases have not noted it."""
+
+    place: Path
+    inode: int | None
+
+
+class Journal:
+    """An append-only file in the drill's folder. The attributes are what its entries add up to.
+
+    An entry is written before the change that it describes, and after any copy that it names is complete. The file's
+    modification time tells when the drill was last alive.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.path = folder / JOURNAL
+        self.originals = folder / "originals"
+        self.was: dict[Path, Was] = {}
+        self.kept: dict[Path, Kept] = {}
+        """The originals of the names that are KEPT."""
+        self.contents: dict[Path, Kept] = {}
+        """The copies of the files that the run could write in place, by the name that they had before it."""
+        self.folder_times: dict[Path, int] = {}
+        """Rotations sort checkpoints by these."""
+        self.stores: list[Path] = []
+        """The hidden folders that hold originals on other file systems."""
+        self.changed_since: set[Path] = set()
+        """What someone else has changed since the drill was killed."""
+        self.is_undone = False
+        for entry in parse_objects(self.path.read_bytes().splitlines() if self.path.exists() else []):
+            self._apply(entry)
+
+    def add(self, **entry: Any) -> None:
+        """Raises OSError."""
+        line = json.dumps(entry, default=str)
+        private_files.append_lines(self.path, f"{line}\n".encode())
+        self._apply(entry)
+
+    def _apply(self, entry: dict[str, Any]) -> None:
+        if "was" in entry:
+            path = Path(entry["path"])
+            self.was[path] = Was(entry["was"])
+            self.folder_times.setdefault(path.parent, entry["folder_time"])
+            if self.was[path] is Was.KEPT:
+                self.kept[path] = Kept(Path(entry.get("place") or below(self.originals, path)), entry.get("inode"))
+        elif "content" in entry:
+            self.contents[Path(entry["path"])] = Kept(Path(entry["content"]), entry["inode"])
+        elif "store" in entry:
+            self.stores.append(Path(entry["store"]))
+        self.changed_since.update(map(Path, entry.get("changed_since", ())))
+        self.is_undone |= entry.get("undone", False)
+
+    def covers(self, path: Path) -> bool:
+        """Whether the path, or a folder around it, will be put back as a whole."""
+        return any(self.was.get(one) in (Was.KEPT, Was.NEW) for one in (path, *path.parents))
+
+    def last_alive(self) -> float:
+        """Return the time after which a change cannot be that of the drill. Raises OSError."""
+        return self.path.stat().st_mtime + _LIFE_SLACK_S
+
+    @contextmanager
+    def showing_life(self) -> Iterator[None]:
+        over = threading.Event()
+
+        def show_life() -> None:
+            while not over.wait(_LIFE_EVERY_S):
+                with suppress(OSError):
+                    os.utime(self.path)
+
+        threading.Thread(target=show_life, name="zrun-life", daemon=True).start()
+        try:
+            yield
+        finally:
+            over.set()
+
+
+def below(folder: Path, path: Path) -> Path:
+    """Return the place of an absolute path in a folder that mirrors the whole tree."""
+    return folder / path.relative_to("/")

@@ -1,0 +1,141 @@
+"""Puts the user's files back after a drill's run. It needs only the journal, and may be repeated after a kill."""
+
+import os
+import shutil
+import stat
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from zrun.drill import copies
+from zrun.drill.journal import Journal, Was, below
+
+
+class _ChangedSinceError(OSError):
+    """Putting the original back would overwrite what someone else has written."""
+
+
+def put_back(journal: Journal, aside: Path, *, after_kill: bool = False) -> list[str]:
+    """Move the run's files below `aside`, restore the originals, and return what could not be restored.
+
+    The run's files on other file systems are deleted. `after_kill`, whatever has changed since stays as it is. The
+    originals are deleted only if all are back.
+    """
+    if not journal.path.exists():
+        return []
+    problems: list[str] = []
+    if not journal.is_undone:
+        if after_kill:  # first, because this attempt changes files too, and may be killed in turn
+            journal.add(changed_since=_find_changed_since(journal))
+        with journal.showing_life():
+            problems = _restore_all(journal, aside)
+    if not problems:
+        _delete_originals(journal)
+    for folder, time in journal.folder_times.items() if not after_kill else ():
+        with suppress(OSError):
+            os.utime(folder, ns=(folder.stat().st_atime_ns, time))
+    if after_kill or not problems:
+        journal.path.unlink(missing_ok=True)
+    return problems
+
+
+def _restore_all(journal: Journal, aside: Path) -> list[str]:
+    names = sorted((path for path in journal.was if not journal.covers(path.parent)), reverse=True)
+    steps: list[tuple[Path, Callable[[], None]]] = [
+        *((path, partial(_restore_content, journal, path, aside)) for path in journal.contents),
+        *((path, partial(_restore_name, journal, path, aside)) for path in names),  # a folder's contents come before it
+    ]
+    problems = []
+    for path, restore in steps:
+        try:
+            restore()
+        except _ChangedSinceError:
+            problems.append(f"{path} has been changed since")
+        except OSError as error:
+            problems.append(f"{path}: {error.strerror or error}")
+    return problems
+
+
+def _delete_originals(journal: Journal) -> None:
+    try:
+        journal.add(undone=True)  # first, so that no half-deleted original is ever put back
+    except OSError:  # the disk is full
+        journal.path.unlink()
+    for store in (*journal.stores, journal.originals):
+        shutil.rmtree(store, ignore_errors=True)
+
+
+def _find_changed_since(journal: Journal) -> list[Path]:
+    """The time of the last status change also reveals an older file that was moved or copied there."""
+    time = journal.last_alive()
+    names = [path for path, was in journal.was.items() if was is not Was.NEW_FOLDER]
+    changed = []
+    for path in (*names, *(_locate(journal, path) for path in journal.contents)):
+        files = filter(None, (copies.status(one) for one in copies.tree(path) if not copies.is_folder(one)))
+        if any(max(found.st_mtime, found.st_ctime) > time for found in files):
+            changed.append(path)
+    return changed
+
+
+def _locate(journal: Journal, path: Path) -> Path:
+    """Return where the file is that had this name before the run."""
+    holders = [one for one in (path, *path.parents) if one in journal.kept]
+    places = (journal.kept[one].place / path.relative_to(one) for one in holders)
+    return next(filter(os.path.lexists, places), path)
+
+
+def _restore_content(journal: Journal, path: Path, aside: Path) -> None:
+    content, inode = journal.contents[path]
+    file = _locate(journal, path)
+    now = copies.status(file)
+    is_replaced = now is None or (file == path and now.st_ino != inode)
+    if is_replaced or file in journal.changed_since:
+        if not copies.has_same_content(content, file):
+            raise _ChangedSinceError
+        return
+    if not journal.covers(path) and not copies.has_same_content(content, file):
+        with suppress(OSError):  # the original matters more than what the run has written
+            below(aside, path).parent.mkdir(parents=True, exist_ok=True)
+            copies.copy_unless_huge(file, below(aside, path))
+    copies.write_back(content, file)
+
+
+def _restore_name(journal: Journal, path: Path, aside: Path) -> None:
+    was = journal.was[path]
+    now = copies.status(path)
+    if was is Was.NEW_FOLDER:
+        with suppress(OSError):  # it is gone, or has files of others
+            path.rmdir()
+    elif was is Was.KEPT:
+        _restore_original(journal, path, now, aside)
+    elif now is not None and path not in journal.changed_since:
+        _move_aside(path, aside)
+
+
+def _restore_original(journal: Journal, path: Path, now: os.stat_result | None, aside: Path) -> None:
+    place, inode = journal.kept[path]
+    original = copies.status(place)
+    if original is None and now is None:
+        raise FileNotFoundError(f"its original, {place}, is gone")
+    if original is None or (now is not None and os.path.samestat(now, original)):
+        return  # it is back, or has never left
+    if path in journal.changed_since:
+        raise _ChangedSinceError
+    if now is not None and now.st_ino == inode and stat.S_ISREG(now.st_mode) and stat.S_ISREG(original.st_mode):
+        copies.write_back(place, path)  # it could not be linked, so the drill has only a copy
+        return
+    if now is not None:
+        _move_aside(path, aside)
+    copies.move_back(place, path)
+
+
+def _move_aside(path: Path, aside: Path) -> None:
+    """A file that has a name elsewhere is left out. It may be one of the user's, which the run has renamed."""
+    if not copies.rename(path, place := below(aside, path)):
+        copies.delete(path)
+        return
+    for file in list(copies.tree(place)):
+        if not copies.is_folder(file) and file.lstat().st_nlink > 1:
+            with suppress(OSError):
+                file.unlink()
