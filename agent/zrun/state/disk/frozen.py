@@ -29,6 +29,7 @@ from typing import Final, NamedTuple
 import torch
 
 from zrun.core.errors import CheckpointError
+from zrun.core.ipc.snapshots import FrozenNote
 from zrun.core.storage.factory import get_storage
 from zrun.core.strings.formatting import format_size
 from zrun.state.capture.base_models import find_model_files, is_quantized
@@ -38,7 +39,7 @@ from zrun.state.capture.verified_state import Capture
 from zrun.state.consensus import Consensus
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.disk.frozen_writer import FrozenWriter
-from zrun.state.tensors.frozen_sources import FrozenShard, ModelFiles, StoredShards, content_ids
+from zrun.state.tensors.frozen_sources import FrozenShard, ModelFiles, StoredShards, content_ids, stamp_files
 from zrun.state.tensors.shards import Shard
 
 _SMALLEST_SHARD: Final = 4 << 10
@@ -88,6 +89,9 @@ class FrozenTensors:
         self.files = ModelFiles(())
         self.bytes = 0
         """The size of what all ranks together expect to omit."""
+        self._names: list[str] = []
+        self._stamps: dict[str, list[int]] = {}
+        """Of the files, before the comparison."""
         self._began: dict[str, FrozenShard] = {}
         """By Shard.key, as are the next four."""
         self._owned: dict[str, FrozenShard] = {}
@@ -135,6 +139,7 @@ class FrozenTensors:
         unstored_bytes = sum(self._consensus.numbers(self._size_of(self._unstored())))
         self.bytes = owned_bytes if self._check_room(unstored_bytes) else owned_bytes - unstored_bytes
         self._began = began
+        self._names = sorted({shard.name for shard in shards})
         atexit.register(self._at_exit)
 
     def step_done(self) -> None:
@@ -177,6 +182,13 @@ class FrozenTensors:
         except (CheckpointError, MemoryError, RuntimeError):
             return {}
         return {index: now[one.key].content_id for index, one in chosen.items() if now[one.key] == self._began[one.key]}
+
+    def note(self) -> FrozenNote:
+        """Return the findings so far, for zrun.state.snapshot.omission. Any thread may call it."""
+        unsure = set(self._uncompared)  # first, because the comparison moves keys from here to the unfiled ones
+        unsure |= self._unfiled
+        found = [shard.content_id for key, shard in self._owned.items() if key not in unsure]
+        return {"names": self._names, "found": found, "files": self._stamps}
 
     def save_ended(self) -> None:
         """After a stop's checkpoint is committed, start storing what it has omitted."""
@@ -235,6 +247,7 @@ class FrozenTensors:
     def _search_files(self, as_set_up: Collection[Shard]) -> None:
         models = self._train_state.indexes()
         self.files = ModelFiles(find_model_files(models.values()))
+        self._stamps = stamp_files(self.files.paths)
         quantized = {name for name, model in models.items() if is_quantized(model) and find_model_files([model])}
         parameters = self._train_state.parameters()
         for shard in as_set_up:

@@ -4,7 +4,8 @@ Usage: python -m zrun.state.snapshot.persist NODE_RANK
 
 One process does this for the whole job. It runs in the ranks' environment, reads the other nodes' slots through their
 agents, and runs none of the script's code. A slot already has every digest, so the bytes are only verified and copied.
-No other checkpoint is deleted. The last line of the output is the result, as JSON.
+Frozen tensors are omitted as in the job's other checkpoints (omission.py). No other checkpoint is deleted. The last
+line of the output is the result, as JSON.
 
 Another attempt could write in parallel, but would have to run the set-up of the script that has just failed. One writer
 also needs no rendezvous and no shared directory.
@@ -32,18 +33,32 @@ from zrun.formats.checkpoint import digest as digests
 from zrun.formats.checkpoint import frozen_store
 from zrun.formats.checkpoint.catalog import Catalog
 from zrun.formats.checkpoint.file_index import INDEX, encode_index
-from zrun.formats.checkpoint.manifest import Manifest, ShardFile, claims, newest_complete, overtaken_by, per_rank_name
+from zrun.formats.checkpoint.manifest import (
+    OMITTED,
+    OMITTING_FORMAT,
+    Manifest,
+    Omitted,
+    ShardFile,
+    claims,
+    newest_complete,
+    overtaken_by,
+    per_rank_name,
+)
 from zrun.formats.checkpoint.safetensors import Entry, encode_header, sort_entries
 from zrun.state.consensus import Consensus
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.write_errors import explain_error
 from zrun.state.snapshot.index import SnapshotKey, StoredShard
 from zrun.state.snapshot.merge import GatheredSnapshot, gather_snapshot
+from zrun.state.snapshot.omission import Omission
 from zrun.state.snapshot.open_files import SnapshotFiles
 from zrun.state.snapshot.survey import Survey
 
 _Stored = list[tuple[str, StoredShard]]
-"""The shards of one file, each with the name that it has in the manifest."""
+"""The shards of one file, each with the name that it has in the manifest.
+
+An omitted one has its content id as its digest.
+"""
 
 
 def persist_newest(directory: StoragePath, job: str, name: str, node_rank: int) -> dict[str, Any]:
@@ -89,13 +104,20 @@ def _newer_than_disk(keys: list[SnapshotKey], directory: StoragePath, job: str) 
 def _write(snapshot: GatheredSnapshot, directory: StoragePath, name: str) -> tuple[StoragePath, int]:
     """Commit the checkpoint, and return its path and size. After an error, nothing of it is left."""
     key = snapshot.key
-    by_rank = _stored_shards(snapshot)
-    needed = sum(shard.end - shard.start for stored in by_rank.values() for _, shard in stored)
+    headers = [snapshot.part(rank).header for rank in range(snapshot.manifest.world_size)]
+    notes = [note for header in headers if (note := header.get("frozen"))]
+    omission = Omission(notes, frozen_store.store_in(directory))
+    by_rank = {rank: _mark_omitted(snapshot, stored, omission) for rank, stored in _stored_shards(snapshot).items()}
+    shards = [shard for stored in by_rank.values() for _, shard in stored]
+    needed = sum(shard.end - shard.start for shard in shards if not _is_omitted(shard))
+    omitted_bytes = sum(shard.end - shard.start for shard in shards if _is_omitted(shard))
     unfinished = commit.begin(directory, key.step, key.attempt, needed, print)
     store = get_storage(unfinished)
     try:
         files = [_write_file(snapshot, unfinished, rank, by_rank[rank]) for rank in sorted(by_rank)]
-        manifest = _manifest(snapshot, name, files)
+        manifest = _manifest(snapshot, headers, name, files)
+        if omitted_bytes:
+            manifest = replace(manifest, format=OMITTING_FORMAT, omitted=Omitted(omitted_bytes, omission.files.paths))
         return commit.publish(unfinished, manifest, print), manifest.bytes
     except BaseException:
         with suppress(OSError):
@@ -115,6 +137,20 @@ def _stored_shards(snapshot: GatheredSnapshot) -> dict[int, _Stored]:
     return by_rank
 
 
+def _mark_omitted(snapshot: GatheredSnapshot, stored: _Stored, omission: Omission) -> _Stored:
+    marked: _Stored = []
+    with SnapshotFiles(snapshot.files) as sources:
+        opened = {name: sources.open(name) for name in {one.file for _, one in stored if omission.applies_to(one)}}
+        for name, shard in stored:
+            content_id = omission.content_id(shard, opened[shard.file]) if omission.applies_to(shard) else None
+            marked.append((name, shard._replace(digest=content_id or shard.digest)))
+    return marked
+
+
+def _is_omitted(shard: StoredShard) -> bool:
+    return shard.digest.startswith(OMITTED)
+
+
 def _listings(catalog: Catalog) -> Iterator[tuple[str, int, bool]]:
     """Yield each tensor's name and layout, and whether the layout is that of the ranks' own copies."""
     for name, listing in catalog.shared.items():
@@ -127,7 +163,8 @@ def _listings(catalog: Catalog) -> Iterator[tuple[str, int, bool]]:
 def _write_file(snapshot: GatheredSnapshot, folder: StoragePath, rank: int, stored: _Stored) -> ShardFile:
     """Write one rank's file, in the form that the rank itself would have given it."""
     by_key: dict[str, tuple[str, StoredShard]] = {}
-    for name, shard in stored:
+    omitted = [(name, shard) for name, shard in stored if _is_omitted(shard)]
+    for name, shard in (pair for pair in stored if not _is_omitted(pair[1])):
         key = f"{name}@{shard.offsets}" if name in by_key else name  # a rank may store several parts of a tensor
         by_key[key] = name, shard
     entries = sort_entries(Entry(key, one.dtype, one.local, one.end - one.start) for key, (_, one) in by_key.items())
@@ -135,10 +172,10 @@ def _write_file(snapshot: GatheredSnapshot, folder: StoragePath, rank: int, stor
 
     # The header states the size of the index, and the index states positions that follow the header.
     data_bytes = sum(entry.bytes for entry in entries)
-    index_bytes = len(_index(ordered, start=10**18))
+    index_bytes = len(_index(ordered, omitted, start=10**18))
     metadata = {"format": "pt", "step": str(snapshot.key.step)}
     header = encode_header([*entries, Entry(INDEX, "U8", [index_bytes], index_bytes)], metadata)
-    index = _index(ordered, start=len(header)).ljust(index_bytes)
+    index = _index(ordered, omitted, start=len(header)).ljust(index_bytes)
     index_start = len(header) + data_bytes
 
     path = folder / f"rank-{rank}.safetensors"
@@ -157,8 +194,8 @@ def _write_file(snapshot: GatheredSnapshot, folder: StoragePath, rank: int, stor
     return ShardFile(path.name, index_start + index_bytes, header_digest, rank, index_start, index_digest)
 
 
-def _index(ordered: _Stored, start: int) -> bytes:
-    listed = []
+def _index(ordered: _Stored, omitted: _Stored, start: int) -> bytes:
+    listed = [(name, (0, 0, shard.offsets, shard.local, shard.digest)) for name, shard in omitted]
     for name, shard in ordered:
         end = start + shard.end - shard.start
         listed.append((name, (start, end, shard.offsets, shard.local, shard.digest)))
@@ -178,8 +215,7 @@ def _copy(shards: list[StoredShard], sources: SnapshotFiles, target: NewFile) ->
             raise DamagedError(f"{shard.name} is corrupt in memory")
 
 
-def _manifest(snapshot: GatheredSnapshot, name: str, files: list[ShardFile]) -> Manifest:
-    headers = [snapshot.part(rank).header for rank in range(snapshot.manifest.world_size)]
+def _manifest(snapshot: GatheredSnapshot, headers: list[SlotHeader], name: str, files: list[ShardFile]) -> Manifest:
     export: dict[str, Any] = {}
     for header in reversed(headers):  # the lowest rank's prevails
         export |= header.get("export", {})

@@ -16,7 +16,15 @@ import torch
 from zrun.core.errors import CheckpointError
 from zrun.core.host.syscalls import resize_for_mapping
 from zrun.core.ipc.heartbeat import RankMemory
-from zrun.core.ipc.snapshots import SEAL, SlotHeader, allocated_bytes, lock_for_mapping, pack_trailer, read_sealed
+from zrun.core.ipc.snapshots import (
+    SEAL,
+    FrozenNote,
+    SlotHeader,
+    allocated_bytes,
+    lock_for_mapping,
+    pack_trailer,
+    read_sealed,
+)
 from zrun.state.capture.progress import Progress
 from zrun.state.tensors.allowance import allowed_bytes
 from zrun.state.tensors.byte_view import aligned, dense, on_cpu, view_of
@@ -38,7 +46,8 @@ class Origin:
     fingerprint: dict[str, Any]
     export: dict[str, Any] = field(default_factory=dict)
     finite_loss: Callable[[], bool | None] = lambda: None
-    """A restore needs neither of these two, but the copy may become a checkpoint; see persist.py."""
+    frozen: Callable[[], FrozenNote | None] = lambda: None
+    """A restore needs none of these three, but the copy may become a checkpoint; see persist.py."""
 
     def header(self, progress: Progress, values: dict[str, Any], shards: Sequence[Shard]) -> SlotHeader:
         """The description of a slot that holds `shards`."""
@@ -55,6 +64,7 @@ class Origin:
             "values": values,
             "export": self.export,
             "finite_loss": self.finite_loss(),
+            "frozen": self.frozen(),
             "blocks": [describe_shard(shard) for shard in shards],
         }
 

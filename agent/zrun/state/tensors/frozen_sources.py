@@ -146,6 +146,16 @@ class StoredShards:
                 yield path, entries[shard.content_id]
 
 
+def stamp_files(paths: Iterable[str]) -> dict[str, list[int]]:
+    """Return the size and the modification time of those files that exist."""
+    stamps = {}
+    for path in paths:
+        with suppress(OSError):
+            status = Path(path).stat()
+            stamps[path] = [status.st_size, status.st_mtime_ns]
+    return stamps
+
+
 def file_prefix(rank: int) -> str:
     """Return how the names of a rank's files in the store begin."""
     return f"rank-{rank}."

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from zrun.core.ipc.snapshots import FrozenNote
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.disk.frozen import COMPLETE, SavePlan
@@ -76,6 +77,11 @@ class FrozenSaves:
             omits = left_s is not None and frozen.bytes > max(0.0, left_s) * _SLOW_BYTES_PER_S
         omits, left_s = consensus.broadcast_from_rank_zero([omits, left_s])
         return SavePlan(omits, None if left_s is None else time.time() + left_s)
+
+    def note(self) -> FrozenNote | None:
+        """Return what a snapshot needs to omit frozen tensors, if the job fails and it is written to disk."""
+        frozen = self._checkpoints.frozen
+        return frozen.note() if frozen is not None and self._is_cache else None
 
     def end(self) -> None:
         self._checkpoints.untrack_frozen()

@@ -261,6 +261,7 @@ class CheckpointManager:
             fingerprint,
             export=describe_models(self._train_state.models),
             finite_loss=recorder_of(context).finite_loss,
+            frozen=self.frozen.note,
         )
         return open_memory_tier(
             context, self._train_state, self._checkpoints, origin, resumed, in_memory=self._in_memory

@@ -83,6 +83,16 @@ def free_unless_mapped(path: str) -> None:
         file.truncate(0)
 
 
+class FrozenNote(TypedDict):
+    """What a rank knows of its frozen tensors, for the checkpoint that its slot may become."""
+
+    names: list[str]
+    found: list[str]
+    """The content ids that a resume can get from the base model's files."""
+    files: dict[str, list[int]]
+    """The size and modification time that each of those files had then."""
+
+
 class _SlotContent(TypedDict, total=False):
     blocks: Sequence[Sequence[Any]]
     """[name, dtype, shape, offsets, local shape, replication] of each shard in the slot."""
@@ -106,6 +116,8 @@ class _SlotContent(TypedDict, total=False):
     """The values that a checkpoint has only for an export."""
     finite_loss: bool | None
     """Whether the rank's newest loss was finite, if it had one."""
+    frozen: FrozenNote | None
+    """None if a checkpoint must be complete."""
 
 
 class SlotHeader(_SlotContent):
