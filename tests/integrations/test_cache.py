@@ -251,3 +251,12 @@ def test_a_record_that_cannot_be_written_switches_nothing_off_and_is_written_lat
     tracker.ledger.append("trained")
     written = [Path(entry["path"]).name for entry in tracker.ledger.read() if entry["event"] == "written"]
     assert written == ["checkpoint-1.pt", "checkpoint-2.pt"]
+
+
+def test_a_checkpoint_with_the_users_files_outlasts_newer_ones_and_the_job(start, capsys):
+    job = start()
+    (job.save(1).path / "notes").write_text("mine")
+    job.save(2)
+    job.cache.training_ended(framework_saved=True)
+    assert job.steps() == [1]
+    assert "step-000001 stays after the job, because zrun has not written notes in it" in capsys.readouterr().err

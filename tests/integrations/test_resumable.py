@@ -52,3 +52,10 @@ def test_a_loop_continues_with_the_sample_after_the_last_save(
     whole = [*range(6), *range(6)]
     assert seen(tmp_path, dataset, until) == whole[:until]
     assert seen(tmp_path, dataset) == whole[saved:]
+
+
+def test_a_checkpoint_with_the_users_files_is_not_pruned(tmp_path: Path) -> None:
+    seen(tmp_path, range(6), 3)
+    (tmp_path / "step-000002/notes").write_text("mine")
+    seen(tmp_path, range(6))
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["step-000002", "step-000010", "step-000012"]

@@ -109,7 +109,12 @@ class Checkpointer:
         self._gathered: Gathered = {}
         self._reading: int | None = None
         self._claim: FencingToken | None = None
-        self._warned_of_memory = False
+        self._warned: set[str] = set()
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            self._warn(text)
 
     def _warn_on_rank_zero(self, text: str) -> None:
         if self._rank == 0:
@@ -254,7 +259,7 @@ class Checkpointer:
 
     def _sweep(self, attempt: int) -> None:
         try:
-            swept = commit.sweep(self.directory, attempt)
+            swept = commit.sweep(self.directory, attempt, self._warn)
         except OSError as error:  # the rename may fail on a full disk, and the leftovers are harmless
             self._warn_on_rank_zero(f"unfinished saves of earlier attempts could not be removed: {error}")
         else:
@@ -356,9 +361,7 @@ class Checkpointer:
 
     def _wait_for_live(self, staged: StagedState) -> None:
         try:
-            if not self._warned_of_memory:
-                self._warned_of_memory = True
-                self._warn("there is too little host memory to copy the state, so training waits for each save")
+            self._warn_once("there is too little host memory to copy the state, so training waits for each save")
             self.wait()
         except BaseException:  # from a signal handler; the script may now change the tensors
             staged.problem = "the script continued before its state was written"
@@ -415,7 +418,7 @@ class Checkpointer:
         if self._rank != 0 or self._keep is None:
             return []
         try:
-            return commit.prune(self.directory, self._keep, self._keep_every, self._reading)
+            return commit.prune(self.directory, self._keep, self._keep_every, self._reading, self._warn_once)
         except OSError as error:
             self._warn(f"old checkpoints in {self.directory} could not be removed: {error}")
             return []

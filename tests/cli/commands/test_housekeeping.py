@@ -52,6 +52,16 @@ def test_a_pinned_checkpoint_stays_until_it_is_unpinned(make_run, capsys):
     assert not run.root.exists()
 
 
+def test_a_checkpoint_with_the_users_files_stays_until_they_are_gone(make_run, capsys):
+    run = make_run("a-0000aa", state="SUCCEEDED")
+    export = write(with_training(run) / "export.pt")
+    assert main(["rm", "a", "--yes"]) == main(["rm", "a", "--yes"]) == 0
+    assert "step-000020: zrun has not written export.pt in it" in capsys.readouterr().err
+    assert (export.exists(), [path.name for path in run.checkpoints.glob("step-*")]) == (True, ["step-000020"])
+    export.unlink()
+    assert (main(["rm", "a", "--yes"]), run.root.exists()) == (0, False)
+
+
 def with_training(run, place="checkpoints"):
     """Step 30 was never completed."""
     for step in (10, 20):

@@ -151,3 +151,34 @@ def test_leftovers_are_reported_with_their_age_and_size(folder: Path) -> None:
     assert all(pruning.clear(folder, one) for one in found)
     assert pruning.leftovers(folder, 1600.0) == []
     assert steps(folder) == [3, 2, 1]
+
+
+def add_export(checkpoint: Path) -> Path:
+    (export := checkpoint / "export" / "model.safetensors").parent.mkdir(parents=True)
+    export.write_text("the user's")
+    return export
+
+
+def test_a_checkpoint_with_added_files_is_never_deleted(folder: Path) -> None:
+    decided_before = pruning.plan_pruning(folder, scan(folder), RetentionPolicy(1))
+    add_export(folder / "step-000001")
+    last = pruning.plan_pruning(folder, scan(folder), RetentionPolicy(1))[-1]
+    assert (last.keep, last.reason) == (True, "zrun has not written export in it")
+    pruning.delete(folder, decided_before)
+    pruning.remove_steps(folder, [1])
+    assert steps(folder) == [3, 1]
+
+
+def test_a_replaced_checkpoint_with_added_files_is_set_aside_for_good(folder: Path) -> None:
+    add_export(folder / "step-000001")
+    warnings: list[str] = []
+    assert not pruning.drop(folder, folder / "step-000001", warnings.append)
+    assert not any(pruning.clear(folder, one) for one in pruning.leftovers(folder, 0.0))
+    (export,) = folder.rglob("export")
+    assert (steps(folder), str(export.parent) in warnings[0]) == ([3, 2], True)
+
+
+def test_a_folder_that_only_has_the_name_of_a_checkpoint_is_not_pruned_as_damaged(folder: Path) -> None:
+    export = add_export(folder / "step-000009")
+    pruning.delete(folder, pruning.plan_pruning(folder, scan(folder), RetentionPolicy(1), damaged_too=True))
+    assert export.exists()

@@ -1,5 +1,6 @@
 """The saves that zrun asks for leave a program's checkpoints as they would be without zrun."""
 
+import json
 import os
 import shutil
 from pathlib import Path
@@ -183,7 +184,8 @@ def test_files_that_a_forced_save_overwrites_return_unless_it_succeeds(begin, fa
     except Killed:
         begin(2)
     assert {path.read_text() for path in OUT.iterdir()} == {"10" if fault else "12"}
-    assert not Path("run/preserved").exists()
+    kept = [path.read_text() for path in Path("run/preserved").rglob("*.pt")]
+    assert "12" in kept if isinstance(fault, Killed) else not Path("run/preserved").exists()
 
 
 def test_a_checkpoint_that_has_returned_is_not_taken_for_the_save_that_was_cut_off(begin):
@@ -258,3 +260,141 @@ def test_a_staged_save_is_tracked_under_its_final_name(begin):
     assert len(written) == 2
     assert all("out/step-4/" in line for line in written)
     assert (staging.current(), attempt.of(RankEventKind.WARNING, "message")) == (None, [])
+
+
+USERS_CHANGES = {
+    "file": lambda saved: (saved / "notes").write_text("mine"),
+    "folder": lambda saved: (saved / "converted").mkdir(),
+    "link": lambda saved: (saved / "data").symlink_to("/nowhere"),
+    "edit": lambda saved: (saved / "config").write_text("MINE"),
+}
+
+
+class WithConfig:
+    def write_files(self, path, *, fails):
+        super().write_files(path, fails=fails)
+        (path / "config").write_text("used")
+        os.utime(path / "config", (1, 1))
+
+
+def steps():
+    return sorted(map(step_of, OUT.iterdir()))
+
+
+def stop_at(begin, program, step):
+    begin()
+    ask(StopKind.STOP, step)
+    with pytest.raises(SystemExit):
+        train(program, 1, 99)
+
+
+@pytest.mark.parametrize("change", USERS_CHANGES)
+@pytest.mark.parametrize("program", [Rotating, Staged])
+def test_an_extra_save_that_the_user_has_changed_stays_and_evicts_nothing(begin, program, change, capfd):
+    adapter = type("Program", (WithConfig, program), {})()
+    stop_at(begin, adapter, 13)
+    USERS_CHANGES[change](OUT / "step-13")
+    begin(2)
+    train(adapter, 14, 31)
+    assert steps() == ([13, 20, 30] if program is Rotating else [10, 13, 20, 30])
+    assert capfd.readouterr().err.count("step-13 is outdated but not deleted") == 1
+
+
+def test_a_deletion_is_announced(begin, capfd):
+    begin(save_every_steps=7)
+    train(Staged(), 1, 11)
+    assert f"deleted {(OUT / 'step-7').resolve()}" in capfd.readouterr().err
+
+
+def test_what_the_program_adds_after_its_save_is_a_part_of_it(begin):
+    begin(save_every_steps=7)
+    adapter = Staged()
+    adapter.published = lambda: (OUT / "step-7/adapter").write_text("from a callback")
+    train(adapter, 1, 11)
+    assert steps() == [10]
+
+
+class OneFile(Staged):
+    def write_files(self, path, *, fails):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("weights")
+
+
+@pytest.mark.parametrize(("program", "expected"), [(Staged, [10, 13, 20]), (OneFile, [10, 20])])
+def test_a_ledger_without_a_list_of_files_proves_only_a_single_file(begin, program, expected):
+    stop_at(begin, program(), 13)
+    ledger = Path("run/node-0/saved-work.jsonl")
+    entries = [json.loads(line) for line in ledger.read_text().split("\n") if line]
+    ledger.write_text("\n".join(json.dumps({k: v for k, v in one.items() if k != "files"}) for one in entries))
+    begin(2)
+    with SaveRequests(program(), 13) as requests:
+        for step in range(14, 22):
+            requests.step_done(step)
+    assert steps() == expected
+
+
+def test_a_repeated_step_does_not_replace_an_extra_save_with_the_users_files(begin):
+    stop_at(begin, Staged(), 13)
+    (OUT / "step-13/notes").write_text("mine")
+    attempt = begin(2, save_every_steps=13)
+    train(Staged(), 11, 14)
+    assert (OUT / "step-13/notes").read_text() == "mine"
+    assert "step-13 exists already" in attempt.of(RankEventKind.SAVE_FAILED, "error")[0]
+
+
+def test_an_extra_save_with_the_users_files_is_kept_when_the_program_takes_its_name(begin):
+    class Program(Rotating):
+        def write_files(self, path, *, fails):
+            if not fails:
+                list(OUT.parent.glob("out/*"))  # zrun hides the extra save
+            super().write_files(path, fails=fails)
+
+    stop_at(begin, Program(), 13)
+    (OUT / "step-13/notes").write_text("mine")
+    attempt = begin(2)
+    adapter = Program()
+    adapter.save = lambda step, force: adapter.write_files(OUT / "step-13", fails=False)
+    with SaveRequests(adapter, 12) as requests:
+        requests.step_done(13)
+    (notes,) = Path().rglob("notes")
+    assert str(notes.parent) in attempt.of(RankEventKind.WARNING, "message")[0]
+
+
+def test_a_folder_that_had_files_before_the_forced_save_is_never_deleted(begin):
+    class Program(Rotating):
+        def write_files(self, path, *, fails):
+            path.mkdir(parents=True, exist_ok=True)
+            (path / "model.pt").write_text("weights")
+
+        def rotate(self, _newest):
+            pass
+
+    (OUT / "step-7").mkdir(parents=True)
+    (OUT / "step-7/notes").write_text("mine")
+    os.utime(OUT / "step-7/notes", (1, 1))
+    begin(save_every_steps=7)
+    train(Program(), 1, 21)
+    assert (OUT / "step-7/notes").exists()
+
+
+def test_what_appears_in_the_place_of_a_failed_save_is_renamed(begin):
+    class Program(Staged):
+        def write(self, step, path):
+            self.write_files(self.place(step), fails=False)
+            raise OSError("no space")
+
+    begin(save_every_steps=4)
+    train(Program(), 1, 5)
+    assert [path.parent.name.partition(".")[0] for path in OUT.rglob("model.pt")] == ["unusable-step-4"]
+
+
+def test_a_file_that_the_user_has_put_there_after_a_kill_is_not_lost(begin):
+    begin()
+    ask(StopKind.SAVE, 12)
+    adapter = Overwriting()
+    adapter.fault = Killed()
+    with pytest.raises(Killed):
+        train(adapter, 1, 13)
+    (OUT / "model.pt").write_text("mine")
+    begin(2)
+    assert sorted(path.read_text() for path in Path().rglob("model.pt")) == ["10", "mine"]

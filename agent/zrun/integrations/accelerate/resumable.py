@@ -19,6 +19,8 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.field_effects import Script
 from zrun.data.passes import length_of
+from zrun.formats.checkpoint import seal
+from zrun.formats.checkpoint.added_files import describe_added
 from zrun.training.attributes.model_changes import ModelChanges
 from zrun.training.resume.chooser import Selection, Source, list_steps, rename_skipped, seal_of
 from zrun.training.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
@@ -71,6 +73,7 @@ class Resumable:
         self._folder = Path(folder).absolute()
         self._every = every
         self._keep = keep
+        self._spared: set[Path] = set()
         self._exact = SealedCheckpoints()
         self._steps = framework_steps_of(self._exact.context)
         self._guard = Guard("Accelerate step tracking", self._exact.context.warn)
@@ -173,13 +176,17 @@ class Resumable:
         self._prune()
 
     def _prune(self) -> None:
-        """Delete this job's checksummed checkpoints, except for the newest `keep`."""
+        """Delete this job's checksummed checkpoints, except for the newest `keep` and those with added files."""
         if not self._writer():
             return
         job = env.get(env.JOB) or "local"
         existing = [one.path for one in list_steps(self._folder, _NAME) if _job_of(one.path) == job]
         for path in existing[self._keep :]:
-            shutil.rmtree(path, ignore_errors=True)
+            if not (added := _find_added(path)):
+                shutil.rmtree(path, ignore_errors=True)
+            elif path not in self._spared:
+                self._spared.add(path)
+                self._exact.warn(f"{path} is not deleted, because {describe_added(added)}")
 
     # Resume
 
@@ -229,6 +236,14 @@ class Resumable:
 
 def _unsealed(_: Path) -> str | None:
     return "it has no checksum file, so the save was interrupted"
+
+
+def _find_added(checkpoint: Path) -> list[str]:
+    """Return the files in a checkpoint that its seal does not list."""
+    sealed = seal_of(checkpoint)
+    own = {seal.seal_path(checkpoint), *(checkpoint / file.path for file in (sealed.files if sealed else ()))}
+    files = (path for path in checkpoint.rglob("*") if path.is_symlink() or not path.is_dir())
+    return sorted(str(path.relative_to(checkpoint)) for path in files if path not in own)
 
 
 def _job_of(path: Path) -> str:

@@ -6,7 +6,6 @@ Directories move to the trash before deletion. Object stores are handled by zrun
 
 import ctypes
 import os
-import secrets
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -17,6 +16,7 @@ from zrun.core.host.shared_files import FILE_MODE, make_shared_folder
 from zrun.core.storage.path import ObjectPath, StoragePath
 from zrun.formats.checkpoint import pruning
 from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST, Manifest, folder_name, scan
+from zrun.formats.checkpoint.pruning import set_aside
 from zrun.formats.checkpoint.retention import RetentionPolicy
 from zrun.state.disk import object_commit
 from zrun.state.disk.write_errors import make_disk_full_error
@@ -52,7 +52,7 @@ def publish(unfinished: StoragePath, manifest: Manifest, warn: Callable[[str], N
     An existing checkpoint of the same step is replaced so that one of the two always survives a crash.
     """
     if isinstance(unfinished, ObjectPath):
-        return object_commit.publish(unfinished, manifest)
+        return object_commit.publish(unfinished, manifest, warn)
     directory = unfinished.parent
     final = directory / folder_name(manifest.step)
     reached("manifest")
@@ -63,14 +63,14 @@ def publish(unfinished: StoragePath, manifest: Manifest, warn: Callable[[str], N
     if not final.exists():
         unfinished.rename(final)
     elif _exchange(unfinished, final):
-        discard(directory, unfinished)
+        discard(directory, unfinished, warn)
     else:
         replaced = pruning.make_control_dir(directory, "replaced") / final.name
         if replaced.exists():
-            discard(directory, replaced)
+            discard(directory, replaced, warn)
         final.rename(replaced)  # after a crash here, the next restore moves it back
         unfinished.rename(final)
-        discard(directory, replaced)
+        discard(directory, replaced, warn)
     fsync_folder(directory)
     return final
 
@@ -95,19 +95,11 @@ def recover_replaced(directory: StoragePath) -> None:
                 entry.rename(directory / entry.name)
 
 
-def set_aside(directory: Path, entry: Path) -> Path:
-    """Move an entry to the leftovers directory and return its new path. Raises OSError."""
-    target = pruning.make_control_dir(directory, "leftovers") / f"{entry.name}.{secrets.token_hex(3)}"
-    entry.rename(target)
-    return target
-
-
-def sweep(directory: StoragePath, attempt: int) -> list[str]:
+def sweep(directory: StoragePath, attempt: int, warn: Callable[[str], None] = lambda _: None) -> list[str]:
     """Delete the trash and the unfinished saves of earlier attempts. Return their names. Raises OSError."""
     swept: list[str] = []
     for entry, _, writer in pruning.unfinished(directory):
-        if writer < attempt:
-            discard(directory, entry)
+        if writer < attempt and discard(directory, entry, warn):
             swept.append(entry.name)
     pruning.empty_trash(directory)
     if isinstance(directory, ObjectPath) and (aborted := object_commit.abort_uploads(directory, attempt)):
@@ -115,11 +107,20 @@ def sweep(directory: StoragePath, attempt: int) -> list[str]:
     return swept
 
 
-def prune(directory: StoragePath, last: int, every: int | None, resumed_from: int | None) -> list[int]:
+def prune(
+    directory: StoragePath,
+    last: int,
+    every: int | None,
+    resumed_from: int | None,
+    warn: Callable[[str], None] = lambda _: None,
+) -> list[int]:
     """Apply the retention policy, oldest first, and return the deleted steps. Raises OSError.
 
     Step `resumed_from` is retained even if the claim file that protects it has been removed.
     """
     reached("prune")
     decided = pruning.plan_pruning(directory, scan(directory, tensors=False), RetentionPolicy(last, every))
+    for fate in decided:
+        if fate.has_added_files:
+            warn(f"{fate.found.path} is not deleted, because {fate.reason}")
     return [fate.found.step for fate in pruning.delete(directory, [f for f in decided if f.found.step != resumed_from])]

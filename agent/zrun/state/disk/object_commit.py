@@ -12,6 +12,8 @@ from collections.abc import Callable
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.object_store import ObjectStore
 from zrun.core.storage.path import ObjectPath
+from zrun.formats.checkpoint import pruning
+from zrun.formats.checkpoint.added_files import find_added
 from zrun.formats.checkpoint.manifest import MANIFEST, Manifest, folder_name, parse_prefix
 from zrun.state.kill_points import reached
 
@@ -23,7 +25,7 @@ def begin(directory: ObjectPath, step: int, attempt: int, warn: Callable[[str], 
     taken = []
     for name in store.folders(directory):
         if parse_prefix(name) == (step, attempt):
-            if MANIFEST in store.files(directory / name):
+            if MANIFEST in store.files(directory / name) or find_added(directory / name):
                 taken.append(name)
             else:
                 warn(f"{name} was left unfinished by an interrupted save; removed")
@@ -32,7 +34,7 @@ def begin(directory: ObjectPath, step: int, attempt: int, warn: Callable[[str], 
     return directory / next(name for name in names if name not in taken)
 
 
-def publish(prefix: ObjectPath, manifest: Manifest) -> ObjectPath:
+def publish(prefix: ObjectPath, manifest: Manifest, warn: Callable[[str], None]) -> ObjectPath:
     """Write the manifest, then delete older checkpoints of the same step. Raises OSError."""
     store, directory = get_storage(prefix), prefix.parent
     reached("manifest")
@@ -41,7 +43,7 @@ def publish(prefix: ObjectPath, manifest: Manifest) -> ObjectPath:
     for name in store.folders(directory):
         step, attempt = parse_prefix(name) or (-1, 0)
         if step == manifest.step and attempt <= manifest.attempt and name != prefix.name:
-            store.remove_all(directory / name)
+            pruning.drop(directory, directory / name, warn)
     return prefix
 
 

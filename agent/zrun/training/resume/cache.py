@@ -12,6 +12,7 @@ from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_size
 from zrun.formats.checkpoint import frozen_store, pins, pruning
+from zrun.formats.checkpoint.added_files import describe_added, find_added
 from zrun.formats.checkpoint.manifest import CheckpointInfo, scan
 from zrun.formats.checkpoint.retention import ProtectedSteps, RetentionPolicy, apply_policy
 from zrun.state.capture.progress import SaveOutcome
@@ -68,7 +69,8 @@ class Cache:
       no timed one again.
 
     Nothing is skipped or deleted if the job sets `checkpoint.dir` or `checkpoint.keep`, or is rolled back. A checkpoint
-    that is pinned, or that `zrun save` has requested, is never deleted here. No method is collective.
+    that is pinned, that `zrun save` has requested, or to which someone has added files, is never deleted here. No
+    method is collective.
     """
 
     def __init__(self, context: RankContext, saver: StateSaver) -> None:
@@ -175,6 +177,9 @@ class Cache:
                 disposable = [one.step for one in self._find()]
         with self._guard:
             frozen_store.remove_unused(self._directory)
+            for one in scan(self._directory, tensors=False):
+                if added := find_added(one.path):
+                    self._context.say(f"{one.path} stays after the job, because {describe_added(added)}")
         self._context.note(RankEventKind.DISPOSABLE, pruned=disposable)
 
     def _give_way(self) -> None:
@@ -212,7 +217,9 @@ class Cache:
         store = get_storage(self._directory)
         # The checkpoints of a Session have no such key.
         cached = [one for one in choose(found) if one.manifest is not None and "training" in one.manifest.fingerprint]
-        return [one for one in cached if one.step not in kept and not store.being_read(one.path)]
+        return [
+            one for one in cached if one.step not in kept and not (store.being_read(one.path) or find_added(one.path))
+        ]
 
     def _requested_steps(self) -> set[int]:
         entries = self._tracker.ledger.read() if self._tracker is not None else ()

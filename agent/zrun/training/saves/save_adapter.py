@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from zrun.core.ipc.heartbeat import Phase
 from zrun.training.script_saves import room
-from zrun.training.script_saves.extra_saves import ExtraSaves, extra_saves_of
+from zrun.training.script_saves.extra_saves import extra_saves_of, is_remote
 from zrun.training.script_saves.shield import Shield
 from zrun.training.script_saves.staging import Staging
 from zrun.worker.errors.phases import in_phase
@@ -123,10 +123,11 @@ def save_extra(adapter: SaveAdapter, step: int, on_any_rank: OnAnyRank) -> Outco
     rank = current_rank()
     extras = extra_saves_of(rank)
     with in_phase(rank, Phase.SAVE), _without_making_room():
+        shield = Shield(extras, forced=True)  # before the meeting, while no rank has begun to write
         requested = on_any_rank(extras.serves_user())
         if isinstance(adapter, StagedSaves) and (target := adapter.place(step)) is not None:
             return _save_staged(adapter, step, Staging(extras, target), on_any_rank, requested=requested)
-        return _save_shielded(adapter, step, extras, on_any_rank, requested=requested)
+        return _save_shielded(adapter, step, shield, on_any_rank, requested=requested)
 
 
 @contextlib.contextmanager
@@ -172,15 +173,17 @@ def _save_staged(
         staging.clean_up()
     on_any_rank(has_published)  # only a meeting: all files now have their final names
     problem = problem_of(follow_up)
+    on_any_rank(has_published)  # another meeting: no rank adds to it any more
     if has_published:
+        extra_saves_of(rank).record_follow_up(staging.target)
         supersede(adapter, staging.target)
     return Outcome(str(staging.target), problem)
 
 
 def _save_shielded(
-    adapter: SaveAdapter, step: int, extras: ExtraSaves, on_any_rank: OnAnyRank, *, requested: bool
+    adapter: SaveAdapter, step: int, shield: Shield, on_any_rank: OnAnyRank, *, requested: bool
 ) -> Outcome:
-    shield = Shield(extras, forced=True)
+    extras = extra_saves_of(current_rank())
     leads = extras.rank.rank == 0
     path = ""
 
@@ -199,7 +202,8 @@ def _save_shielded(
     is_of_step = step in map(int, re.findall(r"\d+", Path(path).name))
     if is_of_step and (leads or _is_of_rank(path, step)):
         with contextlib.suppress(OSError):  # it is not a file that this rank can see
-            extras.record(path, step, requested=requested)
+            if is_remote(path) or shield.is_new(Path(path)):
+                extras.record(path, step, requested=requested)
             supersede(adapter, path)
     return Outcome(path, problem)
 

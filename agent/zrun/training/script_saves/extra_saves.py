@@ -14,6 +14,7 @@ from zrun.core import env
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.run_dir import OWN_SAVE_REQUEST
 from zrun.formats.script_saves.ledger import Entry, Ledger
+from zrun.training.script_saves.inventory import WHOLE, Inventory, describe_difference, take_inventory
 from zrun.training.training import training_of
 from zrun.worker.rank.context import RankContext
 
@@ -30,6 +31,9 @@ class ExtraSaves:
     only while that stamp fits. So one that the program overwrites, or that the user renames or copies, is theirs from
     then on, and a deletion needs no entry. Nothing is added to the user's folders for longer than a save takes.
 
+    The entry also lists every file. zrun deletes an extra save only while it is exactly that list. One to which someone
+    has added files stays, and still counts for no rotation of the program.
+
     A series is the saves of one training. It keeps all that the user has requested, and the newest of the others.
     No method is collective.
     """
@@ -43,6 +47,8 @@ class ExtraSaves:
         self.deleted: set[Path] = set()
         """By this process."""
         self._entries: list[Entry] = []
+        self._spared: set[str] = set()
+        """The paths of which this process has said that they stay."""
         self._request_step = -1
         self._from_user = False
         self._unserved = False
@@ -61,6 +67,19 @@ class ExtraSaves:
             return False
         name = name_of(path)
         return any(entry["path"] == name and _is_unchanged(entry) for entry in self._entries)
+
+    def find_reason_to_keep(self, path: str | Path) -> str:
+        """Return "" only if `path` is an extra save that holds exactly what the program has written for zrun."""
+        name = name_of(path)
+        inventories = [_inventory_of(entry) for entry in self._entries if entry["path"] == name]
+        known = [one for one in inventories if one is not None]
+        if not known:
+            return "zrun has no list of the files that it had saved there"
+        try:
+            now = take_inventory(name)
+        except OSError as error:
+            return f"its files cannot be checked: {error}"
+        return "" if now in known else f"it is not as zrun had it saved: {describe_difference(known[-1], now)}"
 
     def in_folder(self, folder: Path) -> Iterator[Path]:
         paths = {Path(entry["path"]) for entry in self._entries}
@@ -102,7 +121,22 @@ class ExtraSaves:
             "requested": requested,
             "stamp": None if is_remote(name) else _stamp_of(files or Path(name)),
             "facts": facts,
+            "files": None,
         }
+        with suppress(OSError):  # it is then never deleted
+            entry["files"] = take_inventory(files or name)
+        self._spared.discard(name)
+        self._enter(entry)
+
+    def record_follow_up(self, path: Path) -> None:
+        """Add what the program's callbacks and zrun's seal have written into the save that was just recorded."""
+        name = name_of(path)
+        entry = next(entry for entry in reversed(self._entries) if entry["path"] == name)
+        with suppress(OSError), self.untracked():
+            if (files := take_inventory(name)) != entry["files"]:
+                self._enter(entry | {"files": files, "stamp": _stamp_of(Path(name))})
+
+    def _enter(self, entry: Entry) -> None:
         self._entries.append(entry)
         if self.ledger is not None:
             self.ledger.append(_SAVED, **entry)
@@ -123,25 +157,44 @@ class ExtraSaves:
         for name, entry in {entry["path"]: entry for entry in self._entries}.items():
             is_older = step is None or entry["step"] <= step
             is_spare = entry["series"] == series and is_older and not entry["requested"]
-            if is_spare and not Path(newer).is_relative_to(name) and _is_unchanged(entry):
+            if is_spare and name not in self._spared and not Path(newer).is_relative_to(name) and _is_unchanged(entry):
                 found.append(name)
         return found
 
     def delete(self, names: list[str], delete_remote: Callable[[str], object] | None = None) -> None:
-        """Each vanishes at once, so that a kill leaves no part of it under its name. A failure is a warning."""
+        """Delete those that nobody has changed, and say which went and which stay. A failure is a warning.
+
+        Each vanishes at once, so that a kill leaves no part of it under its name.
+        """
         for name in names:
             try:
                 with self.untracked():
-                    if is_remote(name):
-                        if delete_remote is not None:
-                            delete_remote(name)
-                        self._entries[:] = [entry for entry in self._entries if entry["path"] != name]
-                    else:
+                    if is_remote(name) and _is_empty_prefix(name):
+                        continue  # an earlier attempt has deleted it
+                    if reason := self.find_reason_to_keep(name):
+                        self._spare(name, reason)
+                        continue
+                    if not is_remote(name):
                         self._delete_local(Path(name))
+                    elif not self._delete_remote(name, delete_remote):
+                        continue
+                self.rank.say(f"deleted {name}: it was saved at zrun's request, and a newer checkpoint is complete")
             except FileNotFoundError:
                 continue  # the program or another rank was first
             except OSError as error:
                 self.rank.warn(f"zrun could not delete {name}, which it had the program save: {error}")
+
+    def _spare(self, name: str, reason: str) -> None:
+        self._spared.add(name)
+        if os.path.lexists(name) or is_remote(name):
+            self.rank.say(f"{name} is outdated but not deleted, because {reason}")
+
+    def _delete_remote(self, url: str, delete: Callable[[str], object] | None) -> bool:
+        """Return whether it is gone. Not every program can delete there."""
+        if delete is not None:
+            delete(url)
+        self._entries[:] = [entry for entry in self._entries if entry["path"] != url]
+        return _is_empty_prefix(url)
 
     def _delete_local(self, path: Path) -> None:
         self.discard(path)
@@ -217,6 +270,18 @@ def _stamp_of(checkpoint: Path) -> list[Any]:
         raise FileNotFoundError(f"{checkpoint} is empty")
     largest = max(statuses, key=lambda path: statuses[path].st_size)
     return [str(largest.relative_to(checkpoint)), statuses[largest].st_size, statuses[largest].st_mtime_ns]
+
+
+def _inventory_of(entry: Entry) -> Inventory | None:
+    """Releases up to 0.4.0 have recorded only the stamp, which describes all of a save only if that is one file."""
+    stamp = entry["stamp"]
+    return entry.get("files") or ({WHOLE: stamp[1:]} if stamp and stamp[0] == WHOLE else None)
+
+
+def _is_empty_prefix(url: str) -> bool:
+    with suppress(OSError):
+        return not take_inventory(url)
+    return False
 
 
 def _is_unchanged(entry: Entry) -> bool:

@@ -50,7 +50,7 @@ def install(patches: Patches, rank: RankContext) -> None:
         if not rank.spawned:  # its rank has done this
             with Guard("the search for a save that was cut off", rank.warn):
                 extras.take_over(tracker.entries)
-                shield.put_back_all(tracker.entries)
+                shield.put_back_all(tracker.entries, rank.say)
                 tracker.handover.set_aside_unfinished()
         patches.listen(_audit)
 

@@ -5,7 +5,7 @@ import os
 import shutil
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -13,13 +13,15 @@ from typing import Final
 from zrun.core import env
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.ledger import Entry
-from zrun.training.script_saves.extra_saves import ExtraSaves
+from zrun.training.script_saves.extra_saves import ExtraSaves, files_of, name_of
 from zrun.training.training import training_of
 
 _HELD: Final = "held"
 _RELEASED: Final = "held-released"
 """These two are ledger events."""
 _OPERATIONS: Final = ("written", "moved", "removed")
+_FILE_CLOCK: Final = 5
+"""CLOCK_REALTIME_COARSE. Files get their times from it, and it lags the exact clock by some milliseconds."""
 
 
 class Shield:
@@ -40,8 +42,11 @@ class Shield:
         self._forced = forced
         self._thread = threading.get_ident()
         self._began_at = time.time()
+        self._began_by_file_clock = time.clock_gettime_ns(_FILE_CLOCK)
         self._held: dict[Path, Path] = {}
         """The place of each path that is held."""
+        self._kept: set[Path] = set()
+        """The extra saves among them that someone has changed, and that zrun must not delete."""
         self._renamed: set[Path] = set()
         self._created: list[Path] = []
 
@@ -53,11 +58,19 @@ class Shield:
         finally:
             _current.clear()
 
+    def is_new(self, path: Path) -> bool:
+        """Whether the forced save has written all that is at `path`. Raises OSError."""
+        if any(map(Path(name_of(path)).is_relative_to, self._created)):
+            return True
+        return all(file.lstat().st_mtime_ns >= self._began_by_file_clock for file in files_of(path))
+
     # File operations, with real paths, before they are carried out
 
     def listing(self, folder: Path) -> None:
         if not self._forced:
             for path in list(self._extras.in_folder(folder)):
+                if self._extras.find_reason_to_keep(path):
+                    self._kept.add(path)
                 self._hold(path, leave=False)
 
     def writing(self, path: Path) -> None:
@@ -138,6 +151,9 @@ class Shield:
             for path, place in self._held.items():
                 if path not in self._renamed and not os.path.lexists(path):
                     _put_back(place, path)
+                elif path in self._kept:
+                    self._extras.rank.warn(_describe_displaced(path, place))
+                    continue
                 _remove_place(place)
 
     def undo(self) -> None:
@@ -171,8 +187,11 @@ def current() -> Shield | None:
     return _current[0] if _current and _current[0].is_on_this_thread else None
 
 
-def put_back_all(earlier: list[Entry]) -> None:
-    """Finish what a kill has interrupted. Call on every rank before the script starts."""
+def put_back_all(earlier: list[Entry], say: Callable[[str], object]) -> None:
+    """Finish what a kill has interrupted. Call on every rank before the script starts.
+
+    Someone may have written to the paths since the kill, so what is in the way is kept.
+    """
     undone = _undone(earlier)
     newest = {entry["place"]: entry for entry in earlier if entry["event"] == _HELD}
     for entry in newest.values():
@@ -180,9 +199,19 @@ def put_back_all(earlier: list[Entry]) -> None:
         path = Path(entry["path"])
         was_cut_off = entry["forced"] and _save_of(entry) in undone
         with suppress(FileExistsError, FileNotFoundError):  # another rank is first
-            if os.path.lexists(place) and (was_cut_off or not os.path.lexists(path)):
+            if os.path.lexists(place) and not os.path.lexists(path):
                 _put_back(place, path)
+            elif os.path.lexists(place) and was_cut_off:
+                aside = place.parent.with_name(f"{place.parent.name}-cut-off") / path.name
+                _put_back(place, path, aside)
+                say(f"{path} is as before the save that was cut off. What was there has moved to {aside}")
+            elif os.path.lexists(place) and not entry["forced"]:
+                continue  # an extra save whose name is taken, and to which someone may have added files
             _remove_place(place)
+
+
+def _describe_displaced(path: Path, place: Path) -> str:
+    return f"the program has saved {path} again. The earlier one has been changed by someone, and is kept as {place}"
 
 
 def without_undone(entries: list[Entry]) -> list[Entry]:
@@ -211,13 +240,16 @@ def _link(path: Path, place: Path) -> None:
         os.link(path, place, follow_symlinks=False)
 
 
-def _put_back(place: Path, path: Path) -> None:
-    """A directory that is in the way goes beside `place`. Raises FileExistsError on all but the first rank."""
+def _put_back(place: Path, path: Path, aside: Path | None = None) -> None:
+    """What is in the way goes `aside`, or else goes with `place`. Raises FileExistsError on all but the first rank."""
     replaced = place.with_name(".replaced")
     replaced.mkdir()
     place.lstat()
     path.parent.mkdir(parents=True, exist_ok=True)
-    if path.is_dir() and not path.is_symlink():
+    if aside is not None:
+        aside.parent.mkdir(exist_ok=True)
+        path.rename(aside)
+    elif path.is_dir() and not path.is_symlink():
         path.rename(replaced)
     place.rename(path)
 

@@ -1,6 +1,7 @@
 """Has an extra save written in a hidden folder beside its place, and renames it once it is complete."""
 
 import os
+import secrets
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -29,7 +30,7 @@ class Staging:
         """For the hooks around the program's save, whose work needs the files under their final name."""
 
     def obstacle(self) -> str:
-        if os.path.lexists(self.target) and self.target not in self._extras:
+        if os.path.lexists(self.target) and self._extras.find_reason_to_keep(self.target):
             return f"{self.target} exists already, and zrun overwrites no checkpoint"
         return ""
 
@@ -49,7 +50,10 @@ class Staging:
             raise FileNotFoundError(f"the program has written nothing to {self.path}")
         with self._extras.untracked():
             if self.target in self._extras:  # an earlier attempt has reached this step too
+                if obstacle := self.obstacle():
+                    raise FileExistsError(obstacle)
                 self._extras.discard(self.target)
+                self._extras.rank.say(f"replacing {self.target}, which an earlier attempt saved at zrun's request")
             elif self.target.is_dir():
                 self._take_in_strays()
             _sync(self.path)
@@ -75,10 +79,14 @@ class Staging:
         return True
 
     def abandon(self) -> None:
-        """Call on every rank after a failure. A directory that has appeared at the target holds only strays."""
+        """Call on every rank after a failure.
+
+        A directory that has appeared at the target must not pass for a checkpoint. Nothing proves who has written it.
+        """
         if self._extras.rank.rank == 0 and self.target.is_dir() and self.target not in self._extras:
             with suppress(OSError), self._extras.untracked():
-                self._extras.discard(self.target)
+                aside = self.target.rename(self.target.with_name(f"unusable-{self.target.name}.{secrets.token_hex(3)}"))
+                self._extras.rank.say(f"{self.target} appeared during a save that failed; renamed to {aside.name}")
         self.clean_up()
 
     def clean_up(self) -> None:

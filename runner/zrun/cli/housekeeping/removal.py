@@ -17,10 +17,11 @@ from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.formats.checkpoint import frozen_store
-from zrun.formats.checkpoint.manifest import CONTROL
+from zrun.formats.checkpoint.added_files import describe_added, find_added
+from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST
 
 _NEEDED_BY_PINNED: Final = ("pins", frozen_store.FOLDER)
-"""The folders in the control folder that stay with a pinned checkpoint."""
+"""The folders in the control folder that stay with a checkpoint that is pinned, or has added files."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,19 +91,25 @@ def _walk(directory: Path, spared: dict[Path, str], pinned: frozenset[str] = fro
     for entry in sorted(directory.iterdir()):
         if entry.name in pinned:
             spared[entry] = "pinned"
-        elif directory.name == CONTROL and entry.name in _NEEDED_BY_PINNED and _has_pinned(directory.parent, pinned):
+        elif directory.name == CONTROL and entry.name in _NEEDED_BY_PINNED and _has_spared(directory.parent, pinned):
             spared[entry] = ""
         elif entry.is_symlink() or not entry.is_dir():
             yield entry
         elif _is_mount_point(entry):
             spared[entry] = "another file system"
+        elif added := _added_to_checkpoint(entry):
+            spared[entry] = describe_added(added)
         else:
             yield from _walk(entry, spared, pinned)
             yield entry
 
 
-def _has_pinned(directory: Path, pinned: frozenset[str]) -> bool:
-    return any(path.name in pinned for path in directory.rglob("step-*"))
+def _added_to_checkpoint(folder: Path) -> list[str]:
+    return find_added(folder) if folder.name.startswith("step-") and (folder / MANIFEST).is_file() else []
+
+
+def _has_spared(directory: Path, pinned: frozenset[str]) -> bool:
+    return any(path.name in pinned or _added_to_checkpoint(path) for path in directory.rglob("step-*"))
 
 
 def _is_mount_point(path: Path) -> bool:

@@ -1,15 +1,15 @@
 """Deletes expired checkpoints and the leftovers of interrupted saves.
 
 A directory is moved to the trash first, and is never deleted while it is being read. Object stores have neither renames
-nor read locks, so there the manifest is deleted first.
+nor read locks, so there the manifest is deleted first. A directory to which someone has added files is never deleted.
 """
 
 import errno
 import re
 import secrets
 import shutil
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +18,7 @@ from zrun.core.storage import read_lock
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import ObjectPath, StoragePath
 from zrun.formats.checkpoint import frozen_store, pins, retention
+from zrun.formats.checkpoint.added_files import describe_added, find_added
 from zrun.formats.checkpoint.manifest import (
     CONTROL,
     MANIFEST,
@@ -46,7 +47,7 @@ class Leftover:
 def plan_pruning(
     directory: StoragePath, found: Sequence[CheckpointInfo], keep: RetentionPolicy, *, damaged_too: bool = False
 ) -> list[RetentionDecision]:
-    """Apply the retention policy, taking pins, readers and claims into account. Raises OSError."""
+    """Apply the retention policy, taking pins, readers, claims and added files into account. Raises OSError."""
     claimed, store = claims(directory), get_storage(directory)
     needed = ProtectedSteps(
         pinned=pins.pinned(directory, found),
@@ -54,7 +55,12 @@ def plan_pruning(
         # An attempt that started from scratch also claims step 0, which needs no protection.
         resumed_from={base} if (base := newest_resume_step(claimed)) else set(),
     )
-    return retention.apply_policy(found, keep, needed, damaged_too=damaged_too)
+    return [_spare_added(fate) for fate in retention.apply_policy(found, keep, needed, damaged_too=damaged_too)]
+
+
+def _spare_added(fate: RetentionDecision) -> RetentionDecision:
+    added = [] if fate.keep else find_added(fate.found.path)
+    return replace(fate, keep=True, reason=describe_added(added), has_added_files=True) if added else fate
 
 
 def delete(directory: StoragePath, decided: Sequence[RetentionDecision]) -> list[RetentionDecision]:
@@ -74,7 +80,9 @@ def remove_steps(directory: StoragePath, steps: Collection[int]) -> None:
 
 
 def remove(directory: StoragePath, entry: StoragePath) -> bool:
-    """Delete a checkpoint. Return False if it is being read or is already gone. Raises OSError."""
+    """Delete a checkpoint. Return False if it is being read, has added files or is already gone. Raises OSError."""
+    if find_added(entry):
+        return False
     if not isinstance(directory, Path) or not isinstance(entry, Path):
         store = get_storage(entry)
         there = store.exists(entry)
@@ -96,15 +104,31 @@ def remove(directory: StoragePath, entry: StoragePath) -> bool:
     return True
 
 
-def drop(directory: StoragePath, entry: StoragePath) -> None:
+def drop(directory: StoragePath, entry: StoragePath, warn: Callable[[str], object] = lambda _: None) -> bool:
     """Free a checkpoint's name by moving it to the trash, even if it is being read.
 
-    Its files are deleted only when it has no readers. Raises OSError.
+    Its files are deleted only when it has no readers. One with added files is set aside instead, with a warning, and
+    the result is False. An object store reuses no name, so there it stays in its place. Raises OSError.
     """
-    if not isinstance(directory, Path) or not isinstance(entry, Path):
+    added = find_added(entry)
+    place = entry
+    if isinstance(directory, Path) and isinstance(entry, Path):
+        if added:
+            place = set_aside(directory, entry)
+        else:
+            _empty(_move_to_trash(directory, entry))
+    elif not added:
         get_storage(entry).remove_all(entry)
-        return
-    _empty(_move_to_trash(directory, entry))
+    if added:
+        warn(f"an outdated checkpoint is kept as {place}, because {describe_added(added)}")
+    return not added
+
+
+def set_aside(directory: Path, entry: Path) -> Path:
+    """Move an entry to the leftovers directory and return its new path. Raises OSError."""
+    target = make_control_dir(directory, "leftovers") / f"{entry.name}.{secrets.token_hex(3)}"
+    entry.rename(target)
+    return target
 
 
 def _move_to_trash(directory: Path, entry: Path) -> Path:
@@ -114,7 +138,7 @@ def _move_to_trash(directory: Path, entry: Path) -> Path:
 
 
 def _empty(trash: Path) -> bool:
-    if read_lock.being_read(trash):
+    if read_lock.being_read(trash) or find_added(trash):
         return False
     shutil.rmtree(trash, ignore_errors=True)
     return True
@@ -160,7 +184,7 @@ def leftovers(directory: StoragePath, now_unix: float) -> list[Leftover]:
 
 
 def clear(directory: StoragePath, leftover: Leftover) -> bool:
-    """Delete a leftover. Return False if it is being read or is already gone. Raises OSError."""
+    """Delete a leftover. Return False in the same cases as `remove`. Raises OSError."""
     if isinstance(leftover.path, Path) and leftover.path.parent == directory / CONTROL / "trash":
         return _empty(leftover.path)
     return remove(directory, leftover.path)
@@ -177,4 +201,6 @@ def empty_trash(directory: StoragePath) -> None:
 
 def _leftover(entry: StoragePath, what: str, now_unix: float) -> Leftover:
     size, changed = get_storage(entry).contents(entry)
+    if added := find_added(entry):
+        what = f"{what}, but {describe_added(added)}"
     return Leftover(entry, what, size, max(0.0, now_unix - changed))

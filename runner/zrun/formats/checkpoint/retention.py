@@ -39,6 +39,8 @@ class RetentionDecision:
     found: CheckpointInfo
     keep: bool
     reason: str
+    has_added_files: bool = False
+    """It is kept only because of them; see added_files.py."""
 
 
 def apply_policy(

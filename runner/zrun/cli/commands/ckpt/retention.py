@@ -15,6 +15,7 @@ from zrun.core.errors import Exit, UsageError
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.core.strings.formatting import current_timestamp
 from zrun.formats.checkpoint import manifest, pins, pruning
+from zrun.formats.checkpoint.added_files import find_added
 from zrun.formats.checkpoint.pruning import Leftover
 from zrun.formats.checkpoint.retention import RetentionDecision, RetentionPolicy
 
@@ -76,8 +77,8 @@ def prune(
 ) -> int:
     """Delete checkpoints according to the job's retention policy (checkpoint.keep).
 
-    The last valid checkpoint is never deleted, nor is one that is pinned or being read. Unfinished saves and other
-    leftover files are deleted by age.
+    The last valid checkpoint is never deleted, nor is one that is pinned, is being read, or has files that zrun has not
+    written. Unfinished saves and other leftover files are deleted by age.
     """
     age_s = parse_duration(older_than)
     directory = resolve_directory(where)
@@ -85,12 +86,13 @@ def prune(
         directory, manifest.scan(directory, tensors=False), _resolve_policy(where, last, every), damaged_too=damaged
     )
     left = pruning.leftovers(directory, time.time())
-    old = [one for one in left if one.age_s >= age_s]
+    old = [one for one in left if one.age_s >= age_s and not find_added(one.path)]
     gone = {fate.found.path for fate in decided if not fate.keep} | {one.path for one in old}
     failed: list[str] = []
     if not dry_run:
         gone, failed = _delete(directory, decided, old)
-    rows = [*(_checkpoint_row(fate, gone) for fate in decided), *(_leftover_row(one, gone, older_than) for one in left)]
+    rows = [_checkpoint_row(fate, gone) for fate in decided]
+    rows += [_leftover_row(one, gone, "" if one.age_s >= age_s else f", younger than {older_than}") for one in left]
     if as_json:
         console.put_json({"directory": str(directory), "dry_run": dry_run, "rows": rows})
     else:
@@ -155,8 +157,7 @@ def _checkpoint_row(fate: RetentionDecision, gone: set[StoragePath]) -> dict[str
     }
 
 
-def _leftover_row(one: Leftover, gone: set[StoragePath], older_than: str) -> dict[str, Any]:
-    young = "" if one.path in gone else f", younger than {older_than}"
+def _leftover_row(one: Leftover, gone: set[StoragePath], young: str) -> dict[str, Any]:
     return {
         **asdict(one),
         "step": None,
