@@ -1,7 +1,7 @@
 """Encodes Python values as JSON losslessly and without pickle. Tensors are stored separately by name.
 
 Floats round-trip exactly, including NaN and infinities. Tuples, sets, deques, Counters and dicts with non-string keys
-are tagged. An unsupported type raises an error that names its key.
+are tagged. An unsupported type raises an error that names its key. A declared secret is stored as a reference.
 """
 
 import collections
@@ -13,6 +13,7 @@ from typing import Any, Final
 import torch
 
 from zrun.core.errors import CheckpointError
+from zrun.core.ipc.rank_secrets import hide_in_state, reveal_in_state
 from zrun.data.digests import is_array
 from zrun.state.tensors.shards import Replication, Shard, is_wrapper, make_shard
 
@@ -20,7 +21,7 @@ _TAG: Final = "~"
 """A one-key dict whose key has this prefix is a tagged value. A user dict of that form is escaped with a tag."""
 
 _MAPPINGS: Final[dict[type, str]] = {dict: "dict", collections.OrderedDict: "ordered", collections.Counter: "counter"}
-_AS_IS: Final = frozenset({bool, int, str})
+_AS_IS: Final = frozenset({bool, int})
 _FACTORIES: Final[dict[str, Callable[[], Any]]] = {kind.__name__: kind for kind in (int, float, str, list, dict, set)}
 """Supported defaultdict factories. Any other defaultdict is restored as a dict."""
 
@@ -30,6 +31,8 @@ def encode(value: Any, where: str, tensors: dict[str, torch.Tensor] | None = Non
     kind = type(value)
     if value is None or kind in _AS_IS:
         return value
+    if kind is str:
+        return hide_in_state(value)
     if isinstance(value, float) and (kind is float or kind.__module__ == "numpy"):
         number = float(value)
         return number if math.isfinite(number) else {"~float": repr(number)}
@@ -128,7 +131,7 @@ def decode(value: Any, tensor: Callable[[str], torch.Tensor]) -> Any:
     if isinstance(value, list):
         return [decode(item, tensor) for item in value]
     if not isinstance(value, dict):
-        return value
+        return reveal_in_state(value) if isinstance(value, str) else value
     if not _looks_tagged(value):
         return {key: decode(item, tensor) for key, item in value.items()}
     ((tag, payload),) = value.items()

@@ -22,7 +22,7 @@ from zrun.core import env
 from zrun.core.hooks.patches import acquire
 from zrun.core.host.private_files import write_text
 from zrun.core.host.trust import read_own
-from zrun.core.ipc.settings import RankSettings
+from zrun.core.ipc.rank_secrets import declared_secrets
 from zrun.core.strings.redact import Redactor
 from zrun.worker.guard import Guard
 from zrun.worker.process import own_modules
@@ -195,7 +195,7 @@ def _is_running(name: str) -> bool:
 
 def without_secrets(variables: Variables) -> Variables:
     """Leave out the variables that hold a declared secret, or look as if they held another."""
-    declared = Redactor(env.select(RankSettings.from_json(env.get(env.SETTINGS)).secrets).values())
+    declared = Redactor(declared_secrets().values())
     return {
         name: value
         for name, value in variables.items()

@@ -17,6 +17,10 @@ def reference_to(name: str) -> str:
     return f"(secret:{name})"
 
 
+def has_reference(text: str) -> bool:
+    return _REFERENCE.search(text) is not None
+
+
 def hide(text: str, secrets: Mapping[str, str]) -> str:
     """Replace each value of `secrets`, longest first. The references that `text` already has stay as they are."""
     references = {value: reference_to(name) for name, value in secrets.items() if len(value) >= SHORTEST}

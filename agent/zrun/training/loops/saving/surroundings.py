@@ -9,11 +9,14 @@ from zlib import crc32
 import torch
 
 from zrun.core import env
+from zrun.core.ipc.rank_secrets import hide_in_state
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.loops.script import frames, syntax
 from zrun.training.loops.script.own_code import OwnCode
 
 _STARTERS: Final = ("threading", "concurrent.")
+_SECRET: Final = "secret"  # noqa: S105 - no value
+"""In place of the digest of a variable that holds a declared secret, whose value may change."""
 _SETTINGS: Final[dict[str, Callable[[], Any]]] = {
     "torch's gradient mode": torch.is_grad_enabled,
     "torch's default dtype": torch.get_default_dtype,
@@ -33,7 +36,8 @@ def describe(own: OwnCode, inherited: Mapping[str, str]) -> dict[str, Any]:
     texts = own.texts().values()
     for name in sorted(changed):
         if any(f'"{name}"' in text or f"'{name}'" in text for text in texts):
-            found[f"the environment variable {name}"] = crc32(repr(now.get(name)).encode())
+            holds_secret = hide_in_state(now.get(name, "")) != now.get(name, "")
+            found[f"the environment variable {name}"] = _SECRET if holds_secret else crc32(repr(now.get(name)).encode())
     return found
 
 
@@ -45,7 +49,8 @@ def _read(read: Callable[[], Any]) -> str:
 
 
 def first_difference(before: Mapping[str, Any], now: Mapping[str, Any]) -> str | None:
-    return next((name for name in {**before, **now} if before.get(name) != now.get(name)), None)
+    differing = (name for name in {**before, **now} if before.get(name) != now.get(name))
+    return next((name for name in differing if now.get(name) != _SECRET), None)
 
 
 def check_threads(own: OwnCode) -> None:

@@ -20,6 +20,8 @@ from typing import Any, Final
 
 import torch
 
+from zrun.core.ipc.rank_secrets import declared_secrets, hide_in_state, reveal_in_state
+from zrun.core.strings.text import map_leaves
 from zrun.state.tensors.byte_view import view_of
 
 Node = dict[str, Any]
@@ -45,7 +47,9 @@ class Graph:
     def state_dict(self, facts: dict[str, Any]) -> dict[str, Any]:
         """Return it as tensors, with `facts` that are JSON. As values, every rank's nodes would pass through rank 0."""
         parts = {"nodes": self.nodes, "scopes": self.scopes, "classes": self.classes, "modules": self.modules}
-        text = bytearray(json.dumps(parts | {"facts": facts}, separators=(",", ":")).encode())
+        parts["facts"] = facts
+        stored = map_leaves(parts, str, hide_in_state) if declared_secrets() else parts
+        text = bytearray(json.dumps(stored, separators=(",", ":")).encode())
         text += b" " * (-len(text) % _BLOCK)
         return {f"text-{len(text)}": torch.frombuffer(text, dtype=torch.uint8), "memory": self.tensors}
 
@@ -53,7 +57,7 @@ class Graph:
     def from_state_dict(cls, state: dict[str, Any]) -> "tuple[Graph, dict[str, Any]]":
         """Invert `state_dict`."""
         (text,) = (tensor.cpu().contiguous() for name, tensor in state.items() if name.startswith("text-"))
-        parts = json.loads(bytes(view_of(text)))
+        parts = map_leaves(json.loads(bytes(view_of(text))), str, reveal_in_state)
         facts = parts.pop("facts")
         return cls(**parts, tensors=state["memory"]), facts
 
