@@ -204,6 +204,28 @@ def test_secrets_are_handed_in_again_with_a_resume_after_the_coordinator_was_sta
 
 
 @pytest.mark.long
+def test_a_submitted_value_of_a_secret_is_stored_and_served_as_a_reference(
+    serve: Any, agent: Any, kit: Any, tmp_path: Path
+) -> None:
+    served = serve()
+    one = agent(served)
+    one.report()
+    folder = tmp_path / "runs" / "toy-0001"
+    spec = kit.spec_to_dict(kit.spec(secrets=["WANDB"])) | {"run": ["train.py", "--as=hunter22"]}
+    body = {"spec": spec, "run_dir": str(folder), "env": {"URL": "//hunter22@hub"}, "secrets": {"WANDB": "hunter22"}}
+    served.post("/api/jobs", body, 201)
+    start(one, kit, "toy-0001")
+    assert one.configs["toy-0001"].env == {"URL": "//(secret:WANDB)@hub"}
+    over(one, kit, "toy-0001", 1)
+    served.post("/api/jobs/toy/resume", {"options": {"spec": spec | {"run": ["train.py", "hunter22"]}}})
+    start(one, kit, "toy-0001", attempt=2)
+    assert one.configs["toy-0001"].spec["run"] == ["train.py", "(secret:WANDB)"]
+    assert "hunter22" not in str([served.get("/api/jobs"), served.get("/api/jobs/toy/settings")])
+    stored = [path for path in (*folder.rglob("*"), *served.home.rglob("*")) if path.is_file()]
+    assert [path for path in stored if b"hunter22" in path.read_bytes()] == []
+
+
+@pytest.mark.long
 def test_a_live_job_takes_the_secrets_its_coordinator_lost_and_hands_them_to_a_new_agent(
     serve: Any, agent: Any, kit: Any, tmp_path: Path
 ) -> None:

@@ -9,6 +9,8 @@ from hypothesis import strategies as st
 
 from zrun.core.errors import SpecError
 from zrun.core.strings.secret_references import hide, reveal, reveal_variables, reveal_words
+from zrun.render import slurm
+from zrun.render.target import RenderRequest
 from zrun.spec.job import spec_to_dict
 from zrun.spec.load import load_job
 from zrun.spec.write import to_yaml
@@ -47,6 +49,15 @@ def test_a_value_that_must_be_stored_is_reported(tmp_path, options, field):
     assert [notice.partition(";")[0] for notice in notices] == [
         f"warning: the value of the secret KEY will be stored with the run, in {field}"
     ]
+
+
+def test_a_batch_script_has_references_that_load_as_the_same_job(tmp_path, monkeypatch):
+    monkeypatch.setenv("KEY", VALUE)
+    options = {"overrides": [f"env.COPY={VALUE}"], "args": [VALUE]}
+    spec = load(tmp_path, VALUE, **options)
+    request = RenderRequest(spec, tmp_path / "job.yaml", "zrun", ("--set", *options["overrides"]), (VALUE,))
+    assert VALUE not in slurm.render(request).text
+    assert load(tmp_path, VALUE, **{name: request.without_secrets(words) for name, words in options.items()}) == spec
 
 
 def test_a_script_that_is_named_like_the_value_is_still_found(tmp_path):

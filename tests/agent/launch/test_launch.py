@@ -172,6 +172,13 @@ def test_setup_is_needed_until_the_same_commands_have_succeeded(tmp_path: Path) 
     assert SetupMarkers(tmp_path).setup_wanted(second)
 
 
+@pytest.mark.system("root")
+def test_setup_runs_again_if_another_user_has_written_its_environment(tmp_path: Path) -> None:
+    SetupMarkers(tmp_path).setup_succeeded("one")
+    os.chown(tmp_path / "setup-environment.json", 54321, 54321)
+    assert SetupMarkers(tmp_path).setup_wanted(JobSpec(name="toy", run=["train.py"], setup="one"))
+
+
 def test_a_full_disk_is_distinguished_from_a_read_only_one(tmp_path: Path) -> None:
     full = torchrun.describe_error(OSError(errno.ENOSPC, "No space left on device"), tmp_path)
     assert full.startswith(f"disk full: No space left on device at {tmp_path} (")

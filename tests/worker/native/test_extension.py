@@ -41,3 +41,18 @@ def test_a_killed_build_leaves_files_only_in_the_cache_and_the_next_removes_them
     os.utime(left.parent, (0, 0))
     subprocess.run(command, env=known | {"CXX": "/bin/false"}, capture_output=True, check=False)
     assert not [path for path in cache.rglob("*") if path.is_file()]
+
+
+def test_a_library_below_a_folder_that_others_can_replace_is_not_loaded(tmp_path, monkeypatch):
+    from zrun.worker.native import extension
+
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    planted = extension.cache_path()
+    planted.parent.mkdir(mode=0o700, parents=True)
+    planted.touch(0o700)
+    planted.parent.chmod(0o777)
+    with pytest.raises(PermissionError, match="writable by other users"):
+        extension.load()
+    planted.parent.chmod(0o700)
+    (tmp_path / "cache").chmod(0o777)
+    assert not extension.cache_path().is_relative_to(tmp_path / "cache")
