@@ -45,7 +45,7 @@ def main(request_file: Path) -> int:
         request = _read_launch(launch, context)
     except (Wrong, SpecError, UsageError) as error:
         why = "; ".join(problem.partition("\n")[0] for problem in getattr(error, "problems", ())) or str(error)
-        if "--help" not in launch.words and "-h" not in launch.words:
+        if not launch.is_typed:
             console.say(f"zrun: warning: this launch is not watched ({why}): {shlex.join(launch.words)}", "yellow")
         return Exit.WRONG_USE
     request_file.unlink()
@@ -85,7 +85,7 @@ def _read_launch(launch: Launch, context: CommandContext) -> Request:
         options, program = {}, ["python", *launch.words]
     else:
         pairs, program = torchrun.PARSER.parse(launch.words)
-        options = _launchers_options(torchrun.options_from_environment(variables) | dict(pairs), context)
+        options = _launchers_options(_options_from_variables(launch, variables) | dict(pairs), context)
     if "no-python" in options and program[:1] == [launch.python]:
         program[0] = "python"
     if "rank-prefix" in context.options or context.fields["secrets"]:
@@ -93,7 +93,16 @@ def _read_launch(launch: Launch, context: CommandContext) -> Request:
     if TYPED in context.options:
         options[TYPED] = context.options[TYPED]
     request = torchrun_form.read_command(options, [], program, command)
-    return replace(request, spec=_inherit(request.spec, context.fields))
+    return replace(request, spec=_inherit(request.spec, context.fields, launch))
+
+
+def _options_from_variables(launch: Launch, variables: dict[str, str]) -> dict[str, str]:
+    """Only torchrun's parser reads `PET_*`. Raises Wrong for one that zrun does not know."""
+    if not launch.is_typed:
+        return {}
+    if unknown := [name for name in variables if name.startswith("PET_") and name not in torchrun.VARIABLES]:
+        raise Wrong(f"{unknown[0]} is not known")
+    return torchrun.options_from_environment(variables)
 
 
 def _launchers_options(options: dict[str, str], context: CommandContext) -> dict[str, str]:
@@ -108,7 +117,7 @@ def _launchers_options(options: dict[str, str], context: CommandContext) -> dict
     return kept | {name: str(value) for name, value in place.items()}
 
 
-def _inherit(spec: JobSpec, fields: dict[str, Any]) -> JobSpec:
+def _inherit(spec: JobSpec, fields: dict[str, Any], launch: Launch) -> JobSpec:
     """Apply the settings in which the command's job differs from the defaults."""
     defaults = spec_to_dict(JobSpec(spec.name, spec.run))
     merged = spec_to_dict(spec)
@@ -117,7 +126,7 @@ def _inherit(spec: JobSpec, fields: dict[str, Any]) -> JobSpec:
             merged[name] |= {key: inner for key, inner in value.items() if inner != defaults[name][key]}
         elif value != defaults[name]:
             merged[name] = value
-    merged["torchrun"]["taken_over"] = True
+    merged["torchrun"] |= {"taken_over": True, "no_defaults": launch.no_defaults}
     return spec_from_dict(merged)
 
 

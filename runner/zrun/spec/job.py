@@ -243,6 +243,8 @@ class Torchrun(_Data, frozen=True):
     """A user's command has reached a launcher, and has spent some time on the way."""
     options: dict[str, str] = {}
     """zrun's options that are not fields, such as `fresh`. They also apply to the launches that the command makes."""
+    no_defaults: tuple[str, ...] = ()
+    """The variables that do not get torchrun's default, because the launcher that was taken over has none."""
 
 
 class JobSpec(_Data, frozen=True):

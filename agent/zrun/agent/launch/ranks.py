@@ -302,13 +302,19 @@ class RankLauncher:
             "TORCHELASTIC_ERROR_FILE": str(_error_file(start, rank)),
             "TORCHELASTIC_SIGNALS_TO_HANDLE": "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
         }
-        late: dict[str, str] = json.loads(variables.get(env.VARIABLES, "{}"))  # preloaded modules may read these
-        return variables | late
+        return {name: value for name, value in (variables | _late_variables(start)).items() if value is not None}
+
+
+def _late_variables(start: LaunchConfig) -> dict[str, str | None]:
+    """Return the changes that the bootstrap makes. A standby needs them earlier, because its modules may read them."""
+    late: dict[str, str | None] = json.loads(start.environment.get(env.VARIABLES, "{}"))
+    return late
 
 
 def _local_environment(start: LaunchConfig, rank: int) -> dict[str, str]:
     """Return the part of a rank's environment that does not depend on the node rank."""
-    given = {"OMP_NUM_THREADS": "1"} | start.environment if len(start.ranks) > 1 else start.environment
+    has_one_thread = len(start.ranks) > 1 and "OMP_NUM_THREADS" not in _late_variables(start)
+    given = {"OMP_NUM_THREADS": "1"} | start.environment if has_one_thread else start.environment
     return given | {"LOCAL_RANK": str(rank - min(start.ranks)), "LOCAL_WORLD_SIZE": str(len(start.ranks))}
 
 

@@ -307,10 +307,10 @@ def _inherit(spec: JobSpec, plan: LaunchPlan, job: str, given: Mapping[str, str]
         variables, dropped = env.without_launchers(given)
         return ({} if spec.observe else NCCL_DEFAULTS) | variables, dropped
     variables = {name: value for name, value in env.without_own(given).items() if name not in env.TORCHRUN}
-    late = {name: variables.pop(name) for name in list(variables) if name.startswith("PET_")}
+    late: dict[str, str | None] = {name: variables.pop(name) for name in list(variables) if name.startswith("PET_")}
     late |= _torchrun_variables(spec.torchrun, plan, job)
-    if _NCCL_ERRORS not in variables | spec.env:
-        late[_NCCL_ERRORS] = "1"
+    defaults: dict[str, str | None] = {_NCCL_ERRORS: "1", **dict.fromkeys(spec.torchrun.no_defaults)}
+    late |= {name: value for name, value in defaults.items() if name not in variables | spec.env}
     return variables | {env.VARIABLES: json.dumps(late)}, []
 
 

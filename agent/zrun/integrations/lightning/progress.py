@@ -1,11 +1,12 @@
-"""Tracks the steps and phases of Lightning's Trainer, through a callback that is inserted before the trainer's own.
+"""Tracks the steps and phases of Lightning's Trainer, just before Lightning calls the callbacks' hooks.
 
 With several optimizers, Lightning's step number counts each of them.
 """
 
 import math
+from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
@@ -14,6 +15,8 @@ from zrun.integrations.logged import LoggedValues
 from zrun.integrations.observers import Observers
 from zrun.training.sources.framework import framework_steps_of
 from zrun.worker.rank.context import RankContext, current_rank
+
+_EVALUATIONS: Final = ("sanity_check", "validation", "test", "predict")
 
 restoring: set[int] = set()
 """The ids of the trainers whose step is not restored yet. Their driver calls `report_training` once it is."""
@@ -27,8 +30,7 @@ def report_training(trainer: Any) -> None:
 
 def install(patches: Patches, rank: RankContext) -> None:
     observers = Observers(patches, rank)
-    callback = _callback(patches.module.Callback, observers)
-    observers.observe("Trainer.__init__", after=lambda trainer, *_, **__: trainer.callbacks.insert(0, callback()))
+    patches.around("call._call_callback_hooks", _Progress(observers).dispatch)
     observers.as_phase("Trainer.save_checkpoint", Phase.SAVE)
 
     def before_read(loop: Any, *_: Any, **__: Any) -> None:
@@ -38,56 +40,63 @@ def install(patches: Patches, rank: RankContext) -> None:
     observers.observe("_TrainingEpochLoop.advance", before=before_read)
 
 
-def _callback(base: Any, observers: Observers) -> Any:
-    rank = observers.rank
-    steps = observers.framework
-    guard = observers.guard
+class _Progress:
+    """Follows the hooks as the first callback would, but is not in `trainer.callbacks`, which belongs to the script.
 
-    class FollowedByZrun(base):  # type: ignore[misc]
-        """Reports steps and phases to zrun's watchdog."""
+    A tuner runs its trials inside a callback's hook, with another list of callbacks. They are not reported.
+    """
 
-        def __init__(self) -> None:
-            super().__init__()
-            self._before: list[tuple[Phase, str]] = []  # a sanity check runs a validation
+    def __init__(self, observers: Observers) -> None:
+        self._observers = observers
+        self._phases: list[tuple[Phase, str]] = []
+        """Those before the evaluations in progress. A sanity check runs a validation."""
+        self._callbacks: dict[int, Any] = {}
+        """By the id of each trainer that is inside a hook, the list that it had when that began."""
+        guard = observers.guard
+        self._handlers: dict[str, Callable[[Any], None]] = {
+            "on_train_start": self._begin_training,
+            "on_train_batch_start": guard.wrap(self._begin_batch),
+            "on_train_batch_end": self._end_batch,
+            "on_train_end": guard.wrap(lambda _: observers.framework.on_train_end()),
+            **{f"on_{kind}_start": guard.wrap(self._begin_evaluation) for kind in _EVALUATIONS},
+            **{f"on_{kind}_end": guard.wrap(self._end_evaluation) for kind in _EVALUATIONS},
+        }
 
-        def __reduce__(self) -> Any:
-            return base, ()  # another process has no heartbeat
+    def dispatch(self, original: Callable[..., Any], /, trainer: Any, hook_name: str, *args: Any, **kwargs: Any) -> Any:
+        is_outermost = id(trainer) not in self._callbacks
+        is_trial = self._callbacks.setdefault(id(trainer), trainer.callbacks) is not trainer.callbacks
+        try:
+            if not is_trial and hook_name in self._handlers:
+                self._handlers[hook_name](trainer)
+            return original(trainer, hook_name, *args, **kwargs)
+        finally:
+            if is_outermost:
+                self._callbacks.pop(id(trainer), None)
 
-        def on_train_start(self, trainer: Any, *_: Any) -> None:
-            if id(trainer) not in restoring:
-                observers.call_guarded(report_training, trainer)
-            for values in _metrics:
-                values.begin(trainer.world_size, partial(skipped_steps.find_obstacle, trainer))
+    def _begin_training(self, trainer: Any) -> None:
+        if id(trainer) not in restoring:
+            self._observers.call_guarded(report_training, trainer)
+        for values in _metrics:
+            values.begin(trainer.world_size, partial(skipped_steps.find_obstacle, trainer))
 
-        @guard.wrap
-        def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
-            steps.on_step_begin(trainer.global_step + 1)
+    def _begin_batch(self, trainer: Any) -> None:
+        self._observers.framework.on_step_begin(trainer.global_step + 1)
 
-        def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
-            for values in _metrics:
-                values.check_step(trainer.global_step)
-            observers.call_guarded(steps.on_step_end, trainer.global_step)
+    def _end_batch(self, trainer: Any) -> None:
+        for values in _metrics:
+            values.check_step(trainer.global_step)
+        self._observers.call_guarded(self._observers.framework.on_step_end, trainer.global_step)
 
-        @guard.wrap
-        def on_train_end(self, *_: Any) -> None:
-            steps.on_train_end()
+    def _begin_evaluation(self, _trainer: Any) -> None:
+        rank = self._observers.rank
+        self._phases.append(rank.phase())
+        if self._observers.training.in_training_thread():
+            rank.enter_phase(Phase.EVAL)
 
-        @guard.wrap
-        def _enter(self, *_: Any) -> None:
-            self._before.append(rank.phase())
-            if observers.training.in_training_thread():
-                rank.enter_phase(Phase.EVAL)
-
-        @guard.wrap
-        def _leave(self, *_: Any) -> None:
-            before = self._before.pop()
-            if observers.training.in_training_thread():
-                rank.enter_phase(*before)
-
-        on_sanity_check_start = on_validation_start = on_test_start = on_predict_start = _enter
-        on_sanity_check_end = on_validation_end = on_test_end = on_predict_end = _leave
-
-    return FollowedByZrun
+    def _end_evaluation(self, _trainer: Any) -> None:
+        before = self._phases.pop()
+        if self._observers.training.in_training_thread():
+            self._observers.rank.enter_phase(*before)
 
 
 def _total(trainer: Any) -> int | None:

@@ -36,6 +36,7 @@ from zrun.worker.process.import_hooks import when_imported
 from zrun.worker.process.script_children import has_group_or_session
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.sigterm import EndedByAgent
+from zrun.worker.spawned import own_group
 
 _POLL_S: Final = 0.05
 _AGENT_ANSWERS_S: Final = 30.0
@@ -43,10 +44,6 @@ _AGENT_ANSWERS_S: Final = 30.0
 
 class CommandFailedError(ZrunError):
     code = ErrorCode.COMMAND_FAILED
-
-
-class LauncherPerRankError(ZrunError):
-    code = ErrorCode.LAUNCHER_PER_RANK
 
 
 class Host:
@@ -134,10 +131,7 @@ class Host:
     def _refuse_per_rank(self) -> None:
         """Raise LauncherPerRankError if each rank of this node is about to start a whole training."""
         if self._folder is None and not self._told and not self._trains_itself():
-            raise LauncherPerRankError(
-                "the script starts its own ranks, so it cannot run once per rank",
-                "leave out --nproc-per-node, or set `once_per_node: true` in place of nproc_per_node",
-            )
+            raise own_group.LauncherPerRankError
 
     def _starts_process(self, event: str, arguments: tuple[Any, ...]) -> None:
         """A script's environment stays as under torchrun until it starts a launcher."""
@@ -151,6 +145,9 @@ class Host:
         if self._trains_itself():
             return
         folder = self._folder
+        place = (variables.get("RANK"), variables.get("WORLD_SIZE")) if variables else (None, None)
+        if own_group.is_further_rank() and own_group.leads_group(*place) and not self._rank.settings.observe:
+            self._refuse_per_rank()
         if starts_launcher(words):
             self._refuse_per_rank()
             self._awaits_launch = folder is not None

@@ -3,10 +3,11 @@
 This runs in the Python processes below a user's command, and in a rank. It does not import any launcher.
 """
 
+import dataclasses
 import json
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -25,6 +26,16 @@ from zrun.worker.process.import_hooks import when_imported
 _RANK_ARGUMENT: Final = "--local_rank=${local_rank}"
 _DEFAULT_TIMEOUT_S: Final = 900
 """torch adds it to the settings of every rendezvous."""
+_DEFAULT_SHUTDOWN_S: Final = 30
+_THREADS: Final = "OMP_NUM_THREADS"
+_TORCHRUNS_DEFAULTS: Final = (_THREADS, "TORCH_NCCL_ASYNC_ERROR_HANDLING")
+_LINE_PREFIX: Final = "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"
+_KNOWN_SETTINGS: Final = frozenset(
+    {"min_nodes", "max_nodes", "nproc_per_node", "run_id", "role", "max_restarts", "local_addr", "numa_options"}
+    | {"rdzv_endpoint", "rdzv_backend", "rdzv_configs", "rdzv_timeout", "logs_specs", "log_line_prefix_template"}
+    | {"signals_to_handle", "virtual_local_rank", "shutdown_timeout", "monitor_interval", "start_method"}
+)
+"""The fields of torch's `LaunchConfig` that a take-over honours, or that make no difference to the ranks."""
 
 before_launch: Final[list[Callable[[], None]]] = []
 """Called when this process reaches torch's launcher. A rank that must not do so raises an error there."""
@@ -61,7 +72,7 @@ def at_start(words: list[str]) -> None:
             _install("deepspeed-launcher", _hook_deepspeed, os)
         elif Path(words[-1]).name in {"torchrun", "torch.distributed.run"} and patches.is_on("torch-launcher"):
             # Here the launcher has not yet spent seconds on importing torch.
-            _exit_after(Launch(sys.argv[1:], env.get("PYTHON_EXEC") or sys.executable))
+            _exit_after(Launch(sys.argv[1:], env.get("PYTHON_EXEC") or sys.executable, is_typed=True))
         elif procfs.read_or_empty(folder.path / "dispatched") == json.dumps(sys.orig_argv[1:]):
             (folder.path / "dispatched").unlink()
             _exit_after(Launch(sys.orig_argv[1:], sys.executable, is_single=True))
@@ -76,7 +87,8 @@ def _exit_after(launch: Launch, variables: dict[str, str] | None = None) -> None
     if status is not None:
         stand_in.flush_streams()
         os._exit(status)
-    _declined.append(launch)
+    if not launch.is_typed:
+        _declined.append(launch)
 
 
 def _install(name: str, install: Callable[[Patches], None], module: ModuleType) -> None:
@@ -100,7 +112,7 @@ def _hook_torch(hooks: Patches) -> None:
             for check in before_launch:
                 check()
             with Guard("the take-over of this launch", _warn):
-                status = stand_in.take_over(describe_torch_launch(config, entrypoint, list(map(str, args))))
+                status = _take_over_torch(config, entrypoint, list(map(str, args)))
         elif not _declined and CommandFolder.from_env():
             stand_in.report_escape("its ranks run a function, not a script", sys.argv)
         if status is None:
@@ -115,6 +127,31 @@ def _hook_torch(hooks: Patches) -> None:
     hooks.around("launch_agent", launch_agent)
 
 
+def _take_over_torch(config: Any, entrypoint: Any, arguments: list[str]) -> int | None:
+    if CommandFolder.from_env() is None:
+        return None
+    launch = describe_torch_launch(config, entrypoint, arguments)
+    variables = env.snapshot()
+    if prefix := getattr(config, "log_line_prefix_template", None):
+        variables[_LINE_PREFIX] = prefix
+    if ignored := ", ".join(ignored_settings(config)):
+        _warn(f"zrun has no equivalent of torchrun's {ignored}, so a launch that it takes over runs without that")
+    # torchrun has put its default for the threads into the environment by now. Other callers of its agent have none.
+    return stand_in.take_over(dataclasses.replace(launch, no_defaults=[_THREADS]), variables)
+
+
+def ignored_settings(config: Any) -> Iterator[str]:
+    """Yield the settings of torch's `LaunchConfig` that differ from their defaults, and that zrun cannot honour."""
+    plain = type(config)(config.min_nodes, config.max_nodes, config.nproc_per_node, logs_specs=config.logs_specs)
+    for field in dataclasses.fields(config):
+        value = getattr(config, field.name)
+        default = getattr(plain, field.name)
+        if field.name not in _KNOWN_SETTINGS and value != default and (value or default):
+            yield field.name
+    if type(config.logs_specs).__name__ != "DefaultLogsSpecs":
+        yield "logs_specs"
+
+
 def _is_run_path(entrypoint: object) -> bool:
     return getattr(entrypoint, "__name__", "") == "run_script_path"
 
@@ -127,6 +164,7 @@ def describe_torch_launch(config: Any, entrypoint: Any, arguments: list[str]) ->
     logs = config.logs_specs
     filters = getattr(logs, "_local_ranks_filter", None) or ()
     affinity = getattr(getattr(config, "numa_options", None), "affinity_mode", None)
+    shutdown_s = getattr(config, "shutdown_timeout", None)
     options = {
         "nnodes": config.max_nodes
         if config.min_nodes == config.max_nodes
@@ -146,6 +184,7 @@ def describe_torch_launch(config: Any, entrypoint: Any, arguments: list[str]) ->
         "local-ranks-filter": ",".join(map(str, sorted(filters))),
         "signals-to-handle": _added_signals(getattr(config, "signals_to_handle", "")),
         "numa-binding": getattr(affinity, "value", None),
+        "shutdown-timeout": None if shutdown_s in (None, _DEFAULT_SHUTDOWN_S) else str(shutdown_s),
     }
     words = [f"--{name}={value}" for name, value in options.items() if value]
     if getattr(config, "virtual_local_rank", False):
@@ -192,6 +231,8 @@ def _hook_deepspeed(hooks: Patches) -> None:
         if "--bind_cores_to_rank" in sys.argv or not is_even:
             stand_in.report_escape("its ranks differ in their cores, or its nodes in their ranks", command)
             return
+        if any(word.startswith("--enable_each_rank_log") for word in sys.argv):
+            _warn("--enable_each_rank_log is ignored; `zrun logs` shows the output of each rank")
         _exit_after(launch, {name: value for name, value in variables.items() if name not in env.TORCHRUN})
 
     hooks.listen(Guard("the take-over of this launch", _warn).wrap(starts_process))
@@ -209,7 +250,7 @@ def describe_deepspeed_launch(command: list[str], variables: dict[str, str]) -> 
     words = list(command)
     if "--no_local_rank" not in sys.argv and "--local_rank=0" in words:
         words[words.index("--local_rank=0")] = _RANK_ARGUMENT
-    return _with_program(options, words)
+    return dataclasses.replace(_with_program(options, words), no_defaults=[*_TORCHRUNS_DEFAULTS])
 
 
 # Accelerate, which uses torch's launcher for more than one process
@@ -241,7 +282,8 @@ def _hook_lightning(hooks: Patches) -> None:
             if (folder := CommandFolder.from_env()) and _needs_ranks(launcher):
                 arguments, workdir, variables = _start[0]
                 command = [sys.executable, *arguments]
-                request = Launch([*_lightning_options(launcher), "--no-python", *command], sys.executable)
+                options = [*_lightning_options(launcher), "--no-python"]
+                request = Launch([*options, *command], sys.executable, no_defaults=[*_TORCHRUNS_DEFAULTS])
                 words = stand_in.command_for(folder, request, command)
                 stand_in.flush_streams()
                 os.chdir(workdir)

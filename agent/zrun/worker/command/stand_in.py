@@ -47,7 +47,7 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
         return None
     context = folder.context()
     if env.get("SLURM_STEP_ID") != context.slurm_step:  # its other tasks cannot see the folder
-        report_escape("it is a task of another srun; put zrun after srun", launch.words)
+        _decline(launch, "it is a task of another srun; put zrun after srun")
         return None
     if context.is_spare_copy:
         folder.end(0)
@@ -62,7 +62,7 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
         command = [*own_command("zrun.cli.takeover", context.python), str(request)]
         process = subprocess.Popen(command, env=own, start_new_session=True)
     except OSError as error:
-        report_escape(f"{context.python} cannot be started: {error.strerror}", launch.words)
+        _decline(launch, f"{context.python} cannot be started: {error.strerror}")
         return None
     folder.register(process.pid)
     with handling_signals(lambda number: folder.relay(number, process.pid)):
@@ -74,6 +74,11 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
     if request.exists():  # the takeover process removes it once it has accepted the launch
         return None
     return _LAUNCHER_FAILED if status else 0
+
+
+def _decline(launch: Launch, why: str) -> None:
+    if not launch.is_typed:  # that is offered again
+        report_escape(why, launch.words)
 
 
 def command_for(folder: CommandFolder, launch: Launch, otherwise: list[str]) -> list[str]:

@@ -46,10 +46,10 @@ def apply(rank: RankContext) -> None:
     env.put("TORCHELASTIC_MAX_RESTARTS", str(max(restarts, rank.settings.max_restarts)))
     if not rank.settings.torchrun_form:
         env.put("TORCHELASTIC_RUN_ID", env.get(env.JOB))
-    _applied.update(json.loads(env.get(env.VARIABLES) or "{}"))
+    changes: dict[str, str | None] = json.loads(env.get(env.VARIABLES) or "{}")
     env.drop(env.VARIABLES)
-    for name, value in _applied.items():
-        env.put(name, value)
+    env.change(changes)
+    _applied.update({name: value for name, value in changes.items() if value is not None})
     if log_dir := env.get(env.LOG_DIR):
         folder = Path(log_dir, f"attempt_{restarts}", env.get("LOCAL_RANK"))
         with contextlib.suppress(OSError):  # the error file then stays in the run directory

@@ -18,10 +18,12 @@ from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
 from zrun.training.script_saves import hooks
 from zrun.worker import hook_installer
+from zrun.worker.errors import report
 from zrun.worker.process import launcher_variables
 from zrun.worker.process.launcher_variables import Store
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.marked_stream import MarkedStream
+from zrun.worker.spawned import own_group
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -57,6 +59,8 @@ class WorkerStart:
     """None if the rank does not track saves."""
     trained_until: int | None
     """The last step of the attempt's earlier training, if it has had any."""
+    is_copy: bool = False
+    """The script's own code runs in it, and the node's first rank starts the same worker."""
 
 
 class _WorkerContext(RankContext):
@@ -68,6 +72,12 @@ class _WorkerContext(RankContext):
 
     def mark_step(self, step: int, batch: BatchId | None, at: float) -> None:
         pass
+
+    def fail_rank(self, error: BaseException) -> None:
+        """Report the error as the one that has ended the rank's script."""
+        super().note(
+            RankEventKind.ERROR_REPORT, **report.record_origin(self, error), **report.describe(error), final=True
+        )
 
 
 def set_up(start: WorkerStart) -> None:
@@ -88,6 +98,8 @@ def set_up(start: WorkerStart) -> None:
         worker.heartbeat = HeartbeatWriter(Path(folder, "heartbeat"))
     os.register_at_fork(after_in_child=worker.forget)
     hook_installer.install_in_worker(worker, _FEATURES if start.handover is not None else ("own-store",))
+    if start.is_copy and not worker.settings.observe:
+        own_group.watch(worker, worker.fail_rank)
     if start.handover is not None and (tracker := hooks.current()) is not None:
         tracker.handover.adopt(start.handover)
         if start.trained_until is not None:

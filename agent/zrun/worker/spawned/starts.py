@@ -15,6 +15,7 @@ import sys
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,6 +26,7 @@ from zrun.worker.guard import Guard
 from zrun.worker.process import launcher_variables, own_modules, script_children
 from zrun.worker.process.script_children import Worker
 from zrun.worker.rank.context import RankContext
+from zrun.worker.spawned import own_group
 from zrun.worker.spawned.child import WorkerStart, set_up
 
 _HELPER_PACKAGES: Final = ("multiprocessing.", "concurrent.", "torch.")
@@ -87,11 +89,11 @@ class _Spawner:
             stderr_spool=rank.stderr_spool,
             handover=tracker.handover.for_worker() if tracker is not None else None,
             trained_until=self._trained_until,
+            is_copy=own_group.is_further_rank() and (by_torch or own_modules.is_user_module(_module_of(process))),
         )
 
     def _may_train(self, process: Any) -> bool:
-        target = getattr(process, "_target", None) or type(process).run
-        is_helper = process.daemon or str(getattr(target, "__module__", "")).startswith(_HELPER_PACKAGES)
+        is_helper = process.daemon or _module_of(process).startswith(_HELPER_PACKAGES)
         rank_trains = self._rank.heartbeat is None or self._rank.heartbeat.completed()
         return "torch" in sys.modules and not is_helper and not rank_trains
 
@@ -100,6 +102,12 @@ class _Spawner:
             _starting.worker = None  # the worker never returns from `start`, and may fork again
             with self._guard:
                 set_up(start)
+
+
+def _module_of(process: Any) -> str:
+    """Return the name of the module whose function the process runs."""
+    target = getattr(process, "_target", None) or type(process).run
+    return str(getattr(target.func if isinstance(target, partial) else target, "__module__", ""))
 
 
 def _is_from_torch_spawn(process: Any) -> bool:

@@ -670,7 +670,7 @@ _LIBRARIES: Final = (
         "integrations.lightning.progress:install",
         "Lightning's steps and phases are detected as in plain torch",
         (
-            Hook("Trainer.__init__", "Adds a callback that reports steps and evaluations"),
+            Hook("call._call_callback_hooks", "Reports steps and evaluations"),
             Hook("_TrainingEpochLoop.advance", "Begins the step before its batch is read", required=False),
             *_phases("Trainer.save_checkpoint", "save"),
         ),
@@ -825,6 +825,13 @@ _LAUNCHERS: Final = (
             *_hooks("subprocess.Popen os.system", "Notices a launcher, until the first step", Kind.AUDIT),
             *_hooks("execv execve", "Runs a command's next program as a child, only with `once_per_node` or `auto`"),
         ),
+    ),
+    Feature(
+        "own-group",
+        ("torch.distributed.distributed_c10d",),
+        None,
+        "a script that spawns its own process group trains once for each rank",
+        (Hook("init_process_group", "In a worker of a node's further rank, refuses a second copy of the training"),),
     ),
     Feature(
         "lone-rank",
@@ -1087,7 +1094,10 @@ _ON_REQUEST: Final = (
 FEATURES: Final = {feature.name: feature for feature in (*_PYTHON, *_TORCH, *_LIBRARIES, *_LAUNCHERS, *_ON_REQUEST)}
 """Features of one module are installed in this order, so a later wrapper surrounds an earlier one."""
 
-RETIRED: Final[tuple[str, ...]] = ("lightning.pytorch.trainer.trainer._SignalConnector._sigterm_notifier_fn",)
+RETIRED: Final[tuple[str, ...]] = (
+    "lightning.pytorch.trainer.trainer._SignalConnector._sigterm_notifier_fn",
+    "lightning.pytorch.trainer.trainer.Trainer.__init__",
+)
 """Released names of features and hooks that are gone. `disable_hooks` accepts them, and they turn nothing off."""
 
 

@@ -90,6 +90,9 @@ class Launch:
         python: The ranks' interpreter.
         is_single: The launcher would have started one ordinary process, without torchrun's variables.
         python_path: The ranks' PYTHONPATH, which zrun's own processes must not see.
+        is_typed: The words are torchrun's own command line, which `PET_*` variables complete. If zrun cannot read it,
+            torchrun does, and offers the launch again.
+        no_defaults: The variables for which torchrun has a default, and this launcher has none.
 
     """
 
@@ -97,6 +100,8 @@ class Launch:
     python: str
     is_single: bool = False
     python_path: str = ""
+    is_typed: bool = False
+    no_defaults: list[str] = field(default_factory=list)
 
 
 class CommandFolder:
