@@ -26,7 +26,7 @@ FORKING = (
     "tests/null_gpu/",
     "tests/worker/",
 )
-COLD = ("tests/e2e/parity/",)
+COLD = ("tests/transparency/",)
 _ROOT = FOLDER.parents[1]
 _MAY_DIFFER = ("OMP_NUM_THREADS", "PYTHONPATH", "PYTHONUNBUFFERED")
 """Each combination of these gets a server. A test that changes another start-up variable gets a cold start."""

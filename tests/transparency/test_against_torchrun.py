@@ -10,8 +10,8 @@ import shutil
 import subprocess
 
 import pytest
-from tests.e2e.parity.conftest import LIMIT_S, without_zrun
 from tests.e2e.test_standbys import wait_for_standbys
+from tests.transparency.conftest import LIMIT_S, without_zrun
 
 ADDED = {"PYTHONHASHSEED", "TORCH_FR_DUMP_TEMP_FILE"}
 """Besides ZRUN_*."""

@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 from tests.e2e.conftest import until
-from tests.e2e.parity.conftest import LIMIT_S
+from tests.transparency.conftest import LIMIT_S
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 from tests.e2e.conftest import until
-from tests.e2e.parity.conftest import LIMIT_S
+from tests.transparency.conftest import LIMIT_S
 
 LISTED = "--signals-to-handle SIGTERM,SIGINT,SIGUSR1,SIGHUP"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.conftest import until
-from tests.e2e.parity.conftest import LIMIT_S
+from tests.transparency.conftest import LIMIT_S
 
 
 @pytest.fixture
