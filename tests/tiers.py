@@ -19,7 +19,7 @@ FIXTURE_NEEDS = {
 """A test that uses one of these fixtures needs no `system` marker of its own."""
 
 JOB_FOLDERS = ("tests/e2e/", "tests/clusters/", "tests/device/", "tests/null_gpu/")
-JOB_FIXTURES = {"make_job", "make_job_once", "launchers"}
+JOB_FIXTURES = {"make_job", "make_job_once", "sides"}
 """A test in one of those folders, or with one of these fixtures, starts a training job."""
 
 pytest_plugins = ["tests.costs", "tests.forking.starts", "tests.scheduling"]

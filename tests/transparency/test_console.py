@@ -7,20 +7,20 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.conftest import until
-from tests.transparency.conftest import LIMIT_S
+from tests.transparency.sides import LIMIT_S, in_place
 
 
 @pytest.fixture
-def zrun(launchers):
-    return launchers[1]
+def zrun(sides):
+    return sides[1]
 
 
 def test_the_job_and_its_log_files_outlive_a_closed_terminal(zrun):
-    zrun.start_on_terminal("--redirects 2 --log-dir logs ../talks.py wait")
+    zrun.start_on_terminal(in_place("--redirects 2 --log-dir logs talks.py wait"))
     zrun.read_screen(b"not UTF-8")
     zrun.close_terminal()
     assert zrun.process.wait(LIMIT_S) == 101
-    (zrun.folder.parent / "go").touch()
+    (zrun.root / "go").touch()
     assert zrun.job.zrun("wait", timeout=LIMIT_S).returncode == 0
     assert (zrun.folder / "finished-0").read_text() == "0"
     (log,) = zrun.folder.glob("logs/*/attempt_0/0/stderr.log")
@@ -28,10 +28,10 @@ def test_the_job_and_its_log_files_outlive_a_closed_terminal(zrun):
 
 
 def test_a_reader_that_stalls_and_a_suspended_command_neither_stop_the_job_nor_lose_output(zrun):
-    process = zrun.start("../talks.py wait", stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+    process = zrun.start(in_place("talks.py wait"), stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
     assert process.stdout.readline() == b"loss of 0\n"
     process.send_signal(signal.SIGSTOP)
-    (zrun.folder.parent / "go").touch()
+    (zrun.root / "go").touch()
     until("the script has finished", (zrun.folder / "finished-0").exists)
     process.send_signal(signal.SIGCONT)
     with process.stdout:
@@ -41,20 +41,20 @@ def test_a_reader_that_stalls_and_a_suspended_command_neither_stop_the_job_nor_l
 
 def test_output_that_cannot_be_written_is_reported_and_fails_the_command_but_not_the_script(zrun):
     with Path("/dev/full").open("wb") as full:
-        process = zrun.start("../talks.py", stdout=full, stderr=subprocess.PIPE)
+        process = zrun.start(in_place("talks.py"), stdout=full, stderr=subprocess.PIPE)
     _, err = process.communicate(timeout=LIMIT_S)
     assert (process.returncode, zrun.job.verdict["state"]) == (1, "SUCCEEDED")
     assert b"cannot write stdout: No space left" in err
 
 
 def test_a_background_process_may_end_by_itself_and_is_otherwise_named(zrun):
-    (zrun.folder.parent / "background.py").write_text(
+    (zrun.folder / "background.py").write_text(
         "import os, subprocess\n"
         "reading, _ = os.pipe()\n"
         "subprocess.Popen('cat; touch uploaded', shell=True, stdin=reading, start_new_session=True)\n"
         "subprocess.Popen(['sleep', '500'])\n"
     )
-    code, _, err = zrun.run("../background.py")
+    code, _, err = zrun.run(in_place("background.py"))
     assert (code, (zrun.folder / "uploaded").exists()) == (0, True), err
     (warning,) = [line for line in err.decode().splitlines() if line.startswith("zrun: warning: ")]
     assert "sleep 500" in warning
@@ -62,9 +62,9 @@ def test_a_background_process_may_end_by_itself_and_is_otherwise_named(zrun):
 
 
 def test_a_failure_leaves_its_error_file_in_the_log_directory(zrun):
-    code, out, err = zrun.run("--rank-prefix --max-restarts 0 ../talks.py")
+    code, out, err = zrun.run(in_place("--rank-prefix --max-restarts 0 talks.py"))
     assert (code, b"[rank 0] warning of 0\n" in out) == (0, True), err
-    code, out, err = zrun.run("--log-dir logs --max-restarts 0 ../talks.py fail")
+    code, out, err = zrun.run(in_place("--log-dir logs --max-restarts 0 talks.py fail"))
     assert code == 100
     assert b"\nValueError: bad batch\n" in err
     (file,) = zrun.folder.glob("logs/*/attempt_0/0/error.json")

@@ -32,6 +32,6 @@ with subprocess.Popen([sys.executable, "-c", CHILD, rank], stdout=subprocess.PIP
     except KeyboardInterrupt as interrupt:
         child.wait()
         if rank != "0":
-            raise
+            raise KeyboardInterrupt from None  # the signal itself may arrive in any line
         time.sleep(2)
         Path("saved").write_text(str(interrupt) or "SIGINT")

@@ -1,0 +1,127 @@
+"""What a user or a scheduler does while a line runs. Each driver gets a side and the line, and returns at its end."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from itertools import dropwhile
+
+from tests.e2e.test_standbys import wait_for_standbys
+from tests.transparency.checks import without_own_lines
+
+
+def to_the_end(side, line):
+    side.start(line)
+    side.finish()
+
+
+def twice(side, line):
+    to_the_end(side, line)
+    assert side.process.returncode == 0, side.stream("stderr")
+    to_the_end(side, line)
+
+
+def with_tool(side, line):
+    """Install tuner.py as pip would."""
+    tool = side.root / "bin" / "tuner"
+    tool.parent.mkdir()
+    code = f"import sys\nsys.path[0] = '{side.folder}'\nfrom tuner import main\nsys.exit(main())\n"
+    tool.write_text(f"#!{sys.executable}\n{code}")
+    tool.chmod(0o755)
+    to_the_end(side, line)
+
+
+def _start_held(side, line, name):
+    (side.root / f"hold-{name}").touch()
+    side.start(line)
+    side.wait_for(f"../waiting-{name}")
+
+
+def ctrl_c_in(name):
+    def drive(side, line):
+        (side.root / f"hold-{name}").touch()
+        side.start_on_terminal(line)
+        side.wait_for(f"../waiting-{name}")
+        os.write(side.terminal, b"\x03")
+        side.read_screen()
+        side.finish()
+
+    return drive
+
+
+def hangup_in(name):
+    """Send SIGHUP to the process group, as a login shell does when its terminal closes."""
+
+    def drive(side, line):
+        _start_held(side, line, name)
+        os.killpg(side.process.pid, signal.SIGHUP)
+        (side.root / f"hold-{name}").unlink()
+        side.finish()
+
+    return drive
+
+
+def preempted_in(name):
+    """Preempt zrun's side in that member, and give the same command again. The bare side is undisturbed."""
+
+    def drive(side, line):
+        if side.has_zrun:
+            _start_held(side, line, name)
+            os.killpg(side.process.pid, signal.SIGTERM)
+            is_zrun = line.startswith("[zrun]")
+            assert side.finish() == (105 if is_zrun else -signal.SIGTERM), side.stream("stderr").decode()
+            assert not (side.folder / f"model-{name}.pt").exists()
+            (side.root / f"hold-{name}").unlink()
+        to_the_end(side, line)
+
+    return drive
+
+
+def signalled(number):
+    """Send a signal to the command once both ranks of interrupted.py run."""
+
+    def drive(side, line):
+        side.start(line)
+        side.wait_for("ready-*", 2)
+        side.process.send_signal(number)
+        side.finish()
+
+    return drive
+
+
+def crashed_with_standbys(side, line):
+    """Have surroundings.py crash on zrun's side, once its standbys are ready. Each attempt reads a line of stdin."""
+    if side.has_zrun:
+        (side.root / "will-crash").touch()
+    with side.start(line, stdin=subprocess.PIPE).stdin as stdin:
+        stdin.write(b"first\nagain\n")
+    if side.has_zrun:
+        wait_for_standbys(side.job, [0, 1])
+        (side.root / "crash").touch()
+    side.finish()
+
+
+def on_terminal(side, line):
+    side.start_on_terminal(line)
+    side.read_screen()
+    side.finish()
+
+
+def on_terminal_with_progress_bars(side, line):
+    """Keep what the terminal shows in the end, from the first loss on and without the times."""
+    on_terminal(side, line)
+    lines = [line.rstrip("\r").rpartition("\r")[2] for line in without_own_lines(side.screen).decode().split("\n")]
+    lines = [re.sub(r"█+\| (\d+/\d+) \[.*|'train_runtime.*second': \S+", r"\1", line).strip() for line in lines]
+    side.screen = "\n".join(dropwhile(lambda line: "'loss'" not in line, lines)).encode()  # after any download
+
+
+def in_dialogue(side, line):
+    """Answer interactive.py, and end it with Ctrl-C."""
+    side.start_on_terminal(line)
+    side.type(b"Ada\n", after=b"name? ")
+    side.resize(90)
+    side.type(b"hidden\n", after=b"password? ")
+    side.type(b"\x03", after=b"training\r\n")
+    side.read_screen()
+    side.finish()
