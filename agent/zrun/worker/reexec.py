@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.hooks.patches import Patches
+from zrun.core.interpreters import RANK_PATH
 from zrun.core.ipc.heartbeat import Flag
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
@@ -63,7 +64,7 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 def _home_on_path() -> str:
     """Return the PYTHONPATH entry that provides zrun, or "" if zrun is installed."""
-    home = str(Path(__file__).parents[2])
+    home = str(RANK_PATH)
     return home if home in env.get("PYTHONPATH").split(os.pathsep) else ""
 
 

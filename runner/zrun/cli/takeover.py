@@ -21,10 +21,13 @@ from zrun.cli.output import console
 from zrun.client.lookup import Target
 from zrun.core import env
 from zrun.core.errors import Exit, SpecError, UsageError, ZrunError
+from zrun.core.host.trust import read_own
 from zrun.core.interpreters import is_installed_apart
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder, Launch
 from zrun.core.resume_advice import TYPED
 from zrun.core.run_dir import RunFolder
+from zrun.core.strings.redact import Redactor
+from zrun.core.strings.secret_references import reference_to, reveal_words
 from zrun.launch import rendezvous
 from zrun.launch.command_part import CommandPart, describe_launch, name_job
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
@@ -39,20 +42,36 @@ _RANK_PATH: Final = "/rank-path"
 def main(request_file: Path) -> int:
     folder = CommandFolder(request_file.parent)
     context = folder.context()
-    launch = Launch(**json.loads(request_file.read_text()))
+    launch = Launch(**json.loads(read_own(request_file)))
+    secrets = _take_secrets(launch, context)
+    launch = replace(launch, words=reveal_words(launch.words, secrets))
+    context = replace(context, fields=context.fields | {"secrets": list(secrets)})
     _forget_host(context)
     try:
         request = _read_launch(launch, context)
     except (Wrong, SpecError, UsageError) as error:
         why = "; ".join(problem.partition("\n")[0] for problem in getattr(error, "problems", ())) or str(error)
         if not launch.is_typed:
-            console.say(f"zrun: warning: this launch is not watched ({why}): {shlex.join(launch.words)}", "yellow")
+            redactor = Redactor(secrets.values())
+            line = shlex.join(map(redactor.text, launch.words))
+            console.say(f"zrun: warning: this launch is not watched ({redactor.shortened(why)}): {line}", "yellow")
         return Exit.WRONG_USE
     request_file.unlink()
     code = report_errors(lambda: _run(request, folder, context))
     if code in (*_STOPS, Exit.PREEMPTED):
         _end_command(folder, context, code)
     return code
+
+
+def _take_secrets(launch: Launch, context: CommandContext) -> dict[str, str]:
+    """Return the launch's secrets, and export them for its job: those that are set, and those in its words."""
+    secrets = {
+        name: value
+        for name, value in context.secret_values(env.snapshot()).items()
+        if name in context.fields["secrets"] or any(reference_to(name) in word for word in launch.words)
+    }
+    env.change(secrets)
+    return secrets
 
 
 def _forget_host(context: CommandContext) -> None:
@@ -92,7 +111,8 @@ def _read_launch(launch: Launch, context: CommandContext) -> Request:
         options["rank-prefix"] = "1"
     if TYPED in context.options:
         options[TYPED] = context.options[TYPED]
-    request = torchrun_form.read_command(options, [], program, command)
+    declared = f"secrets={json.dumps(context.fields['secrets'])}"
+    request = torchrun_form.read_command(options, [declared], program, command)
     return replace(request, spec=_inherit(request.spec, context.fields, launch))
 
 

@@ -147,7 +147,6 @@ class Launcher:
         """Start standbys on a node that has no node rank yet. If this fails, its ranks later start cold."""
         job, paths = self._job, self._job.paths
         try:
-            job.storage.thread.post(partial(torchrun.link_rank_path, paths.rank_path))
             ranks = list(range(torchrun.count_local_ranks(job.spec, plan, self._visible_gpus)))
             start = LaunchConfig(job.spec, plan, paths, self.environment(plan, paths), ranks, port=0)
             self.ranks.prepare_spare(shim, start)

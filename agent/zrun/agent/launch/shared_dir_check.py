@@ -15,7 +15,7 @@ from typing import Final
 from tenacity import AsyncRetrying, RetryError, retry_if_result, stop_after_delay, wait_fixed
 
 from zrun.agent.host.children import child_process
-from zrun.agent.launch.torchrun import AttemptPaths, link_rank_path, python_of
+from zrun.agent.launch.torchrun import AttemptPaths, python_of
 from zrun.core import env
 from zrun.core.host.atomic_files import create_exclusive
 from zrun.core.host.shared_files import FILE_MODE, make_shared_folder
@@ -43,7 +43,6 @@ async def check_job(spec: JobSpec, paths: AttemptPaths, plan: LaunchPlan, enviro
     act = ["leave", str(place), name] if plan.node_rank == 0 else ["seen", str(place), name, str(MARKER_TIMEOUT_S)]
     argv = [python_of(spec), "-m", "zrun.formats.checkpoint.probe", *act]
     try:
-        link_rank_path(paths.rank_path)
         async with child_process(argv, environment, spec.workdir) as child, asyncio.timeout(_STORE_TIMEOUT_S):
             output = (await child.communicate())[0].decode("utf-8", "replace")
     except TimeoutError:

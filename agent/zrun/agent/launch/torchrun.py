@@ -27,7 +27,8 @@ from zrun.core.errors import LaunchError
 from zrun.core.host.file_system import free_bytes
 from zrun.core.host.ports import describe_holder, free_port, is_free
 from zrun.core.host.private_files import make_folder, write_text
-from zrun.core.interpreters import default_python
+from zrun.core.host.trust import why_foreign
+from zrun.core.interpreters import RANK_PATH, default_python
 from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path
 from zrun.core.ipc.peer_snapshots import Peers, key_for
 from zrun.core.ipc.settings import RankSettings
@@ -119,11 +120,6 @@ class AttemptPaths:
     def torchrun_dir(self) -> Path:
         """Holds what torchrun and torch write: the log, error files and flight recorder dumps."""
         return self.attempt_dir if self.run_dir_writable else self.spool_dir
-
-    @property
-    def rank_path(self) -> Path:
-        """Ranks import from it at any time, so it is kept out of ./runs, which scripts clear."""
-        return self.local / self.folder.rank_path.name if self.local is not None else self.folder.rank_path
 
     @property
     def shm_dir(self) -> Path:
@@ -261,7 +257,7 @@ def environment(
     checkpoints = parse_location(spec.checkpoint.dir, paths.folder.root)
     may_lack_zrun = spec.python is not None or python_of(spec) != sys.executable or "PYTHONPATH" in own
     if spec.torchrun is None or may_lack_zrun:
-        variables["PYTHONPATH"] = ":".join(filter(None, (variables.get("PYTHONPATH"), str(paths.rank_path))))
+        variables["PYTHONPATH"] = ":".join(filter(None, (variables.get("PYTHONPATH"), str(RANK_PATH))))
     variables |= {
         env.JOB: str(paths.job),
         env.NAME: spec.name,
@@ -365,6 +361,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         disable_hooks=list(spec.disable_hooks),
         torchrun_form=spec.torchrun is not None,
         limited_fields=limited_entries(spec),
+        secrets=list(spec.secrets),
     )
 
 
@@ -390,7 +387,6 @@ def create_attempt_folder(paths: AttemptPaths, ranks: list[int]) -> AttemptPaths
         paths.torchrun_log.unlink(missing_ok=True)  # that of an earlier launch
         make_folder(paths.spool_dir)
         make_folder(torch_dump_dir(paths.torchrun_dir))
-        link_rank_path(paths.rank_path)
     except OSError as error:
         raise LaunchError(f"{describe_error(error, paths.spool_dir)}: cannot create the attempt's files") from error
     return paths
@@ -411,6 +407,8 @@ def link_rank_path(rank_path: Path) -> None:
     """Create a `zrun/` that links only to rank-side packages, so zrun's dependencies cannot shadow the user's."""
     root = rank_path / "zrun"
     make_folder(root)
+    if why := why_foreign(rank_path) or why_foreign(root):
+        raise LaunchError(f"zrun does not import from {rank_path}, because {why}", "remove that folder")
     for package, place in find_rank_packages().items():
         link = root / package
         if link.is_symlink() and link.readlink() == place:

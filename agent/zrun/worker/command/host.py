@@ -101,7 +101,7 @@ class Host:
                 when_imported("torch.distributed.rendezvous", Guard("lone-rank", rank.warn).wrap(self._hook_rendezvous))
         if self._told["is_program"]:
             _put_all(injection.variables(folder, env.snapshot()))
-            self._escapes = processes.Escapes(rank.warn)
+            self._escapes = processes.Escapes(rank.warn, context.fields["secrets"])
         rank.pollers.append(self._poll)
 
     def _nodes(self) -> Nodes | None:
@@ -159,7 +159,7 @@ class Host:
         elif folder is not None and self._told.get("variables") is not None and _is_dispatch(words):
             self._awaits_launch = True
             with suppress(OSError):
-                (folder.path / "dispatched").write_text(json.dumps(words[1:]))
+                folder.expect_dispatch(words[1:])
 
     def _execute(self, original: Callable[..., Any], /, path: Any, argv: Any, env: Any) -> Any:
         """Run another program as a child, because this process must outlive the launches below it."""

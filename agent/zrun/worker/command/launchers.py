@@ -4,7 +4,6 @@ This runs in the Python processes below a user's command, and in a rank. It does
 """
 
 import dataclasses
-import json
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -73,8 +72,7 @@ def at_start(words: list[str]) -> None:
         elif Path(words[-1]).name in {"torchrun", "torch.distributed.run"} and patches.is_on("torch-launcher"):
             # Here the launcher has not yet spent seconds on importing torch.
             _exit_after(Launch(sys.argv[1:], env.get("PYTHON_EXEC") or sys.executable, is_typed=True))
-        elif procfs.read_or_empty(folder.path / "dispatched") == json.dumps(sys.orig_argv[1:]):
-            (folder.path / "dispatched").unlink()
+        elif folder.take_dispatch(sys.orig_argv[1:]):
             _exit_after(Launch(sys.orig_argv[1:], sys.executable, is_single=True))
 
 
@@ -260,9 +258,9 @@ def _hook_accelerate(hooks: Patches) -> None:
     def prepare(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         command, variables = original(*args, **kwargs)
         with Guard("the take-over of this launch", _warn):
-            if (folder := CommandFolder.from_env()) and command[0] == sys.executable:
+            if CommandFolder.from_env() and command[0] == sys.executable:
                 launch = Launch(command[1:], sys.executable, is_single=True)
-                return stand_in.command_for(folder, launch, command), variables
+                return stand_in.command_for(launch, command), variables
         return command, variables
 
     hooks.around("prepare_simple_launcher_cmd_env", prepare)
@@ -279,12 +277,12 @@ def _hook_lightning(hooks: Patches) -> None:
 
     def launch(original: Callable[..., Any], launcher: Any, /, *args: Any, **kwargs: Any) -> Any:
         with Guard("the take-over of this launch", _warn):
-            if (folder := CommandFolder.from_env()) and _needs_ranks(launcher):
+            if CommandFolder.from_env() and _needs_ranks(launcher):
                 arguments, workdir, variables = _start[0]
                 command = [sys.executable, *arguments]
                 options = [*_lightning_options(launcher), "--no-python"]
                 request = Launch([*options, *command], sys.executable, no_defaults=[*_TORCHRUNS_DEFAULTS])
-                words = stand_in.command_for(folder, request, command)
+                words = stand_in.command_for(request, command)
                 stand_in.flush_streams()
                 os.chdir(workdir)
                 os.execve(words[0], words, variables)  # noqa: S606 - zrun's own script

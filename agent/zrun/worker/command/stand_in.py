@@ -21,20 +21,17 @@ from typing import Final, NoReturn
 from zrun.core import env
 from zrun.core.command import injection, processes
 from zrun.core.host.procfs import ancestors
-from zrun.core.interpreters import own_command
+from zrun.core.interpreters import RANK_PATH, own_command
 from zrun.core.ipc.command_folder import CommandFolder, Launch
+from zrun.core.strings.redact import Redactor
+from zrun.core.strings.secret_references import hide_words
 
 _RELAYED: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 _POLL_S: Final = 0.02
 _CALLER_ENDS_S: Final = 10.0
 _LAUNCHER_FAILED: Final = 1
 """torchrun's exit status after any failure of a rank."""
-_SCRIPT: Final = """\
-import sys
-sys.path.append({rank_path!r})
-from zrun.worker.command import stand_in
-stand_in.main(sys.argv[1], sys.argv[2:])
-"""
+_SCRIPT: Final = RANK_PATH / "zrun_stand_in.py"
 
 
 def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int | None:
@@ -53,9 +50,10 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
         folder.end(0)
     if folder.ended() is not None:
         _await_end(folder)
-    given = injection.without(folder, env.snapshot() if variables is None else variables)
+    given = injection.without(env.snapshot() if variables is None else variables)
     request = folder.path / f"launch-{uuid.uuid4().hex}.json"
-    request.write_text(json.dumps(asdict(replace(launch, python_path=given.get("PYTHONPATH", "")))))
+    words = hide_words(launch.words, context.secret_values(given))
+    request.write_text(json.dumps(asdict(replace(launch, words=words, python_path=given.get("PYTHONPATH", "")))))
     own = {name: value for name, value in (env.without_own(given) | context.own_variables).items() if value is not None}
     flush_streams()
     try:
@@ -81,14 +79,9 @@ def _decline(launch: Launch, why: str) -> None:
         report_escape(why, launch.words)
 
 
-def command_for(folder: CommandFolder, launch: Launch, otherwise: list[str]) -> list[str]:
+def command_for(launch: Launch, otherwise: list[str]) -> list[str]:
     """Return a command that stands in for the launcher. It executes `otherwise` if zrun declines the launch."""
-    injection.prepare(folder)
-    script = folder.path / "zrun_stand_in.py"
-    partial = script.with_suffix(f".{os.getpid()}")
-    partial.write_text(_SCRIPT.format(rank_path=str(folder.path / "rank-path")))
-    partial.replace(script)
-    return [sys.executable, str(script), json.dumps(asdict(launch)), *otherwise]
+    return [sys.executable, str(_SCRIPT), json.dumps(asdict(launch)), *otherwise]
 
 
 def main(launch: str, otherwise: list[str]) -> NoReturn:
@@ -101,7 +94,10 @@ def main(launch: str, otherwise: list[str]) -> NoReturn:
 
 
 def report_escape(why: str, words: list[str]) -> None:
-    print(f"zrun: warning: this launch is not watched, because {why}: {shlex.join(words)}", file=sys.stderr, flush=True)
+    folder = CommandFolder.from_env()
+    redactor = Redactor(folder.context().secret_values(env.snapshot()).values() if folder else ())
+    line = shlex.join(map(redactor.text, words))
+    print(f"zrun: warning: this launch is not watched, because {why}: {line}", file=sys.stderr, flush=True)
 
 
 def flush_streams() -> None:

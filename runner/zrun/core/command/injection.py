@@ -3,12 +3,14 @@
 Python finds it through PYTHONPATH, but shell scripts often assign to that. So a tiny preloaded library adds the entry
 inside each interpreter, and the script sees only the user's own value. Without a C compiler, the variable is set.
 
+Both variables outlive the command, and sbatch and srun carry them to other nodes. So they name only zrun's installation
+and the user's own cache, never a temporary folder.
+
 The alternatives fail: scripts also assign to PATH, virtual environments ignore `usercustomize`, and a `.pth` file would
 have to be written into the user's environment.
 """
 
 import hashlib
-import importlib.util
 import os
 import shutil
 import subprocess
@@ -19,44 +21,31 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
+from zrun.core.host import trust
 from zrun.core.host.private_files import make_folder
 from zrun.core.ipc.command_folder import CommandFolder
 
-_SITE: Final = Path(__file__).resolve().with_name("site")
+_SITE: Final = Path(__file__).absolute().with_name("site")
 _LIBRARY_PREFIX: Final = "zrun-keep-path-"
 _BUILD_S: Final = 20.0
 
 
-def prepare(folder: CommandFolder) -> None:
-    """Put sitecustomize.py into the folder, and beside it a `zrun` for interpreters that have none."""
-    site = folder.path / "sitecustomize.py"
-    if site.exists():
-        return
-    make_folder(packages := folder.path / "rank-path" / "zrun")
-    for name in ("core", "formats", "worker"):
-        spec = importlib.util.find_spec(f"zrun.{name}")
-        assert spec is not None
-        (packages / name).symlink_to(Path(next(iter(spec.submodule_search_locations or ()))).resolve())
-    shutil.copyfile(_SITE / site.name, site)
-
-
 def variables(folder: CommandFolder, given: Mapping[str, str]) -> dict[str, str]:
     """Return the variables to add to the environment `given`, so that launches below it are taken over."""
-    prepare(folder)
-    own = without(folder, given)
+    own = without(given)
     if library := _library():
         added = {"LD_PRELOAD": _join(own.get("LD_PRELOAD"), str(library))}
     else:
-        added = {"PYTHONPATH": _join(str(folder.path), own.get("PYTHONPATH"))}
+        added = {"PYTHONPATH": _join(str(_SITE), own.get("PYTHONPATH"))}
     return added | {env.COMMAND_DIR: str(folder.path)}
 
 
-def without(folder: CommandFolder, given: Mapping[str, str]) -> dict[str, str]:
+def without(given: Mapping[str, str]) -> dict[str, str]:
     """Return an environment without the entries that `variables` and the library have added."""
     own = dict(given)
     for name in {"LD_PRELOAD", "PYTHONPATH"} & own.keys():
         entries = own[name].replace(" ", ":").split(":") if name == "LD_PRELOAD" else own[name].split(":")
-        kept = [entry for entry in entries if entry != str(folder.path) and _LIBRARY_PREFIX not in entry]
+        kept = [entry for entry in entries if entry != str(_SITE) and _LIBRARY_PREFIX not in entry]
         if not kept:
             del own[name]
         elif kept != entries:
@@ -69,20 +58,16 @@ def _join(*entries: str | None) -> str:
 
 
 def _library() -> Path | None:
-    """Return the library, which is built on first use, or None if it cannot be built or loaded."""
+    """Return the library, which is built on first use, or None if it cannot be built, loaded or trusted."""
     source = _SITE / "keep_path.c"
-    cache = env.get("XDG_CACHE_HOME") or str(Path(env.get("HOME") or tempfile.gettempdir()) / ".cache")
-    digest = hashlib.sha256(source.read_bytes()).hexdigest()[:12]
-    path = Path(cache, "zrun", f"{_LIBRARY_PREFIX}{os.uname().machine}-{digest}.so").absolute()
-    if {" ", ":"} & set(str(path)):  # LD_PRELOAD has no way to quote them
-        return None
+    digest = hashlib.sha256(source.read_bytes() + bytes(_SITE)).hexdigest()[:12]
     with suppress(OSError, subprocess.SubprocessError):
+        path = trust.cache_folder(exported=True) / f"{_LIBRARY_PREFIX}{os.uname().machine}-{digest}.so"
+        if {" ", ":"} & set(str(path)):  # LD_PRELOAD has no way to quote them
+            return None
         if not path.exists():
             _build(source, path)
-        is_private = all(
-            stat.st_uid == os.geteuid() and not stat.st_mode & 0o022 for stat in map(os.stat, (path, path.parent))
-        )
-        if is_private and not os.statvfs(path).f_flag & os.ST_NOEXEC:
+        if not trust.why_untrusted(path, exported=True) and not os.statvfs(path).f_flag & os.ST_NOEXEC:
             return path
     return None
 
@@ -93,6 +78,7 @@ def _build(source: Path, path: Path) -> None:
     with tempfile.TemporaryDirectory(dir=path.parent) as scratch:
         built = Path(scratch, path.name)
         command = [compiler, "-shared", "-fPIC", "-nostdlib", "-fno-stack-protector", "-o", str(built), str(source)]
+        command.append(f"-DSITE={','.join(map(str, bytes(_SITE)))}")
         subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_BUILD_S, check=True)
         built.chmod(0o700)
         built.replace(path)

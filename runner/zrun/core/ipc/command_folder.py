@@ -5,18 +5,20 @@ ZRUN_COMMAND_DIR. A process that reaches a launcher starts a *takeover process*,
 """
 
 import fcntl
+import hashlib
 import json
 import os
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
+from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.core import env
-from zrun.core.host import atomic_files, procfs, syscalls
+from zrun.core import env, stdio
+from zrun.core.host import atomic_files, procfs, syscalls, trust
 from zrun.core.host.private_files import make_folder
 from zrun.core.host.procfs import Proc
 
@@ -71,6 +73,19 @@ class CommandContext:
     host_pid: int = 0
     slurm_step: str = ""
 
+    def secret_values(self, variables: Mapping[str, str]) -> dict[str, str]:
+        """Return the declared secrets of a process below the command that has these variables.
+
+        The command may have changed or unset one, and still pass on its first value. That is named NAME_AT_START.
+        """
+        names = self.fields["secrets"]
+        values = {name: variables[name] for name in names if name in variables}
+        for name in names:
+            first = os.fsdecode(procfs.environ(self.host_pid).get(name.encode(), b""))
+            if first and first not in values.values():
+                values[f"{name}_AT_START"] = first
+        return values
+
     def to_json(self) -> str:
         return json.dumps(asdict(self))
 
@@ -116,9 +131,17 @@ class CommandFolder:
 
     @classmethod
     def from_env(cls) -> "CommandFolder | None":
-        """Return the folder of the command above this process, unless that has ended or is on another machine."""
+        """Return the folder of the command above this process, unless that has ended or is on another machine.
+
+        Anyone may then create a folder of that name, so it counts only if it is this user's alone.
+        """
         path = env.get(env.COMMAND_DIR)
-        return cls(Path(path)) if path and Path(path, "context.json").exists() else None
+        if not (path and os.path.lexists(path)):
+            return None
+        if why := trust.why_not_private(Path(path)):
+            _report_untrusted(why)
+            return None
+        return cls(Path(path)) if Path(path, "context.json").exists() else None
 
     def create(self, context: CommandContext) -> None:
         """Set the folder up, unless the host has done so before it executed itself again."""
@@ -127,7 +150,7 @@ class CommandFolder:
             (self.path / "context.json").write_text(context.to_json())
 
     def context(self) -> CommandContext:
-        return CommandContext.from_json((self.path / "context.json").read_text())
+        return CommandContext.from_json(trust.read_own(self.path / "context.json").decode())
 
     def started_at(self) -> float:
         """Return when the command began, by the clock that stamps files."""
@@ -145,6 +168,17 @@ class CommandFolder:
 
     def has_launched(self) -> bool:
         return (self.path / "launches.notes").exists()
+
+    def expect_dispatch(self, arguments: list[str]) -> None:
+        """Announce a Python process that a tool starts in place of a launcher."""
+        (self.path / "dispatched").write_text(_digest(arguments))
+
+    def take_dispatch(self, arguments: list[str]) -> bool:
+        """Return whether these are the arguments of the announced process. That is true only once."""
+        is_expected = procfs.read_or_empty(self.path / "dispatched") == _digest(arguments)
+        if is_expected:
+            (self.path / "dispatched").unlink()
+        return is_expected
 
     def register(self, pid: int) -> None:
         if stat := procfs.read_stat(pid):
@@ -199,3 +233,13 @@ class CommandFolder:
             yield
         finally:
             os.close(handle)
+
+
+def _digest(arguments: list[str]) -> str:
+    """Arguments are not stored, because they may hold secrets."""
+    return hashlib.sha256(json.dumps(arguments).encode()).hexdigest()
+
+
+@cache
+def _report_untrusted(why: str) -> None:
+    stdio.say(f"zrun: warning: the launches of this process are not watched, because {why}")

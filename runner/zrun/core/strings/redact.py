@@ -37,6 +37,8 @@ def _forms(value: str) -> Iterator[str]:
     yield json.dumps(value)[1:-1]
     yield from (repr(value)[1:-1], json.dumps(repr(value)[1:-1])[1:-1])  # as an f-string's !r shows it
     yield json.dumps(value, ensure_ascii=False)[1:-1]
+    in_quotes = value.replace("'", "'\"'\"'")  # as shlex writes a command line
+    yield from (in_quotes, json.dumps(in_quotes)[1:-1])
     raw = _raw(value)
     for shown in (raw.decode("utf-8", "backslashreplace"), raw.decode("utf-8", "replace")):  # invalid UTF-8
         yield from (shown, json.dumps(shown)[1:-1])

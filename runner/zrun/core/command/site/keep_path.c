@@ -1,7 +1,8 @@
-// Preloaded into every process below a command that zrun runs. In a Python interpreter, it puts the command's folder in
-// front of PYTHONPATH, whatever a shell script has assigned to that. In any other program it does nothing.
+// Preloaded into every process below a command that zrun runs. In a Python interpreter, it puts the folder of this file
+// in front of PYTHONPATH, whatever a shell script has assigned to that. In any other program it does nothing.
 //
-// It is linked without a C library, so that it also loads under another one, and needs no headers.
+// The folder's name is compiled in, as the bytes SITE. The library is linked without a C library, so that it also loads
+// under another one, and needs no headers.
 
 extern char *getenv(const char *);
 extern int setenv(const char *, const char *, int);
@@ -10,9 +11,10 @@ extern int strncmp(const char *, const char *, unsigned long);
 extern int snprintf(char *, unsigned long, const char *, ...);
 extern int Py_IsInitialized(void) __attribute__((weak));
 
+static const char folder[] = {SITE, 0};
+
 __attribute__((constructor)) static void keep_path(void) {
-  const char *folder = getenv("ZRUN_COMMAND_DIR");
-  if (!Py_IsInitialized || !folder || !*folder || Py_IsInitialized()) return;
+  if (!Py_IsInitialized || !getenv("ZRUN_COMMAND_DIR") || Py_IsInitialized()) return;
   const char *path = getenv("PYTHONPATH");
   if (!path || !*path) {
     setenv("PYTHONPATH", folder, 1);

@@ -3,13 +3,14 @@
 A process that reaches none imports nothing more than it would have. It may be any version of Python, so this file keeps
 to the syntax that all of them have, and it must never raise.
 """
-# ruff: noqa: ANN001, ANN002, ANN202, ANN204, PTH109, PTH110, PTH118, PTH119, PTH120
+# ruff: noqa: ANN001, ANN002, ANN202, ANN204, PTH109, PTH110, PTH112, PTH118, PTH119, PTH120
 # mypy: allow-untyped-defs, allow-untyped-calls
 
 import os
 import sys
 
 _FOLDER = os.path.dirname(__file__)
+_RANK_PATH = os.path.join(os.path.dirname(os.path.dirname(_FOLDER)), "rank-path")
 _PACKAGES = ("torch.distributed.launcher", "accelerate.commands", "lightning", "lightning_fabric", "pytorch_lightning")
 _LAUNCHERS = ("torchrun", "torch.distributed.run", "deepspeed.launcher.launch")
 _OLDEST = (3, 10)
@@ -17,9 +18,8 @@ _OLDEST = (3, 10)
 
 def _call(function, *arguments):
     """Call a function of zrun.worker.command.launchers. If zrun cannot be imported, the launch escapes."""
-    rank_path = os.path.join(_FOLDER, "rank-path")
-    if rank_path not in sys.path:
-        sys.path.append(rank_path)
+    if _RANK_PATH not in sys.path:
+        sys.path.append(_RANK_PATH)
     try:
         launchers = __import__("zrun.worker.command.launchers", fromlist=[function])  # this file is no part of core
     except Exception as error:
@@ -42,6 +42,9 @@ class _Finder:
 
 
 def _watch():
+    command_folder = os.environ.get("ZRUN_COMMAND_DIR", "")
+    if not os.path.isdir(command_folder):  # the command has ended, or runs on another node
+        return
     try:
         workdir = os.getcwd()
     except OSError:
@@ -49,7 +52,7 @@ def _watch():
     sys.meta_path.insert(0, _Finder(workdir))
     words = sys.orig_argv[1 : len(sys.orig_argv) - len(sys.argv) + 1]  # the options, and the script or module
     is_launcher = bool(words) and os.path.basename(words[-1]) in _LAUNCHERS
-    if is_launcher or os.path.exists(os.path.join(_FOLDER, "dispatched")):
+    if is_launcher or os.path.exists(os.path.join(command_folder, "dispatched")):
         _call("at_start", words)
 
 
