@@ -6,5 +6,8 @@ from zrun.worker.process.own_modules import without_script_dir
 
 if __name__ == "__main__":
     with without_script_dir():
+        from zrun.core.ipc import descriptors
+
+        descriptors.fetch()  # before anything else can take their numbers
         from zrun.worker.bootstrap import main
     main(sys.argv[1:])

@@ -38,7 +38,15 @@ from zrun.worker.errors import hook_frames
 from zrun.worker.errors import report as errors_report
 from zrun.worker.errors.watcher import Watcher
 from zrun.worker.guard import Guard
-from zrun.worker.process import import_record, launcher_variables, output, own_modules, script_globals, seeds
+from zrun.worker.process import (
+    descriptors,
+    import_record,
+    launcher_variables,
+    output,
+    own_modules,
+    script_globals,
+    seeds,
+)
 from zrun.worker.process.import_hooks import when_imported
 from zrun.worker.process.script_children import ScriptChildren, Termination
 from zrun.worker.rank import stack_dumps
@@ -201,8 +209,8 @@ def _prepare_imports(rank: RankContext, hide_preloaded: Callable[[RankContext], 
             rank.pollers.append(import_record.ImportRecorder(rank, record).poll)
 
 
-def _report_finished(rank: RankContext) -> None:
-    """Report a successful end of the script. Interpreter shutdown has a separate timeout."""
+def _report_finished(rank: RankContext, status: int = 0) -> None:
+    """Report that the script has ended as it meant to. Interpreter shutdown has a separate timeout."""
     rank.over = True
     done = rank.heartbeat.completed() if rank.heartbeat is not None else 0
     if rank.heartbeat is not None and done and not rank.has_flag(Flag.USES_SESSION):
@@ -210,13 +218,18 @@ def _report_finished(rank: RankContext) -> None:
     script_kinds_of(rank).warn()
     rank.enter_phase(Phase.DONE)
     rank.raise_flag(Flag.FINISHED)
-    rank.note(RankEventKind.FINISHED, exit_code=0)
+    if status and rank.reported_error:  # a parser's handler may have been seen at work
+        rank.note(RankEventKind.HANDLED)
+    rank.note(RankEventKind.FINISHED, exit_code=status)
 
 
 def _handle_uncaught(rank: RankContext, host: Host, error: BaseException) -> BaseException | None:
     """Report `error` and print it as Python would. Return the exception that ends the process."""
-    by_itself = errors_report.is_failure(error) or errors_report.exit_code_of(error) == 0
-    refusal = (host.failure() or saved_work.refusal(error)) if by_itself else None
+    refusal: BaseException | None = None
+    if errors_report.is_own_exit(error) or errors_report.exit_code_of(error) == 0:
+        refusal = saved_work.refusal(error)
+    elif errors_report.is_failure(error):
+        refusal = host.failure() or saved_work.refusal(error)
     if refusal:
         error.__traceback__ = without_our_frames(error)
     errors_report.retry_if_interrupted(partial(_report_exit, rank, refusal or error))
@@ -239,8 +252,8 @@ def _report_exit(rank: RankContext, error: BaseException) -> None:
     error.__traceback__ = without_our_frames(error)
     for one in errors_report.chain(error):
         hook_frames.remove_from(one)
-    if errors_report.exit_code_of(error) == 0:
-        _report_finished(rank)
+    if errors_report.exit_code_of(error) == 0 or errors_report.is_own_exit(error):
+        _report_finished(rank, errors_report.exit_code_of(error))
     elif errors_report.is_failure(error) and not rank.child:
         saved_work.script_failed(error)
         errors_report.send_final(rank, error, partial(_flush_files, rank, error))
@@ -288,6 +301,7 @@ def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list
         env.change(reveal_variables(env.without_own(env.snapshot())))  # a replay has no agent to do this
         return arguments
     launcher_variables.apply(rank)
+    descriptors.prepare(rank)
     host.prepare(arguments)
     rank.pollers.append(host.unless_launching(ScriptChildren(rank, saved_work.workers_have_stepped).poll))
     if rank.settings.observe:

@@ -25,6 +25,7 @@ with without_script_dir():
 
     from zrun.core import env
     from zrun.core.host.procfs import read_or_empty
+    from zrun.core.ipc import descriptors as inherited
     from zrun.core.run_dir import ANY_NODE_RANK, LEFT_OUT_MODULES, WANTED
     from zrun.worker import bootstrap
     from zrun.worker.process import import_record, store_host
@@ -39,7 +40,9 @@ def main(arguments: list[str]) -> None:
 
     `arguments` are the node's directory, optional flags, and the descriptor of the shim's socket.
     """
-    node_dir, line = Path(arguments[0]), socket.socket(fileno=int(arguments[-1]))
+    node_dir = Path(arguments[0])
+    line = socket.socket(fileno=inherited.move_aside(int(arguments[-1])))
+    inherited.fetch()  # before an imported module can take their numbers
     os.set_inheritable(line.fileno(), False)
     pause = (lambda: None) if {WANTED, ANY_NODE_RANK} & {*arguments} else Pacer(line).pause  # a spare does not train
     try:

@@ -1,6 +1,7 @@
 """The environment variables that zrun reads or sets. All access to `os.environ` goes through this module."""
 
 import os
+import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final
@@ -25,6 +26,8 @@ SPOOL_DIR: Final = "ZRUN_SPOOL_DIR"
 """This attempt's folder on node-local storage, for the ranks' raw output, events and stacks. Default: ATTEMPT_DIR."""
 CONSOLE: Final = "ZRUN_CONSOLE"
 """For the shim, in the torchrun form: the name of the console process's socket (core/ipc/console.py)."""
+DESCRIPTORS: Final = "ZRUN_DESCRIPTORS"
+"""JSON about the descriptors that a command has inherited (core/ipc/descriptors.py). Forwarded to its rank."""
 LOG_DIR: Final = "ZRUN_LOG_DIR"
 """In the torchrun form: this run's directory below --log-dir. Forwarded to the ranks."""
 MARK: Final = "ZRUN_MARK"
@@ -255,6 +258,11 @@ def for_another_cluster(environment: Mapping[str, str]) -> dict[str, str]:
         for name, value in without_launchers(environment)[0].items()
         if not name.startswith(_ALLOCATION) or name.startswith(_SCRIPT_INPUTS)
     }
+
+
+def fingerprints(environment: Mapping[str, str]) -> dict[str, int]:
+    """Return a checksum of each value, by which a later process can tell which variables have changed."""
+    return {name: zlib.crc32(os.fsencode(value)) for name, value in environment.items()}
 
 
 def is_text(value: str) -> bool:

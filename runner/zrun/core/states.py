@@ -40,6 +40,14 @@ class FaultClass(StrEnum):
     HARDWARE = "hardware"
     REFUSAL = "refusal"
     """zrun has declined to resume a captured loop. It has no budget, and no rule applies to it."""
+    EXIT = "exit"
+    """A command with zrun in front of it has ended with a status of its own. It has no budget, and is not repeated."""
+
+
+UNCHARGED: Final = frozenset({FaultClass.REFUSAL, FaultClass.EXIT})
+"""The classes that are no faults, and that a job file cannot name."""
+REQUESTED: Final = "asked for"
+"""The cause of an attempt started by a launch or `zrun resume`. Scripts see it in ZRUN_RESTART_CAUSE."""
 
 
 def name_fault(fault: str) -> str:

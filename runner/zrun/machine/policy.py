@@ -28,6 +28,8 @@ class Policy(IntEnum):
     V3 = 3
     V4 = 4
     V5 = 5
+    """zrun 0.4.0."""
+    V6 = 6
 
 
 CURRENT_POLICY: Final = max(Policy)

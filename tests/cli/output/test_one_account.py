@@ -135,7 +135,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.parametrize("fault", [one for one in FaultClass if one is not FaultClass.SETUP])
+@pytest.mark.parametrize("fault", [one for one in FaultClass if one not in {FaultClass.SETUP, FaultClass.EXIT}])
 def test_all_views_agree_on_a_fault_that_the_job_survives(fault, capsys):
     cause, play_fault = FAULTS[fault]
     play = resume(play_fault())

@@ -11,6 +11,7 @@ from typing import Final
 from zrun.core import env
 from zrun.core.ipc.command_folder import CommandContext
 from zrun.core.run_dir import RunFolder
+from zrun.machine.root_cause.own_exit import is_typed_command
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.wire.order import LaunchPlan
 
@@ -49,7 +50,7 @@ def command_context(spec: JobSpec, runs: Path, given: Mapping[str, str]) -> Comm
         runs=str(runs),
         python=sys.executable,
         own_variables=own | {name: given.get(name) if spec.torchrun else None for name in (env.TOKEN, env.TOKEN_FILE)},
-        typed_variables=sorted(given),
+        typed_variables=env.fingerprints(given),
         fields={name: fields[name] for name in INHERITED_FIELDS},
         options=dict(spec.torchrun.options) if spec.torchrun else {},
     )
@@ -67,6 +68,7 @@ def describe_command(spec: JobSpec, plan: LaunchPlan, folder: RunFolder, job: st
     told = {
         "context": context.to_json(),
         "is_program": spec.once_per_node or (context.is_job_file and not is_script),
+        "is_typed": is_typed_command(spec),
         "variables": users if spec.once_per_node else None,
         "seeding": [name for name in ("PYTHONHASHSEED",) if spec.once_per_node and name not in given],
     }

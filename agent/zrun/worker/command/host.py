@@ -92,6 +92,7 @@ class Host:
         with suppress(OSError):  # of an earlier attempt
             Path(env.get(env.RUN_DIR), OUTCOME_FILE).unlink()
         self._folder = rank.command = folder
+        rank.passes_status = self._told["is_typed"]
         env.put(env.COMMAND_DIR, str(folder.path))
         if (users := self._told.get("variables")) is not None:
             for name in env.FROM_LAUNCHER:

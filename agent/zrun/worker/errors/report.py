@@ -29,9 +29,9 @@ from zrun.core.host.private_files import write_text
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.strings.text import shorten_strings
-from zrun.worker.errors import remote, samples
+from zrun.worker.errors import own_exit, remote, samples
 from zrun.worker.guard import Guard
-from zrun.worker.rank.context import RankContext
+from zrun.worker.rank.context import RankContext, current_rank
 from zrun.worker.rank.sigterm import EndedByAgent
 
 LONGEST_MESSAGE: Final = 4_000
@@ -227,8 +227,17 @@ def _loader_death(errors: list[BaseException]) -> str:
 
 
 def is_failure(error: BaseException) -> bool:
-    """Return False for exit code 0, and for a termination by the agent with no earlier error."""
-    return exit_code_of(error) != 0 and not isinstance(chain(error)[0], EndedByAgent)
+    """Return False for exit code 0, for a command's own status, and for an end by the agent with no earlier error."""
+    return exit_code_of(error) != 0 and not isinstance(chain(error)[0], EndedByAgent) and not is_own_exit(error)
+
+
+def is_own_exit(error: BaseException) -> bool:
+    """Whether a command with zrun in front of it ends with a status that it has chosen."""
+    rank = current_rank()
+    if not rank.passes_status or any(isinstance(one, EndedByAgent) for one in chain(error)):
+        return False
+    has_stepped = rank.heartbeat is not None and rank.heartbeat.completed() > 0
+    return own_exit.is_chosen(chain(error), exit_code_of(error), has_stepped=has_stepped)
 
 
 def has_origin(error: BaseException) -> bool:

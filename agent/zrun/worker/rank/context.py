@@ -67,6 +67,8 @@ class RankContext:
     """The serial number of the last reported exception, or 0 once it was handled. Prevents duplicate reports."""
     catches_errors: bool = False
     """zrun sees any exception before it ends the script: in a save that it has asked for, or while a launch runs."""
+    passes_status: bool = False
+    """The script is a command with zrun in front of it, so an exit status that it chooses is no failure."""
     over: bool = False
     """The script has ended, so later exceptions are not reported."""
     child: bool = False

@@ -20,7 +20,7 @@ from zrun.cli.output.display import Display, notice_key
 from zrun.cli.output.rank_output import LocalRanks, RankLines
 from zrun.cli.output.slowness import finding_lines
 from zrun.cli.output.tunnel import tunnel_advice
-from zrun.cli.output.verdict import format_verdict, risk_lines
+from zrun.cli.output.verdict import format_verdict, own_status, risk_lines
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, is_supervised
 from zrun.client.stored import read_spec, read_supervisor
@@ -302,7 +302,9 @@ class Viewer:
         joining = state == JobState.PENDING and now < self._quiet_until
         routine = self.streams is not None and state in _ROUTINE and status["attempt"] <= 1
         incident = last_incident(status)
-        if state in _ROUTINE and reason.startswith("suspected: "):
+        if incident["class"] == FaultClass.EXIT and incident["attempt"] == status["attempt"]:
+            pass  # nothing is being recovered, and the verdict follows
+        elif state in _ROUTINE and reason.startswith("suspected: "):
             self._show_suspicion(status, incident, reason)
         elif state not in FINAL and not joining and not (routine and not self._last_state[1].startswith("suspected")):
             self._show_state(status, incident, now)
@@ -433,7 +435,7 @@ class Viewer:
     def _exit_code(self, verdict: StatusView) -> int:
         if self._interrupts and verdict["state"] != JobState.SUCCEEDED:
             return Exit.INTERRUPTED
-        return final_code(verdict)
+        return own_status(verdict) or final_code(verdict)
 
 
 def _is_restart_in_doubt(status: StatusView, incident: IncidentSummary) -> bool:

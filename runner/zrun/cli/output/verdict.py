@@ -41,6 +41,9 @@ def format_verdict(status: JobVerdict, run_dir: str, command: str = "") -> list[
     """Format the verdict from verdict.json or a finished job's status. `command` is the one that the user typed."""
     fatal = _find_fatal_incident(status)
     reason = status["reason"] or "no reason was given"
+    if fatal is not None and own_status(status):
+        ending = [*_format_warnings(status), *_format_findings(status), *_format_places(status, None, run_dir)]
+        return [f"{status['job']}: {fatal['headline']}", *ending]
     if fatal is not None:
         reason = without_cause(reason, fatal["headline"]) or reason  # the cause has its own row
     cause = _wrapped(f"{status['job']} {status['state']}: ", reason)
@@ -54,6 +57,12 @@ def format_verdict(status: JobVerdict, run_dir: str, command: str = "") -> list[
         *_format_next(status, command),
     ]
     return [*cause[: max(1, LONGEST - len(rest))], *rest]  # the cause is longest, so it gives way
+
+
+def own_status(status: JobVerdict) -> int:
+    """Return the status with which a command has chosen to end, or 0."""
+    fatal = _find_fatal_incident(status)
+    return (fatal["exit_code"] or 0) if fatal is not None and fatal["class"] == FaultClass.EXIT else 0
 
 
 def _format_history(status: JobVerdict, fatal: IncidentSummary | None) -> list[str]:

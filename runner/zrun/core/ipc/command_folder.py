@@ -48,7 +48,7 @@ class CommandContext:
         runs: The parent of the run directories.
         python: The interpreter that has zrun's command line.
         own_variables: The variables that zrun's own processes need. None stands for an unset one.
-        typed_variables: The names of the variables that the command had from its start.
+        typed_variables: The fingerprints of the variables that the command had from its start.
         fields: The job fields that each launch inherits, as in spec.json.
         options: zrun's options that are not job fields, such as `fresh`, by name.
         job: The job whose rank is the host, if any.
@@ -63,7 +63,7 @@ class CommandContext:
     runs: str
     python: str
     own_variables: dict[str, str | None] = field(default_factory=dict)
-    typed_variables: list[str] = field(default_factory=list)
+    typed_variables: dict[str, int] = field(default_factory=dict)
     fields: dict[str, Any] = field(default_factory=dict)
     options: dict[str, str] = field(default_factory=dict)
     job: str = ""

@@ -24,6 +24,7 @@ from zrun.core.host import atomic_files, deleted_files, locks, private_files
 from zrun.core.host.procfs import ProcessStat, read_start_time, read_stat
 from zrun.core.host.syscalls import send
 from zrun.core.interpreters import own_command
+from zrun.core.ipc import descriptors
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, OVER_UNWRITTEN
 from zrun.formats.logs.process_log import BestEffortLogger, log_line
@@ -382,6 +383,8 @@ def main() -> int:
     except locks.NoLocksError as error:
         log(f"{error}: {error.hint}")
         return error.exit_code
+    if (offer := descriptors.Offer.from_env()) is not None:
+        descriptors.serve(offer)
     run_dir = str(folder.root)
     way = backend.read(folder)
     if way.term_stops and way.agents:

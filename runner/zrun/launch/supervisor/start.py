@@ -12,6 +12,7 @@ from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, Z
 from zrun.core.host import atomic_files
 from zrun.core.host.file_system import is_network
 from zrun.core.interpreters import own_command
+from zrun.core.ipc.descriptors import Offer
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.formats.logs.process_log import format_for_display, read_tail
@@ -44,6 +45,7 @@ def start_supervisor(folder: RunFolder) -> "subprocess.Popen[bytes]":
     old = read_address(folder)
     port = urlsplit(old).port or 0 if old else 0
     folder.coordinator.unlink(missing_ok=True)
+    offer = Offer.from_env()
     with open_log(folder.supervisor_log) as log:
         return subprocess.Popen(
             [*own_command("zrun.launch.supervisor.main"), str(folder.root), str(port)],
@@ -51,6 +53,7 @@ def start_supervisor(folder: RunFolder) -> "subprocess.Popen[bytes]":
             stdout=log,
             stderr=log,
             cwd=folder.root,
+            pass_fds=offer.numbers if offer else (),
             start_new_session=True,
             preexec_fn=terminate_with_parent() if tied else None,  # noqa: PLW1509 - one system call
         )

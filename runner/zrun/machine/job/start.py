@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from zrun.core.diagnosis.risks import describe_checks
-from zrun.core.states import FaultClass, name_fault
+from zrun.core.states import REQUESTED, FaultClass, name_fault
 from zrun.machine.events import (
     AttemptStarted,
     CheckpointCommitted,
@@ -58,8 +58,6 @@ def wait_for_more_nodes(context: EventContext, found: int) -> bool:
 BACKOFF = "backoff"
 _IN_MEMORY = {"memory": " from memory", "peer": " from the memory of other nodes"}
 """Message suffixes for the in-memory tiers."""
-_REQUESTED: Final = "asked for"
-"""The cause of an attempt started by a launch or `zrun resume`. Scripts see it in ZRUN_RESTART_CAUSE."""
 
 
 def try_to_start(context: EventContext) -> None:
@@ -104,7 +102,7 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
     if not job.attempts and form is not None:
         job.launched_after = form.earlier_attempts
     number = (job.attempt or job.launched_after) + 1
-    asked = job.pending_stop.why if job.pending_stop is not None else _REQUESTED
+    asked = job.pending_stop.why if job.pending_stop is not None else REQUESTED
     cause = "" if number == 1 else f"incident {incident.number}: {name_fault(incident.fault)}" if incident else asked
     where = choose_addresses([job.nodes[name] for name in nodes], context.spec.placement.interface)
     if form is not None and job.policy >= Policy.V3 and context.spec.placement.interface == "auto":
@@ -130,7 +128,7 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
     job.attempts.append(record)
     job.pending_stop = job.gather_until = None
     context.cancel_timers(RECONNECT, READMIT, GATHER, SHORTAGE)
-    after = ", as requested" if cause == _REQUESTED else f" after {cause}" if cause else ""
+    after = ", as requested" if cause == REQUESTED else f" after {cause}" if cause else ""
     context.transition(Stage.STARTING, f"attempt {number} {reason}{after}")
     context.record("attempt-ordered", attempt=number, nodes=list(nodes), cause=cause)
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.hooks import table
 from zrun.core.ids import dns_label, is_job_name
-from zrun.core.states import FaultClass
+from zrun.core.states import UNCHARGED, FaultClass
 from zrun.core.storage.path import find_url_problem
 from zrun.core.strings.pattern import Pattern
 from zrun.spec.field_types import units
@@ -18,7 +18,7 @@ from zrun.spec.job import DEFAULT_BACKOFF, Backoff, Checkpoint
 from zrun.spec.syntax.nodes import Node, Scalar
 from zrun.spec.syntax.problem import Problems, Wrong, quoted
 
-FAULTS: Final = tuple(one.value for one in FaultClass if one is not FaultClass.REFUSAL)
+FAULTS: Final = tuple(one.value for one in FaultClass if one not in UNCHARGED)
 _SIGNALS: Final = tuple(sorted(one.name.removeprefix("SIG") for one in signal.Signals))
 _VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]*")
 _INTERFACE: Final = re.compile(r"[^\s/]{1,15}")

@@ -15,7 +15,7 @@ from zrun.agent.launch.command import command_context
 from zrun.cli.commands.running.torchrun_form import name_for
 from zrun.cli.output import console
 from zrun.client.stored import read_spec
-from zrun.core import env
+from zrun.core import env, stdio
 from zrun.core.command import injection, processes
 from zrun.core.errors import Exit, UsageError
 from zrun.core.host.procfs import read_or_empty
@@ -44,6 +44,21 @@ def with_command(settings: JobSpec, words: list[str], name: str | None) -> JobSp
 
 def run_launcher(spec: JobSpec, runs_dir: Path) -> int:
     """Run a command that only launches, on this terminal. Return its exit status, or zrun's if that ends it."""
+    status = _host(spec, runs_dir)
+    if status == -signal.SIGINT:
+        die_of_interrupt()
+    return status if status >= 0 else 128 - status
+
+
+def die_of_interrupt() -> None:
+    """End as Ctrl-C ends a program. A shell takes an exit code, even 130, to mean that its loop should go on."""
+    stdio.silence_broken()
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    signal.raise_signal(signal.SIGINT)
+
+
+def _host(spec: JobSpec, runs_dir: Path) -> int:
+    """Return the exit status, or the negated number of the signal by which the command is to be seen as ended."""
     with make_temporary_folder("zrun-command-") as path:
         folder = CommandFolder(Path(path))
         context = command_context(spec, runs_dir, env.snapshot())
@@ -58,11 +73,11 @@ def run_launcher(spec: JobSpec, runs_dir: Path) -> int:
             processes.close_launches(folder, ended)
             again = "; run the same command to resume" if ended == Exit.PREEMPTED else ""
             console.say(f"zrun: the rest of the command was not run{again}")
-            return ended
+            return -signal.SIGINT if ended == Exit.INTERRUPTED else ended
         if not folder.has_launched():
             console.say(f"zrun: warning: {processes.NO_LAUNCH}", "yellow")
         if status < 0:
-            return 128 - status  # like an interruption, so the next command resumes
+            return status  # like an interruption, so the next command resumes
         processes.close_launches(folder, status)
         if status and folder.notes("trained"):
             console.say(f"zrun: {processes.KEEP_FINISHED}")

@@ -9,6 +9,7 @@ import msgspec
 
 from zrun.cli.commands.running import in_front, torchrun_form
 from zrun.cli.commands.running.launch import choose_runs_folder
+from zrun.cli.launcher import descriptors
 from zrun.cli.output import console
 from zrun.core import env
 from zrun.core.errors import Exit, NotAllowedError, SpecError, UsageError
@@ -94,6 +95,8 @@ def read_request(
 def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str]], program: list[str]) -> int:
     if "fresh" in options and "resume" in options:
         raise Wrong("--fresh contradicts --resume", "keep one of the two")
+    if form is Form.COMMAND and "dry-run" not in options:
+        descriptors.offer(program)
     request = read_request(form, options, pairs, program)
     if "dry-run" in options:
         console.put(to_yaml(request.spec).rstrip())
@@ -108,4 +111,7 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
     observer = RunObserver()
     with torchrun_form.claim_node(request) as node:
         code = torchrun_form.start(replace(request, spec=spec), in_front.leave_resume_to_launches(same), node, observer)
-    return in_front.finish_host(observer.folder, code) if node is None else code
+    status = in_front.finish_host(observer.folder, code) if node is None else code
+    if form is Form.COMMAND and code == status == Exit.INTERRUPTED:
+        in_front.die_of_interrupt()
+    return status

@@ -16,12 +16,14 @@ from zrun.machine.events import LeasesExtended, RankEnded, RollCalled, Suspected
 from zrun.machine.hang.patience import full_patience_s, idle_patience_s, is_adaptive, stalled_here_before
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.membership.nodes import is_down, is_extended, is_lost, is_member, unhealthy_members
+from zrun.machine.job.recovery.restart_rules import first_match
 from zrun.machine.job.state import AttemptRecord, Incident, Job, Member
 from zrun.machine.policy import Policy
 from zrun.machine.root_cause.classify import Weight, weigh
 from zrun.machine.root_cause.formatting import with_source_lines
 from zrun.machine.root_cause.growth import attribute_to_growth
 from zrun.machine.root_cause.hardware import attribute_to_hardware
+from zrun.machine.root_cause.own_exit import attribute_to_exit
 from zrun.machine.root_cause.refusal import attribute_to_refusal
 from zrun.machine.root_cause.verdict import Verdict, find_root_cause
 from zrun.machine.transitions import ACTIVE_STAGES, LEAVING, TRAINING, Stage
@@ -325,6 +327,10 @@ def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) 
 def _reclassify(job: Job, verdict: Verdict, lost_nodes: Sequence[str], failures: Sequence[Failure]) -> Verdict:
     if job.policy >= Policy.V5:
         verdict = attribute_to_refusal(verdict)
+    if job.policy >= Policy.V6 and job.spec is not None:
+        rule = first_match(job.spec.restart.rules, verdict)
+        if rule is None or rule.do != "restart":  # the user may declare a status to be a fault
+            verdict = attribute_to_exit(verdict, job.spec)
     verdict = attribute_to_growth(_reclassify_flapping(job, verdict, lost_nodes))
     return attribute_to_hardware(verdict, failures, unhealthy_members(job)) if job.policy >= Policy.V2 else verdict
 

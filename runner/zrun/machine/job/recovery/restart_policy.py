@@ -11,7 +11,7 @@ from typing import Final
 from zrun.core.batches.bad_samples import label_of
 from zrun.core.diagnosis.error_codes import NOT_RESTORABLE, ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
-from zrun.core.states import FaultClass
+from zrun.core.states import UNCHARGED, FaultClass
 from zrun.machine.job.membership.crash_loop import MAX_CRASHES, consecutive_crashes, crash_backoff_s
 from zrun.machine.job.membership.exclusion import can_continue_without, find_replacements
 from zrun.machine.job.membership.node_faults import find_broken_nodes, is_unexplained_hang
@@ -130,6 +130,8 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
         raise AssertionError("no decision without a verdict")
     if attempt.missing_since_launch and (forbids_restarts(job) or spec.restart.policy == "never"):
         return Decision(restart=True, reason="the attempt was interrupted, and the job has been launched again")
+    if incident.fault is FaultClass.EXIT:
+        return Decision(restart=False, reason="zrun passes that status on")
     if spec.observe:
         return Decision(restart=False, reason="not retried: zrun only observes this job", hint=_OBSERVE_HINT)
     if incident.fault is FaultClass.REFUSAL:
@@ -274,7 +276,7 @@ def remaining_budgets(job: Job) -> dict[str, int]:
     answer: dict[str, int] = {}
     for fault in FaultClass:
         limit = budget_limit(job, fault)
-        if limit is not None and fault not in {FaultClass.SETUP, FaultClass.REFUSAL}:
+        if limit is not None and fault not in {FaultClass.SETUP, *UNCHARGED}:
             answer[fault.value] = max(0, limit - job.spent.by_class.get(fault, 0))
     return answer
 

@@ -1,0 +1,64 @@
+"""Finds the descriptors that zrun's caller has opened for the command, and offers them to its rank."""
+
+import fcntl
+import os
+import secrets
+import select
+import stat
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zrun.core.errors import UsageError
+from zrun.core.ipc.descriptors import MOST, Offer
+
+_WRITER_ENDS_S: Final = 2.0
+
+
+def offer(words: Sequence[str]) -> None:
+    """Announce the descriptors to the processes that this one starts. Raises UsageError if there are too many."""
+    numbers = _inherited()
+    if not numbers:
+        return
+    if len(numbers) > MOST:
+        raise UsageError(f"zrun has inherited {len(numbers)} descriptors, and can pass on only {MOST}")
+    positions = []
+    streams = []
+    for number in numbers:
+        if fcntl.fcntl(number, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY:
+            continue
+        is_named = any(word.endswith((f"/dev/fd/{number}", f"/proc/self/fd/{number}")) for word in words)
+        if is_named and stat.S_ISFIFO(os.fstat(number).st_mode) and not _keep_in_memory(number):
+            streams.append(number)
+        elif stat.S_ISREG(os.fstat(number).st_mode):
+            with suppress(OSError):  # it was opened only as a path
+                positions.append((number, os.lseek(number, 0, os.SEEK_CUR)))
+    Offer(f"zrun-descriptors-{secrets.token_hex(8)}", numbers, positions, streams).export()
+
+
+def _inherited() -> list[int]:
+    """Python makes none of its own descriptors inheritable."""
+    found = []
+    for number in sorted(int(entry.name) for entry in Path("/proc/self/fd").iterdir()):
+        with suppress(OSError):  # that of the listing itself
+            if number > 2 and os.get_inheritable(number):
+                found.append(number)
+    return found
+
+
+def _keep_in_memory(number: int) -> bool:
+    """Replace a pipe with a file of its content, if its writer has finished, as that of `<(envsubst < a.json)` has.
+
+    A restart can then read it again, and the next command can compare it.
+    """
+    hang_up = select.poll()
+    hang_up.register(number, select.POLLHUP)
+    if not hang_up.poll(_WRITER_ENDS_S * 1000):
+        return False
+    with os.fdopen(os.memfd_create("substitution"), "wb") as copy:
+        while data := os.read(number, 1 << 16):
+            copy.write(data)
+        copy.seek(0)
+        os.dup2(copy.fileno(), number)
+    return True
