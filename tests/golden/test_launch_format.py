@@ -1,43 +1,63 @@
 """A command recognizes the launch that it made under an earlier version. Run this module to record a new format."""
 
 import os
-import tempfile
+import time
 from pathlib import Path
 from unittest import mock
 
-from zrun.core.ipc.command_folder import CommandContext, CommandFolder
+import pytest
+
+from zrun.core.ipc.command_folder import CommandContext
 from zrun.core.run_dir import RunFolder
-from zrun.launch import finished_launches
-from zrun.launch.command_part import describe_launch
+from zrun.launch import command_record, finished_launches, launch_command, launch_record
+from zrun.launch.command_record import CommandRecord
+from zrun.launch.identity import old_records
+from zrun.launch.launch_record import LaunchRecord
 from zrun.spec.job import JobSpec
 
-RUN = RunFolder(Path(__file__).parent / "launch-1")
+HERE = Path(__file__).parent
+CONTEXT = CommandContext(["bash", "train.sh"], "train", "/project", "/project/runs", "python")
+SET = {"LORA_RANK": "8"}
 
 
-def describe(scratch, *, rate, port):
-    context = CommandContext(["bash", "train.sh"], "train", "/project", "/project/runs", "python")
-    folder = CommandFolder(scratch)
-    folder.create(context)
-    spec = JobSpec("train", ["train.py", "--lr", rate, "--port", port, "--out", "out/20260101-1200"])
-    with mock.patch.dict(os.environ, clear=True):
-        return describe_launch(spec, folder, context)
+def describe(rate, port, variables=SET):
+    arguments = ["train.py", "--lr", rate, "--port", port, "--out", "out/20260101-1200"]
+    spec = JobSpec("train", arguments, workdir="/project")
+    with mock.patch.dict(os.environ, variables, clear=True):
+        return launch_command.describe(spec, CONTEXT, time.time()), launch_command.old_digest(spec, CONTEXT)
 
 
-def test_the_same_launch_is_recognized_with_another_port(tmp_path):
-    now = describe(tmp_path, rate="0.1", port="30000")
-    (earlier,) = finished_launches.find_earlier([RUN], now, "first")
-    assert now.is_same_launch(earlier.record)
-    assert now.has_same_results(earlier.record)
+@pytest.mark.parametrize(("rate", "port", "differing"), [("0.1", "30000", ()), ("0.2", "20000", (2,))])
+def test_format_1_tells_another_port_from_another_argument(rate, port, differing):
+    now, old_command = describe(rate, port)
+    earlier = finished_launches.find_earlier(RunFolder(HERE / "launch-1"), "first", old_command)
+    changed = old_records.compare_words(earlier.record.words, now.own_words, ())
+    assert (changed.words, changed.has_moved) == (differing, False)
 
 
-def test_a_launch_with_another_argument_is_not(tmp_path):
-    now = describe(tmp_path, rate="0.2", port="20000")
-    (earlier,) = finished_launches.find_earlier([RUN], now, "first")
-    assert not now.is_same_launch(earlier.record)
+@pytest.mark.parametrize(
+    ("rate", "port", "variables", "differing"),
+    [("0.1", "30000", SET, ((), ())), ("0.2", "20000", SET, ((4,), ())), ("0.1", "20000", {}, ((), ("LORA_RANK",)))],
+)
+def test_format_2_also_tells_another_variable(rate, port, variables, differing):
+    run = RunFolder(HERE / "launch-2")
+    now, old_command = describe(rate, port, variables)
+    record = command_record.read(run.root)
+    changed = now.identity.hidden(record.folder.job).compare(record.identity)
+    assert (changed.words, changed.variables) == differing
+    earlier = finished_launches.find_earlier(run, "first", old_command)
+    assert earlier.is_below(now.caller)
+    assert (earlier.record.variables, earlier.record.withheld) == (SET | {"UNSET": None}, ["HF_TOKEN"])
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as path:
-        record = describe(Path(path), rate="0.1", port="20000")
-    RUN.root.mkdir()
-    record.write(record.path(RUN, "first"))
+    folder = RunFolder(HERE / "launch-2")
+    folder.root.mkdir()
+    invocation, _ = describe("0.1", "20000")
+    CommandRecord.of(RunFolder(Path("/project/runs/train-000000")), invocation.identity, has_twin=False).write(
+        folder.root
+    )
+    launch = LaunchRecord(
+        0, invocation.caller.hidden(folder.job), SET | {"UNSET": None}, ["HF_TOKEN"], ["/project/a.pt"]
+    )
+    launch.write(launch_record.locate(folder, "first"))

@@ -2,11 +2,12 @@
 
 import linecache
 import runpy
+import time
 
 import pytest
 import torch
 
-from zrun.training.resume.call_matching import Call, Training, follow_edits, match
+from zrun.training.resume.call_matching import Call, Training, follow_edits, is_same_folder, match
 from zrun.training.resume.framework_checkpoints import describe
 
 
@@ -121,3 +122,24 @@ def test_a_search_that_skips_its_finished_trials_finds_only_the_interrupted_one(
 )
 def test_a_trial_that_may_be_another_one_is_not_matched(before, now, interrupted):
     assert matches(before, now, interrupted=interrupted) == [None] * len(now)
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "expected"),
+    [
+        ("/out", "/out", True),
+        ("/student-4", "/student-1", False),
+        ("/steps100000", "/steps200000", False),
+        ("/data-20200101", "/data-20200102", False),
+        ("/out/4711", "/out/4712", False),
+        ("/outputs/2020-01-01/12-00-00/seed1", "/outputs/%Y-%m-%d/%H-%M-%S/seed1", True),
+        ("/outputs/2020-01-01/12-00-00/seed1", "/outputs/%Y-%m-%d/%H-%M-%S/seed2", False),
+        ("/run_0101", "/run_%m%d", True),
+        ("/out/v0-20200101-120000", "/out/v1-%Y%m%d-%H%M%S", True),
+        ("/out/fold0-20200101-120000", "/out/fold1-%Y%m%d-%H%M%S", False),
+        ("/out/v0", "/out/v1", False),
+    ],
+)
+def test_output_folders_may_differ_only_in_the_time(before, now, expected):
+    calls = (Call(time.strftime(folder), "train.py:1", "") for folder in (now, before))
+    assert is_same_folder(*calls, time.time()) == expected

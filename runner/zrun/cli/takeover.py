@@ -29,7 +29,8 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.strings.redact import Redactor
 from zrun.core.strings.secret_references import reference_to, reveal_words
 from zrun.launch import rendezvous
-from zrun.launch.command_part import CommandPart, describe_launch, name_job
+from zrun.launch.command_part import CommandPart
+from zrun.launch.launch_record import FIRST_NODE
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.spec.launchers import torchrun
 from zrun.spec.launchers.translation import Translation
@@ -151,22 +152,21 @@ def _inherit(spec: JobSpec, fields: dict[str, Any], launch: Launch) -> JobSpec:
 
 
 def _run(request: Request, folder: CommandFolder, context: CommandContext) -> int:
-    record = describe_launch(request.spec, folder, context)
-    spec = name_job(request.spec, record, folder, context)
+    spec = request.spec
     ranks = "1 rank" if spec.nproc_per_node == 1 else f"{spec.nproc_per_node} ranks"
     console.say(f"zrun: taking over the launch of {console.one_line(shlex.join(spec.run), 100)}, with {ranks} here")
     with torchrun_form.claim_node(request) as node:
-        part = CommandPart(spec, record, folder, context, _node_id(request, node), console.say)
+        part = CommandPart(spec, folder, context, _node_id(request, node), console.say)
         if part.is_first and part.pass_over():
             return Exit.DONE
-        code = torchrun_form.start(replace(request, spec=spec), part.command(), node, part)
+        code = torchrun_form.start(replace(request, spec=part.spec), part.command(), node, part)
     part.finish(code)
     return in_front.finish_host(part.folder, code) if node is None else code
 
 
 def _node_id(request: Request, node: rendezvous.Node | None) -> str:
     if request.meeting is None or node is None or node.first:
-        return "first"
+        return FIRST_NODE
     return str(request.meeting.node_rank or env.get("SLURM_PROCID") or socket.gethostname())
 
 

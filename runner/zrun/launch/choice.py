@@ -5,6 +5,7 @@ looks each fact up only when it is asked for.
 
 A job file, or a command with `--name`, continues the newest run of its name. Any other command continues, in order: the
 run that Slurm requeued, the run that `--resume` asks for, and its own last run if that is unfinished and unedited.
+A run that only resembles the command is named in a message, with the option that would continue it.
 """
 
 from collections.abc import Sequence
@@ -40,6 +41,8 @@ class LaunchRequest:
         on_cluster: The job goes to a standalone coordinator.
         attach: Follow a run that is live there.
         once: With this key, a run that has finished there is not repeated.
+        goes_back: `--step` was given, with which a run that has succeeded can be resumed too.
+        is_launch: It is one of the launches that a command makes.
 
     """
 
@@ -53,26 +56,42 @@ class LaunchRequest:
     on_cluster: bool = False
     attach: bool = False
     once: str = ""
+    goes_back: bool = False
+    is_launch: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """How an earlier run of the same command line compares with this launch.
+    """How an earlier run with the same settings and as many arguments compares with this launch.
 
     Attributes:
         changed: The variables that had other values.
+        other_arguments: How many arguments had other values.
+        is_incidental: Those differences may have come about by themselves, as with today's date in a name.
         is_recorded: Releases up to 0.2.0 kept no record, so their runs continue only on request.
-        has_twin: The same command ran at the same time in another run.
+        has_twin: Another run had the same identity, at the same time or below the same command.
 
     """
 
     changed: tuple[str, ...] = ()
+    other_arguments: int = 0
+    is_incidental: bool = False
     is_recorded: bool = True
     has_twin: bool = False
 
     @property
+    def distance(self) -> int:
+        return len(self.changed) + self.other_arguments
+
+    @property
     def is_exact(self) -> bool:
-        return self.is_recorded and not self.changed
+        return self.is_recorded and not self.distance
+
+    def describe(self) -> str:
+        """Say how the run was started."""
+        if self.other_arguments:
+            return "other arguments"
+        return f"other values of {', '.join(self.changed[:_MOST_NAMED])}" if self.changed else "another release"
 
 
 class PastRun(Protocol):
@@ -111,8 +130,12 @@ class PastRun(Protocol):
         """Why it has failed as soon as it was continued unasked, if it has: its ranks found other settings."""
 
     @property
-    def changes(self) -> list[str]:
-        """The edits and deletions since it ran."""
+    def edited(self) -> list[str]:
+        """The modules and settings files that differ from those that it has read."""
+
+    @property
+    def deleted(self) -> list[str]:
+        """Its output folders that are gone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +177,7 @@ def choose_run(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
         return _choose_by_command(request, of_task)
     choice = _choose_by_name(request, of_task if request.slurm else runs)
     if choice.folder is None and request.resume is not None and of_task:
-        return _resume_on_request(of_task[0])
+        return _resume_on_request(request, of_task[0])
     return choice
 
 
@@ -214,48 +237,73 @@ def _choose_on_cluster(request: LaunchRequest, newest: PastRun) -> RunChoice:
 
 def _choose_by_command(request: LaunchRequest, of_task: Sequence[PastRun]) -> RunChoice:
     earlier = [(run, match) for run in of_task if (match := run.match) is not None]
-    if requeued := _choose_requeued(request.slurm, earlier):
+    if requeued := _choose_requeued(request, earlier):
         return requeued
     same = [(run, match) for run, match in earlier if match.is_exact]
     if request.resume is not None:
-        return _choose_on_request(request, same or earlier, of_task)
+        similar = [(run, match) for run, match in earlier if not match.other_arguments]
+        return _choose_on_request(request, _unedited_first(same) or similar, of_task)
     if request.fresh or request.observe or not earlier:
         return _NEW
     if not same:
-        return _explain_mismatch(*earlier[0])
+        return _explain_mismatch(*min(earlier, key=lambda pair: pair[1].distance))
     if live := next((run for run, _ in same if run.is_live), None):
         return RunChoice(None, f"{live.job} is live with the same command; starting another run")
-    run, match = same[0]
+    run, match = _unedited_first(same)[0]
     if run.state in _ENDED_FOR_GOOD and not run.refusal:
         can_continue = run.state != JobState.SUCCEEDED and run.lists_checkpoints
         message = f"starting over; --resume={run.job} would continue that {run.state} run"
         return RunChoice(None, message) if can_continue else _NEW
     if match.has_twin:
-        why = f"{run.job} did not finish, but this command ran several times at once"
-        return RunChoice(None, f"{why}; starting over (--resume=JOB picks a run, and --name tells them apart)")
-    if changes := [run.refusal] if run.refusal else run.changes:
-        return _start_over(run, ", ".join(changes[:_MOST_NAMED]))
+        return _explain_twin(request, run)
+    changes = [*(f"{file} was edited" for file in run.edited), *(f"{folder} was deleted" for folder in run.deleted)]
+    if run.refusal or changes:
+        return _start_over(run, run.refusal or ", ".join(changes[:_MOST_NAMED]))
     return replace(_resume_unfinished(run, " (--fresh starts over)"), unasked=True)
 
 
-def _choose_requeued(slurm: SlurmJob | None, earlier: Sequence[tuple[PastRun, Match]]) -> RunChoice | None:
+def _unedited_first(same: Sequence[tuple[PastRun, Match]]) -> list[tuple[PastRun, Match]]:
+    """A sweep may rewrite one settings file for each member. Then the run that has read today's content is meant."""
+    if all(run.state == JobState.SUCCEEDED for run, _ in same[1:]):
+        return list(same)
+    own = next((pair for pair in same if not pair[0].edited), same[0])
+    return list(same) if own[0].state == JobState.SUCCEEDED else [own, *(pair for pair in same if pair is not own)]
+
+
+def _choose_requeued(request: LaunchRequest, earlier: Sequence[tuple[PastRun, Match]]) -> RunChoice | None:
+    """A requeue runs the same batch script again, so an edit or an incidental difference is no obstacle.
+
+    But that script may hold a sweep. A run that fits better, or a second one that fits as well, rules the others out.
+    """
+    slurm = request.slurm
     if slurm is None or not slurm.restarts:
         return None
     of_job = [(run, match) for run, match in earlier if run.slurm and run.slurm.id == slurm.id]
-    exact = [(run, match) for run, match in of_job if not match.changed]
-    # A variable may change with each requeue. It identifies a run only if the batch script has several.
-    for run, _ in exact or (of_job if len(of_job) == 1 else []):
-        if run.slurm and slurm.requeued_since(run.slurm) and run.state != JobState.SUCCEEDED:
-            return _resume_requeued(run, slurm)
+    exact = [(run, match) for run, match in of_job if not match.distance]
+    similar = [(run, match) for run, match in of_job if match.is_incidental]
+    unedited = [(run, match) for run, match in exact if not run.edited]
+    for run, match in unedited or exact or (similar if len(similar) == 1 else []):
+        is_left = run.slurm and slurm.requeued_since(run.slurm) and run.state != JobState.SUCCEEDED
+        if is_left and not (match.has_twin and request.is_launch):
+            choice = _resume_requeued(run, slurm)
+            if not match.distance:
+                return choice
+            return replace(choice, message=f"{choice.message} (it was started with {match.describe()})", unasked=True)
     return None
 
 
 def _explain_mismatch(run: PastRun, match: Match) -> RunChoice:
-    if run.state in _ENDED_FOR_GOOD or run.is_live:
+    is_worth_naming = run.state not in _ENDED_FOR_GOOD or (run.state == JobState.STOPPED and run.lists_checkpoints)
+    if not is_worth_naming or run.is_live:
         return _NEW
-    if match.changed:
-        return _start_over(run, f"was started with other values of {', '.join(match.changed[:_MOST_NAMED])}")
-    return _start_over(run, "was started by another release or command")
+    return _start_over(run, f"was started with {match.describe()}")
+
+
+def _explain_twin(request: LaunchRequest, run: PastRun) -> RunChoice:
+    if request.is_launch:
+        return _start_over(run, "its command made this very launch several times")
+    why = f"{run.job} did not finish, but this command ran several times at once"
+    return RunChoice(None, f"{why}; starting over (--resume=JOB picks a run, and --name tells them apart)")
 
 
 def _start_over(run: PastRun, why: str) -> RunChoice:
@@ -276,19 +324,19 @@ def _choose_on_request(
     if len(unfinished) > 1 and (match.changed or match.has_twin):
         listed = ", ".join(unfinished[:_MOST_NAMED])
         raise UsageError(f"--resume could mean several runs: {listed}", "choose one with --resume=JOB")
-    return _resume_on_request(newest)
+    return _resume_on_request(request, newest)
 
 
 def _choose_by_id(request: LaunchRequest, runs: Sequence[PastRun], job: str) -> RunChoice:
     if run := next((run for run in runs if run.job == job), None):
-        return _resume_on_request(run)
+        return _resume_on_request(request, run)
     hint = "`zrun ls` lists the runs; give the same script, --name and --run-dir as then"
     raise UsageError(f"--resume: {job} is not a run of {request.name} in {request.place}", hint)
 
 
-def _resume_on_request(run: PastRun) -> RunChoice:
+def _resume_on_request(request: LaunchRequest, run: PastRun) -> RunChoice:
     job = run.job
-    if run.state == JobState.SUCCEEDED:
+    if run.state == JobState.SUCCEEDED and not request.goes_back:
         raise UsageError(f"{job} has SUCCEEDED; there is nothing to resume", "leave out --resume to start over")
     if run.is_live:
         raise UsageError(f"{job} is live", f"follow it with `zrun logs -f {job}`, or stop it with `zrun stop {job}`")

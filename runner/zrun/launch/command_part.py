@@ -1,8 +1,11 @@
 """A launch as a part of the command above it: its name, and whether it resumes, starts over or is passed over."""
 
+import math
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 
 import msgspec
@@ -13,108 +16,158 @@ from zrun.core.ids import to_job_name
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
-from zrun.launch import command_record, finished_launches, launch_record, runs
+from zrun.launch import command_record, finished_launches, launch_command, launch_environment, launch_record, runs
+from zrun.launch.choice import PastRun
 from zrun.launch.finished_launches import EarlierLaunch
-from zrun.launch.launch_record import Kind, LaunchRecord
+from zrun.launch.launch_command import LaunchCommand
+from zrun.launch.launch_record import FIRST_NODE, LaunchRecord
 from zrun.launch.observer import RunObserver
-from zrun.launch.same_command import Command
+from zrun.launch.same_command import Command, mark_twins
 from zrun.launch.supervisor import slurm_job
 from zrun.spec.job import JobSpec
 
 
-def describe_launch(spec: JobSpec, folder: CommandFolder, context: CommandContext) -> LaunchRecord:
-    """Count the launch as the command's next one, and return its record."""
-    since = folder.started_at()
-    allocation = env.get("SLURM_JOB_ID")
-    if context.is_job_file:
-        command: object = context.job
-    else:
-        command = [context.options.get("name") or context.words, context.workdir]
-    own = launch_record.digest(spec.run)
-    earlier = folder.note("launches", own)
-    identity = launch_record.digest([command, command_record.which_copy(spec, env.snapshot())])
-    # A sweep may tell its members apart by a variable that looks like a time, such as a dataset's date.
-    added = {name: value for name, value in env.snapshot().items() if name not in context.typed_variables}
-    return LaunchRecord(
-        command=identity,
-        command_files=launch_record.digest_files(context.words, Path(context.workdir)),
-        words=launch_record.describe(spec.run, since, allocation),
-        number=len(earlier),
-        repetition=earlier.count(own),
-        key=launch_record.digest([identity, own, earlier.count(own)]),
-        changing_variables=sorted(launch_record.changing_variables(added, since, allocation)),
-    )
-
-
-def name_job(spec: JobSpec, record: LaunchRecord, folder: CommandFolder, context: CommandContext) -> JobSpec:
-    """Name the job after its script, and give it its own place in a `checkpoint.dir` that launches would share."""
-    script = "launch" if record.words[0].kind is Kind.INPUT else spec.name  # a temporary script has no lasting name
-    is_named = "name" in context.options
-    if context.job or is_named:
-        script = f"{context.name}-{'ranks' if script == context.name else script}"
-    count = folder.note("names", script).count(script)
-    unique = to_job_name(f"{script}-{count + 1}" if count else script)
-    checkpoint = spec.checkpoint
-    if checkpoint.dir.startswith("/") or "://" in checkpoint.dir:
-        checkpoint = msgspec.structs.replace(checkpoint, dir=f"{checkpoint.dir.rstrip('/')}/{unique}")
-    return msgspec.structs.replace(spec, name=unique if is_named else to_job_name(script), checkpoint=checkpoint)
-
-
 class CommandPart(RunObserver):
-    """One launch on one node. It finds the launch's earlier runs, and keeps its record up to date.
+    """One launch on one node. It counts as its command's next one, finds its earlier runs, and keeps its record.
 
     The first node calls `pass_over`, and otherwise starts the run that `command` chooses. A further node learns through
     `is_passed_over` what the first has decided. Both call `finish` after the job.
+
+    A launch's position among its command's launches changes whenever a sweep skips a member. So the position only
+    breaks a tie after the user has named a run.
     """
 
     def __init__(
-        self,
-        spec: JobSpec,
-        record: LaunchRecord,
-        folder: CommandFolder,
-        context: CommandContext,
-        node: str,
-        say: Callable[[str], None],
+        self, spec: JobSpec, folder: CommandFolder, context: CommandContext, node: str, say: Callable[[str], None]
     ) -> None:
-        self._spec = spec
         self._command_folder = folder
         self._context = context
         self._node = node
         self._say = say
-        self.is_first = node == "first"
-        found = finished_launches.find_earlier(runs.find_runs(Path(context.runs), spec.name), record, node)
-        self._same = [one for one in found if record.is_same_launch(one.record)]
-        self._others = [one for one in found if one.record.number == record.number and one not in self._same]
-        if self._same:
-            earlier = self._same[0].record
-            record = msgspec.structs.replace(record, key=earlier.key, changing_variables=earlier.changing_variables)
-        self._record = record
-        slurm = slurm_job.from_env()
-        self._command = Command(
+        self._variables = env.snapshot()
+        self._number = len(folder.note("launches"))
+        self.is_first = node == FIRST_NODE
+        invocation = launch_command.describe(spec, context, folder.started_at())
+        is_temporary = invocation.own_words[0].is_written and not invocation.own_words[0].is_place
+        self._script = _name_script("launch" if is_temporary else spec.name, context)
+        position = folder.note("names", self._script).count(self._script)
+        name = self._numbered(position) if "name" in context.options else to_job_name(self._script)
+        self._family = self._find_family(name, spec)
+        is_only_launch = position == 0 and all(read_spec(one)["name"] == name for one in self._family)
+        self._command = LaunchCommand(
             Path(context.runs),
-            spec,
-            slurm,
-            named="name" in context.options,
+            msgspec.structs.replace(spec, name=name),
+            slurm_job.from_env(),
+            named="name" in context.options and is_only_launch,
             fresh="fresh" in context.options,
-            key=record.key,
             say=say,
-            changing_variables=tuple(record.changing_variables),
+            described=invocation,
+            names=frozenset({name, *(read_spec(one)["name"] for one in self._family)}),
+            used=frozenset(Path(record).parent.name for record in folder.notes("records")),
+            old_command=launch_command.old_digest(spec, context),
         )
-        self._last = next((one for one in self._same if self._command.has_launched(one.folder)), None)
+        self._last = self._find_last() if self.is_first else None
+        self._asked = self._find_asked() if self.is_first else None
+        self.spec = self._place(self._command.spec, position)
+
+    # The launch's name, and its earlier runs
+
+    def _numbered(self, position: int) -> str:
+        return to_job_name(f"{self._script}-{position + 1}" if position else self._script)
+
+    def _find_family(self, name: str, spec: JobSpec) -> list[RunFolder]:
+        """Return the runs that this launch may have had. With `--name`, they are numbered, and nodes must agree."""
+        if "name" not in self._context.options or spec.nodes_max > 1:
+            return runs.find_runs(Path(self._context.runs), name)
+        numbered = re.compile(rf"{re.escape(self._numbered(0))}(-\d+)?")
+        return runs.find_runs_where(Path(self._context.runs), lambda one: one == name or bool(numbered.fullmatch(one)))
+
+    def _earlier(self, folder: RunFolder) -> EarlierLaunch | None:
+        return finished_launches.find_earlier(folder, self._node, self._command.old_command)
+
+    def _find_last(self) -> PastRun | None:
+        """Return the newest run of this very launch, if possible one that has read today's settings files."""
+        old = {one.folder: earlier for one in self._command.own_runs() if (earlier := self._earlier(one.folder))}
+        old = {folder: earlier for folder, earlier in old.items() if earlier.record.caller is None}
+        if len({earlier.record.number for earlier in old.values()}) > 1:
+            mark_twins(old)  # format 1 told them apart by their positions
+        own = self._command.own_runs()
+        return next((run for run in own if not run.edited), own[0] if own else None)
+
+    def _find_asked(self) -> RunFolder | None:
+        """Return the run that `--resume` gives to this launch, if any."""
+        job = self._context.options.get("resume")
+        if job is None:
+            return None
+        if job:
+            return self._find_named(job)
+        last = self._last or self._find_only_similar()
+        if last is None or last.state == JobState.SUCCEEDED or (last.match and last.match.has_twin):
+            return None
+        return last.folder
+
+    def _find_only_similar(self) -> PastRun | None:
+        """Return the run with other variables, unless several have these arguments, as the members of a sweep do."""
+        seen = [self._command.see(folder) for folder in self._family]
+        similar = [run for run in seen if run.match and not run.match.other_arguments]
+        return similar[0] if len(similar) == 1 and similar[0].job not in self._command.used else None
+
+    def _find_named(self, job: str) -> RunFolder | None:
+        """A run that the user names goes to the launch that it fits better than any other run does."""
+
+        def misfit(folder: RunFolder) -> tuple[float, bool, bool]:
+            run = self._command.see(folder)
+            earlier = self._earlier(folder)
+            is_elsewhere = earlier is None or earlier.record.number != self._number
+            return run.match.distance if run.match else math.inf, bool(run.edited), is_elsewhere
+
+        free = {str(folder.job): folder for folder in self._family if folder.job not in self._command.used}
+        if job not in free or misfit(free[job]) > min(map(misfit, free.values())):
+            return None
+        is_finished = self._command.see(free[job]).state == JobState.SUCCEEDED and "step" not in self._context.options
+        return None if is_finished or self._command_folder.note("resumed") else free[job]
+
+    def _place(self, spec: JobSpec, position: int) -> JobSpec:
+        """Return the job under its earlier name, with a place of its own in a `checkpoint.dir` that launches share."""
+        last = self._last
+        own = self._asked or (last.folder if last and last.match and not last.match.has_twin else None)
+        if own is None and self._command.named and self._family:
+            own = self._family[0]
+        if own is not None:
+            spec = msgspec.structs.replace(spec, name=read_spec(own)["name"])
+        shared = spec.checkpoint.dir.rstrip("/")
+        if not (spec.checkpoint.dir.startswith("/") or "://" in shared):
+            return spec
+        place = read_spec(own)["checkpoint"]["dir"] if own else ""
+        if place.rpartition("/")[0] != shared:
+            taken = {read_spec(folder)["checkpoint"]["dir"] for folder in self._family}
+            places = (f"{shared}/{self._numbered(number)}" for number in count(position))
+            place = next(
+                one for one in places if one not in taken and one not in self._command_folder.note("dirs", one)
+            )
+        return msgspec.structs.replace(spec, checkpoint=msgspec.structs.replace(spec.checkpoint, dir=place))
+
+    def command(self) -> Command:
+        """Return the command that chooses this launch's run."""
+        command = replace(self._command, spec=self.spec)
+        if self._asked is None:
+            return command
+        options = self._context.options
+        step = int(options["step"]) if "step" in options else None
+        return replace(command, resume=self._asked.job, step=step, skip_batches=options.get("skip-batches"))
+
+    # Passing over
 
     def pass_over(self) -> bool:
         """On the first node, decide whether an earlier run's results stand for this launch, and say so."""
-        last = self._last
-        if last is None or last.state != JobState.SUCCEEDED or not self._continues(last):
+        run = self._last
+        if run is None or run.state != JobState.SUCCEEDED or self._asked is not None:
             return False
-        if not self._record.has_same_results(last.record):
-            obstacle = "it now names another place"
-        elif self._command_folder.notes("trained"):
-            obstacle = "an earlier launch has run again"
-        else:
-            obstacle = last.obstacle()
-        if obstacle:
-            self._say(f"zrun: {last.folder.job} had finished this launch, but {obstacle}; running it again")
+        last = self._earlier(run.folder)
+        if last is None or not self._continues(last):
+            return False
+        if obstacle := self._find_obstacle(run, last):
+            self._say(f"zrun: {run.job} had finished this launch, but {obstacle}; running it again")
             return False
         last.note_pass()
         self._note_passed(last)
@@ -126,11 +179,28 @@ class CommandPart(RunObserver):
         if slurm is not None and before is not None and slurm.requeued_since(before):
             return True
         options = self._context.options
+        if "step" in options:  # the command may have succeeded since
+            return True
         return "fresh" not in options and last.is_of_unfinished_command(resume_asked="resume" in options)
 
+    def _find_obstacle(self, run: PastRun, last: EarlierLaunch) -> str:
+        record = command_record.read(run.folder.root)
+        changed = self._command.compare(record) if record else None
+        if record is None or changed is None or changed.has_moved:
+            return "it now names another place"
+        if record.has_twin:
+            return "its command made this very launch several times"
+        if self._command_folder.notes("trained"):
+            return "an earlier launch has run again"
+        if edited := run.edited:
+            return f"{edited[0]} was edited"
+        return last.obstacle()
+
     def is_passed_over(self) -> bool:
-        for earlier in self._same:
-            if (passes := earlier.count_passes()) > earlier.record.passes_seen:
+        caller = self._command.invocation.caller
+        for earlier in filter(None, map(self._earlier, self._family)):
+            passes = earlier.count_passes()
+            if passes > earlier.record.passes_seen and earlier.is_below(caller):
                 msgspec.structs.replace(earlier.record, passes_seen=passes).write(earlier.path)
                 self._note_passed(earlier)
                 return True
@@ -140,29 +210,22 @@ class CommandPart(RunObserver):
         self._open(earlier.path)
         self._say(f"zrun: passing over this launch: {earlier.folder.job} has finished it, and its files are there")
 
-    def command(self) -> Command:
-        """Return the command that chooses this launch's run. `--resume` applies only to an unfinished one."""
-        resume = self._context.options.get("resume")
-        asked = RunFolder(Path(self._context.runs, resume)) if resume else None
-        last = self._last or next(iter(self._same), None)
-        is_finished = last is not None and last.state == JobState.SUCCEEDED
-        if asked and not is_finished and read_spec(asked)["name"] == self._spec.name:
-            if not self._command_folder.note("resumed"):
-                return replace(self._command, resume=resume)
-        elif resume == "" and last is not None and not is_finished:
-            return replace(self._command, resume=last.folder.job)
-        other = next(iter(self._others), None)
-        if self.is_first and last is None and other and other.state == JobState.PREEMPTED and not self._command.named:
-            job = other.folder.job
-            self._say(f"zrun: {job} did not finish, but had other arguments; --resume={job} would continue it")
-        return self._command
+    # The record
 
     def uses(self, folder: RunFolder) -> None:
         super().uses(folder)
-        if any(one.folder == folder for one in self._same) and self._command_folder.notes("trained"):
-            self._say("zrun: warning: this launch resumes, although an earlier one has run again; see --fresh")
-        self._record.write(self._record.path(folder, self._node))
-        self._open(self._record.path(folder, self._node))
+        if (earlier := self._earlier(folder)) is not None:
+            if self._command_folder.notes("trained"):
+                self._say("zrun: warning: this launch resumes, although an earlier one has run again; see --fresh")
+            with suppress(OSError):
+                earlier.path.unlink()  # it may be of format 1
+        self._record(folder).write(launch_record.locate(folder, self._node))
+        self._open(launch_record.locate(folder, self._node))
+
+    def _record(self, folder: RunFolder) -> LaunchRecord:
+        changes = launch_command.changed_variables(self._context, self._variables)
+        caller = self._command.invocation.caller.hidden(folder.job)
+        return LaunchRecord(self._number, caller, *launch_environment.to_store(changes, self.spec))
 
     def _open(self, path: Path) -> None:
         with suppress(OSError):
@@ -173,6 +236,13 @@ class CommandPart(RunObserver):
         if code or self.folder is None or not self.is_first:
             return
         saved = [file for file in finished_launches.saved_files(self.folder) if Path(file).exists()]
-        msgspec.structs.replace(self._record, saved=saved).write(self._record.path(self.folder, self._node))
+        record = msgspec.structs.replace(self._record(self.folder), saved=saved)
+        record.write(launch_record.locate(self.folder, self._node))
         if saved:
             self._command_folder.note("trained")
+
+
+def _name_script(script: str, context: CommandContext) -> str:
+    if context.job or "name" in context.options:
+        return f"{context.name}-{'ranks' if script == context.name else script}"
+    return script

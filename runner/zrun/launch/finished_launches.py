@@ -20,7 +20,8 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import parse_location
 from zrun.formats.script_saves import history
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.launch import launch_record, runs
+from zrun.launch import launch_record
+from zrun.launch.identity.values import Identity
 from zrun.launch.launch_record import LaunchRecord
 from zrun.machine.views.decoding import last_attempt
 
@@ -43,6 +44,13 @@ class EarlierLaunch:
         status = launch_record.read_status(self.path)
         return status in (None, Exit.PREEMPTED) or (resume_asked and status != Exit.DONE)
 
+    def is_below(self, caller: Identity) -> bool:
+        """Whether that command has made this launch. A record of format 1 is found only by its own command."""
+        if self.record.caller is None:
+            return True
+        changed = caller.hidden(self.folder.job).compare(self.record.caller)
+        return changed is not None and not changed.words
+
     def obstacle(self) -> str:
         """Return why the results of this finished launch cannot stand for another, or "" if they can."""
         files = self.record.saved if self.record.saved is not None else saved_files(self.folder)
@@ -50,11 +58,18 @@ class EarlierLaunch:
             return "zrun has not seen it save a file"
         if gone := next((file for file in files if not os.path.lexists(file)), None):
             return f"{gone} is gone"
-        if edited := runs.edited_sources(self.folder):
-            return f"{edited[0]} was edited"
+        if replaced := next(self._replaced_checkpoints(), None):
+            return f"{replaced} has been written since"
         nodes = len(last_attempt(read_verdict(self.folder))["nodes"])
         is_shared = len(list(self.folder.root.glob("launch-*.json"))) >= nodes
         return "" if is_shared else "the nodes share no run directory"
+
+    def _replaced_checkpoints(self) -> Iterator[Path]:
+        """The members of a sweep may all save under one name, from which their command copies each result."""
+        for path in history.checkpoints(_written(self.folder)):
+            with suppress(OSError):
+                if path.stat().st_mtime > self.folder.verdict.stat().st_mtime:
+                    yield path
 
     def note_pass(self) -> None:
         with suppress(OSError):
@@ -64,15 +79,21 @@ class EarlierLaunch:
         return len(read_or_empty(self.folder.root / _PASSES).splitlines())
 
 
-def find_earlier(folders: list[RunFolder], record: LaunchRecord, node: str) -> list[EarlierLaunch]:
-    """Return the launches that this command has made in these runs, in their order."""
-    paths = ((folder, record.path(folder, node)) for folder in folders)
-    return [EarlierLaunch(folder, path, found) for folder, path in paths if (found := launch_record.read(path))]
+def find_earlier(folder: RunFolder, node: str, old_command: str) -> EarlierLaunch | None:
+    """Return the launch that has used this run, if this node has a record of it in either format."""
+    for path in (launch_record.locate(folder, node), launch_record.locate(folder, node, old_command)):
+        if (record := launch_record.read(path)) is not None:
+            return EarlierLaunch(folder, path, record)
+    return None
+
+
+def _written(folder: RunFolder) -> history.Files:
+    return history.replay(Ledger(folder.node(""), 0, 0).read())
 
 
 def saved_files(folder: RunFolder) -> list[str]:
     """List what the ranks have saved: the script's own checkpoints, a framework's output, and a Session's last save."""
-    files = {str(path) for path in history.replay(Ledger(folder.node(""), 0, 0).read())}
+    files = {str(path) for path in _written(folder)}
     recorded = sources.read(sources.locate(folder.root, 0))
     for output in (Path(file) for file, digest in recorded.items() if digest == sources.OUTPUT):
         files.add(str(output))

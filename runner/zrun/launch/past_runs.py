@@ -66,7 +66,11 @@ class StoredRun:
         return ""
 
     @property
-    def changes(self) -> list[str]:
+    def edited(self) -> list[str]:
+        return []
+
+    @property
+    def deleted(self) -> list[str]:
         return []
 
 

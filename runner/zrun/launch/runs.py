@@ -36,6 +36,11 @@ _STORE_WAIT_S: Final = 120.0
 
 def find_runs(runs: Path, name: str) -> list[RunFolder]:
     """List the runs with this name, most recently launched first. Raises UsageError if `runs` is unreadable."""
+    return find_runs_where(runs, name.__eq__)
+
+
+def find_runs_where(runs: Path, is_wanted: Callable[[str], bool]) -> list[RunFolder]:
+    """Like `find_runs`, for any name that `is_wanted` accepts."""
     found: list[tuple[int, RunFolder]] = []
     try:
         entries = list(runs.iterdir()) if runs.is_dir() else []
@@ -44,7 +49,7 @@ def find_runs(runs: Path, name: str) -> list[RunFolder]:
         raise UsageError(why, "choose another directory with `zrun launch --run-dir FOLDER`") from error
     for entry in entries:
         folder = RunFolder(entry)
-        if read_spec(folder)["name"] == name:
+        if (name := read_spec(folder)["name"]) and is_wanted(name):
             found.append((folder.spec_json.stat().st_mtime_ns, folder))
     return [folder for _, folder in sorted(found, key=lambda f: f[0], reverse=True)]
 

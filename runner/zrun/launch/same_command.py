@@ -8,10 +8,12 @@ ones fails the run before it restores anything. The command is then repeated, an
 
 import fcntl
 import os
+import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +24,7 @@ from zrun.client.stored import read_spec
 from zrun.core import env, sources
 from zrun.core.errors import UsageError
 from zrun.core.host.private_files import read_plain, write_text
+from zrun.core.host.procfs import read_or_empty
 from zrun.core.host.shared_files import make_shared_folder
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
@@ -30,6 +33,9 @@ from zrun.formats.checkpoint import manifest
 from zrun.launch import command_record, runs
 from zrun.launch.choice import LaunchRequest, Match, PastRun, RunChoice, Source, choose_run, runs_of_task
 from zrun.launch.command_record import CommandRecord
+from zrun.launch.identity import old_records
+from zrun.launch.identity.invocation import Invocation, settings_of
+from zrun.launch.identity.values import Differences, digest
 from zrun.launch.past_runs import StoredRun
 from zrun.launch.supervisor import backend, slurm_job
 from zrun.launch.supervisor.slurm_job import SlurmJob
@@ -40,16 +46,16 @@ _IN_USE: Final = "command.lock"
 _POLL_S: Final = 0.25
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Command:
     """A command about to be launched.
 
     Attributes:
         named: `--name` was given, which identifies the run whatever the arguments.
         resume: The id given with `--resume`; empty without one, and None without the option.
+        step: The checkpoint to go back to, if any.
+        skip_batches: The range of steps whose batches are then left out.
         port: Where this command's coordinator will await other nodes, or 0.
-        key: Stands for the script and its arguments, if they differ each time. See launch/launch_record.py.
-        changing_variables: Variables that differ each time, and do not count.
         say: Tells the user what the command is waiting for.
 
     """
@@ -60,10 +66,18 @@ class Command:
     named: bool = False
     fresh: bool = False
     resume: str | None = None
+    step: int | None = None
+    skip_batches: str | None = None
     port: int = 0
-    key: str = ""
-    changing_variables: tuple[str, ...] = ()
     say: Callable[[str], None] = lambda _: None
+
+    @cached_property
+    def invocation(self) -> Invocation:
+        """What identifies the command. It is read once, because its job may change the files that it names."""
+        return self._describe()
+
+    def _describe(self) -> Invocation:
+        return Invocation.of(self.spec, env.snapshot(), time.time())
 
     def choose(self) -> RunChoice:
         """Raises UsageError if `--resume` cannot be honoured, or if the named run is live."""
@@ -71,28 +85,34 @@ class Command:
         is_gone = self.resume and all(run.job != self.resume for run in earlier)
         if is_gone and (adopted := self._adopt(self.resume or "")):
             return adopted
-        source = Source.NAMED_COMMAND if self.named else Source.COMMAND
-        request = LaunchRequest(
-            self.spec.name, str(self.runs_dir), source, self.fresh, self.resume, self.spec.observe, self.slurm
-        )
-        choice = choose_run(request, earlier)
+        choice = choose_run(self._request(), earlier)
         if choice.folder is not None or self.fresh or self.spec.observe:
             return choice
         return self._adopt() or choice
 
+    def _request(self) -> LaunchRequest:
+        return LaunchRequest(
+            self.spec.name,
+            str(self.runs_dir),
+            Source.NAMED_COMMAND if self.named else Source.COMMAND,
+            self.fresh,
+            self.resume,
+            self.spec.observe,
+            self.slurm,
+            goes_back=self.step is not None,
+        )
+
     def was_refused(self) -> bool:
         """Whether the run that this command has continued has turned out to be another training."""
-        return any(run.refusal for run in self._own_runs()[:1])
+        return any(run.refusal for run in self.own_runs()[:1])
 
     def record(self, folder: RunFolder, *, unasked: bool = False) -> None:
         """Record this command for the run that it launches, and in its checkpoint directory."""
         if unasked:
             write_text(folder.unasked, "")
-        twins = [run.folder for run in self._own_runs() if run.folder != folder and _is_live(run.folder, self)]
-        for twin in twins:
-            if (other := command_record.read(twin.root)) is not None:
-                msgspec.structs.replace(other, has_twin=True).write(twin.root)
-        record = msgspec.structs.replace(CommandRecord.of(folder, *self.identity()), has_twin=bool(twins))
+        twins = [twin for twin in self._twins() if twin != folder]
+        mark_twins(twins)
+        record = CommandRecord.of(folder, self.invocation.identity, has_twin=bool(twins))
         record.write(folder.root)
         if (directory := self._checkpoint_dir()) is not None:
             with suppress(OSError):  # the ranks report a directory that they cannot write
@@ -107,20 +127,33 @@ class Command:
 
     def has_launched(self, folder: RunFolder) -> bool:
         """Whether this very command, with the same variables, has launched the run last."""
-        match = _CommandRun(folder, self).match
+        match = self.see(folder).match
         return match is not None and match.is_exact
 
-    def identity(self) -> tuple[JobSpec, dict[str, str]]:
-        """Return the job and the variables by which the command is recognized."""
-        variables = {name: value for name, value in env.snapshot().items() if name not in self.changing_variables}
-        return msgspec.structs.replace(self.spec, run=[self.key]) if self.key else self.spec, variables
+    def see(self, folder: RunFolder) -> "CommandRun":
+        return CommandRun(folder, self)
+
+    def compare(self, record: CommandRecord) -> Differences | None:
+        """Return how this command differs from the recorded one, or None if they have too little in common."""
+        if record.identity is None:
+            return self._compare_old(record)
+        return self.invocation.identity.hidden(record.folder.job).compare(record.identity)
+
+    def _compare_old(self, record: CommandRecord) -> Differences | None:
+        if record.command != digest([self.spec.run, *settings_of(self.spec, env.snapshot())]):
+            return None
+        now = self.invocation.identity.variables
+        return Differences(variables=old_records.changed_variables(record.variables, record.folder.job, now, ()))
+
+    def own_runs(self) -> list[PastRun]:
+        """Return the runs that this very command has launched, newest first."""
+        return [run for run in runs_of_task(self.slurm, self._runs()) if run.match and run.match.is_exact]
 
     def _runs(self) -> list[PastRun]:
-        return [_CommandRun(folder, self) for folder in runs.find_runs(self.runs_dir, self.spec.name)]
+        return [self.see(folder) for folder in runs.find_runs(self.runs_dir, self.spec.name)]
 
-    def _own_runs(self) -> list[PastRun]:
-        """Newest first."""
-        return [run for run in runs_of_task(self.slurm, self._runs()) if self.has_launched(run.folder)]
+    def _twins(self) -> list[RunFolder]:
+        return [run.folder for run in self.own_runs() if _is_live(run.folder, self)]
 
     def _checkpoint_dir(self) -> Path | None:
         """Return `checkpoint.dir` if it is a directory outside the run's."""
@@ -138,8 +171,8 @@ class Command:
         if not job:
             if record is None or record.folder.spec_json.exists():
                 return None
-            changed = record.differences(*self.identity())
-            if not self.named and (changed is None or (changed and self.resume is None)):
+            changed = self.compare(record)
+            if not self.named and (changed is None or changed.words or (changed.variables and self.resume is None)):
                 return None
             job = record.folder.job
         try:
@@ -155,19 +188,37 @@ class Command:
         return RunChoice(folder, text, earlier_attempts=attempts)
 
 
+def mark_twins(folders: Iterable[RunFolder]) -> None:
+    for folder in folders:
+        if (record := command_record.read(folder.root)) is not None:
+            msgspec.structs.replace(record, has_twin=True).write(folder.root)
+
+
 @dataclass(frozen=True)
-class _CommandRun(StoredRun):
+class CommandRun(StoredRun):
     """An earlier run, as a command sees it."""
 
     command: Command
 
-    @property
+    @cached_property
     def match(self) -> Match | None:
         if (record := command_record.read(self.folder.root)) is None:
             has_same_arguments = read_spec(self.folder)["run"] == self.command.spec.run
             return Match(is_recorded=False) if has_same_arguments else None
-        changed = record.differences(*self.command.identity())
-        return None if changed is None else Match(tuple(changed), has_twin=record.has_twin)
+        if (changed := self.command.compare(record)) is None:
+            return None
+        return Match(changed.variables, len(changed.words), self._is_incidental(changed), has_twin=record.has_twin)
+
+    def _is_incidental(self, changed: Differences) -> bool:
+        """Whether only today's date differs, and variables that neither the job's code nor its settings mention."""
+        slurm = self.command.slurm
+        if slurm is None or not slurm.restarts or not self.command.invocation.dated.issuperset(changed.words):
+            return False
+        if not changed.variables:
+            return True
+        mention = re.compile(rf"\b({'|'.join(map(re.escape, changed.variables))})\b")
+        files = sources.read(sources.locate(self.folder.root, 0))
+        return not any(mention.search(read_or_empty(Path(file))) for file in files)
 
     @property
     def is_live(self) -> bool:
@@ -187,12 +238,17 @@ class _CommandRun(StoredRun):
         return ""
 
     @property
-    def changes(self) -> list[str]:
+    def edited(self) -> list[str]:
+        if "code" in self.command.spec.allow_changed:
+            return []
+        compared = self.command.invocation.written_files(Path(self.command.spec.workdir))
+        return [file for file in runs.edited_sources(self.folder) if Path(file) not in compared]
+
+    @property
+    def deleted(self) -> list[str]:
         recorded = sources.read(sources.locate(self.folder.root, 0))
-        edited = [] if "code" in self.command.spec.allow_changed else runs.edited_sources(self.folder)
-        outputs = [Path(file) for file, digest in recorded.items() if digest == sources.OUTPUT]
-        gone = [one for one in outputs if _was_deleted(one, self.command.runs_dir.absolute())]
-        return [*(f"{file} was edited" for file in edited), *(f"{one} was deleted" for one in gone)]
+        outputs = [file for file, kind in recorded.items() if kind == sources.OUTPUT]
+        return [output for output in outputs if _was_deleted(Path(output), self.command.runs_dir.absolute())]
 
 
 def _is_live(folder: RunFolder, command: Command) -> bool:

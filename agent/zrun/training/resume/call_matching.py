@@ -9,12 +9,16 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from zrun.core.strings import moments
 from zrun.formats.script_saves.ledger import Entry
 from zrun.training.resume.settings import SHAPES
 
 _KEYS: Final = (("directory", "site"), ("directory",), ("timeless", "site"), ("site",), ())
 """From the most specific to the least."""
 _COUNTER: Final = re.compile(r"\d+")
+_VERSION_BEFORE_TIME: Final = re.compile(rf"/v\d+-(?={moments.MASK})")
+"""A tool such as ms-swift numbers the folders that it names after the time."""
+_DAY_S: Final = 86400.0
 _TIME: Final = re.compile(r"\d{6,}|\d{2,4}[-_:.]\d\d[-_:.]\d\d")
 
 
@@ -134,6 +138,15 @@ def _trial_of_search(call: Call, earlier: Sequence[Training], taken: Collection[
     if is_in_order and trials[position] in equal and not may_have_skipped:
         return trials[position]
     return trials[-1] if equal == trials[-1:] else None
+
+
+def is_same_folder(call: Call, before: Call, now: float) -> bool:
+    """Whether the two output folders differ at most in the time of their attempts. `now` is the Unix time."""
+    this = moments.mask_dates(call.directory, now - _DAY_S, now)
+    that = moments.mask_dates(before.directory, 0.0, now)
+    return call.directory == before.directory or _VERSION_BEFORE_TIME.sub("/", this) == _VERSION_BEFORE_TIME.sub(
+        "/", that
+    )
 
 
 def replaced(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> Training | None:

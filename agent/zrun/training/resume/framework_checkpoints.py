@@ -17,7 +17,7 @@ from dataclasses import asdict, replace
 from itertools import islice
 from pathlib import Path
 from types import FrameType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, NoReturn
 from weakref import WeakKeyDictionary
 
 import torch
@@ -182,6 +182,8 @@ class FrameworkCheckpoints:
         training, possible = call_matching.match(call, earlier, taken)
         if (before := training or call_matching.replaced(call, earlier, taken)) is not None and not before.finished:
             self._settings = before.settings
+            if self._unasked and not call_matching.is_same_folder(call, before.call, time.time()):
+                self._refuse(self._unasked, f"the output folder was {before.call.directory}, not {call.directory}")
         text = "new settings apply to the rest of a resumed training, but have no effect on its optimizer or weights"
         self._compare(call.settings, text if training else "")
         if training is not None:
@@ -202,18 +204,22 @@ class FrameworkCheckpoints:
         sources.writes_to(Path(call.directory))
 
     def _compare(self, now: Mapping[str, str], warning: str) -> None:
-        """A difference ends a run that continues unasked. The ranks are killed, so no handler saves untrained state."""
+        """A difference ends a run that continues unasked."""
         if not (edits := settings.differences(self._settings, now)):
             return
         if self._unasked:
-            write_text(self._unasked, edits)
-            what = f"this is another training than the one that was interrupted: {edits}"
-            hint = "The same command now starts a new run. To continue the old one, add --resume."
-            self._rank.report_risk(ANOTHER_TRAINING, what, hint)
-            time.sleep(_KILLED_WITHIN_S)
-            raise ResumeRiskError(what, hint)  # no coordinator has answered
+            self._refuse(self._unasked, edits)
         if warning:
             self._rank.warn(f"{warning}: {edits}")
+
+    def _refuse(self, mark: Path, edits: str) -> NoReturn:
+        """Fail the run, so that its command starts a new one. The ranks are killed, so none saves untrained state."""
+        write_text(mark, edits)
+        what = f"this is another training than the one that was interrupted: {edits}"
+        hint = "The same command now starts a new run. To continue the old one, add --resume."
+        self._rank.report_risk(ANOTHER_TRAINING, what, hint)
+        time.sleep(_KILLED_WITHIN_S)
+        raise ResumeRiskError(what, hint)  # no coordinator has answered
 
     def optimizers_built(self, built: Mapping[str, str], *, restored: bool) -> None:
         """Record the optimizers' settings, and compare them with the earlier ones if those are to be `restored`."""

@@ -147,7 +147,7 @@ def leave_resume_to_launches(command: Command) -> Command:
         is_for_launch = not any(has_stepped(folder) or command.has_launched(folder) for folder in earlier)
     else:
         return command
-    return replace(command, resume=None) if is_for_launch else command
+    return replace(command, resume=None, step=None, skip_batches=None) if is_for_launch else command
 
 
 def finish_host(folder: RunFolder | None, code: int) -> int:

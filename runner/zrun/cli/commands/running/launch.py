@@ -41,6 +41,7 @@ from zrun.launch.choice import LaunchRequest, RunChoice, choose_run
 from zrun.launch.node_access import JoinWatch
 from zrun.launch.observer import RunObserver, has_only_launched, has_unfinished_launch
 from zrun.launch.past_runs import ClusterRun, choose_for_job_file
+from zrun.launch.rollback import rollback_options
 from zrun.launch.stop_requests import to_numbers
 from zrun.launch.streams.layout import Layout
 from zrun.launch.supervisor import slurm_job
@@ -244,10 +245,11 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             variables=reveal_variables(env.select(spec.secrets) | spec.env),
             advise=command.resume_advice if command else None,
         )
+        rollback = _check_rollback(command, choice)
         folder = choice.folder or runs.make_folder(wanted.runs, spec.name)
         if choice.folder is not None:
             spec = same_command.continue_attempts(keep_seeding(spec, read_json(folder.spec_json)), folder, choice)
-            prepare_resume(folder, spec_to_dict(spec), fenced="Slurm" if choice.requeued else "")
+            prepare_resume(folder, spec_to_dict(spec), rollback, fenced="Slurm" if choice.requeued else "")
         runs.write_job(folder, spec_to_dict(spec), to_yaml(spec), slurm)
         if wanted.token:
             atomic_files.write_bytes(folder.token, f"{wanted.token}\n".encode(), mode=0o600)
@@ -302,6 +304,13 @@ def _unless_foreign(choice: RunChoice, *, is_asked: bool) -> RunChoice:
     return RunChoice(None, f"warning: {choice.folder.job} is not resumed, because {why}; starting a new run")
 
 
+def _check_rollback(command: same_command.Command | None, choice: RunChoice) -> dict[str, Any]:
+    if command is None or choice.folder is None:
+        return {}
+    target = Target(choice.folder.job, command.spec.name, choice.folder)
+    return rollback_options(target, command.step, command.skip_batches)
+
+
 def _describe_start(spec: JobSpec, wanted: LaunchOptions, choice: RunChoice) -> str:
     """Say what the launch does. A job that may only hold a command leaves it to the launches to say if they resume."""
     if choice.folder is not None:
@@ -316,7 +325,7 @@ def _gives_way(command: same_command.Command, choice: RunChoice, folder: RunFold
     return has_only_launched(folder) or (choice.unasked and command.was_refused())
 
 
-def prepare_resume(folder: RunFolder, spec: dict[str, Any], *, fenced: str = "") -> None:
+def prepare_resume(folder: RunFolder, spec: dict[str, Any], rollback: dict[str, Any], *, fenced: str = "") -> None:
     """Prepare to resume a run. Raises UsageError if its previous supervisor does not exit.
 
     `fenced` names the system that killed all of the job's processes, including those on nodes that may never respond
@@ -328,7 +337,7 @@ def prepare_resume(folder: RunFolder, spec: dict[str, Any], *, fenced: str = "")
     changed = spec != read_json(folder.spec_json)
     interrupted = read_state(folder) not in FINAL
     options = {"spec": changed and spec, "fenced": fenced, "relaunched": interrupted}
-    request_resume(folder, {name: value for name, value in options.items() if value})
+    request_resume(folder, {name: value for name, value in options.items() if value} | rollback)
 
 
 def make_starter(folder: RunFolder, begun: Callable[[], None]) -> "Callable[[], subprocess.Popen[bytes]]":

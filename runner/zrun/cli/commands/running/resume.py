@@ -3,7 +3,7 @@
 import shlex
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
 
@@ -20,20 +20,23 @@ from zrun.client.stored import StoredSpec, check_own, read_state
 from zrun.core import env
 from zrun.core.errors import NotFoundError, UsageError, ZrunError
 from zrun.core.host import atomic_files
+from zrun.core.resume_advice import TYPED, repeat_command, spell_out
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.core.storage.path import parse_location
+from zrun.core.strings.formatting import format_list
 from zrun.formats.checkpoint.manifest import scan
-from zrun.launch import command_record, runs
+from zrun.launch import command_record, launch_environment, runs
 from zrun.launch.choice import describe_resume
+from zrun.launch.launch_environment import NotRepeatableError
 from zrun.launch.rollback import rollback_options
 from zrun.launch.stop_requests import to_numbers
 from zrun.launch.supervisor.backend import write as write_backend
-from zrun.launch.supervisor.main import resume_path
-from zrun.launch.supervisor.start import request_resume
 from zrun.machine.views.decoding import decode, decode_status
-from zrun.spec.job import spec_from_dict
+from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.spec.syntax.env_file import read_env_files
+
+_MOST_NAMED: Final = 5
 
 
 @job_command
@@ -65,7 +68,9 @@ def resume(
             wanted = {*decode_status(client.status(target.job))["secrets_missing"], *_secrets_in(target)}
             client.send_command(target.job, "resume", {"options": options, "secrets": env.select(sorted(wanted))})
         return Viewer(target, owner=False, as_json=as_json, detach=detach, continued=True).run()
-    return _resume_embedded(target, allow_changed, rollback, detach=detach, as_json=as_json)
+    given = [*(("step", step), ("skip-batches", skip_batches)), *(("allow-changed", key) for key in allow_changed)]
+    repeating = "".join(f" --{name} {shlex.quote(str(value))}" for name, value in given if value is not None)
+    return _resume_embedded(target, allow_changed, rollback, repeating, detach=detach, as_json=as_json)
 
 
 def _secrets_in(target: Target) -> list[str]:
@@ -93,8 +98,34 @@ def _more_steps_hint(folder: RunFolder, spec: StoredSpec) -> str:
     return f"{hint}; to train further, have the script load its own last checkpoint"
 
 
+def _restore_environment(folder: RunFolder, spec: JobSpec, repeating: str) -> None:
+    """Give a launch what its command had prepared, and name the variables in which this shell differs.
+
+    Raises UsageError with the command to repeat, which gets the options `repeating`.
+    """
+    if spec.torchrun is not None and spec.torchrun.taken_over:
+        try:
+            restored = launch_environment.restore(folder, spec)
+        except NotRepeatableError as error:
+            hint = repeat_command(folder.job, spec.nodes_max, repeating)
+            typed = spec.torchrun.options.get(TYPED)
+            why = f"{folder.job} is a launch of a command, and cannot be resumed alone: {error}"
+            raise UsageError(why, spell_out(hint, typed) if typed else hint) from None
+        if restored:
+            console.say(f"zrun: the ranks get what their command had set: {format_list(restored, _MOST_NAMED)}")
+    if changed := command_record.changed_variables(folder, spec):
+        names = format_list(changed, _MOST_NAMED)
+        console.say(f"zrun: warning: {folder.job} was started with other values of {names}; it now gets this shell's")
+
+
 def _resume_embedded(
-    target: Target, allow_changed: tuple[str, ...], rollback: dict[str, Any], *, detach: bool, as_json: bool
+    target: Target,
+    allow_changed: tuple[str, ...],
+    rollback: dict[str, Any],
+    repeating: str,
+    *,
+    detach: bool,
+    as_json: bool,
 ) -> int:
     folder = target.folder
     spec = _read_spec(target, allow_changed)
@@ -113,11 +144,10 @@ def _resume_embedded(
         )
     backend = restore_backend(folder)
     runs.check_secrets(spec_from_dict(spec).secret_names)
+    _restore_environment(folder, spec_from_dict(spec), repeating)
     inherited.print_warnings(spec)
-    prepare_resume(folder, spec, fenced="Slurm" if runs.was_killed_by_slurm(folder) else "")
+    prepare_resume(folder, spec, rollback, fenced="Slurm" if runs.was_killed_by_slurm(folder) else "")
     runs.move_to_slurm_job(folder)
-    if rollback:
-        request_resume(folder, read_json(resume_path(folder)) | rollback)
     write_backend(folder, backend)
     atomic_files.write_json(folder.spec_json, spec)  # always rewritten: its mtime determines the newest run
     registry.register(target.job, target.name, folder.root)

@@ -20,7 +20,7 @@ from zrun.launch.same_command import Command
 from zrun.launch.supervisor import slurm_job
 from zrun.spec.launchers import torchrun
 from zrun.spec.launchers.translation import Translation
-from zrun.spec.syntax.problem import Wrong
+from zrun.spec.syntax.problem import Wrong, quoted
 from zrun.spec.write import to_yaml
 
 
@@ -47,6 +47,8 @@ def run(ctx: click.Context) -> int:
     In addition to torchrun's options:
       --fresh         Start a new run, even if this command's last run was preempted or interrupted.
       --resume[=JOB]  Also resume a run that was stopped or has failed, or one with other arguments.
+      --step N        With --resume=JOB: go back to the checkpoint of this step, as `zrun resume --step` does.
+      --skip-batches FIRST-LAST  With --step: leave out the batches that these steps used.
       --allow-changed KEY  Resume even though KEY differs from the checkpoint; repeatable.
       --restart-args WORDS  Give the script these arguments when it restarts; may contain {checkpoint}, {dir}, {step}.
       --name NAME     Name the job. Its runs are then recognized by this name instead of by the command.
@@ -95,6 +97,7 @@ def read_request(
 def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str]], program: list[str]) -> int:
     if "fresh" in options and "resume" in options:
         raise Wrong("--fresh contradicts --resume", "keep one of the two")
+    step = _read_step(options)
     if form is Form.COMMAND and "dry-run" not in options:
         descriptors.offer(program)
     request = read_request(form, options, pairs, program)
@@ -106,8 +109,17 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
     spec = msgspec.structs.replace(request.spec, allow_changed=allowed)
     if form is Form.LAUNCHER:
         return in_front.run_launcher(spec, runs_dir)
-    resume = options.get("resume")
-    same = Command(runs_dir, spec, slurm_job.from_env(), "name" in options, "fresh" in options, resume, say=console.say)
+    same = Command(
+        runs_dir,
+        spec,
+        slurm_job.from_env(),
+        named="name" in options,
+        fresh="fresh" in options,
+        resume=options.get("resume"),
+        step=step,
+        skip_batches=options.get("skip-batches"),
+        say=console.say,
+    )
     observer = RunObserver()
     with torchrun_form.claim_node(request) as node:
         code = torchrun_form.start(replace(request, spec=spec), in_front.leave_resume_to_launches(same), node, observer)
@@ -115,3 +127,16 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
     if form is Form.COMMAND and code == status == Exit.INTERRUPTED:
         in_front.die_of_interrupt()
     return status
+
+
+def _read_step(options: dict[str, str]) -> int | None:
+    """Raises Wrong."""
+    if "step" not in options:
+        if "skip-batches" in options:
+            raise Wrong("--skip-batches needs --step", "name the checkpoint from before those batches")
+        return None
+    if not options.get("resume"):
+        raise Wrong("--step needs --resume=JOB", "`zrun ls` lists the runs")
+    if not (options["step"].isascii() and options["step"].isdecimal()):
+        raise Wrong(f"--step is {quoted(options['step'])}", "give the number of a checkpoint's step")
+    return int(options["step"])

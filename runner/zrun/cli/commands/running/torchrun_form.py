@@ -43,16 +43,18 @@ from zrun.spec.secret_values import hide_secrets
 from zrun.spec.syntax.problem import Wrong
 
 _OWN_FLAGS: Final = ("fresh", "observe", "capture-loop", "rank-prefix", "dry-run", "help")
+_OWN_OPTIONS: Final = ("name", "set", "run-dir", "allow-changed", "restart-args")
+_RESUMING: Final = ("resume", "step", "skip-batches")
 PARSER: Final = replace(
     torchrun.PARSER,
     launcher="zrun",
-    names=(*torchrun.PARSER.names, *_OWN_FLAGS, "name", "set", "run-dir", "resume", "allow-changed", "restart-args"),
+    names=(*torchrun.PARSER.names, *_OWN_FLAGS, *_OWN_OPTIONS, *_RESUMING),
     flags=(*torchrun.PARSER.flags, *_OWN_FLAGS),
     short={**torchrun.PARSER.short, "-h": "help"},
     optional=("resume",),
     advice=other_options.ADVICE,
 )
-_PASSED_ON: Final = ("fresh", "resume", "name", "rank-prefix", TYPED)
+_PASSED_ON: Final = ("fresh", *_RESUMING, "name", "rank-prefix", TYPED)
 _LONGEST_TYPED: Final = 2000
 _TASK_WAIT_S: Final = 10
 """The default of `placement.wait` under srun, which never starts a dead task again."""
@@ -131,7 +133,7 @@ def describe_typed(pairs: list[tuple[str, str]], program: list[str], *, says_run
     for name, value in pairs:
         if name in PARSER.flags and name != "fresh":
             words.append(f"--{name}")
-        elif name not in {"fresh", "resume"}:
+        elif name not in {"fresh", *_RESUMING}:
             words += [f"--{name}={value}"] if value.startswith("-") else [f"--{name}", value]
     words += program
     sets_variable = any(name == "set" and value.startswith("env") for name, value in pairs)

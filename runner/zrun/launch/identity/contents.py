@@ -1,0 +1,57 @@
+"""Digests of the files and folders that are identified by their content. All functions raise OSError."""
+
+import hashlib
+import os
+import stat
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+from zrun.core.host import procfs
+from zrun.launch.identity.values import digest
+
+_LARGEST_TEXT: Final = 1 << 20
+_BLOCK: Final = 1 << 18
+_MOST_BLOCKS: Final = 256
+"""Of a larger file, this many blocks are read, evenly spread. It may be a model of many gigabytes."""
+_MOST_FILES: Final = 200
+"""A folder may hold a staged data set."""
+
+
+def of_file(path: Path, without_ports: Callable[[str], str]) -> str:
+    with path.open("rb") as file:
+        size = os.fstat(file.fileno()).st_size
+        if size <= _LARGEST_TEXT:
+            return digest(without_ports(file.read().decode("latin-1")))
+        hashed = hashlib.sha256()
+        for start in range(0, size, max(_BLOCK, size // _MOST_BLOCKS)):
+            hashed.update(os.pread(file.fileno(), _BLOCK, start))
+    return digest([size, hashed.hexdigest()])
+
+
+def of_folder(path: Path, without_ports: Callable[[str], str]) -> str:
+    """Digest the names and sizes of the first files, and the contents of the small ones."""
+    described: list[tuple[str, int | str]] = []
+    for file in islice(_files_below(path), _MOST_FILES):
+        size = file.stat().st_size
+        described.append((str(file.relative_to(path)), size if size > _BLOCK else of_file(file, without_ports)))
+    return digest(described)
+
+
+def _files_below(top: Path) -> Iterator[Path]:
+    for parent, folders, names in os.walk(top):
+        folders.sort()
+        yield from filter(Path.is_file, (Path(parent, name) for name in sorted(names)))
+
+
+def is_being_written(path: Path) -> bool:
+    """Whether a process on this machine has the file open for writing only, as `tee` has a log."""
+    target = os.path.realpath(path)
+    for process in procfs.list_or_empty(procfs.PROC):
+        for link in procfs.list_or_empty(process / "fd") if process.name.isdecimal() else ():
+            with suppress(OSError):  # it has been closed meanwhile
+                if str(link.readlink()) == target and not link.lstat().st_mode & stat.S_IRUSR:
+                    return True
+    return False

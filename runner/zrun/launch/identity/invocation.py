@@ -1,0 +1,92 @@
+"""Describes the command, or the launch, that is about to run."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from zrun.core.strings.secret_references import hide_variables
+from zrun.launch.identity.reading import Reader
+from zrun.launch.identity.values import Identity, Value, digest
+from zrun.launch.identity.variables import counting
+from zrun.spec.job import JobSpec
+from zrun.spec.secret_values import select_secrets
+
+_ARRAY_TASK: Final = ("SLURM_ARRAY_TASK_ID", "PBS_ARRAY_INDEX", "PBS_ARRAYID", "SGE_TASK_ID", "LSB_JOBINDEX")
+_COPY: Final = ("SLURM_PROCID", "JOB_COMPLETION_INDEX", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
+"""These number the nodes of a job with several, and otherwise the copies of a command."""
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """The command above a launch.
+
+    Attributes:
+        words: What identifies it.
+        workdir: The directory in which it was given.
+        added: The variables that it has set or changed for the launch.
+
+    """
+
+    words: Sequence[str]
+    workdir: Path
+    added: frozenset[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Invocation:
+    """A command or a launch, as it was when it began. The files that it names may change afterwards.
+
+    Attributes:
+        identity: With its texts in the clear. The words of a launch follow those of its caller.
+        caller: The caller's part of it, by which further nodes find the launches of their command.
+        dated: The positions of the words that hold today's date.
+
+    """
+
+    identity: Identity
+    caller: Identity
+    dated: frozenset[int]
+
+    @classmethod
+    def of(cls, spec: JobSpec, given: Mapping[str, str], began: float, caller: Caller | None = None) -> "Invocation":
+        """Describe the job that runs with these variables. Its command was given at `began`."""
+        reader = Reader(Path(spec.workdir), given, began)
+        above: list[Value] = []
+        if caller is not None:
+            above = Reader(caller.workdir, given, began).words(caller.words, by_command=False)
+        words = [*above, *reader.words(spec.run, by_command=caller is not None)]
+        secrets = select_secrets(spec, given)
+        variables = {
+            ascii(name)[1:-1]: reader.value(text, name, by_command=caller is not None and name in caller.added)
+            for name, text in hide_variables(counting(given), secrets).items()
+            if name not in spec.secret_names
+        }
+        place = None if caller is None else [str(caller.workdir), len(above)]
+        return cls(
+            Identity(digest([place, *settings_of(spec, given)]), words, variables),
+            Identity(digest([place, which_copy(spec, given)]), above),
+            frozenset(position for position, word in enumerate(words) if reader.has_date(word.text)),
+        )
+
+    @property
+    def own_words(self) -> list[Value]:
+        return self.identity.words[len(self.caller.words) :]
+
+    def written_files(self, workdir: Path) -> set[Path]:
+        """Return the files that the command has written, and whose contents are part of the identity."""
+        values = (*self.identity.words, *self.identity.variables.values())
+        return {workdir / value.text.rpartition("=")[2] for value in values if value.is_written}
+
+
+def settings_of(spec: JobSpec, variables: Mapping[str, str]) -> list[object]:
+    """Return what must be exactly equal for two commands to be the same. Old records depend on its order."""
+    size = [spec.nodes_min, spec.nodes_max, spec.nproc_per_node]
+    saved = [spec.checkpoint.dir, spec.checkpoint.resume]
+    return [spec.workdir, spec.env, spec.seed, size, saved, *which_copy(spec, variables)]
+
+
+def which_copy(spec: JobSpec, variables: Mapping[str, str]) -> list[list[str | None]]:
+    """Return what tells apart the copies of a command that a scheduler starts: the array task, and the task."""
+    task = [variables.get(name) for name in _ARRAY_TASK]
+    return [task, [variables.get(name, "0") for name in _COPY if spec.nodes_max == 1]]

@@ -1,0 +1,146 @@
+"""Finds the parts of a word or a variable that may differ the next time, by looking at the clock and the files."""
+
+import ipaddress
+import re
+import socket
+import stat
+import time
+import uuid
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zrun.core.strings import moments
+from zrun.launch.identity import contents
+from zrun.launch.identity.values import Value, digest
+
+_PORT: Final = re.compile(r"""((?<![a-z])port["']?\s*[=:\s]\s*["']?)\d{4,5}(?![\w.])""", re.IGNORECASE)
+_ADDRESS: Final = re.compile(r"(?<![\w.-])(?P<scheme>tcp://)?(?P<host>[\w.-]+|\[[\da-f:]+\]):\d{4,5}(?![\w.])")
+_DESCRIPTORS: Final = ("/dev/fd/", "/proc/self/fd/")
+_SHARED_ROOT: Final = Path("/tmp")  # noqa: S108 - nothing is written there
+_TEMPORARY: Final = "<temporary>"
+_STAMPED_BEFORE_S: Final = 600.0
+"""A caller may have read the clock this long before it gave the command."""
+_PREPARED_BEFORE_S: Final = 5.0
+"""And it may have made the folder with that name this long before."""
+
+
+class Reader:
+    """Reads the values of one command, or of one launch below it.
+
+    Args:
+        workdir: The directory to which relative paths refer.
+        variables: The environment, which names the temporary directory and the allocation's machines.
+        began: When the command was given, by the clock that stamps files.
+
+    """
+
+    def __init__(self, workdir: Path, variables: Mapping[str, str], began: float) -> None:
+        self._workdir = workdir
+        self._began = began
+        allocated = variables.get("SLURM_JOB_START_TIME", "")
+        self._earliest = min(began - _STAMPED_BEFORE_S, int(allocated) if allocated.isdecimal() else began)
+        self._latest = time.time() + 1
+        roots = (variables.get("SLURM_TMPDIR"), variables.get("TMPDIR"), str(_SHARED_ROOT))
+        self._temporary = [Path(root) for root in roots if root and root.startswith("/")]
+        name = socket.gethostname()
+        machines = (variables.get("MASTER_ADDR"), variables.get("SLURM_JOB_NODELIST"))
+        self._machines = {"localhost", name, name.partition(".")[0], *filter(None, machines)}
+
+    def words(self, words: Sequence[str], *, by_command: bool) -> list[Value]:
+        options = (before if before.startswith("-") else "" for before in ("", *words))
+        return [self.value(word, option, by_command=by_command) for word, option in zip(words, options, strict=False)]
+
+    def value(self, text: str, name: str, *, by_command: bool) -> Value:
+        """Read the value of the option or variable `name`.
+
+        With `by_command`, the command has chosen the value while it ran, so it may have written a file of that name.
+        """
+        head, equals, last = text.rpartition("=")
+        with suppress(OSError, ValueError):  # then it is no path
+            if last and (file := self._as_file(last, by_command=by_command)) is not None:
+                return Value(text, head + equals + file.shape, file.content, file.is_written, file.is_place)
+        shape = self._without_ports(f"{name}={head}{equals}{'<machine>' if self._is_machine(last) else last}")
+        timeless = moments.mask_times(shape, self._earliest, self._latest)
+        if timeless == shape or self._is_input(last):
+            return Value(text, shape.removeprefix(f"{name}="))
+        return Value(text, timeless.removeprefix(f"{name}="), is_place=True)
+
+    def has_date(self, text: str) -> bool:
+        """Whether the text holds a day on which the command has run."""
+        return moments.mask_dates(text, self._earliest, self._latest) != text
+
+    def _as_file(self, text: str, *, by_command: bool) -> Value | None:
+        """Return the value if it is identified by its content: it is temporary, or the command has written it."""
+        path = self._workdir / text
+        if text.startswith(_DESCRIPTORS):
+            # Only a reader could tell what a pipe will deliver, so it equals no other.
+            content = contents.of_file(path, self._without_ports) if path.is_file() else uuid.uuid4().hex
+            return Value(text, _TEMPORARY, content, is_written=True)
+        path = path.resolve() if ".." in path.parts else path
+        root = self._temporary_root(path)
+        if root is None and not by_command:
+            return None
+        if root is not None and not path.is_file():
+            return self._as_folder(text, path, root)
+        is_written = by_command and path.lstat().st_mtime >= self._began
+        if is_written and path.is_symlink():
+            return Value(text, text, digest(str(path.resolve())), is_written=True)
+        if not path.is_file() or not (is_written or root) or contents.is_being_written(path):
+            return None
+        found = path.stat()
+        is_private = not stat.S_IMODE(found.st_mode) & 0o077  # as mktemp makes it, which also chooses the name
+        # A script may write its results into an empty file, or name them after a file whose name someone has chosen.
+        is_place = not found.st_size or not (is_private or root)
+        return Value(text, _TEMPORARY, contents.of_file(path, self._without_ports), is_written, is_place)
+
+    def _temporary_root(self, path: Path) -> Path | None:
+        """Return the temporary directory that holds the path. A project may lie there, but is not temporary."""
+        root = next((root for root in self._temporary if path.is_relative_to(root)), None)
+        is_of_project = root is not None and self._workdir.is_relative_to(root) and path.is_relative_to(self._workdir)
+        return None if is_of_project else root
+
+    def _as_folder(self, text: str, path: Path, root: Path) -> Value | None:
+        """Return the value if a scheduler or mktemp has named a part of the path. The parts below that one count."""
+        parts = list(path.relative_to(root).parts)
+        top = root.joinpath(*parts[:1])
+        if (
+            parts
+            and top.is_dir()
+            and stat.S_IMODE(top.stat().st_mode) == 0o700
+            and not self._workdir.is_relative_to(top)
+        ):
+            parts[0] = _TEMPORARY
+        elif root == _SHARED_ROOT:
+            return None
+        shape = moments.mask_times("/".join([_TEMPORARY, *parts]), self._earliest, self._latest)
+        # The directory itself holds everyone's temporary files.
+        return Value(text, shape, contents.of_folder(path, self._without_ports) if parts else "", is_place=True)
+
+    def _is_input(self, text: str) -> bool:
+        """Whether a name with a recent time is that of an earlier command's result."""
+        with suppress(OSError, ValueError):
+            path = self._workdir / text
+            is_older = path.stat().st_mtime < self._began - _PREPARED_BEFORE_S
+            return is_older and (path.is_file() or any(path.iterdir()))
+        return False
+
+    def _without_ports(self, text: str) -> str:
+        """`shard:5000` and another machine's server are no addresses at which the job meets."""
+
+        def mask(found: re.Match[str]) -> str:
+            return "<address>" if found["scheme"] or self._is_machine(found["host"].strip("[]")) else found[0]
+
+        return _ADDRESS.sub(mask, _PORT.sub(r"\1<port>", text))
+
+    def _is_machine(self, name: str) -> bool:
+        """Whether the name is that of this machine or of its allocation."""
+        if name in self._machines:
+            return True
+        with suppress(ValueError, OSError):
+            family = socket.AF_INET6 if ipaddress.ip_address(name).version == 6 else socket.AF_INET
+            with socket.socket(family, socket.SOCK_DGRAM) as probe:
+                probe.bind((name, 0))  # possible only with one of this machine's own addresses
+            return True
+        return False

@@ -1,0 +1,89 @@
+"""What identifies a command, and how two identities compare. Pure."""
+
+import hashlib
+import json
+from dataclasses import dataclass
+
+import msgspec
+
+
+def digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:16]
+
+
+class Value(msgspec.Struct, frozen=True, array_like=True):
+    """One word of a command line, or the value of one variable.
+
+    Attributes:
+        text: The value as it was given.
+        shape: The text without the parts that may differ.
+        content: A digest of the temporary file or folder that it names, or of the file that the command has written.
+        is_written: The command has written that file, so the same name may stand for another content each time.
+        is_place: Results may be stored under this value. With another text, they would be looked for elsewhere.
+
+    """
+
+    text: str
+    shape: str
+    content: str = ""
+    is_written: bool = False
+    is_place: bool = False
+
+    def is_same(self, earlier: "Value") -> bool:
+        if self.text == earlier.text:
+            return self.content == earlier.content or not (self.is_written and earlier.is_written)
+        return (self.shape, self.content) == (earlier.shape, earlier.content)
+
+    def has_moved(self, earlier: "Value") -> bool:
+        return self.text != earlier.text and (self.is_place or earlier.is_place)
+
+    def hidden(self, salt: str) -> "Value":
+        """Return the value with digests for its texts, which may be secret."""
+        return msgspec.structs.replace(self, text=digest([salt, self.text]), shape=digest([salt, self.shape]))
+
+
+@dataclass(frozen=True, slots=True)
+class Differences:
+    """How a command differs from an earlier one that has the same settings and as many words.
+
+    Attributes:
+        words: The positions of the words that differ.
+        variables: The names of the variables that differ.
+        has_moved: A value that counts as the same names another place now.
+
+    """
+
+    words: tuple[int, ...] = ()
+    variables: tuple[str, ...] = ()
+    has_moved: bool = False
+
+    def __len__(self) -> int:
+        return len(self.words) + len(self.variables)
+
+
+class Identity(msgspec.Struct, frozen=True):
+    """A command, or a launch with the command above it. `settings` is a digest of what must be exactly equal."""
+
+    settings: str
+    words: list[Value]
+    variables: dict[str, Value] = {}
+
+    def hidden(self, salt: str) -> "Identity":
+        """Return the identity in the form in which it is stored."""
+        variables = {name: value.hidden(salt) for name, value in self.variables.items()}
+        return Identity(self.settings, [word.hidden(salt) for word in self.words], variables)
+
+    def compare(self, earlier: "Identity") -> Differences | None:
+        """Return None if the two have too little in common to name their differences."""
+        if self.settings != earlier.settings or len(self.words) != len(earlier.words):
+            return None
+        words = list(zip(self.words, earlier.words, strict=True))
+        shared = {
+            name: (now, earlier.variables[name]) for name, now in self.variables.items() if name in earlier.variables
+        }
+        changed = {name for name, (now, before) in shared.items() if not now.is_same(before)}
+        return Differences(
+            tuple(position for position, (now, before) in enumerate(words) if not now.is_same(before)),
+            tuple(sorted(changed | (self.variables.keys() ^ earlier.variables.keys()))),
+            any(now.has_moved(before) for now, before in (*words, *shared.values())),
+        )

@@ -1,0 +1,61 @@
+"""Lets `zrun resume` start a launch without the command above it, which had prepared its variables and files."""
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from zrun.core import env
+from zrun.core.run_dir import RunFolder
+from zrun.core.strings import secret_references
+from zrun.core.strings.redact import looks_secret
+from zrun.core.strings.scrubber import find_secrets
+from zrun.launch import command_record, launch_record
+from zrun.launch.identity.reading import Reader
+from zrun.launch.identity.values import Value
+from zrun.launch.launch_record import FIRST_NODE
+from zrun.spec.job import JobSpec
+
+
+class NotRepeatableError(Exception):
+    """The launch cannot have what it had. The message says what, as a clause."""
+
+
+def to_store(changes: Mapping[str, str | None], spec: JobSpec) -> tuple[dict[str, str | None], list[str]]:
+    """Return the changed variables that may be written to the run directory, and the names of the others."""
+    secrets = env.select(spec.secret_names)
+    stored: dict[str, str | None] = {}
+    withheld = []
+    for name, value in changes.items():
+        text = value and secret_references.hide(value, secrets)
+        if not env.is_text(name) or env.is_reserved(name):
+            continue
+        if text and (name in secrets or looks_secret(name) or find_secrets((text,)) or not env.is_text(text)):
+            withheld.append(name)
+        else:
+            stored[name] = text
+    return stored, withheld
+
+
+def restore(folder: RunFolder, spec: JobSpec) -> list[str]:
+    """Give this process the variables that the launch had, and return their names. Raises NotRepeatableError."""
+    launch = launch_record.read(launch_record.locate(folder, FIRST_NODE))
+    record = command_record.read(folder.root)
+    if launch is None or record is None or record.identity is None:
+        raise NotRepeatableError("zrun has no record of what its command and its launcher had set")
+    if lacking := [name for name in launch.withheld if name not in env.snapshot()]:
+        raise NotRepeatableError(f"its command had set {', '.join(lacking)}, which zrun does not store")
+    given = {name: text and secret_references.reveal(text, env.snapshot()) for name, text in launch.variables.items()}
+    words = record.identity.words[len(record.identity.words) - len(spec.run) :]
+    variables = record.identity.variables
+    values = [*zip(spec.run, words, strict=True), *((text, variables.get(name)) for name, text in given.items())]
+    reader = Reader(Path(spec.workdir), env.snapshot(), began=0.0)  # so that every file is read by its content
+    for text, before in values:
+        if text and before and not _is_as_prepared(text, before, reader, Path(spec.workdir)):
+            raise NotRepeatableError(f"its command had made {text.rpartition('=')[2]}, which is gone or has changed")
+    env.change(given)
+    return sorted(given)
+
+
+def _is_as_prepared(text: str, before: Value, reader: Reader, workdir: Path) -> bool:
+    if before.is_written:
+        return reader.value(text, "", by_command=True).content == before.content
+    return not before.content or (workdir / text.rpartition("=")[2]).exists()
