@@ -106,7 +106,7 @@ def test_a_preempted_script_resumes_after_its_finished_launch(folder):
     command = folder.type("bash", "run.sh")
     folder.reaches("two")
     os.killpg(command.pid, signal.SIGINT)  # as the terminal does
-    assert folder.finish() == 130
+    assert folder.finish() == -signal.SIGINT
     assert folder.take_stages() == ["two"]
     assert "passing over this launch" in folder.output()
     assert "was preempted" in folder.output()
