@@ -5,16 +5,20 @@ usual, but every rank leaves out the forward and backward pass. Without gradient
 """
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 
 from zrun.core.batches.batch_id import any_batch_at
 from zrun.core.errors import BadLossError
-from zrun.training.losses import LossMonitor
+from zrun.core.hooks.layers import Layer
 from zrun.training.sources.framework import framework_steps_of
 from zrun.training.training import training_of
 from zrun.worker.errors import report
 from zrun.worker.rank.context import RankContext
+
+if TYPE_CHECKING:
+    from zrun.training.losses import LossMonitor
 
 _ADVICE = "return it from training_step, or call the base class's"
 
@@ -45,10 +49,13 @@ class BadLosses:
         """Start a training on `world_size` ranks. `find_obstacle` says why it cannot skip a step. Collective."""
         rank = self._rank
         action = rank.settings.on_bad_loss
-        self.active = action != "off" and rank.heartbeat is not None and not self._training.uses_session
+        is_wanted = action != "off" and not Layer.RESTART.is_disabled(rank.settings.disable_hooks)
+        self.active = is_wanted and rank.heartbeat is not None and not self._training.uses_session
         self.has_failed = False
         if not self.active:
             return
+        from zrun.training.losses import LossMonitor  # a job that is only watched has no zrun.restart
+
         together = world_size == rank.world_size and dist.is_available() and dist.is_initialized()
         if together not in self._monitors:
             place = (dist.get_rank(), world_size) if together else (0, 1)

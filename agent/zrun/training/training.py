@@ -69,6 +69,8 @@ class Training:
         """The rank has obeyed a stop. If the script's signal handler lets the loop go on, nothing more is saved."""
         self.update_listeners: list[Callable[[Any], object]] = []
         """Called with each outermost optimizer before its update, and with None when a framework begins a step."""
+        self.epoch_listeners: list[Callable[[], object]] = []
+        """Called when a loader that the script trains on has reached its end."""
         self.has_restored = False
         """zrun's own state has been loaded, if there was any. That happens once in a process."""
         self.saves_for_framework = False

@@ -31,11 +31,12 @@ from zrun.training.attributes.attribute_state import AttributeState, LoadedAttri
 from zrun.training.loaders.loader_workers import OtherLoaders
 from zrun.training.loaders.reading import EpochReader
 from zrun.training.resume.framework_checkpoints import FrameworkCheckpoints
-from zrun.training.resume.managed_state import ManagedTraining, Parts, Saved
+from zrun.training.resume.managed_state import ManagedTraining, Parts
+from zrun.training.resume.source import Saved
 from zrun.worker.rank.context import current_rank
 
 
-def create(trainer: Any, files: FrameworkCheckpoints, patches: Patches, *, has_callback: bool) -> "ManagedLoop | None":
+def create(patches: Patches, trainer: Any, files: FrameworkCheckpoints, *, has_callback: bool) -> "ManagedLoop | None":
     """Return the loop of this call of `train`, or None if zrun keeps no state of it."""
     managed = ManagedTraining(files, trainer.args.world_size)
     if managed.active:

@@ -8,26 +8,28 @@ Five features of the hook table share the wrappers, and any of them may be off:
     trainer-engine      saves and restores zrun's own state                     driver.py
     trainer-retention   keeps extra saves out of Trainer's rotation             save_adapter.py
 
-The callback handler is wrapped, so the script's list of callbacks is unchanged.
+The callback handler is wrapped, so the script's list of callbacks is unchanged. Each installer imports what its own
+feature needs, so that a job without the later layers never loads them.
 """
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import Kind
 from zrun.core.ipc.heartbeat import Phase
-from zrun.integrations.hf import save_adapter, skipped_steps
-from zrun.integrations.hf.driver import ManagedLoop
-from zrun.integrations.hf.train_call import TrainCall, call_of, innermost_call
+from zrun.integrations.hf import skipped_steps
 from zrun.integrations.logged import LoggedValues
 from zrun.integrations.observers import Observers
-from zrun.training.loaders.worker_pools import get_follower
 from zrun.training.sources.framework import FrameworkSteps
 from zrun.worker.rank.context import RankContext
+
+if TYPE_CHECKING:
+    from zrun.integrations.hf.driver import ManagedLoop
+    from zrun.integrations.hf.train_call import CreateLoop, TrainCall
 
 _Original = Callable[..., Any]
 
@@ -38,8 +40,12 @@ class _Features:
 
     steps: Observers | None = None
     metrics: LoggedValues | None = None
-    engine: Patches | None = None
-    retention: Patches | None = None
+    resume: "type[TrainCall] | None" = None
+    engine: "CreateLoop | None" = None
+    retention: Callable[[Any], AbstractContextManager[None]] | None = None
+    """Surrounds a save of that trainer."""
+    calls: list["TrainCall"] = field(default_factory=list)
+    """The calls of `train` in progress. Nothing is stored on a trainer, because scripts copy and pickle it."""
 
 
 _on = _Features()
@@ -77,22 +83,30 @@ def install_metrics(patches: Patches, rank: RankContext) -> None:
 
 def install_resume(patches: Patches, _rank: RankContext | None = None) -> None:
     """ZrunCallback calls this too, so that it works without zrun."""
+    from zrun.integrations.hf.train_call import TrainCall
+
+    _on.resume = TrainCall
     _wrap(patches)
     patches.around("skip_first_batches", _skip_first_batches, on=patches.module)  # not for Accelerate's other users
 
 
 def install_engine(patches: Patches, _rank: RankContext) -> None:
+    from zrun.integrations.hf import driver
+    from zrun.training.loaders.worker_pools import get_follower
+
     _wrap(patches)
     patches.around("speed_metrics", _speed_metrics, on=patches.module)
     get_follower()  # an evaluation may start persistent workers before the training
-    _on.engine = patches
+    _on.engine = partial(driver.create, patches)
 
 
 def install_retention(patches: Patches, _rank: RankContext) -> None:
+    from zrun.integrations.hf import save_adapter
+
     _wrap(patches)
     patches.around("sort_checkpoints", save_adapter.without_extra_saves)
     patches.around("Trainer._sorted_checkpoints", save_adapter.without_extra_saves)
-    _on.retention = patches
+    _on.retention = partial(save_adapter.keeping_best, patches)
 
 
 def _wrap(patches: Patches) -> None:
@@ -120,12 +134,14 @@ def _wrap(patches: Patches) -> None:
 
 
 def _train(original: _Original, trainer: Any, /, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
-    with TrainCall(trainer, resume_from_checkpoint, _on.engine).running() as resume:
+    assert _on.resume is not None
+    call = _on.resume(trainer, resume_from_checkpoint, _on.engine)
+    with call.running(_on.calls) as resume:
         return original(trainer, resume, *args, **kwargs)
 
 
 def _load_from_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    call = call_of(trainer)
+    call = _call_of(trainer)
     if call is not None and (folder := call.adapter_checkpoint()) is not None:
         return call.load_adapter(folder)
     return original(trainer, *args, **kwargs)
@@ -133,13 +149,13 @@ def _load_from_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kw
 
 def _set_initial_training_values(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     values = original(trainer, *args, **kwargs)
-    if (call := call_of(trainer)) is not None:
+    if (call := _call_of(trainer)) is not None:
         values = call.plan(values)
     return values
 
 
 def _on_train_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: Any) -> Any:
-    call = call_of(handler)
+    call = _call_of(handler)
     loop = _loop_of(handler)
     if loop is not None:
         loop.restore()
@@ -211,8 +227,8 @@ def _maybe_log_save_evaluate(original: _Original, trainer: Any, /, *args: Any, *
 
 
 def _save_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    call = call_of(trainer)
-    keeping_best = nullcontext() if _on.retention is None else save_adapter.keeping_best(_on.retention, trainer)
+    call = _call_of(trainer)
+    keeping_best = nullcontext() if _on.retention is None else _on.retention(trainer)
     recording = nullcontext() if call is None else call.saving()
     with _phase("Trainer._save_checkpoint", Phase.SAVE), keeping_best, recording:
         return original(trainer, *args, **kwargs)
@@ -230,7 +246,7 @@ def _load_best_model(original: _Original, trainer: Any, /, *args: Any, **kwargs:
 
 def _speed_metrics(original: _Original, split: str, start_time: float, *args: Any, **kwargs: Any) -> Any:
     """Add the time of earlier attempts, because the restored steps and tokens cover them too."""
-    call = innermost_call()
+    call = _on.calls[-1] if _on.calls else None
     if split == "train" and call is not None and call.loop is not None:
         start_time -= call.loop.earlier_s
     return original(split, start_time, *args, **kwargs)
@@ -249,8 +265,16 @@ def _on_train_end(original: _Original, handler: Any, /, *args: Any, **kwargs: An
 # Reports
 
 
-def _loop_of(owner: Any) -> ManagedLoop | None:
-    call = call_of(owner)
+def _call_of(owner: Any) -> "TrainCall | None":
+    """Return the call in progress of a trainer, or of its callback handler."""
+    for call in _on.calls:
+        if owner is call.trainer or owner is call.trainer.callback_handler:
+            return call
+    return None
+
+
+def _loop_of(owner: Any) -> "ManagedLoop | None":
+    call = _call_of(owner)
     return None if call is None else call.loop
 
 

@@ -9,11 +9,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from zrun.core.hooks.patches import Patches, is_on
-from zrun.integrations.hf import checkpoints, driver, loop_state
-from zrun.integrations.hf.driver import ManagedLoop
+from zrun.core.hooks.layers import Layer
+from zrun.core.hooks.patches import is_on
+from zrun.integrations.hf import checkpoints
 from zrun.training.attributes.model_changes import ModelChanges
 from zrun.training.resume.call_matching import Call
 from zrun.training.resume.chooser import Candidate
@@ -23,9 +23,16 @@ from zrun.training.verify.verification import verifier_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 
+if TYPE_CHECKING:
+    from zrun.integrations.hf.driver import ManagedLoop
+
 _EARLY_STOPPING: Final = "EarlyStoppingCallback"
-_running: list["TrainCall"] = []
-"""The calls of `train` in progress. Nothing is stored on a trainer, because scripts copy and pickle it."""
+
+
+class CreateLoop(Protocol):
+    """Returns the loop of one call of `train`, or None if zrun keeps no state of it. driver.py has the function."""
+
+    def __call__(self, trainer: Any, files: FrameworkCheckpoints, *, has_callback: bool) -> "ManagedLoop | None": ...
 
 
 class ResumingCallback(ABC):
@@ -41,29 +48,17 @@ class ResumingCallback(ABC):
         """
 
 
-def call_of(owner: Any) -> "TrainCall | None":
-    """Return the call in progress of a trainer, or of its callback handler."""
-    for call in _running:
-        if owner is call.trainer or owner is call.trainer.callback_handler:
-            return call
-    return None
-
-
-def innermost_call() -> "TrainCall | None":
-    return _running[-1] if _running else None
-
-
 class TrainCall:
     """Chooses what the call resumes from, and records the checkpoints that it writes. hooks.py calls its methods.
 
     Args:
         trainer: The Trainer.
         requested: The script's `resume_from_checkpoint`.
-        engine: The patches of `trainer-engine`, if that feature is on.
+        engine: Set if the feature `trainer-engine` is on.
 
     """
 
-    def __init__(self, trainer: Any, requested: Any, engine: Patches | None) -> None:
+    def __init__(self, trainer: Any, requested: Any, engine: CreateLoop | None) -> None:
         self.trainer = trainer
         self.loop: ManagedLoop | None = None
         """Set if zrun saves its own state of this training."""
@@ -83,13 +78,13 @@ class TrainCall:
         return describe(Path(args.output_dir).absolute(), self.trainer.model, args.learning_rate, path, vars(args))
 
     @contextmanager
-    def running(self) -> Iterator[Any]:
-        """Surround Trainer's own `train`, and yield its `resume_from_checkpoint`. Collective."""
+    def running(self, calls: list["TrainCall"]) -> Iterator[Any]:
+        """Surround Trainer's own `train` as one of `calls`, and yield its `resume_from_checkpoint`. Collective."""
         with ExitStack() as stack:
             stack.callback(self._checkpoints.close)
             resume = self._choose(stack)
-            _running.append(self)
-            stack.callback(_running.remove, self)
+            calls.append(self)
+            stack.callback(calls.remove, self)
             yield resume
         self._checkpoints.finish()
 
@@ -101,7 +96,7 @@ class TrainCall:
         source = ResumeSource()
         if is_on("trainer-resume") and self._requested is not False and not is_searching:
             if self._engine is not None:
-                self.loop = driver.create(trainer, self._checkpoints, self._engine, has_callback=callback is not None)
+                self.loop = self._engine(trainer, self._checkpoints, has_callback=callback is not None)
             if self.loop is not None:
                 stack.callback(self.loop.close)
             source = choose_source(
@@ -180,7 +175,11 @@ class TrainCall:
         """Follow what Trainer's checkpoints omit. Call after the callbacks' `on_train_begin`."""
         trainer = self.trainer
         self._checkpoints.track_model(functools.partial(model_changes, trainer), [trainer.optimizer])
+        if Layer.STATE.is_disabled(current_rank().settings.disable_hooks):
+            return
         with Guard("tracking of further models", current_rank().warn):
+            from zrun.integrations.hf import loop_state
+
             self._checkpoints.omitted = loop_state.watch_models(trainer)
 
     def saving(self) -> AbstractContextManager[None]:

@@ -6,9 +6,11 @@ This module does not import Lightning: the callback class is created from the ba
 import functools
 import importlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
+
+from torch.utils.data import IterableDataset
 
 from zrun.core.hooks.patches import Patches, acquire
 from zrun.data.sampler_state import has_state_dict
@@ -93,7 +95,7 @@ class Fit:
         if not first or fetcher is None or not (done or self._epoch()):
             return result
         loaders = loop._combined_loader.flattened  # noqa: SLF001
-        for text in checkpoints.resume_warnings(loaders, done):
+        for text in _resume_warnings(loaders, done):
             self.exact.warn(text)
         if not all(map(has_state_dict, loaders)):
             loop._combined_loader.reset()  # noqa: SLF001
@@ -233,3 +235,16 @@ def make_callback_class(base: Any) -> Any:
 
 def _unpickle(base: Any) -> Any:
     return make_callback_class(base)()
+
+
+def _resume_warnings(loaders: list[Any], done: int) -> Iterator[str]:
+    """Yield a warning for each loader that cannot resume `done` batches into an epoch."""
+    for loader in loaders:
+        if has_state_dict(loader) or not done:
+            continue
+        if not hasattr(loader, "_index_sampler"):
+            yield f"{type(loader).__name__} restarts its epoch on resume; give it state_dict() and load_state_dict()"
+        elif isinstance(loader.dataset, IterableDataset):
+            yield "an iterable dataset restarts its epoch on resume; use a loader with state_dict()"
+        elif len(loader) < done:
+            yield "a loader that was exhausted within the epoch restarts on resume; give all loaders the same length"

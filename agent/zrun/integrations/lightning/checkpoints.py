@@ -2,13 +2,9 @@
 
 import re
 import zipfile
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from torch.utils.data import IterableDataset
-
-from zrun.data.sampler_state import has_state_dict
 from zrun.training.resume.chooser import Candidate, seal_of
 
 _STEP: Final = re.compile(r"step=(\d+)")
@@ -81,16 +77,3 @@ def set_sampler_epoch(loaders: list[Any], epoch: int) -> None:
             set_epoch = getattr(getattr(loader, name, None), "set_epoch", None)
             if callable(set_epoch):
                 set_epoch(epoch)
-
-
-def resume_warnings(loaders: list[Any], done: int) -> Iterator[str]:
-    """Yield a warning for each loader that cannot resume `done` batches into an epoch."""
-    for loader in loaders:
-        if has_state_dict(loader) or not done:
-            continue
-        if not hasattr(loader, "_index_sampler"):
-            yield f"{type(loader).__name__} restarts its epoch on resume; give it state_dict() and load_state_dict()"
-        elif isinstance(loader.dataset, IterableDataset):
-            yield "an iterable dataset restarts its epoch on resume; use a loader with state_dict()"
-        elif len(loader) < done:
-            yield "a loader that was exhausted within the epoch restarts on resume; give all loaders the same length"

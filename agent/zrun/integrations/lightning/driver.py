@@ -25,7 +25,8 @@ from zrun.integrations.lightning.prologue import undone
 from zrun.integrations.lightning.save_adapter import LightningSaves
 from zrun.training.attributes.attribute_state import LoadedAttributes
 from zrun.training.resume.framework_checkpoints import FrameworkCheckpoints
-from zrun.training.resume.managed_state import ManagedTraining, Parts, Saved
+from zrun.training.resume.managed_state import ManagedTraining, Parts
+from zrun.training.resume.source import Saved
 from zrun.training.script_saves import room
 from zrun.training.verify.results import Risk
 from zrun.worker.rank.context import RankContext, current_rank

@@ -6,11 +6,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from zrun.core.hooks.patches import Patches
-from zrun.integrations.lightning import checkpoints, driver, moved_folder
-from zrun.integrations.lightning.driver import ManagedLoop
+from zrun.core.hooks.patches import Patches, is_on
+from zrun.integrations.lightning import checkpoints, moved_folder
 from zrun.training.attributes.model_changes import ModelChanges
 from zrun.training.resume.call_matching import Call
 from zrun.training.resume.chooser import Lack
@@ -18,6 +17,9 @@ from zrun.training.resume.framework_checkpoints import Format, FrameworkCheckpoi
 from zrun.training.resume.source import choose_source
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext, current_rank
+
+if TYPE_CHECKING:
+    from zrun.integrations.lightning.driver import ManagedLoop
 
 _ARGUMENTS: Final = ("max_epochs", "max_steps", "accumulate_grad_batches", "gradient_clip_val", "limit_train_batches")
 
@@ -30,7 +32,7 @@ class FitCall:
     """None until the processes are connected."""
     has_callback: bool = False
     """ZrunCallback chooses among its sealed checkpoints. `checkpoints` still records the saves."""
-    loop: ManagedLoop | None = None
+    loop: "ManagedLoop | None" = None
     own_state: bool = False
     """zrun restores its own state, so Lightning loads nothing."""
     requested: Any = None
@@ -80,7 +82,10 @@ def _restore(
         lambda: _describe(trainer, checkpoint_path), files, leader=trainer.is_global_zero
     )
     fit.requested = checkpoint_path
-    fit.loop = driver.create(trainer, fit.checkpoints, has_callback=fit.has_callback)
+    if is_on("lightning-engine"):
+        from zrun.integrations.lightning import driver  # it needs zrun.state
+
+        fit.loop = driver.create(trainer, fit.checkpoints, has_callback=fit.has_callback)
     managed = None if fit.loop is None else fit.loop.managed
     source = choose_source(fit.checkpoints, managed, trainer.world_size, sealed=fit.has_callback)
     if fit.loop is not None and source.state is not None:

@@ -28,7 +28,7 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
 from zrun.data.indices import describe_indices
 from zrun.integrations.observers import Observers
-from zrun.training.verify.verification import verifier_of
+from zrun.training.training import training_of
 from zrun.worker.rank.context import RankContext
 
 _MAX_AHEAD: Final = 2
@@ -182,7 +182,8 @@ class BatchNamer:
             self._use(batch, reader, training=training)
         rank.show_batch(self._used)
         if error and training:
-            verifier_of(rank).epoch_ended()
+            for listener in training_of(rank).epoch_listeners:
+                listener()
 
     def _use(self, batch: Batch, reader: Reader, *, training: bool) -> None:
         rank = self._rank

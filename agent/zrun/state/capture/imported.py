@@ -17,7 +17,7 @@ from zrun.state.capture.compatibility import Layout
 from zrun.state.capture.engine_state import EngineState
 from zrun.state.capture.export_info import expand_shared, shared_modules
 from zrun.state.capture.module import ModuleIndex, index_module
-from zrun.state.capture.optimizer import with_nested
+from zrun.state.capture.nested_optimizers import with_nested
 from zrun.state.capture.train_state import TrainState
 from zrun.state.tensors.reader import STORED_DTYPES
 

@@ -4,7 +4,6 @@ ZeroRedundancyOptimizer has a local optimizer for its share of the parameters. T
 the hyperparameters from the outer groups, which the scheduler updates.
 """
 
-import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -15,6 +14,7 @@ from torch.optim import Optimizer
 
 from zrun.core.errors import CheckpointError
 from zrun.data.digests import is_dense
+from zrun.state.capture.nested_optimizers import local_optimizer, with_nested
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.shards import Replication, Shard, is_sharded, is_wrapper, local_of, make_shard
 from zrun.state.tensors.values import decode, encode, flatten_into, reads_tensors
@@ -26,35 +26,7 @@ PARTITION_BOUND: Final = {"~partition": None}
 
 def get_class_name(optimizer: Optimizer) -> str:
     """Return the optimizer's class name, or that of the local optimizer under ZeroRedundancyOptimizer."""
-    return type(_inner(optimizer)).__qualname__
-
-
-def _inner(optimizer: Optimizer) -> Optimizer:
-    # The module takes a second to import, so it is used only if the script has imported it.
-    module = sys.modules.get("torch.distributed.optim.zero_redundancy_optimizer")
-    if module is None or not isinstance(optimizer, module.ZeroRedundancyOptimizer):
-        return optimizer
-    if optimizer._overlap_with_ddp:  # noqa: SLF001 - it has no public name
-        raise CheckpointError("ZeroRedundancyOptimizer(overlap_with_ddp=True) cannot be saved or restored exactly")
-    inner: Optimizer = optimizer.optim
-    return inner
-
-
-def with_nested(optimizers: Mapping[str, Optimizer]) -> dict[str, Optimizer]:
-    """These optimizers and all that they hold in attributes (SAM, Lookahead), each once, outermost first."""
-    found = list(optimizers.items())
-    seen = {id(optimizer) for _, optimizer in found}
-    for name, optimizer in found:  # grows during the iteration
-        for attribute, value in vars(_inner(optimizer)).items():
-            members = {attribute: value}
-            if isinstance(value, (list, tuple, dict)) and attribute != "state":
-                items = value.values() if isinstance(value, dict) else value
-                members = {f"{attribute}.{i}": item for i, item in enumerate(items) if isinstance(item, Optimizer)}
-            for label, member in members.items():
-                if isinstance(member, Optimizer) and id(member) not in seen:
-                    seen.add(id(member))
-                    found.append((f"{name}/inner:{label}", member))
-    return dict(found)
+    return type(local_optimizer(optimizer)).__qualname__
 
 
 def is_paged(optimizer: Optimizer) -> bool:
@@ -63,8 +35,8 @@ def is_paged(optimizer: Optimizer) -> bool:
 
 
 def _find_paged(optimizer: Optimizer) -> Any:
-    for one in with_nested({"": _inner(optimizer)}).values():
-        if vars(one).get("is_paged") and hasattr(one, "init_state") and one.state is _inner(optimizer).state:
+    for one in with_nested({"": local_optimizer(optimizer)}).values():
+        if vars(one).get("is_paged") and hasattr(one, "init_state") and one.state is local_optimizer(optimizer).state:
             return one
     return None
 
@@ -103,7 +75,7 @@ def get_groups(optimizer: Optimizer) -> Groups:
 
 def layout_signature(optimizer: Optimizer) -> tuple[Any, ...]:
     """Return a cheap signature that changes when the optimizer's state tensors are replaced."""
-    state = _inner(optimizer).state
+    state = local_optimizer(optimizer).state
     first: Mapping[str, Any] = next((one for one in state.values() if isinstance(one, dict)), {})
     sizes = [len(group["params"]) for group in optimizer.param_groups]
     return len(state), *sizes, *(id(value) for value in first.values() if isinstance(value, torch.Tensor))
@@ -111,7 +83,7 @@ def layout_signature(optimizer: Optimizer) -> tuple[Any, ...]:
 
 def pointers(optimizer: Optimizer) -> Iterator[int]:
     """Yield the data pointers of the optimizer's tensors, using the local shard of a DTensor."""
-    for tensor in tensors_in([_inner(optimizer).state, optimizer.param_groups]):
+    for tensor in tensors_in([local_optimizer(optimizer).state, optimizer.param_groups]):
         yield local_of(tensor).data_ptr()
 
 
@@ -145,7 +117,7 @@ class OptimizerState:
         self._names = {id(parameter): name for name, parameter in parameters.items()}
         self._began = began
         self._copies = copies
-        self._inner = _inner(optimizer)
+        self._inner = local_optimizer(optimizer)
         self.tensors: dict[str, torch.Tensor] = {}
         """The per-parameter state tensors by name, after `save` or `load`."""
 

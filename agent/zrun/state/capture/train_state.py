@@ -33,6 +33,7 @@ from zrun.state.capture.engine_state import EngineState
 from zrun.state.capture.initial_layout import InitialLayout, OwnModuleDtypes
 from zrun.state.capture.module import ModuleIndex, index_module
 from zrun.state.capture.module_state import NonPersistentBuffers, set_training_flags, training_flags
+from zrun.state.capture.nested_optimizers import with_nested
 from zrun.state.capture.optimizer import (
     OptimizerState,
     get_class_name,
@@ -41,7 +42,6 @@ from zrun.state.capture.optimizer import (
     layout_signature,
     pointers,
     same_containers,
-    with_nested,
 )
 from zrun.state.capture.partitioned_optimizer import PartitionedOptimizerState
 from zrun.state.capture.rng import RngState

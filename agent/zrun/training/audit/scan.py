@@ -21,7 +21,7 @@ from zrun.data.sampler_state import has_state_dict, is_plain_data
 from zrun.data.walker import CONTAINERS, FUNCTIONS, Found, Walker, attributes_of, is_generator, members_of
 from zrun.state.capture.module import ModuleIndex, index_module
 from zrun.state.capture.module_state import is_tracked
-from zrun.state.capture.optimizer import with_nested
+from zrun.state.capture.nested_optimizers import with_nested
 from zrun.state.capture.train_state import TrainState
 from zrun.state.tensors.shards import address, is_wrapper
 from zrun.training.audit.exemptions import declared_transient

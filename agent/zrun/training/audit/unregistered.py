@@ -10,7 +10,8 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from zrun.core.hooks.patches import acquire
 from zrun.core.hooks.table import AFTER_STEP
-from zrun.state.capture.optimizer import get_groups, with_nested
+from zrun.state.capture.nested_optimizers import with_nested
+from zrun.state.capture.optimizer import get_groups
 from zrun.state.capture.train_state import TrainState
 from zrun.training.audit.usage import usage_of
 from zrun.training.verify.results import FoundRisk, Risk

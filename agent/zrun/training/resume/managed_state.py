@@ -36,6 +36,7 @@ from zrun.training.attributes.attribute_state import AttributeState
 from zrun.training.resume import settings
 from zrun.training.resume.chooser import NEWEST, Candidate, Origin
 from zrun.training.resume.framework_checkpoints import FrameworkCheckpoints, TrainingMatch
+from zrun.training.resume.source import Saved
 from zrun.training.resume.state_sequence import StateSequence, Use, reject_earlier_states, rejected_before
 from zrun.training.saver import Saver, SaveStatus
 from zrun.training.saves.extra_saver import ExtraSaver
@@ -67,14 +68,6 @@ class Parts:
     extras: Mapping[str, Any]
     attribute_state: AttributeState
     """One of the extras."""
-
-
-@dataclass(frozen=True, slots=True)
-class Saved:
-    """The framework's step and position, as given to `ManagedTraining.safe_point`."""
-
-    step: int
-    position: dict[str, Any]
 
 
 class _Stage(Enum):

@@ -8,7 +8,7 @@ import functools
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import torch.distributed as dist
 
@@ -16,11 +16,31 @@ from zrun.formats.script_saves.ledger import Entry
 from zrun.training.resume import chooser
 from zrun.training.resume.chooser import Candidate
 from zrun.training.resume.framework_checkpoints import Format, FrameworkCheckpoints
-from zrun.training.resume.managed_state import ManagedTraining, Saved
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 
 _Gather = Callable[[Any], list[Any]]
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """The framework's step and position in zrun's own state."""
+
+    step: int
+    position: dict[str, Any]
+
+
+class OwnState(Protocol):
+    """zrun's own state of a training, which a later layer keeps. ManagedTraining documents the methods."""
+
+    @property
+    def guard(self) -> Guard: ...
+
+    def offer(self) -> Candidate | None: ...
+
+    def gather(self, value: Any) -> list[Any]: ...
+
+    def accept(self, reason: str) -> Saved: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +65,7 @@ class _Choice:
 
 def choose_source(
     checkpoints: FrameworkCheckpoints,
-    managed: ManagedTraining | None,
+    managed: OwnState | None,
     world_size: int,
     *,
     sealed: bool = False,

@@ -21,7 +21,7 @@ def take(optimizers: Iterable[Any], limit: int | None = _MAX_TENSORS) -> Sample:
 
     The rates of a wrapped optimizer are left out, because its wrapper may pass them on only during the step.
     """
-    from zrun.state.capture.optimizer import with_nested
+    from zrun.state.capture.nested_optimizers import with_nested
 
     nested = with_nested({str(index): one for index, one in enumerate(optimizers)})
     holders = [getattr(one, "optim", one) for one in nested.values()]  # ZeroRedundancyOptimizer

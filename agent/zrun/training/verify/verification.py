@@ -93,6 +93,7 @@ class Verifier:
         self._changes_weights = False
         self._spent_s = 0.0
         self._training.update_listeners.append(self._training_continues)
+        self._training.epoch_listeners.append(self._epoch_ended)
 
     def use_model(self, model: Any) -> None:
         """Call with the wrapped model once a framework has loaded it, and with None when it has left its loop."""
@@ -238,8 +239,7 @@ class Verifier:
             if optimizer is not None and self._batches is not None:
                 self._report(self._batches.compare(self._training.step + 1))
 
-    def epoch_ended(self) -> None:
-        """Call when the training's loader has reached its end."""
+    def _epoch_ended(self) -> None:
         if self._batches is not None:
             self._report(self._batches.epoch_ended())
 

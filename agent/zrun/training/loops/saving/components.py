@@ -15,7 +15,8 @@ from torch.optim import Optimizer
 from zrun.data import digests
 from zrun.data.walker import CONTAINERS, Found, Walker
 from zrun.state.capture import rng
-from zrun.state.capture.optimizer import tensors_in, with_nested
+from zrun.state.capture.nested_optimizers import with_nested
+from zrun.state.capture.optimizer import tensors_in
 from zrun.state.capture.train_state import TrainState
 from zrun.state.tensors.checksums import pack_checksums
 from zrun.state.tensors.shards import inner_tensors, local_of
