@@ -1,6 +1,7 @@
 """The walk over a script's objects, and the searches of the data layer that use it."""
 
 import random
+import weakref
 from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
@@ -103,3 +104,13 @@ def test_a_samplers_slots_are_saved():
     first.passes = 3
     SamplerState(second, None).load_state_dict(state.state_dict())
     assert second.passes == 3
+
+
+def test_a_weak_proxy_whose_object_is_gone_is_passed_over():
+    """An earlier training of the process leaves such proxies behind."""
+    generator = random.Random(0)
+    dead = [weakref.proxy(Sampler()), weakref.proxy(lambda: None)]
+    root = SimpleNamespace(owner=dead[0], hooks=dead, generator=generator)
+    assert list(paths(root)) == ["root", "root.hooks", "root.generator", "root.generator.gauss_next"]
+    assert find_generators(root) == [generator]
+    assert Walker().fingerprint(dead) == Walker().fingerprint(dead)

@@ -5,6 +5,7 @@ The walk only looks. Its callers decide what to follow, and then save or report 
 
 import random
 import sys
+import weakref
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -98,6 +99,8 @@ class Walker:
         waiting = deque(Found(path, value, self.budget) for path, value in roots)
         while waiting:
             found = waiting.popleft()
+            if _is_dead_proxy(found.value):
+                continue
             yield found
             if id(found.value) in self.paths:
                 self.aliases[found.path] = self.paths[id(found.value)]
@@ -166,6 +169,8 @@ class Walker:
         """Return something that compares equal, within this process, as long as `value` has not changed."""
         self.cost += 1
         budget = self.budget if budget is None else budget
+        if _is_dead_proxy(value):
+            return id(value)
         if type(value) in SCALARS or isinstance(value, _COMPARABLE):
             return value if value == value else "nan"  # noqa: PLR0124 - NaN is unequal to itself
         if isinstance(value, CONTAINERS):
@@ -273,6 +278,17 @@ def is_generator(value: Any) -> bool:
         return False
     numpy = sys.modules["numpy"]
     return isinstance(value, (numpy.random.RandomState, numpy.random.Generator))
+
+
+def _is_dead_proxy(value: Any) -> bool:
+    """Whether it is a weak proxy whose object is gone. It holds nothing, and even `isinstance` raises for it."""
+    if type(value) not in weakref.ProxyTypes:
+        return False
+    try:
+        isinstance(value, type)
+    except ReferenceError:
+        return True
+    return False
 
 
 def _slots_of(kind: type) -> dict[str, Any]:
