@@ -13,6 +13,8 @@ from tests.worker.hooked import install
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.run_dir import OWN_SAVE_REQUEST
+from zrun.core.storage.factory import get_storage
+from zrun.core.storage.path import parse_location
 from zrun.training.saves.save_adapter import SaveAdapter, StagedSaves
 from zrun.training.saves.save_requests import SaveRequests
 from zrun.training.script_saves import shield, staging
@@ -398,3 +400,29 @@ def test_a_file_that_the_user_has_put_there_after_a_kill_is_not_lost(begin):
     (OUT / "model.pt").write_text("mine")
     begin(2)
     assert sorted(path.read_text() for path in Path().rglob("model.pt")) == ["10", "mine"]
+
+
+@pytest.mark.parametrize("has_added", [False, True])
+def test_an_extra_save_in_an_object_store_goes_only_if_nothing_was_added(begin, s3, has_added):
+    folder = parse_location("s3://runs/out")
+    store = get_storage(folder)
+
+    class Remote(StagedSaves):
+        def place(self, step):
+            return None
+
+        def save(self, step, *, force):
+            if not force and step % 10:
+                return None
+            store.write(folder / f"step-{step}/shards/0", b"weights")
+            return str(folder / f"step-{step}")
+
+        def delete_remote(self, url):
+            store.remove_all(parse_location(url))
+
+    begin(save_every_steps=7)
+    train(Remote(), 1, 9)
+    if has_added:
+        store.write(folder / "step-7/shards/mine", b"notes")
+    train(Remote(), 10, 11)
+    assert store.folders(folder) == (["step-10", "step-7"] if has_added else ["step-10"])
