@@ -188,9 +188,8 @@ SESSION = _row(
 TORCHRUN_VARIABLES = _row(
     Form.IN_FRONT,
     "Other launchers",
-    "The ranks of DeepSpeed, Lightning and Fabric also get those of torchrun's variables that their launcher does not set.",
+    "DeepSpeed's ranks also get those of torchrun's variables that describe their place. So do Lightning's, if zrun [starts them again](../guides/frameworks.md#lightnings-own-launcher).",
     rules.added(_variables("RANK", "LOCAL_WORLD_SIZE", "GROUP_*", "ROLE_*", "TORCHELASTIC_*")),
-    rules.added("variable TORCH_NCCL_ASYNC_ERROR_HANDLING"),
 )
 
 # In place of torchrun

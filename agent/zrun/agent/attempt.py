@@ -28,8 +28,8 @@ from zrun.agent.monitor.profiles import Profiles
 from zrun.agent.monitor.stacks import DumpTarget, TakenStacks, stack_of
 from zrun.agent.run_storage import RunStorage
 from zrun.core.errors import LaunchError
-from zrun.core.ipc.events import RankEvent, RankEventKind, RankEventReader
-from zrun.core.ipc.heartbeat import wake_path
+from zrun.core.ipc.events import RankEvent, RankEventKind, RankEventReader, admission_path
+from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path, wake_path
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.redact import Redactor
 from zrun.formats.logs.spools import spool_path
@@ -75,19 +75,36 @@ class Attempt:
         self._storage = storage
         self.heartbeats.activity.storage_may_block = partial(storage.may_block, self.disks)
         self.logs.communicator_errors = CommunicatorErrors(spec.env)
-        self.heartbeats.activity.output_files = {
-            rank: [spool_path(paths.spool_dir, rank, number) for number, _ in STREAMS] for rank in ranks
-        }
         self.memory = MemoryWatch(time.time())
         self.growth = GrowthMonitor(paths.node, spec.max_duration_s, warn)
         self.profiles = Profiles(paths.spool_dir, self.heartbeats.request_profile)
         self._redactor = redactor
-        self._event_readers = {rank: RankEventReader(paths.spool_dir / f"rank-{rank}.notes") for rank in ranks}
-        for reader in self._event_readers.values():
-            reader.read()  # skip events from an earlier launch of this attempt
+        self._log_bytes = spec.logs.max_size_bytes
+        self.added_ranks: list[int] = []
+        """Those that rank 0 has started itself."""
+        self._event_readers: dict[int, RankEventReader] = {}
+        self._follow_files(ranks)
         self._on_wake = on_wake
         self._sampling: asyncio.Task[None] | None = None
         asyncio.get_running_loop().add_reader(self._wake, self._drain_wakeups)
+
+    def _follow_files(self, ranks: list[int]) -> None:
+        spool_dir = self.paths.spool_dir
+        for rank in ranks:
+            self.heartbeats.activity.output_files[rank] = [spool_path(spool_dir, rank, number) for number, _ in STREAMS]
+            self._event_readers[rank] = RankEventReader(spool_dir / f"rank-{rank}.notes")
+            self._event_readers[rank].read()  # skip events from an earlier launch of this attempt
+
+    def add_ranks(self, count: int) -> None:
+        """Grow an attempt of one rank by `count` more. Raises OSError."""
+        added = list(range(1, count + 1))
+        for rank in added:
+            create_heartbeat(heartbeat_path(self.paths.shm_dir, rank), rank, self.paths.attempt, time.time())
+        self.heartbeats.add_ranks(added, time.monotonic())
+        self.added_ranks = added
+        self.ranks = [*self.ranks, *added]
+        self.logs.add_ranks(added, cap_per_rank(self._log_bytes, len(self.ranks)))
+        self._follow_files(added)
 
     def close(self) -> None:
         if self._sampling is not None:
@@ -213,6 +230,7 @@ def remove_raw_files(paths: AttemptPaths, ranks: list[int], redactor: Redactor) 
         for rank in ranks:
             for ending in ("notes", "stacks", "flight", "profile", "trace"):
                 (paths.spool_dir / f"rank-{rank}.{ending}").unlink(missing_ok=True)
+        admission_path(paths.spool_dir).unlink(missing_ok=True)
         redactor.file(paths.torchrun_log)
         with contextlib.suppress(OSError):  # keep any dumps that torch wrote on its own
             flight_recorder.torch_dump_dir(paths.torchrun_dir).rmdir()

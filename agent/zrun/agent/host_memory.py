@@ -56,6 +56,8 @@ class HostMemory:
         """The reason for each use that was given up and has not come back."""
         self._standby_bytes = _STANDBY_BYTES
         self._own_ranks: Collection[int] = ()
+        self._added_ranks: list[int] = []
+        """Their snapshots are this node's own, also until the next attempt has added them again."""
         self._allocation = slurm_allocation()
         self._processes: list[int] = []
         self._read_at = self._listed_at = float("-inf")
@@ -81,7 +83,9 @@ class HostMemory:
     ) -> HostMemoryChanged:
         """`attempt` is the latest one, even if it has ended. `standbys` are their pids."""
         self._announce(state.node)  # one call late, so that a warning before a launch belongs to the new attempt
-        self._own_ranks = attempt.ranks if attempt is not None else self._own_ranks
+        if attempt is not None:
+            self._added_ranks = attempt.added_ranks or self._added_ranks
+            self._own_ranks = {*attempt.ranks, *self._added_ranks}
         self._watch_setup(state)
         if now >= self._read_at + READ_S:
             self._read_at = now

@@ -28,7 +28,7 @@ _LONG_WITH_VALUE: Final = "--check-hash-based-pycs"
 def install(patches: Patches, rank: RankContext) -> None:
     """Wrap os.execv and os.execve, which every os.exec* function calls."""
     execve: Callable[[Any, Any, Any], Any] = os.execve
-    python, home = sys.executable, _home_on_path()
+    python, home = sys.executable, home_on_path()
     guard = Guard("exec tracking", rank.warn)
 
     @guard.wrap
@@ -62,7 +62,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     patches.around("execve", watched_execve)
 
 
-def _home_on_path() -> str:
+def home_on_path() -> str:
     """Return the PYTHONPATH entry that provides zrun, or "" if zrun is installed."""
     home = str(RANK_PATH)
     return home if home in env.get("PYTHONPATH").split(os.pathsep) else ""

@@ -16,9 +16,12 @@ from typing import Any, Final
 
 from zrun.cli.commands.running import in_front, torchrun_form
 from zrun.cli.commands.running.torchrun_form import Request
+from zrun.cli.launcher import descriptors
 from zrun.cli.main import report_errors
 from zrun.cli.output import console
+from zrun.cli.output.verdict import own_status
 from zrun.client.lookup import Target
+from zrun.client.stored import read_verdict
 from zrun.core import env
 from zrun.core.errors import Exit, SpecError, UsageError, ZrunError
 from zrun.core.host.trust import read_own
@@ -37,6 +40,8 @@ from zrun.spec.launchers.translation import Translation
 from zrun.spec.syntax.problem import Wrong
 
 _STOPS: Final = (Exit.STOPPED, Exit.TIMED_OUT, Exit.INTERRUPTED)
+_UNCAUGHT_ERROR: Final = 1
+"""Python's exit status after an exception."""
 _RANK_PATH: Final = "/rank-path"
 
 
@@ -48,11 +53,13 @@ def main(request_file: Path) -> int:
     launch = replace(launch, words=reveal_words(launch.words, secrets))
     context = replace(context, fields=context.fields | {"secrets": list(secrets)})
     _forget_host(context)
+    if launch.is_stage:
+        descriptors.offer(launch.words)
     try:
         request = _read_launch(launch, context)
     except (Wrong, SpecError, UsageError) as error:
         why = "; ".join(problem.partition("\n")[0] for problem in getattr(error, "problems", ())) or str(error)
-        if not launch.is_typed:
+        if not launch.is_offered_again:
             redactor = Redactor(secrets.values())
             line = shlex.join(map(redactor.text, launch.words))
             console.say(f"zrun: warning: this launch is not watched ({redactor.shortened(why)}): {line}", "yellow")
@@ -61,7 +68,7 @@ def main(request_file: Path) -> int:
     code = report_errors(lambda: _run(request, folder, context))
     if code in (*_STOPS, Exit.PREEMPTED):
         _end_command(folder, context, code)
-    return code
+    return _UNCAUGHT_ERROR if launch.is_stage and code == Exit.FAILED else code
 
 
 def _take_secrets(launch: Launch, context: CommandContext) -> dict[str, str]:
@@ -147,21 +154,29 @@ def _inherit(spec: JobSpec, fields: dict[str, Any], launch: Launch) -> JobSpec:
             merged[name] |= {key: inner for key, inner in value.items() if inner != defaults[name][key]}
         elif value != defaults[name]:
             merged[name] = value
-    merged["torchrun"] |= {"taken_over": True, "no_defaults": launch.no_defaults}
+    merged["torchrun"] |= {"taken_over": True, "no_defaults": launch.no_defaults, "is_stage": launch.is_stage}
     return spec_from_dict(merged)
 
 
 def _run(request: Request, folder: CommandFolder, context: CommandContext) -> int:
     spec = request.spec
     ranks = "1 rank" if spec.nproc_per_node == 1 else f"{spec.nproc_per_node} ranks"
-    console.say(f"zrun: taking over the launch of {console.one_line(shlex.join(spec.run), 100)}, with {ranks} here")
+    shown = console.one_line(shlex.join(spec.run), 100)
+    if spec.torchrun is not None and spec.torchrun.is_stage:
+        console.say(f"zrun: running {shown} as a job, because it imports Lightning")
+    else:
+        console.say(f"zrun: taking over the launch of {shown}, with {ranks} here")
     with torchrun_form.claim_node(request) as node:
         part = CommandPart(spec, folder, context, _node_id(request, node), console.say)
         if part.is_first and part.pass_over():
             return Exit.DONE
         code = torchrun_form.start(replace(request, spec=part.spec), part.command(), node, part)
     part.finish(code)
-    return in_front.finish_host(part.folder, code) if node is None else code
+    is_own_status = part.folder is not None and own_status(read_verdict(part.folder))
+    code = in_front.finish_host(part.folder, code) if node is None else code
+    if is_own_status:  # it may equal one of zrun's exit codes, which would end the command
+        raise SystemExit(code)
+    return code
 
 
 def _node_id(request: Request, node: rendezvous.Node | None) -> str:

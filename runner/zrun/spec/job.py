@@ -245,6 +245,8 @@ class Torchrun(_Data, frozen=True):
     """zrun's options that are not fields, such as `fresh`. They also apply to the launches that the command makes."""
     no_defaults: tuple[str, ...] = ()
     """The variables that do not get torchrun's default, because the launcher that was taken over has none."""
+    is_stage: bool = False
+    """What was taken over is no launcher, but a Python program that the command runs."""
 
 
 class JobSpec(_Data, frozen=True):

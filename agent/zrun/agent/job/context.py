@@ -15,7 +15,8 @@ from zrun.agent.host_memory import HostMemory
 from zrun.agent.job.storage import JobStorage
 from zrun.agent.launch.setup import SetupMarkers
 from zrun.agent.launch.torchrun import AttemptPaths, describe_error
-from zrun.agent.machine.events import NodeEvent, RankEventRead
+from zrun.agent.machine.events import LaunchRefused, NodeEvent, RankEventRead
+from zrun.agent.machine.finish import ACTIVE_STATES
 from zrun.agent.machine.node import NodeMachine
 from zrun.agent.shim.client import ShimClient
 from zrun.core.diagnosis.failure import Failure, FailureKind
@@ -80,7 +81,22 @@ class Job(ABC):
             for event in self.attempt.read_events(rank):
                 if event.get("kind") == RankEventKind.HELD and self.machine.state.record.snapshot_until is not None:
                     self.log.info("copy at the fault", rank=rank, step=event.get("step"), why=event.get("problem"))
+                if event.get("kind") == RankEventKind.ADDED_RANKS:
+                    self._admit(self.attempt, event.get("pids", []))
                 self.feed(RankEventRead(rank, self.redactor.value(event)))
+
+    def _admit(self, attempt: Attempt, pids: list[int]) -> None:
+        """Make ranks of the processes that rank 0 has started. If the attempt is ending, they wait to be killed."""
+        state = self.machine.state
+        if self.shim is None or attempt.ranks != [0] or state.doing not in ACTIVE_STATES or state.record.killing:
+            return
+        try:
+            attempt.add_ranks(len(pids))
+        except OSError as error:
+            self.feed(LaunchRefused(self.failure(FailureKind.LAUNCH, error)))
+            return
+        self.log.info("adding ranks", attempt=attempt.paths.attempt, ranks=attempt.added_ranks)
+        self.shim.admit(attempt.paths.spool_dir, attempt.paths.attempt, pids)
 
     def read_left_over(self) -> None:
         """Convert the output of earlier attempts that a previous agent, a full disk or a stall has left over."""

@@ -307,6 +307,7 @@ def _inherit(spec: JobSpec, plan: LaunchPlan, job: str, given: Mapping[str, str]
     late |= _torchrun_variables(spec.torchrun, plan, job)
     defaults: dict[str, str | None] = {_NCCL_ERRORS: "1", **dict.fromkeys(spec.torchrun.no_defaults)}
     late |= {name: value for name, value in defaults.items() if name not in variables | spec.env}
+    late |= json.loads(env.get(env.INHERITED) or "{}")  # from this node's own takeover process
     return variables | {env.VARIABLES: json.dumps(late)}, []
 
 

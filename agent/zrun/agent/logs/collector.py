@@ -16,7 +16,7 @@ from zrun.agent.logs.offsets import OffsetFile
 from zrun.agent.logs.parse import LogSource
 from zrun.agent.logs.splitter import LAST_LINES, ConvertedBlock
 from zrun.agent.logs.spool import Spool
-from zrun.agent.logs.writer import LogFile
+from zrun.agent.logs.writer import SMALLEST_CAP, LogFile
 from zrun.agent.monitor.communicator_errors import CommunicatorErrors
 from zrun.agent.monitor.log_steps import LogSteps
 from zrun.core.host.storage_thread import StorageStalledError, StorageThread
@@ -49,9 +49,12 @@ class AttemptLogs:
         steps: LogSteps | None = None,
         storage: StorageThread | None = None,
     ) -> None:
-        folder, node, attempt = paths.folder, paths.node, paths.attempt
-        self._job, self._attempt, self._warn = paths.job, attempt, warn
-        self._tails: dict[int, deque[str]] = {rank: deque(maxlen=LAST_LINES) for rank in ranks}
+        self._job, self._attempt, self._warn = paths.job, paths.attempt, warn
+        self._paths = paths
+        self._redactor = redactor
+        self._storage = storage
+        self._files: list[LogFile] = []
+        self._tails: dict[int, deque[str]] = {}
         self._spools: dict[int, list[Spool]] = {}
         self._sinks: list[LogFile | DeferredLog] = []
         self._offset_files: dict[int, OffsetFile] = {}
@@ -62,23 +65,32 @@ class AttemptLogs:
         self.communicator_errors = CommunicatorErrors({})
         self._dropped = 0
         self._last_error = ""
-        self.metrics = MetricLog(paths, ranks, cap_bytes * len(ranks), warn, redactor, storage)
-        source = paths.spool_dir
-        self._batches = BatchRecords(source, folder.batch_records(attempt), storage)
-        for local, rank in enumerate(sorted(ranks)):
-            offsets = self._offset_files[rank] = OffsetFile(source / f"rank-{rank}.offset")
-            log = LogFile(folder.rank_log(attempt, rank), cap_bytes, offsets)
-            sink = log if storage is None else DeferredLog(log, storage)
+        self.metrics = MetricLog(paths, [], cap_bytes * len(ranks), warn, redactor, storage)
+        self._batches = BatchRecords(paths.spool_dir, paths.folder.batch_records(paths.attempt), storage)
+        self.add_ranks(ranks, cap_bytes)
+
+    def add_ranks(self, ranks: list[int], cap_bytes: int) -> None:
+        """Collect the output of these ranks, which follow the earlier ones. The cap applies to those too."""
+        paths = self._paths
+        for log in self._files:
+            log.cap = max(cap_bytes, SMALLEST_CAP)
+        self.metrics.add_ranks(ranks)
+        for local, rank in enumerate(sorted(ranks), len(self._spools)):
+            offsets = self._offset_files[rank] = OffsetFile(paths.spool_dir / f"rank-{rank}.offset")
+            log = LogFile(paths.folder.rank_log(paths.attempt, rank), cap_bytes, offsets)
+            sink = log if self._storage is None else DeferredLog(log, self._storage)
+            self._files.append(log)
             self._sinks.append(sink)
+            self._tails[rank] = deque(maxlen=LAST_LINES)
             self._spools[rank] = [
                 Spool(
-                    spool_path(source, rank, number),
-                    LogSource(self._job, attempt, node, rank, local, stream),
+                    spool_path(paths.spool_dir, rank, number),
+                    LogSource(self._job, paths.attempt, paths.node, rank, local, stream),
                     sink,
                     offsets,
                     self._tails[rank],
                     partial(self._on_block, rank),
-                    redactor,
+                    self._redactor,
                 )
                 for number, stream in STREAMS
             ]

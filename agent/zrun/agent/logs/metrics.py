@@ -85,7 +85,9 @@ class MetricLog:
         self._job, self._attempt = paths.job, paths.attempt
         self._file = paths.folder.node_metrics(paths.node)
         self._cap_bytes, self._warn, self._redactor, self._storage = cap_bytes, warn, redactor, storage
-        self._spools = {rank: _RankSpool(paths.spool_dir / f"rank-{rank}.metrics") for rank in sorted(ranks)}
+        self._spool_dir = paths.spool_dir
+        self._spools: dict[int, _RankSpool] = {}
+        self.add_ranks(ranks)
         self._waiting = bytearray()
         self._writing: tuple[Future[int], int, dict[int, int]] | None = None
         """The append in progress: the file's size afterwards, its length, and the spool offsets that it covers."""
@@ -96,6 +98,9 @@ class MetricLog:
         self._charted: set[str] = set()
         self._omitted = False
         self._loss: LastLoss | None = None
+
+    def add_ranks(self, ranks: list[int]) -> None:
+        self._spools |= {rank: _RankSpool(self._spool_dir / f"rank-{rank}.metrics") for rank in sorted(ranks)}
 
     def poll(self) -> None:
         self._read()

@@ -66,14 +66,20 @@ class HeartbeatMonitor:
     """Monitors one attempt's local ranks. Raises OSError or ValueError if a heartbeat block cannot be mapped."""
 
     def __init__(self, shm_dir: Path, ranks: list[int], now: float, steps: LogSteps) -> None:
-        self._samples = {rank: _ProcessSample(reported_at=now) for rank in ranks}
-        self._readers = {rank: HeartbeatReader(heartbeat_path(shm_dir, rank)) for rank in ranks}
+        self._shm_dir = shm_dir
+        self._samples: dict[int, _ProcessSample] = {}
+        self._readers: dict[int, HeartbeatReader] = {}
+        self.add_ranks(ranks, now)
         self._clock = StallTolerantClock(now)
         self._waits = WaitShares()
         self._steps = steps
         self.stack_activity = StackActivity()
         self.activity = Activity()
         self._waiting, self._waiting_at = Waiting(), now
+
+    def add_ranks(self, ranks: list[int], now: float) -> None:
+        self._readers |= {rank: HeartbeatReader(heartbeat_path(self._shm_dir, rank)) for rank in ranks}
+        self._samples |= {rank: _ProcessSample(reported_at=now) for rank in ranks}
 
     def close(self) -> None:
         while self._readers:

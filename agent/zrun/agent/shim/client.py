@@ -150,6 +150,10 @@ class ShimClient:
     def relay_output(self, folder: Path, attempt: int, ranks: Sequence[int]) -> None:
         self._send({"do": "relay", "folder": str(folder), "attempt": attempt, "ranks": list(ranks)})
 
+    def admit(self, folder: Path, attempt: int, pids: Sequence[int]) -> None:
+        """Add the ranks from 1 on to a running attempt. Answered by one "rank" each."""
+        self._send({"do": "admit", "folder": str(folder), "attempt": attempt, "pids": list(pids)})
+
     def hurry_standbys(self) -> None:
         self._send({"do": "hurry-standbys"})
 

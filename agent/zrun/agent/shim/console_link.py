@@ -53,9 +53,9 @@ class ConsoleLink:
         return link
 
     def channels(self, local_rank: int) -> list[Channel]:
-        """Return what a rank gets as stdout and stderr."""
-        if local_rank < len(self._channels):
-            return [Channel(name) for name in self._channels[local_rank]]
+        """Return what a rank gets as stdout and stderr. One that was added gets the same as the last."""
+        if self._channels:
+            return [Channel(name) for name in self._channels[min(local_rank, len(self._channels) - 1)]]
         return [Channel.PIPE, Channel.PIPE]
 
     @property

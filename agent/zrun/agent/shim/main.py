@@ -27,6 +27,7 @@ from zrun.agent.shim.lease import MAX_PAUSE_S
 from zrun.agent.shim.lock import LockWaiter, ShimLock
 from zrun.agent.shim.messages import (
     ActivateRequest,
+    AdmitRequest,
     CleanupResult,
     Command,
     LeaseState,
@@ -45,6 +46,7 @@ from zrun.core.host import procfs, syscalls
 from zrun.core.host.clock import StallTolerantClock
 from zrun.core.host.locks import NoLocksError
 from zrun.core.host.storage_thread import StorageThread
+from zrun.core.ipc.events import admission_path
 from zrun.core.ipc.snapshots import KINDS, file_name
 from zrun.formats.logs.process_log import log_line
 
@@ -256,7 +258,7 @@ class Shim:
 
     def _handle(self, request: ShimRequest) -> None:
         match request["do"]:
-            case "spawn" | "activate" if self._expired:
+            case "spawn" | "activate" | "admit" if self._expired:
                 pass  # it belongs to the attempt that was killed
             case "spawn":
                 self._spawn(request)
@@ -274,6 +276,8 @@ class Shim:
                     self._memory.make(request["ranks"])
             case "relay":
                 self._relay(request)
+            case "admit":
+                self._admit(request)
             case "signal":
                 self._watch.signal(request["ranks"], request["signal"])
             case "kill":
@@ -292,8 +296,29 @@ class Shim:
         try:
             self._output.open(Path(request["folder"]), request["attempt"], request["ranks"])
         except OSError as error:
-            problem = f"the ranks' output goes only to their logs, because no pipe or terminal can be created ({error})"
-            self._send({"said": "output-problem", "problem": problem})
+            self._report_no_relay(error)
+
+    def _report_no_relay(self, error: OSError) -> None:
+        problem = f"the ranks' output goes only to their logs, because no pipe or terminal can be created ({error})"
+        self._send({"said": "output-problem", "problem": problem})
+
+    def _admit(self, request: AdmitRequest) -> None:
+        """The processes have left their parent, so they are the shim's children like any standby."""
+        folder = Path(request["folder"])
+        pids = dict(enumerate(request["pids"], 1))
+        try:
+            self._output.add(folder, request["attempt"], list(pids))
+        except OSError as error:
+            self._report_no_relay(error)
+        for rank, pid in pids.items():
+            found = procfs.read_stat(pid)
+            self._watch.add_rank(rank, procfs.Proc(pid, found.started if found else 0))
+        try:
+            self._memory.make(pids)
+            admission_path(folder).touch()
+        except OSError as error:
+            self._send({"said": "output-problem", "problem": f"the added ranks cannot begin ({error})"})
+            self._watch.signal(list(pids), signal.SIGKILL)
 
     def _spawn(self, request: SpawnRequest) -> None:
         """Start a process of the job and reply with "spawned". "not-spawned" replaces its exit if it fails to start."""

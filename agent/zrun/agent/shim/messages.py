@@ -55,6 +55,15 @@ class RelayRequest(TypedDict):
     ranks: list[int]
 
 
+class AdmitRequest(TypedDict):
+    """Watch the processes that rank 0 has started as ranks 1, 2 and so on, and let them begin."""
+
+    do: Literal["admit"]
+    folder: str
+    attempt: int
+    pids: list[int]
+
+
 class SignalRequest(TypedDict):
     do: Literal["signal"]
     ranks: list[int]
@@ -108,6 +117,7 @@ ShimRequest = (
     | ActivateRequest
     | SnapshotFilesRequest
     | RelayRequest
+    | AdmitRequest
     | SignalRequest
     | KillRequest
     | LeaseRequest

@@ -167,6 +167,19 @@ class OutputRelay:
             for opened in self._streams.values():
                 self._link.send(opened.source, b"")
 
+    def add(self, folder: Path, attempt: int, ranks: Sequence[int]) -> None:
+        """Create channels for further ranks of a job's only node. Raises OSError."""
+        try:
+            with self._lock:
+                for rank in ranks:
+                    for stream, channel in zip((STDOUT, STDERR), self._link.channels(rank), strict=True):
+                        self._add(folder, Source(attempt, rank, rank, stream), channel)
+                for opened in self._streams.values():
+                    if opened.source.rank in ranks:
+                        self._link.send(opened.source, b"")
+        except termios.error as error:
+            raise OSError(*error.args) from error
+
     def _add(self, folder: Path, source: Source, channel: Channel) -> None:
         if channel is Channel.STDOUT:
             inlet = inlet_path(folder, source.rank, source.stream)

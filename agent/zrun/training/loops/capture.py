@@ -366,6 +366,10 @@ class Capture:
     # Resuming, for the Reentry
 
     def choose_state(self, planned: Plan) -> Mapping[str, Any] | None:
+        try:
+            planned.check_ranks(self.rank.world_size)
+        except RefusalError as changed:
+            self.refuse(changed)
         ranks = self._sequence.open()
         newest = self._sequence.newest
         values = newest.run_state if newest is not None else {}

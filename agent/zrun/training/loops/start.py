@@ -89,9 +89,13 @@ class Loops:
         return plan.newest_entry(found)
 
     def _edit_loops(self, start: plan.Start, entry: Entry) -> plan.Start:
+        # A command may yet add ranks. Their launcher words their arguments, so rank 0 answers for those.
+        is_added = bool(env.get(env.ADDED_RANK))
+        is_command = json.loads(env.get(env.COMMAND) or "{}").get("variables") is not None
+        ranks = None if is_added or (is_command and self._rank.world_size == 1) else self._rank.world_size
         try:
             planned = plan.read_plan(entry)
-            nest = planned.find_nest(self._rank.world_size, start.arguments)
+            nest = planned.find_nest(ranks, None if is_added else start.arguments)
         except RefusalError as declined:
             refusal.record(declined)
             refusal.report(self._rank, "zrun does not resume this loop", declined)

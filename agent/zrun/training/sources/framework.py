@@ -20,6 +20,8 @@ class FrameworkSteps:
         self._training = training_of(rank)
         self._offset = 0
         self._begun = 0
+        self.has_begun = False
+        """Whether a framework has entered its loop in this process."""
 
     @property
     def _is_source(self) -> bool:
@@ -28,6 +30,7 @@ class FrameworkSteps:
     def on_train_begin(self, done: int, total: int | None, kind: Script = Script.TRAINER) -> None:
         """Record that a framework of this `kind` enters its loop after `done` of `total` steps."""
         script_kinds_of(self._rank).add(kind)
+        self.has_begun = True
         if self._training.uses_session:
             return
         self._offset = max(0, self._training.step - done)

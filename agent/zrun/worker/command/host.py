@@ -30,13 +30,14 @@ from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandContext, CommandFo
 from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.worker import reexec
 from zrun.worker.command import launchers, stand_in
+from zrun.worker.command.own_ranks import OwnRanks
 from zrun.worker.errors.report import exit_code_of
 from zrun.worker.guard import Guard
+from zrun.worker.process import own_group
 from zrun.worker.process.import_hooks import when_imported
 from zrun.worker.process.script_children import has_group_or_session
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.sigterm import EndedByAgent
-from zrun.worker.spawned import own_group
 
 _POLL_S: Final = 0.05
 _AGENT_ANSWERS_S: Final = 30.0
@@ -99,6 +100,7 @@ class Host:
                 env.drop(name)
             _put_all(users | (_node_variables(nodes) if nodes else {}))
             if nodes is None:
+                launchers.own_ranks.append(OwnRanks(rank))
                 when_imported("torch.distributed.rendezvous", Guard("lone-rank", rank.warn).wrap(self._hook_rendezvous))
         if self._told["is_program"]:
             _put_all(injection.variables(folder, env.snapshot()))

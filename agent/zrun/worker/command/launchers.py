@@ -4,13 +4,15 @@ This runs in the Python processes below a user's command, and in a rank. It does
 """
 
 import dataclasses
+import json
 import os
 import sys
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import dropwhile
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from zrun.core import env
 from zrun.core.hooks import patches
@@ -19,8 +21,12 @@ from zrun.core.hooks.table import FEATURES
 from zrun.core.host import procfs
 from zrun.core.ipc.command_folder import CommandFolder, Launch
 from zrun.worker.command import stand_in
+from zrun.worker.command.earlier_launches import may_resume_launch
 from zrun.worker.guard import Guard
 from zrun.worker.process.import_hooks import when_imported
+
+if TYPE_CHECKING:
+    from zrun.worker.command.own_ranks import OwnRanks
 
 _RANK_ARGUMENT: Final = "--local_rank=${local_rank}"
 _DEFAULT_TIMEOUT_S: Final = 900
@@ -38,6 +44,8 @@ _KNOWN_SETTINGS: Final = frozenset(
 
 before_launch: Final[list[Callable[[], None]]] = []
 """Called when this process reaches torch's launcher. A rank that must not do so raises an error there."""
+own_ranks: Final[list["OwnRanks"]] = []
+"""Set in the only rank of a job that runs a command."""
 _start: list[tuple[list[str], str, dict[str, str]]] = []
 """The interpreter's arguments, the directory and the environment with which the script began."""
 _declined: list[Launch] = []
@@ -76,6 +84,12 @@ def at_start(words: list[str]) -> None:
             _exit_after(Launch(sys.orig_argv[1:], sys.executable, is_single=True))
 
 
+def run_as_stage() -> None:
+    """Run this process's program as a job, and end as it does. Returns if zrun declines. See lightning_scripts.py."""
+    with Guard("the take-over of this program", _warn):
+        _exit_after(Launch(sys.orig_argv[1:], sys.executable, is_single=True, is_stage=True))
+
+
 def _exit_after(launch: Launch, variables: dict[str, str] | None = None) -> None:
     """End this process after the launch. Returns only if zrun declines it."""
     try:
@@ -85,7 +99,7 @@ def _exit_after(launch: Launch, variables: dict[str, str] | None = None) -> None
     if status is not None:
         stand_in.flush_streams()
         os._exit(status)
-    if not launch.is_typed:
+    if not launch.is_offered_again:
         _declined.append(launch)
 
 
@@ -229,7 +243,7 @@ def _hook_deepspeed(hooks: Patches) -> None:
         if "--bind_cores_to_rank" in sys.argv or not is_even:
             stand_in.report_escape("its ranks differ in their cores, or its nodes in their ranks", command)
             return
-        if any(word.startswith("--enable_each_rank_log") for word in sys.argv):
+        if any(word.startswith("--enable_each_rank_log=") and not word.endswith("=None") for word in sys.argv):
             _warn("--enable_each_rank_log is ignored; `zrun logs` shows the output of each rank")
         _exit_after(launch, {name: value for name, value in variables.items() if name not in env.TORCHRUN})
 
@@ -270,25 +284,67 @@ def _hook_accelerate(hooks: Patches) -> None:
 
 
 def _hook_lightning(hooks: Patches) -> None:
-    """Their first rank is the process that asks for the others, which run the script again from its first line.
-
-    A watched rank has to begin there too. So this process is replaced by a stand-in, which also frees its memory.
-    """
+    """Their rank 0 is the process that asks for the others. It stays that if it is a job's rank (own_ranks.py)."""
+    growing: list[Any] = []
 
     def launch(original: Callable[..., Any], launcher: Any, /, *args: Any, **kwargs: Any) -> Any:
         with Guard("the take-over of this launch", _warn):
-            if CommandFolder.from_env() and _needs_ranks(launcher):
-                arguments, workdir, variables = _start[0]
-                command = [sys.executable, *arguments]
-                options = [*_lightning_options(launcher), "--no-python"]
-                request = Launch([*options, *command], sys.executable, no_defaults=[*_TORCHRUNS_DEFAULTS])
-                words = stand_in.command_for(request, command)
-                stand_in.flush_streams()
-                os.chdir(workdir)
-                os.execve(words[0], words, variables)  # noqa: S606 - zrun's own script
+            has_ranks = bool(own_ranks) and own_ranks[0].were_added
+            if (folder := CommandFolder.from_env()) and not has_ranks and _needs_ranks(launcher):
+                if obstacle := _find_obstacle(launcher, folder):
+                    _start_again(launcher, obstacle)
+                growing.append(launcher)
         return original(launcher, *args, **kwargs)
 
+    def start_children(original: Callable[..., Any], launcher: Any, /) -> None:
+        if growing and growing.pop() is launcher:
+            own_ranks[0].start(hooks, partial(original, launcher))
+        else:
+            original(launcher)
+
     hooks.around("_SubprocessScriptLauncher.launch", launch)
+    hooks.around("_SubprocessScriptLauncher._call_children_scripts", start_children)
+
+
+def _find_obstacle(launcher: Any, folder: CommandFolder) -> str:
+    """Return why this process cannot stay rank 0, or ""."""
+    context = folder.context()
+    if launcher.num_nodes > 1 or context.nodes is not None:
+        return "its job has several nodes"
+    if launcher.cluster_environment.creates_processes_externally:
+        return "Lightning expects another launcher to start its ranks"
+    if may_resume_launch(context, _program(_start[0][0])):
+        return "its unfinished run was started that way"
+    if not own_ranks:
+        return "zrun has not watched it from there; put `zrun` directly in front of its `python`"
+    return own_ranks[0].find_obstacle()
+
+
+def _program(arguments: list[str]) -> list[str]:
+    """Return the interpreter's arguments without its options, as far as those take no value."""
+    return list(dropwhile(lambda word: word.startswith("-") and word != "-m", arguments))
+
+
+def _start_again(launcher: Any, why: str) -> None:
+    """Replace this process by a stand-in, which also frees its memory, and run all ranks from the first line.
+
+    They get the variables that the script has set, as Lightning's would. Those do not identify the launch, because
+    they may be new each time.
+    """
+    arguments, workdir, variables = _start[0]
+    inherited = {
+        name: value
+        for name, value in env.snapshot().items()
+        if value != variables.get(name) and not env.is_reserved(name) and name not in ("PYTHONPATH", "LD_PRELOAD")
+    }
+    command = [sys.executable, *arguments]
+    options = [*_lightning_options(launcher), "--no-python"]
+    request = Launch([*options, *command], sys.executable, no_defaults=[*_TORCHRUNS_DEFAULTS])
+    words = stand_in.command_for(request, command)
+    print(f"zrun: the script runs again from its first line, because {why}", file=sys.stderr)
+    stand_in.flush_streams()
+    os.chdir(workdir)
+    os.execve(words[0], words, variables | {env.INHERITED: json.dumps(inherited)})  # noqa: S606 - zrun's own script
 
 
 def _needs_ranks(launcher: Any) -> bool:

@@ -55,10 +55,11 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
     words = hide_words(launch.words, context.secret_values(given))
     request.write_text(json.dumps(asdict(replace(launch, words=words, python_path=given.get("PYTHONPATH", "")))))
     own = {name: value for name, value in (env.without_own(given) | context.own_variables).items() if value is not None}
+    own |= env.select((env.INHERITED,))
     flush_streams()
     try:
         command = [*own_command("zrun.cli.takeover", context.python), str(request)]
-        process = subprocess.Popen(command, env=own, start_new_session=True)
+        process = subprocess.Popen(command, env=own, start_new_session=True, close_fds=not launch.is_stage)
     except OSError as error:
         _decline(launch, f"{context.python} cannot be started: {error.strerror}")
         return None
@@ -71,11 +72,11 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
             _await_end(folder)
     if request.exists():  # the takeover process removes it once it has accepted the launch
         return None
-    return _LAUNCHER_FAILED if status else 0
+    return _LAUNCHER_FAILED if status and not launch.is_stage else status
 
 
 def _decline(launch: Launch, why: str) -> None:
-    if not launch.is_typed:  # that is offered again
+    if not launch.is_offered_again:
         report_escape(why, launch.words)
 
 
@@ -89,6 +90,7 @@ def main(launch: str, otherwise: list[str]) -> NoReturn:
     if status is None:
         env.drop(env.COMMAND_DIR)  # or the program would try again
         env.drop(env.COMMAND)
+        env.drop(env.INHERITED)
         os.execvp(otherwise[0], otherwise)  # noqa: S606 - what the launcher would have run
     sys.exit(status)
 

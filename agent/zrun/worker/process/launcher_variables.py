@@ -40,7 +40,9 @@ store: Final = Store()
 
 
 def apply(rank: RankContext) -> None:
-    """Call before the script starts."""
+    """Call before the script starts. A rank that rank 0 has added keeps what that has given it."""
+    if env.get(env.ADDED_RANK):
+        return
     restarts = max(0, rank.attempt - 1)
     env.put("TORCHELASTIC_RESTART_COUNT", str(restarts))
     env.put("TORCHELASTIC_MAX_RESTARTS", str(max(restarts, rank.settings.max_restarts)))

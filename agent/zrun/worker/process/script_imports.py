@@ -1,8 +1,9 @@
-"""Finds out whether a script, or a local module that it imports, imports zrun. Reads source text and runs none."""
+"""Finds out whether a script, or a local module that it imports, imports a package. It only reads source text."""
 
 import re
+import sys
 import sysconfig
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -12,7 +13,16 @@ _MAX_FILES: Final = 500
 
 
 def imports_zrun(arguments: Sequence[str], search_path: Sequence[str]) -> bool:
-    """`arguments` start with a script, or with `-m` and a module."""
+    return imports_package(arguments, search_path, ("zrun",))
+
+
+def imports_package(
+    arguments: Sequence[str], search_path: Sequence[str], wanted: Collection[str], *, follows_tools: bool = False
+) -> bool:
+    """`arguments` start with a script, or with `-m` and a module.
+
+    With `follows_tools`, the packages that a program in a `bin` folder imports are searched like local ones.
+    """
     roots = [Path(entry) for entry in search_path]
     if arguments[0] == "-m":
         pending = [file for root in roots for file in _sources(root, f"{arguments[1]}.__main__")]
@@ -21,14 +31,16 @@ def imports_zrun(arguments: Sequence[str], search_path: Sequence[str]) -> bool:
         pending = [script / "__main__.py" if script.is_dir() else script]
     library = sysconfig.get_path("stdlib")
     local = [root for root in roots if not root.name.endswith("-packages") and not root.is_relative_to(library)]
-    package = arguments[1].partition(".")[0] if arguments[0] == "-m" else None
+    packages = {arguments[1].partition(".")[0]} if arguments[0] == "-m" else set()
+    if follows_tools and Path(arguments[0]).parent.name == "bin":
+        packages = {name.partition(".")[0] for name in _imports(Path(arguments[0]))} - sys.stdlib_module_names
     seen: set[tuple[Path, str]] = set()
     for count, file in enumerate(pending):  # grows while it is read
         for name in _imports(file) if count < _MAX_FILES else ():
             top, level = name.partition(".")[0], len(name) - len(name.lstrip("."))
-            if top == "zrun":
+            if top in wanted:
                 return True
-            for root in file.absolute().parents[level - 1 : level] if level else roots if top == package else local:
+            for root in file.absolute().parents[level - 1 : level] if level else roots if top in packages else local:
                 if (root, name) not in seen:
                     seen.add((root, name))
                     pending.extend(source for source in _sources(root, name[level:]) if source not in pending)

@@ -19,11 +19,10 @@ from zrun.core.ipc.settings import RankSettings
 from zrun.training.script_saves import hooks
 from zrun.worker import hook_installer
 from zrun.worker.errors import report
-from zrun.worker.process import launcher_variables
+from zrun.worker.process import launcher_variables, own_group
 from zrun.worker.process.launcher_variables import Store
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.marked_stream import MarkedStream
-from zrun.worker.spawned import own_group
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

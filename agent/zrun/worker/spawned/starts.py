@@ -23,10 +23,9 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.host import procfs
 from zrun.training.script_saves import hooks
 from zrun.worker.guard import Guard
-from zrun.worker.process import launcher_variables, own_modules, script_children
+from zrun.worker.process import launcher_variables, own_group, own_modules, script_children
 from zrun.worker.process.script_children import Worker
 from zrun.worker.rank.context import RankContext
-from zrun.worker.spawned import own_group
 from zrun.worker.spawned.child import WorkerStart, set_up
 
 _HELPER_PACKAGES: Final = ("multiprocessing.", "concurrent.", "torch.")

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from zrun.core import env
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc import meetings
@@ -24,7 +25,8 @@ def install(patches: Patches, rank: RankContext) -> None:
         return
     if rank.world_size == 1:
         rank.heartbeat.time.sees |= SEES_WAITS
-        return
+        if not env.get(env.COMMAND):  # a command may add ranks
+            return
     waits = HostWaits(patches, rank, rank.heartbeat)
     rank.step_listeners.append(dynamo.hidden(Guard("measuring the waits for other ranks", rank.warn).wrap(waits.look)))
 
@@ -41,8 +43,9 @@ class HostWaits:
         self._waited_until = 0.0
 
     def look(self, _step: int) -> None:
-        if self._thread or not self._heartbeat.collective_entered_at():
+        if self._thread or self._rank.world_size == 1 or not self._heartbeat.collective_entered_at():
             return
+        self._time.sees &= ~SEES_WAITS  # it was set if this rank began alone
         self._thread = threading.get_ident()
         if recorder.collective_device() is None:
             self._patches.around("distributed.Work.wait", self._timed)

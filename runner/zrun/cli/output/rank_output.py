@@ -24,14 +24,15 @@ class LocalRanks:
     """Empty if the job has a single node."""
 
     def find(self, folder: RunFolder, attempt: int) -> list[int]:
-        """Return the global ranks in an attempt, or none if the node has not started it."""
+        """Return the global ranks in an attempt, or none if the node has not started it. A script may add some."""
         first = 0
         if self.node:
             try:
                 first = int(folder.first_rank(self.node, attempt).read_text())
             except (OSError, ValueError):
                 return []
-        return [first + local for local in range(self.per_node) if not self.only or local in self.only]
+        count = self.per_node if self.node else max([self.per_node - 1, *files.ranks(folder, attempt)]) + 1
+        return [first + local for local in range(count) if not self.only or local in self.only]
 
 
 class RankLines:
@@ -40,31 +41,33 @@ class RankLines:
     def __init__(self, folder: RunFolder, *, ranks: LocalRanks | None = None) -> None:
         self._folder = folder
         self._attempt = 1
-        self._ranks = ranks or LocalRanks(1)
-        self._followers: list[FileFollower] = []
+        self._ranks = ranks or LocalRanks(1, frozenset({0}))
+        self._followers: dict[int, FileFollower] = {}
         self._shown_failures: set[tuple[int, int]] = set()
 
     def seek_to_end(self) -> None:
         """Seek to the end of the newest attempt, because earlier launches have shown the rest."""
         self._attempt = max(files.attempts(self._folder), default=self._attempt)
-        self._followers = self._open(at_end=True)
+        self._followers = {}
+        self._follow_new_ranks(at_end=True)
 
     def new(self) -> Iterator[Line]:
         """Yield the selected ranks' new lines, draining each attempt before moving to the next."""
         while True:
             later = [a for a in files.attempts(self._folder) if a > self._attempt]
-            self._followers = self._followers or self._open()
-            for follower in self._followers:
+            self._follow_new_ranks()
+            for follower in self._followers.values():
                 yield from follower.read()
                 if later:
                     yield from follower.read()
             if not later:
                 return
-            self._attempt, self._followers = later[0], []
+            self._attempt, self._followers = later[0], {}
 
-    def _open(self, *, at_end: bool = False) -> list[FileFollower]:
-        ranks = self._ranks.find(self._folder, self._attempt)
-        return [FileFollower(self._folder.rank_log(self._attempt, rank), at_end=at_end) for rank in ranks]
+    def _follow_new_ranks(self, *, at_end: bool = False) -> None:
+        for rank in self._ranks.find(self._folder, self._attempt):
+            if rank not in self._followers:
+                self._followers[rank] = FileFollower(self._folder.rank_log(self._attempt, rank), at_end=at_end)
 
     def tail_failed_ranks(self, incidents: list[IncidentSummary]) -> Iterator[Line]:
         """Yield the last lines of each failed rank once, unless its output was already shown."""

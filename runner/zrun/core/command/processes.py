@@ -144,7 +144,7 @@ def _has_job(pid: int) -> bool:
 
 
 def _is_zrun(pid: int) -> bool:
-    return any(word.startswith(("zrun.cli.", "zrun.launch.")) for word in _words(pid)[:4])
+    return any(word.startswith(("zrun.cli.", "zrun.launch.", "zrun.worker.added_rank")) for word in _words(pid)[:4])
 
 
 def _words(pid: int) -> list[str]:

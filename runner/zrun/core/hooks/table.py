@@ -866,7 +866,11 @@ _LAUNCHERS: Final = (
         _LIGHTNING_LAUNCHERS,
         None,
         "Lightning and Fabric need `--nproc-per-node` for several devices",
-        (Hook("_SubprocessScriptLauncher.launch", "Runs the script as a job with the ranks that it asks for"),),
+        (
+            Hook("_SubprocessScriptLauncher.launch", "Starts the script again as a job, if it cannot stay rank 0"),
+            Hook("_SubprocessScriptLauncher._call_children_scripts", "Adds the further ranks to the job"),
+            Hook("subprocess", "Meanwhile, starts each of them through zrun", Kind.ATTRIBUTE),
+        ),
     ),
 )
 """worker/command installs these, also in the processes below a command."""

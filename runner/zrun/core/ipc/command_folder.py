@@ -108,6 +108,7 @@ class Launch:
         is_typed: The words are torchrun's own command line, which `PET_*` variables complete. If zrun cannot read it,
             torchrun does, and offers the launch again.
         no_defaults: The variables for which torchrun has a default, and this launcher has none.
+        is_stage: With `is_single`: no launcher is involved. The command runs this program, and gets its exit status.
 
     """
 
@@ -117,6 +118,12 @@ class Launch:
     python_path: str = ""
     is_typed: bool = False
     no_defaults: list[str] = field(default_factory=list)
+    is_stage: bool = False
+
+    @property
+    def is_offered_again(self) -> bool:
+        """Whether a hook on the launcher gets a turn if zrun declines this, so that nothing has escaped yet."""
+        return self.is_typed or self.is_stage
 
 
 class CommandFolder:

@@ -25,6 +25,8 @@ class RankEventKind(StrEnum):
 
     STARTED = "started"
     """pid, python, torch (absent until known), argv."""
+    ADDED_RANKS = "added-ranks"
+    """pids: rank 0, so far the job's only one, has started these processes as ranks 1, 2 and so on."""
     SESSION = "session"
     """resumed_step (0 if none), tier, checkpoint (path or null), total_steps (int or null), and skipped, a list of
     {path, reason} for skipped checkpoints. seconds is the duration of the restore, if it was measured.
@@ -107,6 +109,7 @@ class RankEventFields(TypedDict, total=False):
     exit_code: int | None
     # The process
     pid: int
+    pids: list[int]
     python: str
     argv: list[str]
     inode: int
@@ -165,6 +168,11 @@ class RankEvent(RankEventFields, total=False):
     oom: bool
     full_disks: list[str]
     shortages: Any
+
+
+def admission_path(spool_dir: Path) -> Path:
+    """Return the file that the shim creates once it watches the ranks of ADDED_RANKS. They wait for it."""
+    return spool_dir / "admitted"
 
 
 class RankEventWriter:

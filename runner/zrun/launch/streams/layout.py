@@ -39,14 +39,23 @@ class Layout:
     filters: Mapping[str, list[str]] = field(default_factory=dict)
     """Stream name -> texts. Lines that are teed and contain one are also written to filtered_NAME.log."""
 
+    def _entry(self, local_rank: int) -> int:
+        """Ranks that the script has added to its job are treated like the last one."""
+        return min(local_rank, len(self.shown) - 1)
+
+    def _is_written(self, local_rank: int, stream: int) -> bool:
+        entry = self._entry(local_rank)
+        return bool((self.redirects[entry] | self.tee[entry]) & stream)
+
     def passes_through(self, local_rank: int, stream: int) -> bool:
-        return self.shown[local_rank] and not (self.redirects[local_rank] | self.tee[local_rank]) & stream
+        return self.shown[self._entry(local_rank)] and not self._is_written(local_rank, stream)
 
     def is_teed(self, source: Source) -> bool:
-        return self.shown[source.local_rank] and bool(self.tee[source.local_rank] & source.stream)
+        entry = self._entry(source.local_rank)
+        return self.shown[entry] and bool(self.tee[entry] & source.stream)
 
     def file_of(self, source: Source) -> str | None:
-        if not (self.redirects[source.local_rank] | self.tee[source.local_rank]) & source.stream:
+        if not self._is_written(source.local_rank, source.stream):
             return None
         return f"{self._attempt_dir(source)}/{source.local_rank}/{NAMES[source.stream]}.log"
 

@@ -49,13 +49,21 @@ class Plan:
     def to_entry(self) -> dict[str, Any]:
         return asdict(self)
 
-    def find_nest(self, ranks: int, arguments: list[str]) -> Nest:
-        """Return the loops in today's source. Raises RefusalError if this attempt cannot continue the states."""
-        if self.python != python_version():
-            raise RefusalError(f"it was saved by Python {self.python}", lasting=False)
+    def check_ranks(self, ranks: int) -> None:
+        """Raise RefusalError if the states are those of another number of ranks."""
         if self.ranks != ranks:
             raise RefusalError(f"the number of ranks has changed from {self.ranks} to {ranks}", lasting=False)
-        if self.arguments != digest_arguments(arguments):
+
+    def find_nest(self, ranks: int | None, arguments: list[str] | None) -> Nest:
+        """Return the loops in today's source. Raises RefusalError if this attempt cannot continue the states.
+
+        None stands for what is checked elsewhere.
+        """
+        if self.python != python_version():
+            raise RefusalError(f"it was saved by Python {self.python}", lasting=False)
+        if ranks is not None:
+            self.check_ranks(ranks)
+        if arguments is not None and self.arguments != digest_arguments(arguments):
             raise RefusalError("the script's arguments have changed", lasting=False)
         levels = []
         for depth, module, file, line, name in self.levels:

@@ -11,7 +11,8 @@ import sys
 
 _FOLDER = os.path.dirname(__file__)
 _RANK_PATH = os.path.join(os.path.dirname(os.path.dirname(_FOLDER)), "rank-path")
-_PACKAGES = ("torch.distributed.launcher", "accelerate.commands", "lightning", "lightning_fabric", "pytorch_lightning")
+_LIGHTNING = ("lightning", "lightning_fabric", "pytorch_lightning")
+_PACKAGES = ("torch.distributed.launcher", "accelerate.commands") + _LIGHTNING  # noqa: RUF005 - Python 2 has no *
 _LAUNCHERS = ("torchrun", "torch.distributed.run", "deepspeed.launcher.launch")
 _OLDEST = (3, 10)
 
@@ -26,6 +27,26 @@ def _call(function, *arguments):
         sys.stderr.write("zrun: warning: cannot take over launches in " + sys.executable + ": " + repr(error) + "\n")
     else:
         getattr(launchers, function)(*arguments)
+
+
+def _is_lightning_job(words):
+    """Ask zrun.worker.command.lightning_scripts, in a fork, so that this process imports nothing more."""
+    is_installed = any(os.path.isdir(os.path.join(entry, name)) for entry in sys.path for name in _LIGHTNING)
+    if not (is_installed and words) or sys.argv[0] in ("", "-", "-c"):
+        return False
+    try:
+        child = os.fork()
+        if child:
+            return os.waitpid(child, 0)[1] == 0
+    except OSError:
+        return False
+    status = 1
+    try:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # what is wrong is reported at a launch
+        sys.path.append(_RANK_PATH)
+        status = int(not __import__("zrun.worker.command.lightning_scripts", fromlist=["is_job"]).is_job(words))
+    finally:
+        os._exit(status)
 
 
 class _Finder:
@@ -54,6 +75,8 @@ def _watch():
     is_launcher = bool(words) and os.path.basename(words[-1]) in _LAUNCHERS
     if is_launcher or os.path.exists(os.path.join(command_folder, "dispatched")):
         _call("at_start", words)
+    if not is_launcher and _is_lightning_job(words):
+        _call("run_as_stage")
 
 
 sys.path[:] = [entry for entry in sys.path if entry != _FOLDER]

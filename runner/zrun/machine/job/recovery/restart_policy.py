@@ -376,7 +376,7 @@ def _raised_by_all(job: Job, attempt: AttemptRecord, incident: Incident, failure
     world = sum(one.nproc or nproc for one in attempt.assignments) if isinstance(nproc, int) else attempt.world
     alike = [f for f in incident.failures if weigh(f) is weigh(failure)]  # excludes secondary failures
     same = {f.rank for f in alike if _end_of(f) == _end_of(failure)}
-    return world is not None and len(same) >= world
+    return world is not None and len(same) >= max(world, attempt.world or 0)  # a script may add ranks
 
 
 def _end_of(failure: Failure) -> tuple[str | None, str | None, int | None]:

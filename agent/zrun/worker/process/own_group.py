@@ -32,8 +32,8 @@ class LauncherPerRankError(ZrunError):
 
 
 def is_further_rank() -> bool:
-    """Call in a rank. Return whether another one on its node runs the same script."""
-    return env.get("LOCAL_RANK", "0") != "0"
+    """Call in a rank. Return whether another one on its node runs the same script, by zrun's doing."""
+    return env.get("LOCAL_RANK", "0") != "0" and not env.get(env.ADDED_RANK)
 
 
 def leads_group(rank: object, world_size: object) -> bool:

@@ -1,0 +1,34 @@
+"""Finds out whether a script's unfinished run is a launch of several ranks, which only another launch can resume.
+
+Releases up to 0.4.0 ran all of Lightning's launches that way. Later ones do if the first process cannot stay rank 0.
+"""
+
+import json
+from contextlib import suppress
+from pathlib import Path
+
+from zrun.core.ipc.command_folder import CommandContext
+from zrun.core.run_dir import RunFolder
+from zrun.core.states import JobState
+
+
+def may_resume_launch(context: CommandContext, arguments: list[str]) -> bool:
+    """`arguments` start with a script, or with `-m` and a module."""
+    if "fresh" in context.options:
+        return False
+    program = arguments[: 2 if arguments[:1] == ["-m"] else 1]
+    launches = []
+    for root in {record.parent for record in Path(context.runs).glob("*/launch-*.json")}:
+        with suppress(OSError, ValueError, KeyError):  # another user's, or one that is being created
+            file = RunFolder(root).spec_json
+            spec = json.loads(file.read_text())
+            if spec["run"][: len(program)] == program and not spec["once_per_node"]:
+                launches.append((file.stat().st_mtime, root))
+    if not launches:
+        return False
+    verdict: dict[str, object] = {}
+    with suppress(OSError, ValueError):
+        verdict = json.loads(RunFolder(max(launches)[1]).verdict.read_text())
+    state = verdict.get("state")
+    needs_option = state in (JobState.FAILED, JobState.STOPPED) and not verdict.get("timed_out")
+    return state != JobState.SUCCEEDED and (not needs_option or "resume" in context.options)

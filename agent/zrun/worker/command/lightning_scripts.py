@@ -1,0 +1,69 @@
+"""Decides whether a Python program below a command runs as a job from its first line, because it imports Lightning.
+
+Lightning's launcher makes its own process rank 0, and a process cannot become a watched rank halfway. Nobody can tell
+whether the program will get there, so it runs as it would behind `zrun python`. That is only safe for a plain stage
+of the command. Any other program runs as it is, and is started again if it does reach that launcher.
+"""
+
+import os
+import signal
+import sys
+from pathlib import Path
+from typing import Final
+
+from zrun.core import env
+from zrun.core.hooks import patches
+from zrun.core.host import procfs
+from zrun.core.ipc.command_folder import CommandContext, CommandFolder
+from zrun.worker.command.earlier_launches import may_resume_launch
+from zrun.worker.process.script_imports import imports_package
+
+_PACKAGES: Final = ("lightning", "lightning_fabric", "pytorch_lightning")
+_OWN_COMMANDS: Final = ("fabric", "lightning.fabric.cli", "lightning_fabric.cli")
+"""`fabric run` goes on to torchrun."""
+_OF_A_CLUSTER: Final = ("RANK", "LOCAL_RANK", "NODE_RANK", "WORLD_SIZE")
+_INTERACTIVE_JOBS: Final = ("bash", "interactive")
+"""In any other Slurm job with tasks, Lightning leaves the start of its processes to Slurm."""
+
+
+def is_job(words: list[str]) -> bool:
+    """Call before the main program. `words` are the interpreter's options, and its script or module."""
+    folder = CommandFolder.from_env()
+    if folder is None or not patches.is_on("lightning-launcher"):
+        return False
+    context = folder.context()
+    is_module = sys.argv[0] == "-m"
+    program = ["-m", words[-1]] if is_module else [words[-1]]
+    if not is_module and not Path(program[0]).is_file():  # reading a pipe would use it up
+        return False
+    if Path(program[-1]).name in _OWN_COMMANDS or _is_part_of_cluster(context) or not _is_plain_stage(context.host_pid):
+        return False
+    beside = Path.cwd() if is_module else Path(program[0]).resolve().parent
+    imports_lightning = imports_package(program, [str(beside), *sys.path], _PACKAGES, follows_tools=True)
+    return imports_lightning and not may_resume_launch(context, program)
+
+
+def _is_part_of_cluster(context: CommandContext) -> bool:
+    has_tasks = bool(env.get("SLURM_NTASKS")) and env.get("SLURM_JOB_NAME") not in _INTERACTIVE_JOBS
+    is_elsewhere = context.nodes is not None or context.is_spare_copy or env.get("SLURM_STEP_ID") != context.slurm_step
+    return has_tasks or is_elsewhere or bool(env.select(_OF_A_CLUSTER))
+
+
+def _is_plain_stage(host: int) -> bool:
+    """The command waits for a job, and ends if that is stopped. So a job must be neither a service nor a helper.
+
+    A shell ignores SIGINT for a background command, `timeout` gives its command a process group, and a caller that has
+    loaded torch may be the training.
+    """
+    callers = list(procfs.ancestors(os.getpid()))
+    if host not in callers or os.getpgrp() != os.getpgid(host):
+        return False
+    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN and not _ignores_interrupts(host):
+        return False
+    maps = (procfs.read_or_empty(procfs.PROC / str(pid) / "maps") for pid in callers[: callers.index(host) + 1])
+    return not any("libtorch_python" in text for text in maps)
+
+
+def _ignores_interrupts(pid: int) -> bool:
+    masks = [line.split()[1] for line in procfs.read_proc(pid, "status").splitlines() if line.startswith(b"SigIgn")]
+    return any(int(mask, 16) >> (signal.SIGINT - 1) & 1 for mask in masks)

@@ -1,0 +1,96 @@
+"""Lets Lightning's and Fabric's launcher add its ranks to the job whose only rank is the script.
+
+That process stays rank 0, so nothing runs twice. Lightning decides the command, directory and environment of the
+others as it always does. zrun only puts worker/added_rank.py in front of their script, and names them to the agent.
+Every attempt begins with one rank, and grows again when the script gets here.
+"""
+
+import atexit
+import os
+import subprocess
+import time
+from collections.abc import Callable, Sequence
+from types import SimpleNamespace
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.command import injection
+from zrun.core.errors import LaunchError
+from zrun.core.hooks.patches import Patches
+from zrun.core.host import procfs
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import Flag
+from zrun.training.sources.framework import framework_steps_of
+from zrun.worker import reexec
+from zrun.worker.rank.context import RankContext
+
+_ENTRY: Final = "zrun.worker.added_rank"
+_OF_THE_COMMAND: Final = (env.COMMAND, env.COMMAND_DIR)
+"""Only rank 0 is the user's command."""
+_EXIT_WAIT_S: Final = 5.0
+_POLL_S: Final = 0.02
+
+
+class OwnRanks:
+    """Create it before the script is loaded. It remembers the ranks that it has added."""
+
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+        self._home = reexec.home_on_path()
+        self._pids: list[int] = []
+        atexit.register(self._await_others)  # after the script's own handlers
+
+    @property
+    def were_added(self) -> bool:
+        return bool(self._pids)
+
+    def find_obstacle(self) -> str:
+        """Return why this process cannot go on as rank 0 of several, or ""."""
+        rank = self._rank
+        if rank.heartbeat is None:
+            return "it is a child of the script"
+        if framework_steps_of(rank).has_begun or (rank.settings.capture_loop and rank.heartbeat.completed()):
+            return "it has already trained on one device"  # zrun's states of this job are those of a single rank
+        return ""
+
+    def start(self, hooks: Patches, start_processes: Callable[[], None]) -> None:
+        """Have the launcher start its processes as ranks. `hooks` are those of its module."""
+        temporary = Patches(hooks.feature, hooks.module)
+        temporary.replace("subprocess", lambda _: SimpleNamespace(Popen=self._start_rank))
+        try:
+            start_processes()
+        finally:
+            temporary.remove()
+        self._rank.world_size = len(self._pids) + 1
+        self._rank.note(RankEventKind.ADDED_RANKS, pids=self._pids)
+
+    def _await_others(self) -> None:
+        """If the script has chosen a status other than 0, this rank's exit ends the others, which may still write."""
+        deadline = time.monotonic() + _EXIT_WAIT_S
+        while self._rank.has_flag(Flag.FINISHED) and time.monotonic() < deadline:
+            if not any(stat is not None and stat.alive for stat in map(procfs.read_stat, self._pids)):
+                return
+            time.sleep(_POLL_S)
+
+    def _start_rank(self, command: Sequence[str], /, **options: Any) -> "subprocess.Popen[bytes]":
+        """Return a process that has already succeeded. So a fault is left to zrun, which first collects evidence."""
+        given = injection.without(options.pop("env"))
+        variables = {name: value for name, value in given.items() if name not in _OF_THE_COMMAND}
+        variables[env.ADDED_RANK] = str(len(self._pids) + 1)
+        reading, writing = os.pipe()
+        with os.fdopen(reading, "rb") as pipe:
+            try:
+                process = subprocess.Popen(
+                    [command[0], "-m", _ENTRY, str(writing), *command[1:]],
+                    env=reexec.add_zrun_to_path(variables, self._home),
+                    pass_fds=(writing,),
+                    **options,
+                )
+            finally:
+                os.close(writing)
+            pid = pipe.read()
+        process.wait()
+        if not pid:
+            raise LaunchError(f"rank {variables[env.ADDED_RANK]} ended with status {process.returncode} as it started")
+        self._pids.append(int(pid))
+        return process
