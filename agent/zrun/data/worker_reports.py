@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from torch._utils import ExceptionWrapper
+from torch.utils.data import get_worker_info
 
 from zrun.data import worker_generators
 from zrun.data.worker_generators import States
@@ -51,8 +52,18 @@ class Restore:
     """The requests that are loaded and dropped afterwards, because the saved worker had yet to answer them."""
 
 
+class Setup(NamedTuple):
+    """What a worker needs beside the arguments of torch's loop. The queues are among those."""
+
+    address: int
+    requests: Any
+    answers: Any
+    collate_fn: Any
+    init_fn: Any
+
+
 inboxes: weakref.WeakValueDictionary[int, deque[Report]] = weakref.WeakValueDictionary()
-"""In the rank, by the address that `serve` was given."""
+"""In the rank, by the address in a Setup."""
 
 
 def _deliver(address: int, report: Report) -> Any:
@@ -71,12 +82,14 @@ class _Envelope:
         return _deliver, (self.address, self.report)
 
 
-def serve(address: int, loop: Callable[..., None], arguments: dict[str, Any]) -> None:
-    """Run torch's worker `loop`. `arguments` are all its arguments, in order and by name."""
-    worker = _Worker(address, arguments)
-    requests = _Queue(arguments["index_queue"], get=worker.get)
-    answers = _Queue(arguments["data_queue"], put=worker.put)
-    loop(*(arguments | {"index_queue": requests, "data_queue": answers}).values())
+def serve(setup: Setup, loop: Callable[..., None], arguments: list[Any]) -> None:
+    """Run torch's worker `loop` with its `arguments`."""
+    worker = _Worker(setup)
+    stand_ins = {
+        id(setup.requests): _Queue(setup.requests, get=worker.get),
+        id(setup.answers): _Queue(setup.answers, put=worker.put),
+    }
+    loop(*(stand_ins.get(id(one), one) for one in arguments))
 
 
 class _Queue:
@@ -99,12 +112,10 @@ class _Worker:
     An error ends the reports, and never the worker.
     """
 
-    def __init__(self, address: int, arguments: dict[str, Any]) -> None:
-        self._address = address
-        self._id: int = arguments["worker_id"]
-        self._requests = arguments["index_queue"]
-        self._answers = arguments["data_queue"]
-        self._holders = {name: arguments[name] for name in ("dataset", "collate_fn", "init_fn")}
+    def __init__(self, setup: Setup) -> None:
+        self._setup = setup
+        self._info: Any = None
+        """torch's WorkerInfo, which exists once its loop asks for a request."""
         self._generators: dict[str, Any] = {}
         self._states: States | None = None
         """As of the last answer. None until the next request, at the start and after a Restore."""
@@ -116,11 +127,12 @@ class _Worker:
         self._failed = False
 
     def get(self, *args: Any, **kwargs: Any) -> Any:
+        self._info = self._info or get_worker_info()
         while True:
             while self._steps:
                 if (own_request := self._attempt(self._steps.popleft())) is not None:
                     return own_request
-            request = self._requests.get(*args, **kwargs)
+            request = self._setup.requests.get(*args, **kwargs)
             if not isinstance(request, Restore):
                 break
             self._plan(request)
@@ -141,9 +153,9 @@ class _Worker:
                 batch = self._dropped_error
             self._dropped_error = None
         changed = self._attempt(self._changes) or {}
-        report = Report(self._id, number, self._initial, changed, self._problem)
+        report = Report(self._info.id, number, self._initial, changed, self._problem)
         self._initial = None
-        self._answers.put((_Envelope(self._address, report), batch))
+        self._setup.answers.put((_Envelope(self._setup.address, report), batch))
 
     def _attempt(self, action: Callable[[], Any]) -> Any:
         if self._failed:
@@ -156,7 +168,8 @@ class _Worker:
             return None
 
     def _search(self) -> None:
-        self._generators |= worker_generators.find(self._holders)
+        holders = {"dataset": self._info.dataset, "collate_fn": self._setup.collate_fn, "init_fn": self._setup.init_fn}
+        self._generators |= worker_generators.find(holders)
         if len(self._generators) > worker_generators.MAX_GENERATORS:
             raise OverflowError(f"they have more than {worker_generators.MAX_GENERATORS} generators")
 

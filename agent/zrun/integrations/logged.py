@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.formats.metrics.losses import LOSS
 from zrun.integrations.bad_losses import bad_losses_of
@@ -30,7 +31,6 @@ class LoggedValues:
     def __init__(self, patches: Patches, rank: RankContext, *, hides_bad_loss: bool = False) -> None:
         self.observers = Observers(patches, rank)
         self.bad_losses = bad_losses_of(rank)
-        self._patches = patches
         self._rank = rank
         self._recorder = recorder_of(rank)
         self._logs = Reports(self._deliver_log)
@@ -47,15 +47,13 @@ class LoggedValues:
 
     def watch_steps(self, target: str, global_step: Callable[[Any], int]) -> None:
         """Watch the loss that the method `target` returns. `global_step` is called with its object."""
-        guarded_step = self.observers.guard.wrap(global_step)
 
-        def around(original: Callable[..., Any], owner: Any, /, *args: Any, **kwargs: Any) -> Any:
-            done = guarded_step(owner)  # with manual optimization, the call advances it
-            result = original(owner, *args, **kwargs)
-            self.observers.call_guarded(self._add_loss, done, result)
-            return result
+        def watch(owner: Any, /, *_: Any, **__: Any) -> Observation:
+            done = global_step(owner)  # with manual optimization, the call advances it
+            result, _error = yield
+            self._add_loss(done, result)
 
-        self._patches.around(target, around)
+        self.observers.attach(target, watch)
 
     def begin(self, world_size: int, find_obstacle: Callable[[], str | None]) -> None:
         """Start applying `data.on_bad_loss` to a training. See `BadLosses.begin`."""

@@ -2,8 +2,10 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
+from zrun.core.hooks.dynamo import Observation, Observer
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
 from zrun.training.sources.framework import framework_steps_of
@@ -28,6 +30,28 @@ class Observers:
     def uses(self, target: str) -> bool:
         """Return whether the feature's hook on `target` is on."""
         return self._patches.uses(target)
+
+    def attach(self, target: str, observer: Observer) -> None:
+        """Observe the target under the feature's guard. See `Patches.observe`."""
+        self._patches.observe(target, observer, self.guard)
+
+    def in_phase(self, phase: Phase, name: str, /, *_: Any, **__: Any) -> Observation:
+        """Observe a call as a phase, in the training thread only. Entering the current phase counts as progress."""
+        rank = self.rank
+        if not self.training.in_training_thread():
+            return
+        before = rank.phase()
+        if before == (phase, name):
+            rank.progressed()
+        else:
+            rank.enter_phase(phase, name)
+        _result, error = yield
+        try:
+            if error is not None:
+                report.record_origin(rank, error)
+        finally:
+            if before != (phase, name) and not rank.over:
+                rank.enter_phase(*before)
 
     @contextmanager
     def phase(self, phase: Phase, name: str = "") -> Iterator[None]:
@@ -54,12 +78,7 @@ class Observers:
 
     def as_phase(self, target: str, phase: Phase, name: str = "") -> None:
         """Report calls of the target as a phase."""
-
-        def around(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-            with self.phase(phase, name):
-                return original(*args, **kwargs)
-
-        self._patches.around(target, around)
+        self.attach(target, partial(self.in_phase, phase, name))
 
     def observe(
         self,
@@ -67,29 +86,26 @@ class Observers:
         before: Callable[..., None] | None = None,
         after: Callable[..., None] | None = None,
     ) -> None:
-        """Call `before` and `after` around the target, with its arguments."""
+        """Call `before` and `after` around the target, with its arguments. `after` follows only if it has returned."""
 
-        def around(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        def observer(*args: Any, **kwargs: Any) -> Observation:
             if before is not None:
-                self.call_guarded(before, *args, **kwargs)
-            result = original(*args, **kwargs)
-            if after is not None:
-                self.call_guarded(after, *args, **kwargs)
-            return result
+                before(*args, **kwargs)
+            _, error = yield
+            if after is not None and error is None:
+                after(*args, **kwargs)
 
-        self._patches.around(target, around)
+        self.attach(target, observer)
 
     def ignore_steps(self, target: str) -> None:
         """Do not count the optimizer steps within the target, which are not training."""
 
-        def around(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        def ignore(*_: Any, **__: Any) -> Observation:
             self.optimizers.ignore_steps = True
-            try:
-                return original(*args, **kwargs)
-            finally:
-                self.optimizers.ignore_steps = False
+            yield
+            self.optimizers.ignore_steps = False
 
-        self._patches.around(target, around)
+        self.attach(target, ignore)
 
     def call_guarded(self, observer: Callable[..., object], /, *args: Any, **kwargs: Any) -> None:
         """Call `observer` under the guard."""

@@ -64,26 +64,29 @@ class _Saves(StagedSaves):
 
 def install(patches: Patches, rank: RankContext) -> None:
     values = LoggedValues(patches, rank)
+    guard = values.observers.guard
+    validate = partial(values.observers.in_phase, Phase.EVAL, "")
     on_engine = Patches(patches.feature, patches.module)
 
     def train(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         with ExitStack() as scope:
             scope.callback(on_engine.remove)
-            with values.observers.guard:
+            with guard:
                 on_engine.around("TrainingEngine.load_checkpoint", partial(load, trainer, scope), on=trainer.engine)
             return original(trainer, *args, **kwargs)
 
     def load(trainer: Any, scope: ExitStack, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         result = original(*args, **kwargs)
         engine = trainer.engine
-        with values.observers.guard:
+        with guard:
             saves = _Saves(engine, trainer.config.training.steps)
             staged = engine.parallelism_context.pp_enabled  # only the last stage has the loss, and may be on rank 0
             logs = rank.rank in (0, rank.world_size - 1) and engine.pp_has_last_stage if staged else rank.rank == 0
-            on_engine.around("MetricsProcessor.log", partial(log, logs), on=trainer.metrics_processor)
+            if logs:
+                on_engine.observe("MetricsProcessor.log", log, guard, on=trainer.metrics_processor)
             on_engine.around("TrainingEngine.save_checkpoint", partial(step_done, trainer, saves), on=engine)
             if hasattr(trainer, "validator"):
-                on_engine.around("BaseValidator.validate", validate, on=trainer.validator)
+                on_engine.observe("BaseValidator.validate", validate, guard, on=trainer.validator)
             scope.enter_context(saves.requests)
         return result
 
@@ -97,15 +100,8 @@ def install(patches: Patches, rank: RankContext) -> None:
             raise
         return saves.saved
 
-    def log(logs: bool, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if logs:
-            with values.observers.guard:
-                values.log(args[0], {"loss": args[1], "grad_norm": args[3]}, source=rank.rank)
-        return original(*args, **kwargs)
-
-    def validate(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        with values.observers.phase(Phase.EVAL):
-            return original(*args, **kwargs)
+    def log(*args: Any, **_: Any) -> None:
+        values.log(args[0], {"loss": args[1], "grad_norm": args[3]}, source=rank.rank)
 
     patches.around("Trainer.train", train)
 

@@ -41,9 +41,13 @@ class Guard:
         return None
 
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> bool:
-        if error is None:
+        return error is not None and self.absorbs(error)
+
+    def absorbs(self, error: BaseException) -> bool:
+        """Disable the component for `error`. Returns False instead if the error is meant for the script."""
+        if not isinstance(error, Exception) or isinstance(error, ResumeRiskError):
             return False
-        if not isinstance(error, Exception) or isinstance(error, ResumeRiskError) or _from_signal_handler(trace):
+        if _from_signal_handler(error.__traceback__):
             return False
         if not self.disabled:
             self.disabled = True

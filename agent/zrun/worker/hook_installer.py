@@ -2,7 +2,8 @@
 
 import importlib
 import re
-from collections.abc import Collection, Iterable
+import sys
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from types import ModuleType
 from typing import Final
@@ -16,6 +17,15 @@ from zrun.worker.process.import_hooks import when_imported
 from zrun.worker.rank.context import RankContext
 
 _NO_STEPS: Final = "steps is off, so hangs are not detected until a framework or Session reports a step"
+_RESTORED: Final = {
+    "torch": "torch",
+    "transformers.trainer": "transformers",
+    "lightning.pytorch.trainer.trainer": "lightning",
+    "pytorch_lightning.trainer.trainer": "lightning",
+    "accelerate.accelerator": "accelerate",
+    "deepspeed.runtime.engine": "deepspeed",
+}
+"""The modules whose state zrun restores, each with its library in SUPPORTED."""
 _DUMP_FILE_RENAMED_IN: Final = (2, 8)
 _installed: list[patches.Patches] = []
 
@@ -23,8 +33,10 @@ _installed: list[patches.Patches] = []
 def install(rank: RankContext) -> None:
     """Call once in a monitored rank, before the script is loaded."""
     _configure(rank)
-    check = Guard("checking torch's version", rank.warn)
-    when_imported("torch", check.wrap(lambda torch: adapt_to_torch(rank, getattr(torch, "__version__", ""))))
+    check = Guard("checking the libraries' versions", rank.warn)
+    when_imported("torch", check.wrap(lambda torch: adapt_to_torch(getattr(torch, "__version__", ""))))
+    for name, library in _RESTORED.items():
+        _when_loaded(name, check.wrap(partial(warn_if_untested, rank, library)))
     _install_on_import(rank, FEATURES.values())
     if not patches.is_on("steps") and rank.rank == 0:
         rank.warn(_NO_STEPS)
@@ -53,14 +65,14 @@ def _configure(rank: RankContext) -> None:
 def _install_on_import(rank: RankContext, features: Iterable[Feature]) -> None:
     for feature in features:
         for name in feature.modules if feature.installer else ():
-            # An installer may import the library, so the package's own import has to be over too.
-            # megatron is only a namespace, which has no code whose end could be awaited.
-            package = ".".join(name.split(".")[: 2 if name.startswith("megatron.") else 1])
-            when_imported(package, partial(_wait_for_module, rank, feature, name))
+            _when_loaded(name, partial(_install_and_remember, rank, feature))
 
 
-def _wait_for_module(rank: RankContext, feature: Feature, name: str, _package: ModuleType) -> None:
-    when_imported(name, partial(_install_and_remember, rank, feature))
+def _when_loaded(name: str, call: Callable[[ModuleType], object]) -> None:
+    """Wait for a module and also for its package, which `call` may import."""
+    # megatron is only a namespace, which has no code whose end could be awaited.
+    package = ".".join(name.split(".")[: 2 if name.startswith("megatron.") else 1])
+    when_imported(package, lambda _: when_imported(name, call))
 
 
 def _install_and_remember(rank: RankContext, feature: Feature, module: ModuleType) -> None:
@@ -111,14 +123,22 @@ def _release(version: str) -> tuple[int, ...]:
     return tuple(map(int, found.groups())) if found else ()
 
 
-def adapt_to_torch(rank: RankContext, version: str) -> None:
-    """Warn once per job about a torch newer than the tested ones, and give an old one the variable that it reads."""
-    release, tested = _release(version), SUPPORTED["torch"][1]
-    if release > _release(tested) and rank.rank == 0 and rank.attempt <= 1 and not rank.child:
-        rank.warn(
-            f"torch {version} is newer than {tested}, the newest that this zrun was tested with, so its errors may "
-            "not be recognized; upgrade zrun, or check your job with `zrun drill`"
+def warn_if_untested(rank: RankContext, library: str, module: ModuleType) -> None:
+    """Warn once per job if the minor version of the module's package is outside the tested ones."""
+    version = getattr(sys.modules[module.__name__.partition(".")[0]], "__version__", "")
+    oldest, newest = SUPPORTED[library]
+    is_untested = _release(version) and not _release(oldest) <= _release(version) <= _release(newest)
+    if is_untested and rank.rank == 0 and rank.attempt <= 1 and not rank.child:
+        patches.warn_once(
+            f"the version of {library}",
+            f"{library} {version} is outside the versions that this zrun was tested with ({oldest} to {newest}), so "
+            "zrun may miss its errors or resume it inexactly; check your job with `zrun drill`",
         )
+
+
+def adapt_to_torch(version: str) -> None:
+    """Give an old torch the variable that it reads."""
+    release = _release(version)
     current, deprecated = env.FLIGHT_DUMP_FILES
     if release and release < _DUMP_FILE_RENAMED_IN and env.get(current) and not env.get(deprecated):
         env.put(deprecated, env.get(current))

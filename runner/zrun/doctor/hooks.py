@@ -24,7 +24,8 @@ zrun --set disable_hooks=gpu train.py                             # all that cal
 |---|---|
 | A required hook is missing or off | Its feature is off, and so are the features that need it. |
 | An optional hook is missing or off | Only that hook is left out. |
-| A hook is missing, or raises | Each rank warns once, and trains on without it. |
+| A hook is missing, or its target has other parameters | Each rank warns once, and trains on without it. |
+| A hook that only observes raises | The same. The observed call runs once, and keeps its result or exception. |
 | `disable_hooks=all` | zrun still detects crashes, restarts the job and keeps its logs. |
 
 Without the hook that reports it, an evaluation or a save looks like a slow step. While the rank shows work, the
@@ -38,8 +39,9 @@ handlers. These cannot be turned off.
 
 ## Supported versions
 
-Every target is tested on both versions. A newer one works as long as it has the targets; a newer torch gets one
-warning per job. `lightning` includes `pytorch_lightning` and Fabric.
+Every target is tested on both versions, and torch also on each minor version between them. Another version works as
+long as it has the targets. zrun restores the state of torch, transformers, lightning, accelerate and deepspeed, so an
+untested minor version of these gets one warning per job. `lightning` includes `pytorch_lightning` and Fabric.
 
 | Library | Oldest | Newest tested |
 |---|---|---|"""

@@ -15,7 +15,7 @@ for library in sys.argv[2:]:
         if feature.library == library and (feature.name != "tensorboard" or importlib.util.find_spec("tensorboard"))
         for module in feature.modules
         for hook in feature.hooks
-        if not exists(importlib.import_module(module), hook)
+        if not exists(importlib.import_module(module), feature, hook)
     ]
     found[library] = ("" if library == "python" else importlib.import_module(library).__version__, missing)
 with open(sys.argv[1], "w") as file:  # noqa: PTH123

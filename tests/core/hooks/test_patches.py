@@ -1,16 +1,21 @@
 """How a feature is installed, left out and taken back, with a made-up library."""
 
+import contextlib
+import gc
 import inspect
 import subprocess
 import sys
+import weakref
 from types import ModuleType
 
 import pytest
 
 from zrun.core.errors import UsageError
 from zrun.core.hooks import patches
+from zrun.core.hooks.parameters import PARAMETERS, has_parameters
 from zrun.core.hooks.table import FEATURES, Feature, Hook, names
 from zrun.core.ipc.settings import RankSettings
+from zrun.worker.guard import Guard
 from zrun.worker.hook_installer import install_feature
 from zrun.worker.rank.context import RankContext
 
@@ -79,6 +84,111 @@ def test_without_a_required_target_nothing_is_wrapped_and_there_is_one_warning(l
     patches.configure((), warnings.append)
     assert [patches.acquire(name) for name in ("first", "first", "second")] == [None] * 3
     assert warnings == ["first is off because library 1.2 lacks Engine.step: it is lost"]
+
+
+def test_a_target_with_other_parameters_counts_as_missing(library, monkeypatch):
+    monkeypatch.setitem(PARAMETERS, "library.Engine.step", "_")
+    assert start(library) == ([0, 0, 0], ["first is off because library 1.2 lacks Engine.step(_): it is lost"])
+
+
+@pytest.mark.parametrize(
+    ("parameters", "expected", "fits"),
+    [
+        ("self, index", "_, _", True),
+        ("self", "_, _", False),
+        ("self, index, more=0", "_, _", False),
+        ("self, index, *, more=0", "_, _", False),
+        ("self, args, state, control", "_, args, state, ...", True),
+        ("self, state, args, control", "_, args, state, ...", False),
+        ("self, *, args, state", "_, args, state, ...", False),
+        ("self, *args, **kwargs", "_, _", True),
+    ],
+)
+def test_parameters_fit_by_position_and_name(parameters, expected, fits):
+    assert has_parameters(eval(f"lambda {parameters}: None"), expected) is fits
+
+
+def test_parameters_are_listed_only_for_declared_targets():
+    assert PARAMETERS.keys() <= set(names())
+
+
+def fails_before(_):
+    raise KeyError("odd")
+
+
+def fails_before_the_yield(_):
+    raise KeyError("odd")
+    yield
+
+
+def fails_after(_):
+    yield
+    raise KeyError("odd")
+
+
+def takes_other_arguments():
+    yield
+
+
+@pytest.mark.parametrize("observer", [fails_before, fails_before_the_yield, fails_after, takes_other_arguments])
+@pytest.mark.parametrize("error", [None, ValueError(), StopIteration(), KeyboardInterrupt()])
+def test_if_an_observer_fails_the_call_runs_once_and_its_outcome_stands(library, observer, error):
+    calls = []
+    warnings = []
+
+    def save(value):
+        calls.append(value)
+        if error is not None:
+            raise error
+        return value
+
+    library.save = save
+    patches.acquire("first").observe("save", observer, Guard("it", warnings.append))
+    for value in (1, 2):
+        if error is None:
+            assert library.save(value) == value
+        else:
+            with pytest.raises(type(error)) as raised:
+                library.save(value)
+            assert raised.value is error
+            assert error.__context__ is None
+    assert calls == [1, 2]
+    assert len(warnings) == 1
+
+
+def test_an_observer_receives_the_outcome_unless_it_returns_early(library):
+    seen = []
+
+    def observer(value):
+        if value != "ignored":
+            result, error = yield
+            seen.append((result, type(error)))
+
+    library.save = int
+    patches.acquire("first").observe("save", observer, Guard("it", pytest.fail))
+    assert library.save("7") == 7
+    for value in ("ignored", "bad"):
+        with pytest.raises(ValueError, match=value):
+            library.save(value)
+    assert seen == [(7, type(None)), (None, ValueError)]
+
+
+def test_an_observed_call_that_raises_leaves_no_cycle_that_holds_its_arguments(library):
+    def observer(_):
+        yield
+
+    library.save = int
+    patches.acquire("first").observe("save", observer, Guard("it", pytest.fail))
+    engine = library.Engine()
+    alive = weakref.ref(engine)
+    gc.disable()
+    try:
+        with contextlib.suppress(TypeError):
+            library.save(engine)
+        del engine
+        assert alive() is None
+    finally:
+        gc.enable()
 
 
 def test_a_missing_optional_target_is_reported_and_the_others_are_wrapped(library):

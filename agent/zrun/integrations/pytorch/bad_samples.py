@@ -19,6 +19,7 @@ from typing import Any
 from torch.utils.data import IterableDataset, _utils
 
 from zrun.core.batches.bad_samples import BadSample, FailedRead, samples_among
+from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.integrations.pytorch.loader_roles import LoaderRoles, Pass, Role, innermost_index
 from zrun.training.training import training_of
@@ -52,7 +53,7 @@ class BadSamples:
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
         self._training = training_of(rank)
-        self._guard = Guard("replacing bad samples", rank.warn)
+        self.guard = Guard("replacing bad samples", rank.warn)
         self._roles = LoaderRoles(rank)
         self._readings: weakref.WeakKeyDictionary[Any, _Reading] = weakref.WeakKeyDictionary()
         self._spares: dict[str, int] = {}
@@ -62,21 +63,19 @@ class BadSamples:
             self._quarantined.setdefault(sample.source, {})[sample.index] = sample
 
     def _is_active(self) -> bool:
-        return not (self._guard.disabled or self._rank.child or self._training.uses_session)
+        return not (self.guard.disabled or self._rank.child or self._training.uses_session)
 
-    def create_loader(self, original: Callable[..., None], loader: Any, /, *args: Any, **kwargs: Any) -> None:
-        original(loader, *args, **kwargs)
-        if self._is_active():
-            with self._guard:
-                if type(loader).__hash__ is not None:
-                    self._roles.add_loader(loader)
+    def create_loader(self, loader: Any, /, *_: Any, **__: Any) -> Observation:
+        _result, error = yield
+        if error is None and self._is_active() and type(loader).__hash__ is not None:
+            self._roles.add_loader(loader)
 
     # Replacing
 
     def next_index(self, original: Callable[[Any], Any], batches: Any) -> Any:
         indices = original(batches)
         if self._is_active() and not isinstance(batches._dataset, IterableDataset):
-            with self._guard:
+            with self.guard:
                 indices = self._request(batches, indices)
         return indices
 
@@ -114,20 +113,13 @@ class BadSamples:
 
     # Reporting
 
-    def read(self, original: Callable[[Any], Any], batches: Any) -> Any:
+    def read(self, batches: Any) -> Observation:
         if not self._is_active():
-            return original(batches)
-        with self._guard:
-            self._roles.before_read()
-        try:
-            data = original(batches)
-        except Exception as error:
-            with self._guard:
-                self._end_read(batches, error)
-            raise
-        with self._guard:
-            self._end_read(batches, None)
-        return data
+            return
+        self._roles.before_read()
+        _, error = yield
+        if error is None or isinstance(error, Exception):
+            self._end_read(batches, error)
 
     def _end_read(self, batches: Any, error: Exception | None) -> None:
         if (reading := self._readings.get(batches)) is None:
@@ -181,6 +173,6 @@ def _choose_spare(dataset: Any, index: int, sample: BadSample, bad: dict[int, Ba
 
 def install(patches: Patches, rank: RankContext) -> None:
     bad_samples = BadSamples(rank)
-    patches.around("DataLoader.__init__", bad_samples.create_loader)
+    patches.observe("DataLoader.__init__", bad_samples.create_loader, bad_samples.guard)
     patches.around("_BaseDataLoaderIter._next_index", bad_samples.next_index)
-    patches.around("_BaseDataLoaderIter.__next__", bad_samples.read)
+    patches.observe("_BaseDataLoaderIter.__next__", bad_samples.read, bad_samples.guard)

@@ -8,7 +8,6 @@ torch looks entries up by graph, version and device, so an outdated one is never
 import hashlib
 import os
 import threading
-from collections.abc import Callable
 from copy import copy
 from pathlib import Path
 from typing import Any
@@ -36,12 +35,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     guard = Guard("the shared compile cache", rank.warn)
     name = f"torch-{torch.__version__}-{torch.backends.cpu.get_cpu_capability()}-{local_rank}.bin"
     bundle = Bundle(Path(run, "compile-cache", name), guard)
-
-    def compile_fx(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        guard.wrap(bundle.before_compile)()
-        return original(*args, **kwargs)
-
-    patches.around("compile_fx", compile_fx)
+    patches.observe("compile_fx", lambda *_, **__: bundle.before_compile(), guard)
     if str(rank.rank) == local_rank:
         rank.pollers.append(guard.wrap(bundle.save_if_changed))
 

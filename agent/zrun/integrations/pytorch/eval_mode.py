@@ -8,7 +8,6 @@ would end it.
 layer, but recompile code that calls it.
 """
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -21,15 +20,8 @@ from zrun.worker.rank.context import RankContext
 
 def install(patches: Patches, rank: RankContext) -> None:
     observers = Observers(patches, rank)
-    steps = observers.optimizers
-
-    def train(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if steps.evaluating:  # checked first, because `train` is called for each layer
-            observers.call_guarded(_on_train, observers, *args, **kwargs)
-        return original(*args, **kwargs)
-
     observers.observe("Module.eval", after=partial(on_eval, observers))
-    patches.around("Module.train", train)
+    observers.attach("Module.train", partial(_on_train, observers))
 
 
 def on_eval(observers: Observers, model: Any) -> None:
@@ -41,9 +33,10 @@ def on_eval(observers: Observers, model: Any) -> None:
         steps.evaluating = True
 
 
-def _on_train(observers: Observers, model: Any, mode: bool = True) -> None:
+def _on_train(observers: Observers, model: Any, mode: bool = True, *_: Any, **__: Any) -> None:
     steps = observers.optimizers
-    if mode and observers.training.in_training_thread() and _is_trained(steps, model):
+    # `evaluating` is checked first, because `train` is called for each layer.
+    if steps.evaluating and mode and observers.training.in_training_thread() and _is_trained(steps, model):
         steps.end_evaluation()
 
 

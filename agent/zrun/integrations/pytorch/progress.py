@@ -4,6 +4,7 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
+from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.ipc.time_account import Part
@@ -13,7 +14,8 @@ from zrun.worker.timing.reads import ReadTimer
 
 
 def install_data_loader(patches: Patches, rank: RankContext) -> None:
-    patches.around("_BaseDataLoaderIter.__next__", functools.partial(_read, Observers(patches, rank)))
+    observers = Observers(patches, rank)
+    observers.attach("_BaseDataLoaderIter.__next__", functools.partial(_read, observers))
 
 
 def install_read_times(patches: Patches, rank: RankContext) -> None:
@@ -21,66 +23,43 @@ def install_read_times(patches: Patches, rank: RankContext) -> None:
         return
     observers = Observers(patches, rank)
     timer = ReadTimer(rank.heartbeat.time, observers.guard)
-    patches.around("_BaseDataLoaderIter.__next__", functools.partial(_timed, observers, timer, _describe_read))
-    patches.around("DataLoader.__iter__", functools.partial(_timed, observers, timer, _describe_start))
+    observers.attach("_BaseDataLoaderIter.__next__", functools.partial(_timed, observers, timer, _describe_read))
+    observers.attach("DataLoader.__iter__", functools.partial(_timed, observers, timer, _describe_start))
 
 
 def install_grad_scaler(patches: Patches, rank: RankContext) -> None:
-    patches.around("GradScaler.step", functools.partial(_scaler_step, Observers(patches, rank)))
+    observers = Observers(patches, rank)
+    observers.attach("GradScaler.step", functools.partial(_scaler_step, observers))
 
 
 def install_state_initialization(patches: Patches, rank: RankContext) -> None:
     Observers(patches, rank).ignore_steps("_init_optim_state")
 
 
-def _read(observers: Observers, original: Callable[[Any], Any], batches: Any) -> Any:
+def _read(observers: Observers, batches: Any) -> Observation:
     """Mark the rank as waiting for its loader, and count each batch as progress."""
-    rank = observers.rank
-    waiting = False
-    with observers.guard:
-        waiting = not observers.guard.disabled and _before_read(observers, batches)
-    try:
-        return original(batches)
-    finally:
-        if waiting:
-            with observers.guard:
-                rank.lower_flag(Flag.IN_LOADER)
-                rank.progressed()
-
-
-def _before_read(observers: Observers, batches: Any) -> bool:
     rank = observers.rank
     training = observers.training
     if rank.data_position_unknown and training.in_training_thread() and rank.phase()[0] is not Phase.EVAL:
         _warn_if_restarted(rank, batches)
     if rank.has_loader or not training.in_training_thread():
-        return False
+        return
     if not training.uses_session:
         observers.optimizers.on_batch_read(is_exhausted=_is_exhausted(batches))
     rank.raise_flag(Flag.IN_LOADER)
-    return True
+    yield
+    rank.lower_flag(Flag.IN_LOADER)
+    rank.progressed()
 
 
 def _timed(
-    observers: Observers,
-    timer: ReadTimer,
-    describe: Callable[[Any], tuple[Part, int, bool]],
-    original: Callable[[Any], Any],
-    source: Any,
-) -> Any:
+    observers: Observers, timer: ReadTimer, describe: Callable[[Any], tuple[Part, int, bool]], source: Any
+) -> Observation:
     """Charge the call to the rank's time account. `source` is a DataLoader or its iterator."""
-    guard = observers.guard
-    is_timed = False
-    if not guard.disabled:
-        with guard:
-            part, workers, persistent = describe(source)
-            is_timed = observers.training.in_training_thread() and timer.begin(part)
-    try:
-        return original(source)
-    finally:
-        if is_timed:
-            with guard:
-                timer.end(workers, persistent=persistent)
+    part, workers, persistent = describe(source)
+    if observers.training.in_training_thread() and timer.begin(part):
+        yield
+        timer.end(workers, persistent=persistent)
 
 
 def _describe_start(loader: Any) -> tuple[Part, int, bool]:
@@ -114,13 +93,10 @@ def _is_exhausted(batches: Any) -> bool:
         return False
 
 
-def _scaler_step(
-    observers: Observers, original: Callable[..., Any], scaler: Any, optimizer: Any, *args: Any, **kwargs: Any
-) -> Any:
+def _scaler_step(observers: Observers, scaler: Any, optimizer: Any, *_: Any, **__: Any) -> Observation:
     """Count a step even if GradScaler skips it because gradients overflowed."""
     steps = observers.optimizers
     calls = steps.calls
-    result = original(scaler, optimizer, *args, **kwargs)
-    if steps.calls == calls and scaler.is_enabled() and not steps.guard.disabled:
-        observers.call_guarded(steps.after_step, optimizer)
-    return result
+    _result, error = yield
+    if error is None and steps.calls == calls and scaler.is_enabled() and not steps.guard.disabled:
+        steps.after_step(optimizer)

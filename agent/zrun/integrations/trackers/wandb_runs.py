@@ -34,7 +34,7 @@ def install(patches: Patches, rank: RankContext) -> None:
             except patches.module.Error as error:  # for example, the run was deleted
                 rank.warn(f"W&B run {previous} cannot be continued, so a new one is started: {error}")
             else:
-                guard.wrap(_allow_config_changes)(patches, run.config)
+                patches.around("Config._sanitize", _sanitize)
         if run is None:
             run = original(*args, **kwargs)
         with guard:
@@ -59,11 +59,6 @@ def _key(arguments: Mapping[str, Any]) -> str | None:
     return run_key(*map(option, ("entity", "project", "group", "run_group", "job_type", "name", "run_name")))
 
 
-def _allow_config_changes(patches: Patches, config: Any) -> None:
-    """A resumed run has its old config, so `config.update(args)` would reject a new value such as a resume path."""
-    if list(inspect.signature(config._sanitize).parameters) == ["key", "val", "allow_val_change"]:  # noqa: SLF001
-        patches.around("Config._sanitize", _sanitize)
-
-
 def _sanitize(original: Callable[..., Any], config: Any, key: str, val: Any, allow_val_change: Any = None) -> Any:
+    """A resumed run has its old config, so `config.update(args)` would reject a new value such as a resume path."""
     return original(config, key, val, allow_val_change is not False)

@@ -14,7 +14,6 @@ first sends each worker its state.
 # ruff: noqa: SLF001 - torch's iterators have no public attributes
 
 import functools
-import inspect
 import itertools
 import weakref
 from collections import deque
@@ -29,7 +28,7 @@ from zrun.core.hooks.patches import acquire
 from zrun.data import worker_reports
 from zrun.data.seeding import preserve_states
 from zrun.data.worker_generators import States
-from zrun.data.worker_reports import Report, Restore
+from zrun.data.worker_reports import Report, Restore, Setup
 from zrun.training.training import training_of
 from zrun.training.verify.results import Risk
 from zrun.worker.guard import Guard
@@ -38,10 +37,6 @@ from zrun.worker.rank.context import current_rank
 FEATURE: Final = "loader-workers"
 _LOOK_BACK: Final = 8
 """The states before this many of the last batches that the rank has received are kept."""
-_ARGUMENTS: Final = frozenset(
-    {"dataset", "index_queue", "data_queue", "collate_fn", "base_seed", "init_fn", "worker_id"}
-)
-"""The parameters of torch's worker loop that are used."""
 
 clock = itertools.count()
 """Orders the starts of passes."""
@@ -309,21 +304,24 @@ class Follower:
             if wanted and not self.guard.disabled:
                 self._pools[batches] = Pool(self.follow(loader), loader)
                 context = loader.multiprocessing_context or torch.multiprocessing
-                process = functools.partial(self._process, context, batches)
+                process = functools.partial(self._process, context, batches, loader)
                 seen = _View(loader, multiprocessing_context=_View(context, Process=process))
         original(batches, seen, *args, **kwargs)
 
-    def _process(self, context: Any, batches: Any, /, *args: Any, **options: Any) -> Any:
+    def _process(self, context: Any, batches: Any, loader: Any, /, *args: Any, **options: Any) -> Any:
+        """Create a worker. The parameters of torch's loop change with its version, so arguments are told by value."""
         with self.guard:
             if (pool := self.pool_of(batches)) is not None:
-                arguments = dict(inspect.signature(options["target"]).bind(*options["args"]).arguments)
-                if unknown := _ARGUMENTS - arguments.keys():
-                    raise TypeError(f"torch's worker loop has no parameter {min(unknown)}")
+                arguments = list(options["args"])
                 plan = pool.followed.plan
                 saved_seed = pool.followed.seed if plan is None else plan[1].seed
-                pool.seed = arguments["base_seed"] if saved_seed is None else saved_seed
-                arguments["base_seed"] = pool.seed
-                options |= {"target": worker_reports.serve, "args": (pool.address, options["target"], arguments)}
+                pool.seed = batches._base_seed if saved_seed is None else saved_seed
+                (seed_at,) = (at for at, one in enumerate(arguments) if one is batches._base_seed)
+                arguments[seed_at] = pool.seed
+                answers = batches._worker_result_queue
+                (requests,) = (one for one in arguments if type(one) is type(answers) and one is not answers)
+                setup = Setup(pool.address, requests, answers, loader.collate_fn, loader.worker_init_fn)
+                options |= {"target": worker_reports.serve, "args": (setup, options["target"], arguments)}
         return context.Process(*args, **options)
 
     def next_index(self, original: Callable[[Any], Any], batches: Any) -> Any:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Final
 
+from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
@@ -27,19 +28,14 @@ class GroupTimeouts:
 
     def install(self, patches: Patches) -> None:
         """Hook the two private functions through which every public way of creating a group passes."""
-        choose, record = self._guard.wrap(self._choose), self._guard.wrap(self._record)
+        choose = self._guard.wrap(self._choose)
 
         def default_timeout(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
             default = original(*args, **kwargs)
             return choose(default) or default
 
-        def create(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-            result = original(*args, **kwargs)
-            record(result, kwargs)
-            return result
-
         patches.around("_get_default_timeout", default_timeout)
-        patches.around("_new_process_group_helper", create)
+        patches.observe("_new_process_group_helper", self._record, self._guard)
 
     def of(self, group: Any) -> tuple[float, float]:
         """(The group's actual timeout, its timeout under torchrun); zeros if unknown."""
@@ -55,10 +51,11 @@ class GroupTimeouts:
             seconds += 1  # a distinct value per default, because a split group only inherits the number
         return timedelta(seconds=seconds)
 
-    def _record(self, result: Any, arguments: dict[str, Any]) -> None:
-        group = result[0]
-        if hasattr(group, "group_name"):  # a rank outside the group gets a placeholder
-            self._created[group.group_name] = arguments["timeout"].total_seconds()
+    def _record(self, *args: Any, **kwargs: Any) -> Observation:
+        result, error = yield
+        if error is None and hasattr(group := result[0], "group_name"):  # a rank outside the group gets a placeholder
+            (timeout,) = (one for one in (*args, *kwargs.values()) if isinstance(one, timedelta))
+            self._created[group.group_name] = timeout.total_seconds()
             self._longest_s = max(self._longest_s, self.of(group)[1])
 
 

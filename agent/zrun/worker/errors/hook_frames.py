@@ -8,8 +8,9 @@ from types import CodeType, TracebackType
 from typing import Final
 
 from zrun.core.hooks import dynamo
+from zrun.worker.guard import Guard
 
-_HOOK_ENTRY: Final = dynamo.wrap(print, print).__code__
+_HOOK_ENTRIES: Final = (dynamo.wrap(print, print).__code__, dynamo.observed(print, print, Guard("", print)).__code__)
 """All wrappers share this code, and have the function that they wrap in the variable `original`."""
 
 
@@ -30,7 +31,7 @@ def remove_from(error: BaseException) -> None:
 
 def _wrapped_call(entry: TracebackType) -> TracebackType | None:
     """If `entry` enters a hook that led straight to the function that it wraps, return that function's entry."""
-    if entry.tb_frame.f_code is not _HOOK_ENTRY:
+    if entry.tb_frame.f_code not in _HOOK_ENTRIES:
         return None
     wrapped: CodeType | None = getattr(entry.tb_frame.f_locals.get("original"), "__code__", None)
     inner = entry.tb_next

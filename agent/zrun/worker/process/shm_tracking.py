@@ -11,11 +11,11 @@ A leaked segment holds memory until the node reboots. `shm_open` is wrapped, bec
 import contextlib
 import functools
 import os
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.shm_registry import SegmentRecord, register_segment
 from zrun.worker.guard import Guard
@@ -26,7 +26,7 @@ PLACE: Final = Path("/dev/shm")  # noqa: S108 - the kernel's own place for share
 
 def install(patches: Patches, rank: RankContext) -> None:
     folder, guard = Path(env.get(env.SHM_DIR)), Guard("shared memory tracking", rank.warn)
-    patches.around("shm_open", functools.partial(_shm_open, folder, guard))
+    patches.observe("shm_open", functools.partial(_shm_open, folder), guard)
     patches.listen(guard.wrap(functools.partial(_before_bind, folder)))
 
 
@@ -36,16 +36,10 @@ def _before_bind(folder: Path, _event: str, args: tuple[Any, ...]) -> None:
             register_segment(folder, SegmentRecord(str(directory), directory.stat().st_ino))
 
 
-def _shm_open(
-    folder: Path, guard: Guard, original: Callable[..., int], path: str, flags: int, mode: int = 0o777
-) -> int:
-    name, new = "", False
-    with guard:
-        if not guard.disabled and flags & os.O_CREAT:
-            name = path.lstrip("/")
-            new = bool(flags & os.O_EXCL) or not (PLACE / name).exists()
-    handle = original(path, flags, mode)
-    if new:
-        with guard, contextlib.suppress(OSError):  # the attempt may be over, its folder gone
-            register_segment(folder, SegmentRecord(name, os.fstat(handle).st_ino))
-    return handle
+def _shm_open(folder: Path, path: str, flags: int, *_: Any, **__: Any) -> Observation:
+    name = path.lstrip("/")
+    if flags & os.O_CREAT and (flags & os.O_EXCL or not (PLACE / name).exists()):
+        handle, error = yield
+        if error is None:
+            with contextlib.suppress(OSError):  # the attempt may be over, its folder gone
+                register_segment(folder, SegmentRecord(name, os.fstat(handle).st_ino))

@@ -14,11 +14,23 @@ Until `connect` has found torch, nothing can be compiled and these functions onl
 
 import functools
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from types import CodeType
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 _F = TypeVar("_F", bound=Callable[..., Any])
+Observation = Generator[None, tuple[Any, BaseException | None], None]
+"""One call of an observer. It yields once for the observed call, and receives that call's result and exception."""
+Observer = Callable[..., Observation | None]
+
+
+class ErrorGuard(Protocol):
+    """Decides what becomes of an observer's exceptions. A rank's `Guard` is one."""
+
+    disabled: bool
+
+    def absorbs(self, error: BaseException) -> bool:
+        """Return whether the error has been dealt with, so that the job goes on."""
 
 
 def _nothing(*_: object) -> Any:
@@ -88,6 +100,54 @@ def wrap(original: Callable[..., Any], around: Callable[..., Any]) -> Callable[.
             return around(_visible(original, callback), *args, **kwargs)
         finally:
             _swap_callback(callback)
+
+    return hooked
+
+
+def observed(original: Callable[..., Any], observer: Observer, guard: ErrorGuard) -> Callable[..., Any]:
+    """Like `wrap`, but it calls `original` itself, exactly once. See `Patches.observe`.
+
+    It is one function without `with` blocks, because it runs several times in each step.
+    """
+
+    @functools.wraps(original)
+    @skipped
+    def hooked(*args: Any, **kwargs: Any) -> Any:
+        if is_tracing() or guard.disabled:
+            return original(*args, **kwargs)
+        callback = _swap_callback(None)
+        try:
+            observation = observer(*args, **kwargs)
+            if observation is not None and next(observation, True):  # it has returned before its yield
+                observation = None
+        except Exception as failure:
+            observation = None
+            if not guard.absorbs(failure):
+                raise
+        finally:
+            _swap_callback(callback)
+        if observation is None:
+            return original(*args, **kwargs)
+
+        outcome: tuple[Any, BaseException | None] = (None, None)
+        try:
+            outcome = (original(*args, **kwargs), None)
+            return outcome[0]
+        except BaseException as error:
+            outcome = (None, error)
+            raise
+        finally:
+            callback = _swap_callback(None)
+            try:
+                observation.send(outcome)
+            except StopIteration:
+                pass
+            except Exception as failure:
+                if not guard.absorbs(failure):
+                    raise
+            finally:
+                del outcome  # the exception's traceback refers to this frame
+                _swap_callback(callback)
 
     return hooked
 

@@ -5,8 +5,10 @@ A feature begins with `acquire`, which looks up all its targets before anything 
 - If the job turned the feature off, or a required hook, or a feature that it needs, the result is None.
 - If a required target is missing, the result is None too, with one warning. Features that need this one follow.
 - If an optional target is missing, it is left out. There is a warning unless only some versions have the target.
+- A target with other parameters than those in parameters.py counts as missing.
 
 The feature's code then attaches its functions through the returned `Patches`, which accepts only declared targets.
+A hook that only looks uses `observe`, and cannot harm the call. One that changes it uses `around`, and guards itself.
 """
 
 import importlib
@@ -21,6 +23,7 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.hooks import dynamo, optimizer_steps
+from zrun.core.hooks.parameters import PARAMETERS, has_parameters
 from zrun.core.hooks.table import ALL, FEATURES, GPU, Feature, Hook, Kind
 from zrun.core.ipc.settings import RankSettings
 
@@ -91,12 +94,12 @@ def acquire(name: str, module: ModuleType | None = None) -> "Patches | None":
             switch_off(name, "of disable_hooks")
         return None
     module = module or importlib.import_module(feature.modules[0])
-    missing = [hook for hook in feature.hooks if not exists(module, hook)]
+    missing = [hook for hook in feature.hooks if not exists(module, feature, hook)]
     if lacking := [hook for hook in missing if hook.required]:
-        switch_off(name, _describe_missing(module, lacking))
+        switch_off(name, _describe_missing(module, feature, lacking))
         return None
     if unexpected := [hook for hook in missing if not hook.versions and feature.name_of(hook) not in disabled]:
-        warn_once(name, f"{name} is incomplete because {_describe_missing(module, unexpected)}")
+        warn_once(name, f"{name} is incomplete because {_describe_missing(module, feature, unexpected)}")
     dynamo.connect()
     unused = [hook.target for hook in feature.hooks if hook in missing or feature.name_of(hook) in disabled]
     return Patches(feature, module, unused)
@@ -110,10 +113,12 @@ def require(name: str) -> "Patches":
     return acquired
 
 
-def _describe_missing(module: ModuleType, hooks: list[Hook]) -> str:
+def _describe_missing(module: ModuleType, feature: Feature, hooks: list[Hook]) -> str:
     package = module.__name__.partition(".")[0]
     version = getattr(sys.modules.get(package), "__version__", "")
-    return f"{package} {version}".strip() + f" lacks {', '.join(hook.target for hook in hooks)}"
+    expected = (PARAMETERS.get(feature.name_of(hook)) for hook in hooks)
+    targets = (f"{hook.target}({one})" if one else hook.target for hook, one in zip(hooks, expected, strict=True))
+    return f"{package} {version}".strip() + f" lacks {', '.join(targets)}"
 
 
 def _locate(module: object, target: str) -> tuple[Any, str]:
@@ -127,7 +132,7 @@ def _get(owner: object, name: str) -> Any:
     return (inspect.getattr_static if isinstance(owner, type) else getattr)(owner, name, _ABSENT)
 
 
-def exists(module: ModuleType, hook: Hook) -> bool:
+def exists(module: ModuleType, feature: Feature, hook: Hook) -> bool:
     """Whether the target is there, in a form that the hook can use."""
     if hook.kind is Kind.AUDIT:
         return True
@@ -139,6 +144,8 @@ def exists(module: ModuleType, hook: Hook) -> bool:
     if hook.kind is Kind.ATTRIBUTE:
         code = getattr(inspect.unwrap(owner.__init__), "__code__", None)
         return value is not _ABSENT or (code is not None and name in (*code.co_names, *code.co_consts))
+    if (expected := PARAMETERS.get(feature.name_of(hook))) and not has_parameters(value, expected):
+        return False
     return isinstance(value, _WatchedMethod) or (callable(value) and not isinstance(value, staticmethod))
 
 
@@ -175,16 +182,20 @@ class Patches:
 
     def around(self, target: str, around: Callable[..., Any], *, on: object = None) -> None:
         """Make calls of the target call `around(original, ...)`, unless they already do. See `replace` for `on`."""
+        self.replace(target, partial(_wrap_once, dynamo.wrap, around), on=on)
 
-        def wrap(original: Any) -> Any:
-            wrappers = getattr(original, _WRAPPERS, ())
-            if around in wrappers:
-                return original
-            hooked = dynamo.wrap(original, around)
-            setattr(hooked, _WRAPPERS, (*wrappers, around))
-            return hooked
+    def observe(self, target: str, observer: dynamo.Observer, guard: dynamo.ErrorGuard, *, on: object = None) -> None:
+        """Call `observer` with the arguments of each call of the target, until `guard` is disabled.
 
-        self.replace(target, wrap, on=on)
+        The target runs exactly once, and its result or exception stands. The observer's own exception goes to `guard`.
+        A plain function runs before the target. A generator runs around it, or returns early to ignore the call:
+
+            def observer(batches):
+                began_at = time.monotonic()
+                batch, error = yield
+                ...
+        """
+        self.replace(target, partial(_wrap_once, partial(dynamo.observed, guard=guard), observer), on=on)
 
     def on_lookup(self, target: str, choose: Callable[[Any], Any]) -> None:
         """Call `choose(method)` whenever the method is looked up. Unless it returns None, that is used instead."""
@@ -232,6 +243,15 @@ class Patches:
         """Undo everything. An attribute that somebody else has replaced since stays as it is."""
         while self._undo:
             self._undo.pop()()
+
+
+def _wrap_once(wrap: Callable[[Any, Any], Any], hook: Callable[..., Any], original: Any) -> Any:
+    wrappers = getattr(original, _WRAPPERS, ())
+    if hook in wrappers:
+        return original
+    hooked = wrap(original, hook)
+    setattr(hooked, _WRAPPERS, (*wrappers, hook))
+    return hooked
 
 
 def _store(owner: Any, name: str, value: object) -> None:

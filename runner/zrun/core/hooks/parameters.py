@@ -1,0 +1,80 @@
+"""The part of the hook table that says which parameters of a target its hooks rely on.
+
+A target whose hooks pass all arguments on unseen has no entry. An entry lists the leading parameters in order:
+
+    name    a parameter with this name
+    _       a parameter with any name, which the hooks take by its position
+    ...     any further parameters. Without it, the hooks accept no others.
+"""
+
+import inspect
+from typing import Any, Final
+
+_CALLBACK: Final = "_, args, state, ..."
+_BY_MODULE: Final = {
+    "argparse": {"ArgumentParser._parse_known_args": "_, _, _, ..."},
+    "multiprocessing.process": {"BaseProcess.start": "_"},
+    "torch": {
+        "autograd.backward": "tensors, ...",
+        "profiler.profile.start": "_",
+        "profiler.profile.stop": "_",
+    },
+    "torch.amp.grad_scaler": {"GradScaler.step": "_, optimizer, ..."},
+    "torch.serialization": {"save": "obj, f, ..."},
+    "torch.utils.data.dataloader": {
+        "_BaseDataLoaderIter._next_index": "_",
+        "_MultiProcessingDataLoaderIter.__init__": "_, _, ...",
+        "_utils.fetch._MapDatasetFetcher.fetch": "_, _",
+        "ExceptionWrapper.reraise": "_",
+    },
+    "torch.distributed.rendezvous": {
+        "_create_c10d_store": "hostname, port, rank, ...",
+        "_rendezvous_helper": "_, _, ...",
+    },
+    "torch.distributed.launcher.api": {"launch_agent": "config, entrypoint, args, ..."},
+    "transformers.trainer": {
+        "Trainer.train": "_, resume_from_checkpoint, ...",
+        "Trainer.get_batch_samples": "_, epoch_iterator, ...",
+        "Trainer._maybe_log_save_evaluate": "_, tr_loss, ...",
+        "CallbackHandler.on_train_begin": _CALLBACK,
+        "CallbackHandler.on_step_begin": _CALLBACK,
+        "CallbackHandler.on_step_end": _CALLBACK,
+        "CallbackHandler.on_log": "_, args, state, control, logs, ...",
+        "skip_first_batches": "dataloader, ...",
+        "speed_metrics": "split, start_time, ...",
+    },
+    "lightning.pytorch.trainer.trainer": {
+        "Trainer.save_checkpoint": "_, filepath, weights_only, ...",
+        "_CheckpointConnector._restore_modules_and_callbacks": "_, checkpoint_path, ...",
+        "_CheckpointConnector.resume_start": "_, checkpoint_path, ...",
+        "_LoggerConnector.log_metrics": "_, metrics, ...",
+        "call._call_callback_hooks": "trainer, hook_name, ...",
+    },
+    "torchtitan.components.checkpointer.base": {"BaseCheckpointManager._parse_step": "_, _"},
+    "megatron.training.checkpointing": {
+        "get_checkpoint_name": "checkpoints_path, ...",
+        "get_checkpoint_tracker_filename": "checkpoints_path, ...",
+        "_async_delete_checkpoint_impl": "_, _, ...",
+    },
+    "wandb": {"Config._sanitize": "_, key, val, allow_val_change"},
+}
+PARAMETERS: Final = {
+    f"{module}.{target}": expected for module, targets in _BY_MODULE.items() for target, expected in targets.items()
+}
+"""By the hook's name in `disable_hooks`."""
+
+
+def has_parameters(function: Any, expected: str) -> bool:
+    """Return whether `function` fits an entry. What `*args` or native code hides is assumed to fit."""
+    try:
+        parameters = inspect.signature(function).parameters.values()
+    except (TypeError, ValueError):
+        return True
+    names = expected.removesuffix(", ...").split(", ")
+    positional = [one.name for one in parameters if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
+    if any(name not in ("_", actual) for name, actual in zip(names, positional, strict=False)):
+        return False
+    if len(positional) < len(names) and not any(one.kind is one.VAR_POSITIONAL for one in parameters):
+        return False
+    has_others = len(positional) > len(names) or any(one.kind is one.KEYWORD_ONLY for one in parameters)
+    return expected.endswith("...") or not has_others
