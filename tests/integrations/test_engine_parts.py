@@ -91,6 +91,70 @@ def test_an_epoch_continues_exactly_and_rereads_only_a_few_batches(done, risks):
     assert risks == []
 
 
+class Deck:
+    """Each epoch's order builds on the one before."""
+
+    def __init__(self):
+        self.cards = list(range(20))
+        self.dealer = random.Random(5)
+
+    def __len__(self):
+        return len(self.cards)
+
+    def __iter__(self):
+        self.dealer.shuffle(self.cards)
+        yield from self.cards
+
+
+def distributed(sampler):
+    from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
+
+    return DistributedSamplerWrapper(sampler, num_replicas=1, rank=0, shuffle=False)
+
+
+@pytest.mark.parametrize("wrap", [lambda sampler: sampler, distributed], ids=["plain", "distributed by Lightning"])
+@pytest.mark.parametrize(("epochs", "done"), [(0, 2), (0, 9), (2, 2), (2, 9), (2, None)])
+def test_a_sampler_that_shuffles_in_place_continues_exactly(epochs, done, wrap, risks):
+    if wrap is distributed:
+        pytest.importorskip("lightning")
+
+    def epoch(sampler, saved=None):
+        """Each epoch has a new loader."""
+        return start(DataLoader(range(20), sampler=wrap(sampler)), seed=0, saved=saved)
+
+    deck, again = Deck(), Deck()
+    for _ in range(epochs):
+        reader, batches = epoch(deck)
+        steps(reader, batches, 20)
+    if done is None:
+        reader.end_epoch()
+    else:
+        reader, batches = epoch(deck)
+        steps(reader, batches, done)
+    saved = stored(reader.state_dict())
+    expected = [*batches, *epoch(deck)[1]]
+
+    if done is None:
+        reader = EpochReader(Guard("reader", pytest.fail), DataLoader(range(20), sampler=wrap(again)))
+        reader.load_state_dict(saved)
+        reader.prepare(epochs)
+    else:
+        reader, batches = epoch(again, saved)
+        reader.replay(batches, by_index=True)
+    assert [*batches, *epoch(again)[1]] == expected
+    assert risks == []
+
+
+def test_a_state_without_the_samplers_attributes_still_resumes(risks):
+    reader, batches = start(DataLoader(range(20), sampler=Deck()), seed=0)
+    steps(reader, batches, 9)
+    saved, expected = stored(reader.state_dict()), list(batches)
+    del saved["order"]
+    reader, batches = start(DataLoader(range(20), sampler=Deck()), seed=0, saved=saved)
+    reader.replay(batches, by_index=True)
+    assert (list(batches), risks) == (expected, [])
+
+
 @pytest.mark.parametrize("changed", [range(1, 21), range(3)], ids=["other samples", "ends early"])
 def test_data_that_does_not_repeat_is_reported(changed, risks):
     reader, batches = start(DataLoader(range(20)), seed=0)

@@ -1,18 +1,35 @@
 """The state of a user's sampler: its own state_dict(), or else the data attributes that changed during training."""
 
 import sys
+import weakref
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Mapping
+from contextlib import suppress
+from copy import deepcopy
+from enum import Enum, auto
 from itertools import islice
 from typing import Any, Final
 
 import torch
-from torch.utils.data import IterableDataset, Sampler
+from torch.utils.data import Dataset, IterableDataset, Sampler
 
 from zrun.data.digests import SCALARS, checksum, is_array, is_dense
 from zrun.data.walker import Walker, attributes_of, items_of, set_attribute
 
 _CONTAINERS: Final = frozenset({list, tuple, set, deque, dict, defaultdict, OrderedDict, Counter})
+_first_seen: Final[weakref.WeakKeyDictionary[Any, dict[str, Any]]] = weakref.WeakKeyDictionary()
+"""The signatures of each sampler's attributes, for Baseline.FIRST_SEEN."""
+
+
+class Baseline(Enum):
+    """The values with which a SamplerState compares a sampler's attributes."""
+
+    CREATED = auto()
+    """The values at the creation of the SamplerState."""
+    COPIED = auto()
+    """The same values, of which it keeps a copy."""
+    FIRST_SEEN = auto()
+    """The values when this process first followed the sampler, which may get a new DataLoader in each epoch."""
 
 
 def has_state_dict(value: Any) -> bool:
@@ -48,29 +65,43 @@ class SamplerState:
     """Created before training. Unchanged attributes are not saved, so an edited script can set new values."""
 
     def __init__(
-        self, sampler: Any, dataset: Any, outer: tuple[Any, ...] = (), *, attributes_only: bool = False
+        self,
+        sampler: Any,
+        dataset: Any,
+        outer: tuple[Any, ...] = (),
+        *,
+        attributes_only: bool = False,
+        baseline: Baseline = Baseline.CREATED,
     ) -> None:
         self._own = has_state_dict(sampler) and not attributes_only
         self._sampler = sampler
         self._excluded = (dataset, sampler, *outer)
-        self._initial = {name: _signature(value) for name, value in self._attributes().items()}
-        self._inner = {
-            name: SamplerState(value, dataset, self._excluded, attributes_only=attributes_only)
-            for name, value in self._attributes().items()
-            if isinstance(value, Sampler) or (attributes_only and name.endswith("sampler"))
+        attributes = self._attributes()
+        self._initial = {name: _signature(value) for name, value in attributes.items()}
+        if baseline is Baseline.FIRST_SEEN:
+            with suppress(TypeError):  # it has no hash, or no weak references
+                self._initial = _first_seen.setdefault(sampler, self._initial)
+        copied = attributes if baseline is Baseline.COPIED else {}
+        self._copies = {name: deepcopy(value) for name, value in copied.items() if self._initial[name] is not None}
+        inner = {
+            name: value
+            for name, value in attributes.items()
+            if isinstance(value, Sampler) or (attributes_only and _leads_to_sampler(name, value))
         }
         if attributes_only:
-            self._inner |= {
-                path: SamplerState(stream, dataset, self._excluded, attributes_only=True)
-                for path, stream in inner_streams(sampler).items()
-                if all(stream is not known for known in self._excluded)
-            }
+            streams = inner_streams(sampler).items()
+            inner |= {path: one for path, one in streams if all(one is not known for known in self._excluded)}
+        self._inner = {
+            name: SamplerState(value, dataset, self._excluded, attributes_only=attributes_only, baseline=baseline)
+            for name, value in inner.items()
+        }
 
     def _attributes(self) -> dict[str, Any]:
         attributes = {} if self._own else attributes_of(self._sampler)
         return {name: value for name, value in attributes.items() if all(value is not x for x in self._excluded)}
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self, *, undoing: bool = False) -> dict[str, Any]:
+        """With `undoing`, return the state that undoes the changes, which requires Baseline.COPIED."""
         if self._own:
             return {"own": self._sampler.state_dict()}
         changed = {
@@ -78,7 +109,12 @@ class SamplerState:
             for name, value in self._attributes().items()
             if _signature(value) not in (None, self._initial.get(name))
         }
-        return {"changed": changed, "inner": {name: inner.state_dict() for name, inner in self._inner.items()}}
+        if undoing:
+            defaults = {name: getattr(type(self._sampler), name, self) for name in changed}
+            before = {name: value for name, value in defaults.items() if is_plain_data(value)} | self._copies
+            changed = {name: before[name] for name in changed if name in before}
+        inner = {name: one.state_dict(undoing=undoing) for name, one in self._inner.items()}
+        return {"changed": changed, "inner": inner}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if "own" in state and self._own:
@@ -87,6 +123,12 @@ class SamplerState:
             set_attribute(self._sampler, name, _update(attributes_of(self._sampler).get(name), value))
         for name, inner in self._inner.items():
             inner.load_state_dict(state.get("inner", {}).get(name, {}))
+
+
+def _leads_to_sampler(name: str, value: Any) -> bool:
+    """Lightning distributes a script's sampler by wrapping it in a dataset."""
+    wraps_one = isinstance(value, Dataset) and "_sampler" in attributes_of(value)
+    return wraps_one or name.endswith("sampler")
 
 
 def _update(current: Any, saved: Any) -> Any:

@@ -174,6 +174,19 @@ EXACT = {
         """,
         result="loader.batch_sampler.epoch",
     ),
+    "a sampler that shuffles its list in place": script(
+        set_up="""
+        class Deck:
+            def __init__(self):
+                self.cards = list(range(40))
+                self.dealer = np.random.default_rng(5)
+            def __iter__(self):
+                self.dealer.shuffle(self.cards)
+                yield from self.cards
+        loader = DataLoader(data, 4, sampler=Deck())
+        """,
+        result="loader.sampler.cards",
+    ),
     "a stream that counts its epochs": script(
         set_up="""
         class Stream(torch.utils.data.IterableDataset):

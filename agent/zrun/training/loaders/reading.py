@@ -6,7 +6,8 @@ the last two reads. A resume starts the epoch from the first record, skips, and 
 last batch must then be the one that was trained on; if it is not, the data depends on something else, and that is
 reported.
 
-Loader workers have generators of their own, which loader_workers.py saves and restores.
+Loader workers have generators of their own, which loader_workers.py saves and restores. epoch_order.py does so for
+the other attributes of the samplers.
 """
 
 import random
@@ -23,6 +24,7 @@ from zrun.data import digests, generators, worker_generators
 from zrun.data.seeding import current_states
 from zrun.state.capture import rng
 from zrun.training.loaders.batch_seeding import get_seeder
+from zrun.training.loaders.epoch_order import EpochOrder
 from zrun.training.loaders.loader_workers import OtherLoaders, TrainingWorkers, base_of, undescribed
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
@@ -30,7 +32,7 @@ from zrun.worker.rank.context import current_rank
 _RECORDED_READS: Final = 2
 _REREAD_WITH_WORKERS: Final = 256
 """If the workers' states are unknown, as in a save of an earlier release, up to this many batches are loaded again."""
-_LINKS: Final = ("base_dataloader", "batch_sampler", "sampler", "collate_fn", "data_collator", "dataset")
+_LINKS: Final = ("base_dataloader", "batch_sampler", "sampler", "_sampler", "collate_fn", "data_collator", "dataset")
 _LEAVES: Final = 16
 
 _Places = dict[str, tuple[Any, str]]
@@ -63,6 +65,8 @@ class EpochReader:
     other loaders, of which only the generators and persistent workers are saved.
     """
 
+    _order_class = EpochOrder
+
     def __init__(self, guard: Guard, loader: Any, others: OtherLoaders | None = None) -> None:
         self.batches = 0
         """How many batches of the current epoch have been read."""
@@ -70,6 +74,7 @@ class EpochReader:
         self._others = others or OtherLoaders()
         bases = map(base_of, loader.loaders if isinstance(loader, SimpleNamespace) else [loader])
         self._workers = [TrainingWorkers(base) for base in bases if base is not None]
+        self._order = self._order_class([one.loader for one in self._workers])
         direct = _find_generators(loader)
         self._places = direct | _find_nested_generators([one.loader for one in self._workers], direct)
         self._places_of_read = direct if self._has_workers else self._places
@@ -92,6 +97,7 @@ class EpochReader:
             "batches": self.batches,
             "own": _own_states(self._places),
             "start": self._start.saved() if self._start is not None else None,
+            "order": self._order.state_dict(),
             "recent": [record.saved() for record in self._recent],
             "digest": self._digest(),
             "workers": [one.state_dict(_unread(self.batches)) for one in self._workers],
@@ -123,6 +129,8 @@ class EpochReader:
         of_others = saved.get("own_of_others", {})
         for name, loader in self._others.find(list(of_others)).items():
             _set_own_states(_find_generators(loader), of_others.get(name, {}))
+        if saved["start"] is None:  # between two epochs
+            self._order.restore(saved.get("order"), "now")
         _set_own_states(self._places, saved["own"])
 
     def begin_epoch(self, skipped: int = 0) -> None:
@@ -134,12 +142,14 @@ class EpochReader:
             if self._restored is not None and self._restored["start"] is not None:
                 self._start = _Record(self._places, self._restored["start"])
                 self._start.apply(self._places)
+                self._order.restore(self._restored.get("order"), "start")
                 position = _unread(self._restored["batches"])
                 self._planned = len(self._workers) == 1 and self._workers[0].plan(position)
             else:
                 self.forget()
                 self._start = _Record(self._places)
                 self.batches = skipped
+            self._order.begin_epoch()
 
     def end_epoch(self) -> None:
         self.batches = 0
@@ -204,6 +214,7 @@ class EpochReader:
             seeder = None
         self._end_plans()
         _set_own_states(self._places, saved["own"])
+        self._order.restore(saved.get("order"), "now")
         for workers in self._workers if target else ():
             workers.check_order()
         if self.batches != target or saved["digest"] not in {None, self._digest()}:

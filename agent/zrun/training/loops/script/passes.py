@@ -24,6 +24,7 @@ from zrun.data.seeding import GlobalStates, current_states
 from zrun.data.walker import Walker, dict_of, set_attribute
 from zrun.state.capture import rng
 from zrun.training.audit.exemptions import Exemptions
+from zrun.training.loaders.epoch_order import RewoundOrder
 from zrun.training.loaders.loader_workers import OtherLoaders
 from zrun.training.loaders.reading import EpochReader
 from zrun.training.loops.refusal import RefusalError
@@ -44,6 +45,8 @@ class _NoOtherLoaders(OtherLoaders):
 
 
 class _Reader(EpochReader):
+    _order_class = RewoundOrder
+
     def __init__(self, guard: Guard, loader: Any) -> None:
         super().__init__(guard, loader, _NoOtherLoaders())
         self._name = type(loader.dataset).__name__
@@ -132,21 +135,16 @@ def _samplers_of(loader: Any) -> list[Any]:
     return samplers
 
 
-def _sources_of_order(loader: Any) -> list[Any]:
-    is_stream = isinstance(loader.dataset, IterableDataset)
-    return [loader.dataset] if is_stream else _samplers_of(loader)
-
-
 def _counters_of(loader: Any) -> list[dict[str, int]]:
-    """Return the integers of its samplers or stream. Many count their epochs in `__iter__`, and shuffle by that."""
-    return [
-        {name: value for name, value in dict_of(source).items() if type(value) is int}
-        for source in _sources_of_order(loader)
-    ]
+    """Return the integers of a loader's stream. Many count their epochs in `__iter__`, and shuffle by that."""
+    streams = [loader.dataset] if isinstance(loader.dataset, IterableDataset) else []
+    return [{name: value for name, value in dict_of(stream).items() if type(value) is int} for stream in streams]
 
 
 def _rewind(loader: Any, counters: list[dict[str, int]]) -> None:
-    for source, saved in zip(_sources_of_order(loader), counters, strict=False):
+    """Set the integers of a loader's stream, or those of its samplers, which releases up to 0.4.0 saved here."""
+    sources = [loader.dataset] if isinstance(loader.dataset, IterableDataset) else _samplers_of(loader)
+    for source, saved in zip(sources, counters, strict=False):
         for name in saved.keys() & dict_of(source).keys():
             set_attribute(source, name, saved[name])
 
