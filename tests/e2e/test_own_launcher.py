@@ -61,6 +61,8 @@ def test_a_healthy_job_runs_as_it_does_bare(folder, command):
 )
 def test_kills_of_both_ranks_and_a_preemption_end_with_the_bare_weights(folder, options, command):
     prepare(folder)
+    if options:
+        folder.env["RUN_ID"] = "given"  # a captured loop is not resumed if the script sets a variable differently
     bare = run_bare(folder, command.split())
     words = [*options.split(), "--set", "checkpoint.memory_every=1 step", *command.split()]
     for name in ("kill-1", "kill-0", "hold"):
@@ -71,7 +73,8 @@ def test_kills_of_both_ranks_and_a_preemption_end_with_the_bare_weights(folder, 
     folder.until("the stop request", lambda: "preempt" in folder.output(), 60)
     (folder.folder / "hold").unlink()
     assert folder.finish() == 105
-    assert "killed by SIGKILL" in folder.output()
+    assert "rank 1: killed by SIGKILL" in folder.output()
+    assert "rank 0: killed by SIGKILL" in folder.output()
     assert folder.stages == []
     folder.ends(*words)
     assert [folder.seen(0), folder.seen(1)] == bare

@@ -1,6 +1,6 @@
 """A Lightning or Fabric script on two devices, whose beginning must run once. It sets no seed unless SEED is set.
 
-A file `hold` keeps it at step 12, and a file `kill-RANK` has that rank killed once at step 8.
+A file `hold` keeps it at step 12, and a file `kill-RANK` has that rank killed once: rank 1 at step 5, and rank 0 at step 8.
 """
 
 import hashlib
@@ -26,7 +26,7 @@ data = torch.utils.data.DataLoader(torch.randn(8 * STEPS, 8), 4)
 def note_step(rank, step):
     with Path(f"steps-{rank}").open("a") as file:
         print(step, file=file)
-    if step == 8 and Path(f"kill-{rank}").exists():
+    if step == 8 - 3 * rank and Path(f"kill-{rank}").exists():
         Path(f"kill-{rank}").unlink()
         os.kill(os.getpid(), 9)
     if step == 12 and Path("hold").exists():

@@ -31,7 +31,7 @@ from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.worker import reexec
 from zrun.worker.command import launchers, stand_in
 from zrun.worker.command.own_ranks import OwnRanks
-from zrun.worker.errors.report import exit_code_of
+from zrun.worker.errors.report import exit_code_of, is_own_exit
 from zrun.worker.guard import Guard
 from zrun.worker.process import own_group
 from zrun.worker.process.import_hooks import when_imported
@@ -262,6 +262,8 @@ class Host:
         try:
             yield
         except BaseException as error:
+            for added in launchers.own_ranks:
+                added.exits_with_status = bool(exit_code_of(error)) and is_own_exit(error)
             self._finish(error)
             raise
         self._finish(None)

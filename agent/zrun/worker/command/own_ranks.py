@@ -9,7 +9,9 @@ import atexit
 import os
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final
 
@@ -19,10 +21,10 @@ from zrun.core.errors import LaunchError
 from zrun.core.hooks.patches import Patches
 from zrun.core.host import procfs
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.ipc.heartbeat import Flag
 from zrun.training.sources.framework import framework_steps_of
 from zrun.worker import reexec
 from zrun.worker.rank.context import RankContext
+from zrun.worker.rank.sigterm import EndedByAgent
 
 _ENTRY: Final = "zrun.worker.added_rank"
 _OF_THE_COMMAND: Final = (env.COMMAND, env.COMMAND_DIR)
@@ -38,6 +40,8 @@ class OwnRanks:
         self._rank = rank
         self._home = reexec.home_on_path()
         self._pids: list[int] = []
+        self.exits_with_status = False
+        """The script has chosen a status other than 0."""
         atexit.register(self._await_others)  # after the script's own handlers
 
     @property
@@ -53,27 +57,34 @@ class OwnRanks:
             return "it has already trained on one device"  # zrun's states of this job are those of a single rank
         return ""
 
-    def start(self, hooks: Patches, start_processes: Callable[[], None]) -> None:
-        """Have the launcher start its processes as ranks. `hooks` are those of its module."""
+    def start(self, hooks: Patches, start_processes: "partial[None]") -> None:
+        """Have the launcher start its processes as ranks. `hooks` are those of its module.
+
+        `start_processes` is the launcher's method, with the launcher as its argument.
+        """
+        (launcher,) = start_processes.args
         temporary = Patches(hooks.feature, hooks.module)
         temporary.replace("subprocess", lambda _: SimpleNamespace(Popen=self._start_rank))
         try:
             start_processes()
         finally:
             temporary.remove()
+        launcher.procs.clear()  # zrun watches the ranks, and a captured loop could not save these objects
         self._rank.world_size = len(self._pids) + 1
         self._rank.note(RankEventKind.ADDED_RANKS, pids=self._pids)
 
     def _await_others(self) -> None:
-        """If the script has chosen a status other than 0, this rank's exit ends the others, which may still write."""
+        """An exit with a status ends the other ranks, which may still be writing their files."""
         deadline = time.monotonic() + _EXIT_WAIT_S
-        while self._rank.has_flag(Flag.FINISHED) and time.monotonic() < deadline:
-            if not any(stat is not None and stat.alive for stat in map(procfs.read_stat, self._pids)):
-                return
-            time.sleep(_POLL_S)
+        with suppress(EndedByAgent, KeyboardInterrupt):
+            while self.exits_with_status and time.monotonic() < deadline and self._others_live():
+                time.sleep(_POLL_S)
+
+    def _others_live(self) -> bool:
+        return any(stat is not None and stat.alive for stat in map(procfs.read_stat, self._pids))
 
     def _start_rank(self, command: Sequence[str], /, **options: Any) -> "subprocess.Popen[bytes]":
-        """Return a process that has already succeeded. So a fault is left to zrun, which first collects evidence."""
+        """Stand in for the launcher's Popen. The process has ended once the rank has left it."""
         given = injection.without(options.pop("env"))
         variables = {name: value for name, value in given.items() if name not in _OF_THE_COMMAND}
         variables[env.ADDED_RANK] = str(len(self._pids) + 1)
