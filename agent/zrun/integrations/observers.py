@@ -1,7 +1,6 @@
 """Hooks that only observe when a function starts and ends. The function keeps its result and its exceptions."""
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -52,29 +51,6 @@ class Observers:
         finally:
             if before != (phase, name) and not rank.over:
                 rank.enter_phase(*before)
-
-    @contextmanager
-    def phase(self, phase: Phase, name: str = "") -> Iterator[None]:
-        """Like Session.phase, in the training thread only. Entering the current phase again counts as progress."""
-        rank = self.rank
-        before = None
-        with self.guard:
-            if not self.guard.disabled and self.training.in_training_thread():
-                before = rank.phase()
-                if before == (phase, name):
-                    rank.progressed()
-                else:
-                    rank.enter_phase(phase, name)
-        try:
-            yield
-        except BaseException as error:
-            if before is not None:
-                self.call_guarded(report.record_origin, rank, error)
-            raise
-        finally:
-            if before is not None and before != (phase, name) and not rank.over:
-                with self.guard:
-                    rank.enter_phase(*before)
 
     def as_phase(self, target: str, phase: Phase, name: str = "") -> None:
         """Report calls of the target as a phase."""

@@ -1,4 +1,4 @@
-"""The hooks on transformers.Trainer and its subclasses. Each method has one wrapper, which reads from top to bottom.
+"""The hooks on transformers.Trainer and its subclasses. Each method has one wrapper, apart from its observers.
 
 Five features of the hook table share the wrappers, and any of them may be off:
 
@@ -56,12 +56,14 @@ _on = _Features()
 
 def install_steps(patches: Patches, rank: RankContext) -> None:
     observers = Observers(patches, rank)
+    observers.as_phase("Trainer._load_best_model", Phase.OWN, "load best model")  # first: the last snapshot precedes it
     _wrap(patches)
     for event in ("on_substep_end", "on_prediction_step"):
         observers.observe(f"CallbackHandler.{event}", before=lambda *_, **__: rank.progressed())
     for name in ("_evaluate", "evaluate", "predict"):
         observers.as_phase(f"Trainer.{name}", Phase.EVAL)
-    observers.as_phase("Trainer.save_model", Phase.SAVE)
+    for name in ("_save_checkpoint", "save_model"):
+        observers.as_phase(f"Trainer.{name}", Phase.SAVE)
     observers.as_phase("Trainer.push_to_hub", Phase.OWN, "push to hub")
     _on.steps = observers
 
@@ -230,7 +232,7 @@ def _save_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kwargs:
     call = _call_of(trainer)
     keeping_best = nullcontext() if _on.retention is None else _on.retention(trainer)
     recording = nullcontext() if call is None else call.saving()
-    with _phase("Trainer._save_checkpoint", Phase.SAVE), keeping_best, recording:
+    with keeping_best, recording:
         return original(trainer, *args, **kwargs)
 
 
@@ -240,8 +242,7 @@ def _save_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kwargs:
 def _load_best_model(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     if (loop := _loop_of(trainer)) is not None:
         loop.finish()
-    with _phase("Trainer._load_best_model", Phase.OWN, "load best model"):
-        return original(trainer, *args, **kwargs)
+    return original(trainer, *args, **kwargs)
 
 
 def _speed_metrics(original: _Original, split: str, start_time: float, *args: Any, **kwargs: Any) -> Any:
@@ -276,12 +277,6 @@ def _call_of(owner: Any) -> "TrainCall | None":
 def _loop_of(owner: Any) -> "ManagedLoop | None":
     call = _call_of(owner)
     return None if call is None else call.loop
-
-
-def _phase(target: str, phase: Phase, name: str = "") -> AbstractContextManager[None]:
-    if _on.steps is not None and _on.steps.uses(target):
-        return _on.steps.phase(phase, name)
-    return nullcontext()
 
 
 def _report(event: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:

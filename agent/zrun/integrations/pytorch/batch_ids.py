@@ -14,9 +14,7 @@ import inspect
 import sys
 import weakref
 from collections import deque
-from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
@@ -24,6 +22,7 @@ import torch
 from torch.utils.data import IterableDataset
 
 from zrun.core.batches.batch_id import BatchId
+from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
 from zrun.data.indices import describe_indices
@@ -94,7 +93,6 @@ class BatchNamer:
         self._rank = observers.rank
         self._training = observers.training
         self._optimizers = observers.optimizers
-        self._guard = observers.guard
         self._readers: weakref.WeakKeyDictionary[Any, Reader] = weakref.WeakKeyDictionary()
         self._reading: Batch | None = None
         self._used: BatchId | None = None
@@ -102,14 +100,12 @@ class BatchNamer:
         self._computed: object = None
 
     def _is_active(self) -> bool:
-        return not (self._guard.disabled or self._rank.names_batches) and self._training.in_training_thread()
+        return not self._rank.names_batches and self._training.in_training_thread()
 
-    def next_index(self, original: Callable[[Any], Any], batches: Any) -> Any:
-        indices = original(batches)
-        with self._guard:
-            if self._is_active() and not isinstance(batches._dataset, IterableDataset):  # noqa: SLF001
-                self._request(batches, indices)
-        return indices
+    def next_index(self, batches: Any) -> Observation:
+        indices, error = yield
+        if error is None and self._is_active() and not isinstance(batches._dataset, IterableDataset):  # noqa: SLF001
+            self._request(batches, indices)
 
     def _request(self, batches: Any, indices: Any) -> None:
         samples, kind = describe_indices(indices), type(batches._dataset).__name__  # noqa: SLF001
@@ -133,28 +129,15 @@ class BatchNamer:
             self._rank.batch_record.write(str(batch.id), samples=batch.samples)
         self._rank.show_batch(batch.id if batch is not None else None)
 
-    def read(self, original: Callable[[Any], Any], batches: Any) -> Any:
-        active = False
-        with self._guard:
-            if active := self._is_active():
-                self._begin(batches)
-        if not active:
-            return original(batches)
-        try:
-            data = original(batches)
-        except BaseException as error:
-            with self._guard:
-                self._end(batches, error)
-            raise
-        with self._guard:
-            self._end(batches, None)
-        return data
-
-    def _begin(self, batches: Any) -> None:
+    def read(self, batches: Any) -> Observation:
+        if not self._is_active():
+            return
         self._reading = None
         if (reader := self._readers.get(batches)) is not None and reader.requested:
             in_order = getattr(batches, "_in_order", True)
             self._wait_for(reader.requested.get(batches._rcvd_idx) if in_order else None)  # noqa: SLF001
+        _, error = yield
+        self._end(batches, error)
 
     def _end(self, batches: Any, error: BaseException | None) -> None:
         rank = self._rank
@@ -213,6 +196,7 @@ def _is_plain_loop(frame: FrameType) -> bool:
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    namer = BatchNamer(Observers(patches, rank))
-    patches.around("_BaseDataLoaderIter._next_index", partial(BatchNamer.next_index, namer))
-    patches.around("_BaseDataLoaderIter.__next__", partial(BatchNamer.read, namer))
+    observers = Observers(patches, rank)
+    namer = BatchNamer(observers)
+    observers.attach("_BaseDataLoaderIter._next_index", namer.next_index)
+    observers.attach("_BaseDataLoaderIter.__next__", namer.read)
