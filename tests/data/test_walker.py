@@ -1,12 +1,16 @@
 """The walk over a script's objects, and the searches of the data layer that use it."""
 
+import gc
 import random
 import weakref
+from collections import deque
 from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
+import pytest
 import torch
 from torch.utils.data import Sampler
 
@@ -114,3 +118,61 @@ def test_a_weak_proxy_whose_object_is_gone_is_passed_over():
     assert list(paths(root)) == ["root", "root.hooks", "root.generator", "root.generator.gauss_next"]
     assert find_generators(root) == [generator]
     assert Walker().fingerprint(dead) == Walker().fingerprint(dead)
+
+
+def refuse(*_):
+    raise OSError("not connected")
+
+
+class Unhashable(type):
+    __hash__ = None
+
+
+ODD = {
+    "attributes": type("Lazy", (), {"__getattribute__": refuse}),
+    "class": type("Lazy", (), {"__class__": property(refuse)}),
+    "dict": type("Lazy", (), {"__dict__": property(refuse)}),
+    "module": type("Generated", (), {"__module__": None}),
+    "metaclass": Unhashable("Odd", (), {}),
+    "length": type("Rows", (list,), {"__len__": refuse}),
+    "items": partial(type("Rows", (list,), {"__getitem__": refuse, "__iter__": refuse}), [1]),
+    "equality": type("Symbol", (int,), {"__eq__": refuse}),
+    "false list": partial(Mock, spec=list),
+    "false dict": partial(Mock, spec=dict),
+}
+
+
+@pytest.mark.parametrize("kind", ODD)
+def test_no_object_keeps_the_walk_from_the_others(kind):
+    generator = random.Random(0)
+    odd = ODD[kind]()
+    root = SimpleNamespace(odd=odd, rows=[odd, {"odd": odd, "generator": generator}])
+    assert find_generators(root) == [generator]
+    walker = Walker()
+    assert "root.rows[1][generator]" in {
+        found.path: walker.fingerprint(found.value) for found in walker.walk([("root", root)])
+    }
+
+
+def test_what_cannot_be_read_is_cut_and_counts_as_changed():
+    rows = ODD["items"]()
+    walker = Walker()
+    assert list(paths(rows, walker)) == list(walker.cut) == ["root"]
+    assert walker.fingerprint(rows) != walker.fingerprint(rows)
+
+
+@pytest.mark.parametrize("kind", [deque, set, dict.fromkeys])
+def test_a_container_that_changes_during_garbage_collections_is_read(kind):
+    """Another thread gets its turn whenever a collection runs Python code."""
+    container = kind(range(4000))
+
+    def grow(*_):
+        new = kind([len(container)])
+        container.extend(new) if kind is deque else container.update(new)
+
+    gc.callbacks.append(grow)
+    try:
+        items = Walker().sample(container, 4000)
+    finally:
+        gc.callbacks.remove(grow)
+    assert len(items) == 4000

@@ -5,14 +5,13 @@ The walk only looks. Its callers decide what to follow, and then save or report 
 
 import random
 import sys
-import weakref
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from pathlib import PurePath
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
@@ -20,6 +19,7 @@ from zlib import crc32
 
 import torch
 
+from zrun.core.diagnosis.script_errors import is_for_script
 from zrun.data import digests
 from zrun.data.digests import SCALARS
 
@@ -29,6 +29,8 @@ _COMPARABLE: Final = (Enum, PurePath, range, type, torch.dtype, torch.device, in
 _LEAVES: Final = (*_COMPARABLE, ModuleType, torch.Tensor)
 _MAX_NESTING: Final = 8
 """How many containers deep a fingerprint looks."""
+_READS: Final = 4
+"""How often a container is read if another thread changes it meanwhile."""
 _BYTES_PER_VALUE: Final = 128
 """How much of an array one unit of a budget pays for."""
 
@@ -71,6 +73,9 @@ class Walker:
     and `of_object`. The work is bounded: the items of a container share its budget, and the walk ends at `max_entered`
     values. Nothing is left out silently: `cut` has what was examined only in part, and `opaque` what could not be
     seen into. An instance keeps the objects alive, so use one for each walk.
+
+    No object makes it raise. One that cannot even be asked for its class or length, such as a dead weak proxy, is not
+    yielded. A fingerprint that cannot be taken counts as a change.
     """
 
     budget = 32768
@@ -96,11 +101,9 @@ class Walker:
 
     def walk(self, roots: Iterable[tuple[str, Any]]) -> Iterator[Found]:
         """Yield the roots and all that they hold. A value is entered after the caller has seen it."""
-        waiting = deque(Found(path, value, self.budget) for path, value in roots)
+        waiting = deque(Found(path, value, self.budget) for path, value in roots if _can_examine(value))
         while waiting:
             found = waiting.popleft()
-            if _is_dead_proxy(found.value):
-                continue
             yield found
             if id(found.value) in self.paths:
                 self.aliases[found.path] = self.paths[id(found.value)]
@@ -130,12 +133,13 @@ class Walker:
                 self.cut[found.path] = found.value
             share = found.budget // max(len(items), 2)
             for position, (key, item) in enumerate(items):
-                if type(item) not in SCALARS:
+                if _can_examine(item) and type(item) not in SCALARS:
                     path = f"{found.path}[{_label(key, position)}]"
                     inside.append(Found(path, item, share, found, key, False, depth, found.context))
         for name, value in (members or {}).items():
-            path = f"{found.path}.{name}"
-            inside.append(Found(path, value, self.budget_inside(found), found, name, True, depth, found.context))
+            if _can_examine(value):
+                path = f"{found.path}.{name}"
+                inside.append(Found(path, value, self.budget_inside(found), found, name, True, depth, found.context))
         return inside
 
     def items(self, found: Found) -> list[tuple[Any, Any]] | None:
@@ -160,7 +164,7 @@ class Walker:
         count = min(len(container), budget, self.max_items)
         if count and isinstance(container, (list, tuple)):
             stride = -(-len(container) // count)
-            return [(index, container[index]) for index in range(0, len(container), stride)]
+            return _read(lambda: [(index, container[index]) for index in range(0, len(container), stride)])
         return items_of(container, count)
 
     # Fingerprints
@@ -169,18 +173,21 @@ class Walker:
         """Return something that compares equal, within this process, as long as `value` has not changed."""
         self.cost += 1
         budget = self.budget if budget is None else budget
-        if _is_dead_proxy(value):
-            return id(value)
-        if type(value) in SCALARS or isinstance(value, _COMPARABLE):
-            return value if value == value else "nan"  # noqa: PLR0124 - NaN is unequal to itself
-        if isinstance(value, CONTAINERS):
-            return self._of_container(value, budget, nesting)
-        if isinstance(value, torch.Tensor):
-            return self.of_tensor(value)
-        if type(value).__module__ == "numpy" and hasattr(value, "nbytes"):
-            is_small = value.nbytes <= _BYTES_PER_VALUE * budget
-            return value.shape, crc32(value.tobytes()) if is_small else digests.sampled_digest(value)
-        return self.of_object(value, budget, nesting)
+        try:
+            if type(value) in SCALARS or isinstance(value, _COMPARABLE):
+                return value if value == value else "nan"  # noqa: PLR0124 - NaN is unequal to itself
+            if isinstance(value, CONTAINERS):
+                return self._of_container(value, budget, nesting)
+            if isinstance(value, torch.Tensor):
+                return self.of_tensor(value)
+            if type(value).__module__ == "numpy" and hasattr(value, "nbytes"):
+                is_small = value.nbytes <= _BYTES_PER_VALUE * budget
+                return value.shape, crc32(value.tobytes()) if is_small else digests.sampled_digest(value)
+            return self.of_object(value, budget, nesting)
+        except Exception as error:
+            if is_for_script(error):
+                raise
+            return object() if _can_examine(value) else id(value)
 
     def _of_container(self, container: Any, budget: int, nesting: int) -> Any:
         if len(container) <= budget:
@@ -217,12 +224,26 @@ def may_hold(value: Any) -> bool:
 
 
 def items_of(container: Any, count: int | None = None) -> list[tuple[Any, Any]]:
-    """Return the first keys and items of a container. Without keys, they are numbered."""
-    if isinstance(container, dict) and type(container).__module__ not in {"builtins", "collections"}:
-        return list(islice(dict.items(container), count))  # runs none of a subclass's code
-    if isinstance(container, Mapping):
-        return list(islice(container.items(), count))
-    return list(enumerate(islice(container, count)))
+    """Return the first keys and items of a container, or none if it cannot be read. Without keys, they are numbered."""
+    # The container is first copied to a flat list. Making pairs would start the garbage collector, whose finalizers
+    # let other threads run in the middle of the iteration.
+    if not isinstance(container, Mapping):
+        return list(enumerate(_read(lambda: list(islice(container, count)))))
+    is_subclass = isinstance(container, dict) and type(container).__module__ not in {"builtins", "collections"}
+    items = partial(dict.items, container) if is_subclass else container.items  # runs none of a subclass's code
+    flat = _read(lambda: list(chain.from_iterable(islice(items(), count))))
+    return list(zip(flat[::2], flat[1::2], strict=True))
+
+
+def _read(read: Callable[[], list[Any]]) -> list[Any]:
+    """Return what `read` takes from a container, or nothing if it keeps raising. The walk then counts it as cut."""
+    for _ in range(_READS):
+        try:
+            return read()
+        except Exception as error:
+            if is_for_script(error):
+                raise
+    return []
 
 
 def members_of(value: Any) -> dict[str, Any] | None:
@@ -280,15 +301,16 @@ def is_generator(value: Any) -> bool:
     return isinstance(value, (numpy.random.RandomState, numpy.random.Generator))
 
 
-def _is_dead_proxy(value: Any) -> bool:
-    """Whether it is a weak proxy whose object is gone. It holds nothing, and even `isinstance` raises for it."""
-    if type(value) not in weakref.ProxyTypes:
-        return False
+def _can_examine(value: Any) -> bool:
+    """Whether it answers what every caller asks. For a dead weak proxy, even `isinstance` raises."""
     try:
-        isinstance(value, type)
-    except ReferenceError:
-        return True
-    return False
+        if type(value) not in SCALARS and not is_generator(value):
+            len(value if isinstance(value, CONTAINERS) else dict_of(value))
+    except Exception as error:
+        if is_for_script(error):
+            raise
+        return False
+    return True
 
 
 def _slots_of(kind: type) -> dict[str, Any]:

@@ -1,13 +1,11 @@
 """Error isolation for instrumentation: a failing recorder, hook or watcher is disabled and training continues."""
 
 import functools
-import signal
-import traceback
 from collections.abc import Callable
 from types import TracebackType
 from typing import ParamSpec, TypeVar
 
-from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.core.diagnosis.script_errors import is_for_script
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -45,9 +43,7 @@ class Guard:
 
     def absorbs(self, error: BaseException) -> bool:
         """Disable the component for `error`. Returns False instead if the error is meant for the script."""
-        if not isinstance(error, Exception) or isinstance(error, ResumeRiskError):
-            return False
-        if _from_signal_handler(error.__traceback__):
+        if not isinstance(error, Exception) or is_for_script(error):
             return False
         if not self.disabled:
             self.disabled = True
@@ -75,15 +71,3 @@ def summarize(error: Exception) -> str:
 
 def _warn_disabled(name: str, warn: Callable[[str], None], error: Exception) -> None:
     warn(f"{name} was disabled after an error ({summarize(error)})")
-
-
-def _from_signal_handler(trace: TracebackType | None) -> bool:
-    """A script's signal handler can interrupt guarded code, and what it raises belongs to the script."""
-    handlers = set()
-    for number in signal.valid_signals():
-        handler = signal.getsignal(number)
-        while isinstance(handler, functools.partial):
-            handler = handler.func
-        if callable(handler):
-            handlers.add(getattr(handler, "__code__", None) or getattr(type(handler).__call__, "__code__", None))
-    return any(frame.f_code in handlers for frame, _ in traceback.walk_tb(trace))

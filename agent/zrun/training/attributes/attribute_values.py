@@ -54,7 +54,7 @@ class Packer:
         if kind in _NOT_NUMBERS or isinstance(value, torch.Tensor):
             return value
         if kind in _SEQUENCES:
-            items = [self._pack(item, path, depth + 1) for item in value]
+            items = [self._pack(item, path, depth + 1) for item in tuple(value)]  # another thread may change it
             return deque(items, value.maxlen) if kind is deque else kind(items)
         if isinstance(value, dict) and kind.__module__ in {"builtins", "collections"}:
             return self._pack_dict(value, path, 2 * depth)
@@ -65,7 +65,7 @@ class Packer:
         return value if depth > 1 else self._pack_reading(value, path, in_sequence=depth == 1)
 
     def _pack_dict(self, value: dict[Any, Any], path: str, depth: int) -> Any:
-        items = {key: self._pack(item, f"{path}[{key}]", depth) for key, item in value.items()}
+        items = {key: self._pack(item, f"{path}[{key}]", depth) for key, item in list(value.items())}
         factory = getattr(value, "default_factory", None)
         if factory not in _PLAIN_FACTORIES:
             return {

@@ -1,0 +1,21 @@
+"""Tells the exceptions that zrun must pass on to the script from those of its own work."""
+
+import functools
+import signal
+import traceback
+
+from zrun.core.diagnosis.risks import ResumeRiskError
+
+
+def is_for_script(error: Exception) -> bool:
+    """Return whether the error is a refusal of `checkpoint.strict`, or comes from a signal handler of the script."""
+    if isinstance(error, ResumeRiskError):
+        return True
+    handlers = set()
+    for number in signal.valid_signals():
+        handler = signal.getsignal(number)
+        while isinstance(handler, functools.partial):
+            handler = handler.func
+        if callable(handler):
+            handlers.add(getattr(handler, "__code__", None) or getattr(type(handler).__call__, "__code__", None))
+    return any(frame.f_code in handlers for frame, _ in traceback.walk_tb(error.__traceback__))
