@@ -257,6 +257,12 @@ class Checkpointer:
         self.attempt = number
         self._claim = FencingToken(self._job, number, resumed_step, device, by=by)
 
+    def take_over(self, previous: "Checkpointer") -> None:
+        """Replace a checkpointer of this process. An attempt can claim the directory only once."""
+        self.attempt = previous.attempt
+        self._claim = previous._claim  # noqa: SLF001 - of this class
+        previous.release_buffers()
+
     def _sweep(self, attempt: int) -> None:
         try:
             swept = commit.sweep(self.directory, attempt, self._warn)

@@ -8,6 +8,7 @@ torch.distributed does not list it, and the collective recorders do not see it.
 import ctypes
 import socket
 import struct
+import threading
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
@@ -31,6 +32,7 @@ _leaked: Final[set[int]] = set()
 _trees: Final[list[tuple[Any, "Tree"]]] = []
 """Each default process group so far, with its tree."""
 _lasting_trees: Final[list[tuple[Any, "Tree"]]] = []
+_disconnected = threading.Event()
 
 
 class Channel(Protocol):
@@ -81,8 +83,20 @@ def open_channel(rank: int, world_size: int, *, lasting: bool = False) -> Channe
 
 def disconnect() -> None:
     """Make the current or next exchange of every rank raise RuntimeError. Never raises."""
+    _disconnected.set()
     for _, tree in _trees:
         tree.close(f"connection closed by peer: rank {tree.rank} has left zrun's exchanges")
+
+
+def has_disconnected() -> bool:
+    return _disconnected.is_set()
+
+
+def reconnect() -> None:
+    """Give later channels a new tree. Call it on every rank, once any has disconnected. Old channels stay closed."""
+    disconnect()
+    _disconnected.clear()
+    _trees[:] = [(None, tree) for _, tree in _trees]
 
 
 class Tree:

@@ -1,7 +1,8 @@
 """Trains the named cases with an unedited Trainer, and appends what each step computed to `trace.CASE.RANK`.
 
 Under zrun, FAULTS lists what happens to each case, one after the other: `kill:13` kills the last rank in step 13, and
-`term:22` preempts the job there. A case that has ended is skipped after a restart, unless REPEAT is set.
+`term:22` preempts the job there. `kill:13:plain` applies to one case only.
+A case that has ended is skipped after a restart, unless REPEAT is set.
 """
 
 import copy
@@ -97,7 +98,9 @@ class Watch(TrainerCallback):
         self.case, self.preempted = case, False
 
     def on_step_begin(self, args, state, control, **_):
-        for kind, step in FAULTS:
+        for kind, step, *only in FAULTS:
+            if only not in ([], [self.case]):
+                continue
             marker = Path(f"fault.{self.case}.{kind}.{step}")
             if int(step) == state.global_step + 1 and RANK == WORLD - 1 and not marker.exists():
                 marker.touch()
@@ -122,8 +125,16 @@ def term():
 
 
 def fail():
-    """An error inside zrun, on one rank."""
-    sys.modules["zrun.training.saves.state_saver"].StateSaver.snapshot = lambda *_, **__: 1 / 0
+    """One error inside zrun, on one rank."""
+    saver = sys.modules["zrun.training.saves.state_saver"].StateSaver
+    snapshot = saver.snapshot
+
+    def failing(*_, **__):
+        saver.snapshot = snapshot
+        return 1 / 0
+
+    if snapshot.__name__ != failing.__name__:
+        saver.snapshot = failing
 
 
 def digest(tensors):

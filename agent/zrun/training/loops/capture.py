@@ -509,7 +509,7 @@ class Capture:
                     sequence.cache.training_ended(framework_saved=False)
         sequence.saver.attach(TrainState())
         sequence.saver.policy = DiskPolicy()
-        sequence.use = Use.FAILED  # the job's states are the loop's
+        sequence.use = Use.TAKEN  # the job's states are the loop's
         self._loop_state.held = dict
         self._loop_state.leave()
         self._components = None

@@ -6,9 +6,10 @@ are saved and never seeded, and nothing is written to the framework's folders, s
 A job has one sequence of states, which belongs to its newest training. An earlier one that a restarted script repeats
 is left to the framework's own checkpoints.
 
-An error switches this saving off for the rest of the attempt. The rank then disconnects from the others, so that they
-do the same and none waits for it. Only a restore cannot fail that way: the framework has loaded nothing, and the
-tensors may be half overwritten. It ends the attempt, and the next one does without that state.
+An error switches this saving off for the rest of the training. The rank then disconnects from the others, so that they
+do the same and none waits for it. The next training connects them again. Only a restore cannot fail that way: the
+framework has loaded nothing, and the tensors may be half overwritten. It ends the attempt, and the next one does
+without that state.
 """
 
 import sys
@@ -128,6 +129,9 @@ class ManagedTraining(Saver, DiskPolicy):
             self.step_aside("the script imports Session, which may need the job's checkpoints later")
         if self.active and not world_size == _group_size() == self._context.world_size:
             self.step_aside("the framework does not train on all ranks together")
+        if self.active:
+            with self.guard:
+                self._sequence.recover()
 
     @property
     def active(self) -> bool:
@@ -506,7 +510,6 @@ class ManagedTraining(Saver, DiskPolicy):
     def _switch_off(self) -> None:
         consensus.disconnect()
         self.close()
-        self._sequence.use = Use.FAILED
 
 
 def _settings_of(state: TrainState) -> dict[str, str]:

@@ -1,12 +1,14 @@
 """The job's one sequence of zrun's own states, which the framework trainings of a process use in turn."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from enum import Enum
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.batches.data_cursor import DataCursor
+from zrun.state import tree
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.consensus import Consensus
@@ -24,8 +26,7 @@ class Use(Enum):
     """Whether a training can take the sequence."""
 
     FREE = "yes"
-    TAKEN = "not while another one trains, or after it has stopped"
-    FAILED = "not in this attempt"
+    TAKEN = "not while another one trains, after it has stopped, or after a captured loop"
 
 
 class StateSequence:
@@ -60,6 +61,24 @@ class StateSequence:
             is_usable = newest is not None and newest.run_state.get("attempt", 0) >= rejected_before()
             self.newest = None if self._ranks.on_any_rank(not is_usable) else newest
         return self._ranks
+
+    def recover(self) -> None:
+        """Before a training, connect the ranks again if an error has ended the saving of an earlier one. Collective.
+
+        An error leaves the ranks at different points, so everything that exchanges values among them is made anew.
+        """
+        if self._ranks is None:
+            return
+        rank = self._context.rank
+        world_size = self._context.world_size
+        if not Consensus(rank, world_size, lasting=True).on_any_rank(tree.has_disconnected()):
+            return
+        tree.reconnect()
+        self._ranks = Consensus(rank, world_size)
+        self.saver.open(TrainState(), rank, world_size, replace(self.settings, rollback_step=None))
+        self.cache.connect()
+        if self._ranks.on_any_rank(self.newest is None):
+            self.newest = None
 
     def continue_after(self, job_step: int) -> None:
         """Move to `job_step`, or stay at the job's step if an earlier training of this process has got further."""

@@ -162,6 +162,12 @@ class CheckpointManager:
         if every_s := self._interval.seconds if settings.save_every_auto else settings.save_every_s:
             self._cadence = EverySeconds(every_s, self._consensus.broadcast_from_rank_zero)
 
+    def take_over(self, previous: "CheckpointManager") -> None:
+        """Replace a manager of this process, whose connections are closed."""
+        self._claimed = previous._claimed  # noqa: SLF001 - of this class
+        self._previewed = previous._previewed  # noqa: SLF001
+        self._checkpoints.take_over(previous._checkpoints)  # noqa: SLF001
+
     def _watch_budget(self, _at_boundary: bool) -> None:
         """A poller that frees the staging buffers between steps, if the node's memory budget wants them back."""
         if allowance.is_wanted_back(RankMemory.STAGING) and threading.get_ident() == self._training_thread:

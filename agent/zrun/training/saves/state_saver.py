@@ -101,13 +101,17 @@ class StateSaver(Saver):
     def open(self, train_state: TrainState, rank: int, world_size: int, settings: RankSettings | None = None) -> None:
         """Open the job's checkpoints, with `settings` in the place of the job's if given. Collective.
 
-        The rank and world size are those of the default process group.
+        The rank and world size are those of the default process group. A second call replaces closed connections.
         """
         self._rank = rank
         self._state = weakref.ref(train_state)
         if directory := env.get(env.CHECKPOINT_DIR):
             lent = weakref.proxy(train_state)
-            self.checkpoints = CheckpointManager(self._context, lent, directory, rank, world_size, settings)
+            checkpoints = CheckpointManager(self._context, lent, directory, rank, world_size, settings)
+            if isinstance(self.checkpoints, CheckpointManager):
+                checkpoints.take_over(self.checkpoints)
+            self.checkpoints = checkpoints
+        self.save_due = False
         self._accumulation = Accumulation(train_state)
 
     def attach(self, train_state: TrainState) -> None:
