@@ -1,25 +1,14 @@
 """--capture-loop depends on the interpreter's frames and traces. Each Python resumes exactly, or is refused by name."""
 
 import json
-import subprocess
 import sys
 
 import pytest
-from tests.build_cache import cached
 from tests.core.hooks.test_versions import python_with_the_oldest_torch
 from tests.environments.matrix import HERE, ROOT, environment, run
+from tests.environments.torch_releases import conda_python
 
 pytestmark = [pytest.mark.long, pytest.mark.system("micromamba"), pytest.mark.timeout(1200)]
-
-
-def python_with_torch(version):
-    packages = [f"python={version}", "pytorch=*=cpu_*", "numpy"]
-
-    def install(folder):
-        command = ["micromamba", "create", "-qy", "-p", folder / "env", "-c", "conda-forge", *packages]
-        subprocess.run(command, check=True)
-
-    return cached(f"python-{version}", [], install, facts=packages) / "env/bin/python"
 
 
 def launch(python, folder):
@@ -37,7 +26,7 @@ def launch(python, folder):
 
 @pytest.mark.parametrize("version", ["3.12", "3.13", "3.14"])
 def test_a_killed_loop_resumes_exactly(tmp_path, version):
-    python = python_with_torch(version)
+    python = conda_python(f"python-{version}", [f"python={version}", "pytorch=*=cpu_*", "numpy"])
     run([python, ROOT / "tests/training/loops/test_frames.py"], tmp_path / "frames.out", environment(tmp_path, ""))
     console = launch(python, tmp_path)
     assert "from zrun's state of step 24" in console

@@ -13,6 +13,7 @@ from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.version import Version
 from tests.build_cache import cached, installed_libraries
+from tests.environments.torch_releases import conda_python
 from tests.forking import starts
 
 from zrun.core.hooks.table import FEATURES, SUPPORTED, Kind
@@ -89,14 +90,7 @@ def python_with_the_oldest_frameworks():
 
 
 def python_with_the_oldest_torch():
-    packages = ["python=3.10", f"pytorch={SUPPORTED['torch'][0]}.0=cpu_generic*"]
-
-    def install(folder):
-        subprocess.run(
-            ["micromamba", "create", "-qy", "-p", folder / "env", "-c", "conda-forge", *packages], check=True
-        )
-
-    return cached("oldest-torch", [], install, facts=packages) / "env/bin/python"
+    return conda_python("oldest-torch", ["python=3.10", f"pytorch={SUPPORTED['torch'][0]}.0=cpu_generic*"])
 
 
 @pytest.mark.long
