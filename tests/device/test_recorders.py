@@ -53,6 +53,7 @@ def start(stage, script):
     return stage.launch("train.py")
 
 
+@pytest.mark.disables_hooks
 def test_captures_are_left_alone_and_errors_never_reach_the_script(make_stage, device_env, recorder_env, recorder):  # noqa: F811
     stage = make_stage(1, env=device_env | recorder_env(recorder))
     ranks, heartbeat = start(stage, CAPTURE_THEN_ERROR), stage.heartbeat()

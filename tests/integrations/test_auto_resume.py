@@ -169,6 +169,7 @@ def test_a_requested_resume_continues_with_other_settings_and_names_them_once(re
     assert capsys.readouterr().err.count("no effect on its optimizer or weights: lr was 0.1, not 0.2") == 1
 
 
+@pytest.mark.disables_hooks
 def test_an_internal_error_does_not_break_training(restart, monkeypatch, capsys):
     restart(2)
     monkeypatch.setattr(call_matching, "match", lambda *_: 1 / 0)

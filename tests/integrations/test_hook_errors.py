@@ -57,6 +57,7 @@ def train(path):
         *((Training, name) for name in ("in_training_thread", "count_step")),
     ],
 )
+@pytest.mark.disables_hooks
 def test_torch_hooks(hooked, monkeypatch, capsys, tmp_path, owner, name):
     monkeypatch.setattr(owner, name, fail)
     assert train(tmp_path / "model.pt") == -7
@@ -65,12 +66,14 @@ def test_torch_hooks(hooked, monkeypatch, capsys, tmp_path, owner, name):
     assert all("was disabled after an error (RuntimeError: injected)" in line for line in warnings)
 
 
+@pytest.mark.disables_hooks
 def test_a_failing_hook_does_not_replace_the_scripts_exception(hooked, monkeypatch, tmp_path):
     monkeypatch.setattr(report, "record_origin", fail)
     with pytest.raises(RuntimeError, match="does not exist"):
         torch.save({}, tmp_path / "missing" / "model.pt")
 
 
+@pytest.mark.disables_hooks
 def test_optimizer_steps_remain_progress_without_the_step_counter(rank, monkeypatch):
     monkeypatch.setattr(OptimizerSteps, "_unwind", fail)
     progress = []
@@ -81,6 +84,7 @@ def test_optimizer_steps_remain_progress_without_the_step_counter(rank, monkeypa
     assert len(progress) == 3
 
 
+@pytest.mark.disables_hooks
 def test_shared_memory_hooks(rank, install, monkeypatch, capsys, tmp_path):
     monkeypatch.setattr(shm_tracking, "register_segment", fail)
     monkeypatch.chdir(tmp_path)
@@ -97,6 +101,7 @@ def test_shared_memory_hooks(rank, install, monkeypatch, capsys, tmp_path):
     assert capsys.readouterr().err.count("injected") == 1
 
 
+@pytest.mark.disables_hooks
 def test_exec_hook(rank, install, monkeypatch, capsys):
     calls = []
     monkeypatch.setattr(os, "execve", lambda *args: calls.append((*args, Flag.REPLACED in rank.read().flags)))

@@ -79,6 +79,7 @@ def test_a_save_between_two_optimizer_steps_is_repeated_and_nothing_else_differs
 
 
 @pytest.mark.long
+@pytest.mark.disables_hooks
 def test_an_error_on_one_rank_and_unsavable_state_cost_one_notice_each(under_zrun):
     reference = under_torchrun("unsavable plain")
     job = under_zrun("unsavable plain", "fail:3")

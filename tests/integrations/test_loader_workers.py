@@ -372,6 +372,7 @@ def test_too_many_generators_are_reported_and_the_batches_read_again(risks):
     assert {(code, "more than 128" in what) for code, what in risks} == {("inexact-resume", True)}
 
 
+@pytest.mark.disables_hooks
 def test_an_error_in_the_rank_leaves_the_batches_alone(monkeypatch, risks, warnings):
     expected = undisturbed(loader_of)
     monkeypatch.setattr(worker_pools.get_follower().guard, "disabled", False)  # to have it reset

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.disables_hooks]  # the last test counts them
 SCRIPT = Path(__file__).parent / "scripts" / "restarts.py"
 FIRST_STEP = {
     "transformers-unedited": 11,

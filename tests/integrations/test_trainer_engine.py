@@ -97,6 +97,7 @@ def test_streams_workers_epoch_ends_early_stopping_and_the_callback(under_zrun):
 
 
 @pytest.mark.long
+@pytest.mark.disables_hooks
 def test_an_error_on_one_rank_and_an_unsupported_trainer_cost_one_notice_each(under_zrun):
     reference = under_torchrun("batch-search callback")
     job = under_zrun("batch-search callback", "fail:3", memory="1 steps")
@@ -107,6 +108,19 @@ def test_an_error_on_one_rank_and_an_unsupported_trainer_cost_one_notice_each(un
     assert "auto_find_batch_size" in unsupported
     assert "ZeroDivisionError" in failed
     assert not list(job.run_dir.glob("checkpoints/step-*"))
+
+
+@pytest.mark.long
+@pytest.mark.disables_hooks
+@pytest.mark.parametrize("nproc", [1, 2])
+def test_the_training_after_an_error_is_saved_and_resumes(under_zrun, nproc):
+    reference = under_torchrun("plain epoch-end", nproc)
+    job = under_zrun("plain epoch-end", "fail:3:plain,kill:7:epoch-end", nproc, memory="1 steps")
+    assert job.run(timeout=300) == 0, job.story()
+    assert [tier for tier, _ in resumes(job)] == ["memory"], job.story()
+    assert "resuming from zrun's state of step 6" in str(job.log_lines(2, 0))
+    assert traces(job.folder) == traces(reference), job.story()
+    assert job.output().count("takes no snapshots") == 1
 
 
 @pytest.mark.long

@@ -10,6 +10,7 @@ from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 
 
+@pytest.mark.disables_hooks
 def test_a_failed_monitor_is_not_called_again_and_the_others_are(capsys):
     calls = []
 
@@ -60,6 +61,7 @@ assert all(polls.acquire(timeout=30) for _ in range(4)), "the watcher thread die
 
 
 @pytest.mark.parametrize("target", ["term.SigtermHandler.look", "dumps.StackDumper.look", "unwinding.in_flight"])
+@pytest.mark.disables_hooks
 def test_the_watcher_thread_survives_an_error_in_each_part(bare, target):
     bare.script(BREAK_THE_WATCHER.format(target=target))
     assert bare.run("train.py") == 0, bare.story()

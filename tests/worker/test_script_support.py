@@ -108,6 +108,7 @@ def test_open_still_behaves_like_the_builtin(rank, tmp_path):
     assert [entry.path for entry in raised.traceback] == [Path(__file__)]
 
 
+@pytest.mark.disables_hooks
 def test_an_error_in_log_tracking_does_not_break_open(rank, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(script_logs, "stat", None)
     for text in "ab":

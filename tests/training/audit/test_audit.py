@@ -294,6 +294,7 @@ def test_a_quarantined_batch_is_no_risk(attempt):
         "verify.repeated_measures.RepeatedMeasures.record",
     ],
 )
+@pytest.mark.disables_hooks
 def test_an_error_in_a_check_costs_one_warning(attempt, monkeypatch, target):
     monkeypatch.setattr(f"zrun.training.{target}", lambda *_: 1 / 0)
     script = Script()

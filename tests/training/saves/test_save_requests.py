@@ -141,6 +141,7 @@ def test_an_interval_of_500_steps_counts_only_if_the_user_has_typed_it(begin, ty
     assert program.saves == saves
 
 
+@pytest.mark.disables_hooks
 def test_an_adapter_that_does_not_fit_is_reported_and_leaves_the_programs_saves(begin):
     attempt, program = begin(), Program()
     program.is_writing = None

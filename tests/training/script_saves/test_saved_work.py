@@ -204,6 +204,7 @@ def test_strict_stops_before_a_file_that_cannot_be_preserved_is_overwritten(atte
 
 
 @pytest.mark.parametrize("writer", WRITERS)
+@pytest.mark.disables_hooks
 def test_an_error_in_tracking_does_not_break_the_save(attempt, monkeypatch, capsys, writer):
     path, save, load = WRITERS[writer]
     attempt(1).step_counted(1)

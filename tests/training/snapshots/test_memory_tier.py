@@ -316,6 +316,7 @@ def test_a_save_after_the_loop_wins_over_a_snapshot_of_the_same_step(train, when
         ("fault_copy.FaultCopy.take", 4),
     ],
 )
+@pytest.mark.disables_hooks
 def test_an_internal_error_disables_one_part_with_one_warning(train, monkeypatch, capsys, broken, resumed):
     monkeypatch.setattr(f"zrun.state.snapshot.{broken}", lambda *_: 1 / 0)
     assert train((7, "before")) == (0, 6)

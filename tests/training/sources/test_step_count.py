@@ -150,6 +150,7 @@ def test_lbfgs_evaluates_its_closure_many_times_in_one_step(rank: Rank) -> None:
     assert rank.done == 2
 
 
+@pytest.mark.disables_hooks
 def test_an_optimizer_that_cannot_be_tracked_warns_and_does_not_break_the_step(
     rank: Rank, capsys: pytest.CaptureFixture[str]
 ) -> None:

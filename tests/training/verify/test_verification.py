@@ -286,6 +286,7 @@ def test_only_saves_that_still_exist_keep_a_reference(start):
     assert sorted(path.name for path in Path("run/node-0/weights").iterdir()) == ["1-10-0.json", "1-9-0.json"]
 
 
+@pytest.mark.disables_hooks
 def test_an_error_in_the_check_does_not_reach_the_script(start, monkeypatch):
     start(1).train().save()
     monkeypatch.setattr(digests, "take", lambda *_, **__: 1 / 0)

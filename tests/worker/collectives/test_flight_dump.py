@@ -50,6 +50,7 @@ def test_a_torch_without_a_flight_recorder_says_so(ask, tmp_path, monkeypatch):
     assert "no flight recorder" in json.loads((tmp_path / "dump").read_text())["unavailable"]
 
 
+@pytest.mark.disables_hooks
 def test_a_failing_dump_warns_once(ask, monkeypatch, capsys):
     monkeypatch.setattr(c10d, "_dump_nccl_trace_json", lambda: 1 / 0, raising=False)
     ask().join()

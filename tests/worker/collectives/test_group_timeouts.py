@@ -42,6 +42,7 @@ def test_torch_enforces_the_timeout_if_zrun_ends_no_hangs(start, collective_s, e
     assert start(collective_s=collective_s).of(dist.group.WORLD)[0] == expected
 
 
+@pytest.mark.disables_hooks
 def test_an_error_in_the_hook_leaves_torchs_default(start, capsys):
     timeouts = start(longest_wait_s="not a number")
     assert timeouts.of(dist.new_group()) == (1800, 1800)
