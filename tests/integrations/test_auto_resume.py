@@ -1,6 +1,7 @@
 """Which checkpoint a restarted `train()` or `fit()` call gets."""
 
 import os
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -121,7 +122,9 @@ def test_other_settings_end_a_run_that_continues_unasked(restart, monkeypatch, t
     """The rank reports it and waits to be killed. The exception is the last resort."""
     reported = []
     monkeypatch.setattr(
-        framework_checkpoints, "time", SimpleNamespace(sleep=lambda _: reported.extend(capsys.readouterr()))
+        framework_checkpoints,
+        "time",
+        SimpleNamespace(time=time.time, sleep=lambda _: reported.extend(capsys.readouterr())),
     )
     train(saves=["5"], **(before := {"lr": 0.1, "adam": {"betas": (0.9, 0.9)}}))
     restart(2)
