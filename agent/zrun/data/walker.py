@@ -229,8 +229,9 @@ def items_of(container: Any, count: int | None = None) -> list[tuple[Any, Any]]:
     # let other threads run in the middle of the iteration.
     if not isinstance(container, Mapping):
         return list(enumerate(_read(lambda: list(islice(container, count)))))
-    is_subclass = isinstance(container, dict) and type(container).__module__ not in {"builtins", "collections"}
-    items = partial(dict.items, container) if is_subclass else container.items  # runs none of a subclass's code
+    items: Callable[[], Iterable[tuple[Any, Any]]] = container.items
+    if isinstance(container, dict) and type(container).__module__ not in {"builtins", "collections"}:
+        items = partial(dict.items, container)  # runs none of a subclass's code
     flat = _read(lambda: list(chain.from_iterable(islice(items(), count))))
     return list(zip(flat[::2], flat[1::2], strict=True))
 
