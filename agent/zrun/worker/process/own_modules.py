@@ -51,6 +51,10 @@ def is_user_package(name: str) -> bool:
 def _is_installed(path: str, package: str) -> bool:
     if path.startswith(_STANDARD_LIBRARY) or "/site-packages/" in path or "/dist-packages/" in path:
         return True
+    # Older releases of torch write a module to a new temporary folder in each process.
+    generated = _attributes("torch.distributed.nn.jit.instantiator").get("INSTANTIATED_TEMPLATE_DIR_PATH")
+    if generated and path.startswith(f"{generated}/"):
+        return True
     roots = (entry.rstrip("/") for entry in sys.path if isinstance(entry, str))
     return any(path.startswith(f"{root}/{package}") and package in _installed_in(root) for root in roots)
 
