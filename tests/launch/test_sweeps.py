@@ -185,6 +185,15 @@ def test_a_launch_whose_result_was_overwritten_runs_again(project):
     assert "model.pt has been written since" in project.messages[0]
 
 
+@pytest.mark.system("root")
+def test_another_users_run_stands_for_no_launch(project):
+    first, _ = preempt_second(project, lambda member: ["--seed", member])
+    os.chown(project.runs / first.job, 65534, 65534)
+    project.begin()
+    assert project.train(0, ["--seed", 0]).how == "new"
+    assert "belongs to another user" in project.messages[0]
+
+
 def test_a_finished_command_runs_all_its_launches_again(project):
     for _ in range(2):
         project.begin()

@@ -114,11 +114,6 @@ class RunFolder:
     def checkpoints(self) -> Path:
         return self.root / "checkpoints"
 
-    @property
-    def rank_path(self) -> Path:
-        """The directory appended to a rank's sys.path. It contains `zrun/`, with links to the rank-side packages."""
-        return self.root / "rank-path"
-
     def attempt_logs(self, attempt: int) -> Path:
         return self.root / "logs" / f"attempt-{attempt}"
 

@@ -16,6 +16,7 @@ from zrun.core import sources
 from zrun.core.errors import Exit
 from zrun.core.host.private_files import append_lines
 from zrun.core.host.procfs import read_or_empty
+from zrun.core.host.trust import why_foreign
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import parse_location
 from zrun.formats.script_saves import history
@@ -53,6 +54,8 @@ class EarlierLaunch:
 
     def obstacle(self) -> str:
         """Return why the results of this finished launch cannot stand for another, or "" if they can."""
+        if why := why_foreign(self.folder.root):
+            return why
         files = self.record.saved if self.record.saved is not None else saved_files(self.folder)
         if not files:
             return "zrun has not seen it save a file"

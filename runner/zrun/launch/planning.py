@@ -14,7 +14,7 @@ from zrun.client.lookup import read_json
 from zrun.client.stored import read_verdict
 from zrun.core import env
 from zrun.core.host.memory import free_memory
-from zrun.core.interpreters import default_python
+from zrun.core.interpreters import RANK_PATH, default_python
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import StoragePath as CheckpointPlace
 from zrun.core.storage.path import parse_location
@@ -117,11 +117,7 @@ def every_s(spec: JobSpec, place: ModelContext) -> float | None:
 
 def rank_env(given: Mapping[str, str]) -> dict[str, str]:
     """Add only the rank-side packages to PYTHONPATH, for an interpreter without zrun installed."""
-    from zrun.agent.launch.torchrun import link_rank_path  # slow to import, and a launch rarely needs it
-
-    place = registry.state_folder() / "rank-path"
-    link_rank_path(place)
-    return {**given, "PYTHONPATH": ":".join(one for one in (given.get("PYTHONPATH", ""), str(place)) if one)}
+    return {**given, "PYTHONPATH": ":".join(one for one in (given.get("PYTHONPATH", ""), str(RANK_PATH)) if one)}
 
 
 def with_saved_links(inputs: Plan, origins: dict[str, str], cluster: str = "") -> Plan:

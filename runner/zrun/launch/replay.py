@@ -8,12 +8,13 @@ import subprocess
 import sys
 from dataclasses import replace
 
-from zrun.agent.launch.torchrun import link_rank_path, python_of
+from zrun.agent.launch.torchrun import python_of
 from zrun.client.lookup import read_json
 from zrun.core import env
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.errors import Exit, UsageError
 from zrun.core.host.ports import free_port
+from zrun.core.interpreters import RANK_PATH
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.index import DataFacts
@@ -27,7 +28,6 @@ def replay_batch(run: RunFolder, facts: DataFacts, skip: list[str], batch: str, 
     except ValueError as error:
         raise UsageError(str(error)) from error
     spec = spec_from_dict(read_json(run.spec_json))
-    link_rank_path(run.rank_path)
     left_out = sorted({*facts.skip, *skip})
     asked = {"batch": batch, "ended": facts.ended, "debug": debug}
     command = [python_of(spec), "-m", "zrun.worker", *spec.worker_arguments]
@@ -53,7 +53,7 @@ def _environment(run: RunFolder, spec: JobSpec, left_out: list[str]) -> dict[str
     settings = RankSettings(seed=spec.seed, rng=spec.rng, resume="never", save_initial=False, quarantined=left_out)
     settings = replace(settings, disable_hooks=spec.disable_hooks)
     return kept | {
-        "PYTHONPATH": ":".join(p for p in (kept.get("PYTHONPATH", ""), str(run.rank_path)) if p),
+        "PYTHONPATH": ":".join(p for p in (kept.get("PYTHONPATH", ""), str(RANK_PATH)) if p),
         **dict.fromkeys(("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK"), "0"),
         **dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE", "ROLE_WORLD_SIZE"), "1"),
         "MASTER_ADDR": "127.0.0.1",

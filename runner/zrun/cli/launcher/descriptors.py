@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.errors import UsageError
+from zrun.core.host.syscalls import anonymous_file
 from zrun.core.ipc.descriptors import MOST, Offer
 
 _WRITER_ENDS_S: Final = 2.0
@@ -56,7 +57,7 @@ def _keep_in_memory(number: int) -> bool:
     hang_up.register(number, select.POLLHUP)
     if not hang_up.poll(_WRITER_ENDS_S * 1000):
         return False
-    with os.fdopen(os.memfd_create("substitution"), "wb") as copy:
+    with os.fdopen(anonymous_file("substitution"), "wb") as copy:
         while data := os.read(number, 1 << 16):
             copy.write(data)
         copy.seek(0)
