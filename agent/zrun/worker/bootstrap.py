@@ -302,6 +302,9 @@ def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list
         return arguments
     launcher_variables.apply(rank)
     descriptors.prepare(rank)
+    for number in env.get(env.IGNORED_SIGNALS).split():
+        signal.signal(int(number), signal.SIG_IGN)
+    env.drop(env.IGNORED_SIGNALS)
     host.prepare(arguments)
     rank.pollers.append(host.unless_launching(ScriptChildren(rank, saved_work.workers_have_stepped).poll))
     if rank.settings.observe:

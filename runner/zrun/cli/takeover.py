@@ -55,6 +55,8 @@ def main(request_file: Path) -> int:
     _forget_host(context)
     if launch.is_stage:
         descriptors.offer(launch.words)
+    if launch.is_single or not launch.handles_signals:
+        in_front.pass_on_ignored_signals()
     try:
         request = _read_launch(launch, context)
     except (Wrong, SpecError, UsageError) as error:

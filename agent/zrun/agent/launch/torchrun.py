@@ -277,7 +277,7 @@ def environment(
     if not spec.observe:
         variables.setdefault("PYTHONHASHSEED", str(spec.seed % 2**32))  # sets keep their order across attempts
     variables |= visible_devices_env(plan.devices, env.get(GPUS))
-    variables |= env.select((env.UNSHARED_RUN_DIR, env.LOG_DIR, env.DESCRIPTORS))
+    variables |= env.select((env.UNSHARED_RUN_DIR, env.LOG_DIR, env.DESCRIPTORS, env.IGNORED_SIGNALS))
     variables |= env.select((env.DRILL,))  # this agent was started for a drill
     variables = rank_variables(plan, networks(), explicit=spec.placement.interface != "auto") | variables
     if not variables.keys() & env.FLIGHT_DUMP_FILES:

@@ -262,7 +262,7 @@ def describe_deepspeed_launch(command: list[str], variables: dict[str, str]) -> 
     words = list(command)
     if "--no_local_rank" not in sys.argv and "--local_rank=0" in words:
         words[words.index("--local_rank=0")] = _RANK_ARGUMENT
-    return dataclasses.replace(_with_program(options, words), no_defaults=[*_TORCHRUNS_DEFAULTS])
+    return dataclasses.replace(_with_program(options, words), no_defaults=[*_TORCHRUNS_DEFAULTS], handles_signals=False)
 
 
 # Accelerate, which uses torch's launcher for more than one process
@@ -339,7 +339,7 @@ def _start_again(launcher: Any, why: str) -> None:
     }
     command = [sys.executable, *arguments]
     options = [*_lightning_options(launcher), "--no-python"]
-    request = Launch([*options, *command], sys.executable, no_defaults=[*_TORCHRUNS_DEFAULTS])
+    request = Launch([*options, *command], sys.executable, no_defaults=[*_TORCHRUNS_DEFAULTS], handles_signals=False)
     words = stand_in.command_for(request, command)
     print(f"zrun: the script runs again from its first line, because {why}", file=sys.stderr)
     stand_in.flush_streams()

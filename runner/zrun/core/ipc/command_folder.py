@@ -109,6 +109,7 @@ class Launch:
             torchrun does, and offers the launch again.
         no_defaults: The variables for which torchrun has a default, and this launcher has none.
         is_stage: With `is_single`: no launcher is involved. The command runs this program, and gets its exit status.
+        handles_signals: The launcher has signal handlers, as torch's has. So its ranks inherit no signal as ignored.
 
     """
 
@@ -119,6 +120,7 @@ class Launch:
     is_typed: bool = False
     no_defaults: list[str] = field(default_factory=list)
     is_stage: bool = False
+    handles_signals: bool = True
 
     @property
     def is_offered_again(self) -> bool:

@@ -50,6 +50,13 @@ def run_launcher(spec: JobSpec, runs_dir: Path) -> int:
     return status if status >= 0 else 128 - status
 
 
+def pass_on_ignored_signals() -> None:
+    """Have the job's ranks ignore what `nohup` or a script's `&` has this process ignore. The shim resets signals."""
+    of_the_terminal = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT)
+    if ignored := [str(int(number)) for number in of_the_terminal if signal.getsignal(number) is signal.SIG_IGN]:
+        env.put(env.IGNORED_SIGNALS, " ".join(ignored))
+
+
 def die_of_interrupt() -> None:
     """End as Ctrl-C ends a program. A shell takes an exit code, even 130, to mean that its loop should go on."""
     stdio.silence_broken()

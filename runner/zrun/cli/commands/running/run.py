@@ -100,6 +100,7 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
     step = _read_step(options)
     if form is Form.COMMAND and "dry-run" not in options:
         descriptors.offer(program)
+        in_front.pass_on_ignored_signals()
     request = read_request(form, options, pairs, program)
     if "dry-run" in options:
         console.put(to_yaml(request.spec).rstrip())
