@@ -1,10 +1,9 @@
 """What some cases demand besides equality. Each check gets the bare side and zrun's."""
 
 import gzip
-import json
-import re
 import shutil
 
+from tests.transparency.comparison import starts_of
 from tests.transparency.differences import OWN_LINES
 
 
@@ -19,7 +18,7 @@ def restarted_from_standbys(bare, zrun):
     assert without_own_lines(zrun.stream("stderr")) == bare.stream("stderr") * 2
     assert [(side.root / "stdin-read").read_text() for side in (bare, zrun)] == ["first\n", "first\nagain\n"]
     for rank in (0, 1):
-        starts = map(json.loads, (zrun.root / "facts" / f"main-{rank}").read_text().splitlines())
+        starts = starts_of(zrun)[f"main-{rank}"]
         assert [start["variable TORCHELASTIC_RESTART_COUNT"] for start in starts] == ["0", "1"]
     logged = {line["msg"]: line for line in zrun.job.log_lines(1, 0)}
     assert logged["eval"]["fields"] == {"event": "eval", "accuracy": 0.93}
@@ -65,10 +64,11 @@ def said(text):
     return check
 
 
-def resumed(_bare, zrun):
+def resumed(bare, zrun):
     """The preempted member went on from its save. Training it again would give the same weights."""
-    assert re.search(rb"resumed at step [1-9]\d+ from ", zrun.stream("stderr")), zrun.stream("stderr").decode()
+    all_steps, after_the_save = (int((side.root / "steps-of-2").read_text()) for side in (bare, zrun))
+    assert 0 < after_the_save <= all_steps - 10
 
 
 def began_only_the_first_member(bare, _zrun):
-    assert [path.name for path in (bare.root / "facts").iterdir()] == ["one-0"]
+    assert list(starts_of(bare)) == ["one-0"]

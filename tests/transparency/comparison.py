@@ -12,6 +12,7 @@ WEIGHTS = (".pt", ".safetensors", ".distcp")
 _DIFFERENT_IN_ANY_TWO_RUNS = {
     rb"\d{4}-\d\d-\d\d[ /]\d\d[:-]\d\d[:-]\d\d(,\d{3})?": b"<time>",
     rb"(?<=^logs/)[^/]+": b"<run>",  # below torchrun's --log-dir
+    rb"/tmp\.\w{10}\b": b"/<mktemp>",
 }
 
 
@@ -45,16 +46,18 @@ def _outside_facts(side, random_files):
     return {Fact(subject): value for subject, value in facts.items()}
 
 
-def _starts(side):
+def starts_of(side):
     """Return what each start of each process has recorded."""
-    files = (side.root / "facts").iterdir()
-    return {file.name: list(map(json.loads, _mask(side, file.read_bytes()).splitlines())) for file in files}
+    return {
+        folder.name: [json.loads(_mask(side, file.read_bytes())) for file in sorted(folder.iterdir())]
+        for folder in (side.root / "facts").iterdir()
+    }
 
 
 def collect(bare, zrun, random_files=()):
     """Return each fact with its two values. A process that zrun starts again is compared with its last bare start."""
     sides = [_outside_facts(side, random_files) for side in (bare, zrun)]
-    starts = [_starts(side) for side in (bare, zrun)]
+    starts = [starts_of(side) for side in (bare, zrun)]
     for name in starts[0].keys() | starts[1].keys():
         records = [of_side.get(name, []) for of_side in starts]
         for facts, own in zip(sides, records, strict=True):

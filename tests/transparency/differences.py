@@ -48,6 +48,11 @@ def _variables(*names):
 
 
 _COLOUR = rb"(?:\x1b\[[\d;]+m)*"
+_SECOND_ATTEMPT = (
+    rules.becomes("starts", 1, 2),
+    rules.becomes(_variables("TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS"), "0", "1"),
+    rules.repeated_part("stdout|stderr"),
+)
 
 # In both forms
 
@@ -57,9 +62,9 @@ OWN_LINES = _row(
     "zrun's own lines and its verdict go to stderr. The script's output is unchanged.",
     rules.added_text(
         "stderr|screen",
-        _COLOUR + rb"\S+-[0-9a-f]{6} (SUCCEEDED|STOPPED|PREEMPTED|FAILED)\b.*\n(" + _COLOUR + rb"  .*\n)+",
+        _COLOUR + rb"\S+-[0-9a-f]{6}( SUCCEEDED| STOPPED| PREEMPTED| FAILED)?: .*\n(" + _COLOUR + rb"  .*\n)+",
     ),
-    rules.added_text("stderr|screen", _COLOUR + rb"zrun: [^\n]*\n"),
+    rules.added_text("stderr|screen", _COLOUR + rb"zrun: .*\n(" + _COLOUR + rb"  hint: .*\n)?"),
     always=True,
 )
 LAUNCHER_LINES = _row(
@@ -124,10 +129,9 @@ RESTART = _row(
     Form.BOTH,
     "Faults",
     "They restart the job, unless you pass `--max-restarts 0` or [a retry cannot help](faults.md#crashes). "
-    "A restart runs the script from its first line, prints its output again, and reads stdin from where it was left.",
-    rules.becomes("starts", 1, 2),
-    rules.becomes("variable TORCHELASTIC_RESTART_COUNT", "0", "1"),
-    rules.repeated_part("stdout|stderr"),
+    "A restart runs the script from its first line, prints its output again, and reads stdin from where it was left. "
+    "`TORCHELASTIC_RESTART_COUNT` counts restarts and resumes, and `TORCHELASTIC_MAX_RESTARTS` is never less.",
+    *_SECOND_ATTEMPT,
 )
 _row(Form.BOTH, "Hangs", "They [end the attempt](../guides/watchdog.md).")
 _row(
@@ -157,9 +161,7 @@ PREEMPTION = _row(
     "zrun saves if it can, and exits with 105. The same command then "
     "[resumes](../guides/torchrun.md#running-a-command-again), and repeats what comes before the training.",
     rules.becomes("status", 1, 105),
-    rules.becomes("starts", 1, 2),
-    rules.becomes("variable TORCHELASTIC_RESTART_COUNT", "0", "1"),
-    rules.repeated_part("stdout|stderr"),
+    *_SECOND_ATTEMPT,
 )
 
 # In front of a command
@@ -169,7 +171,7 @@ TAKE_OVER = _row(
     "Finding the launcher",
     "Outside a launch, the command's processes have one more entry in `LD_PRELOAD`, in `PYTHONPATH`, or in both.",
     rules.added_entry("variable LD_PRELOAD", r".*/zrun-keep-path-[^/]+\.so"),
-    rules.added_entry("variable PYTHONPATH", r".*/(zrun-)?command-[^/]+"),
+    rules.added_entry("variable PYTHONPATH", r".*/zrun/core/command/site"),
     always=True,
 )
 UNBUFFERED = _row(
@@ -184,6 +186,13 @@ SESSION = _row(
     "The session",
     "A rank leads a session of its own, as under torchrun. zrun passes the terminal's signals on to it.",
     rules.becomes("leads its session", False, True),
+)
+SUBSTITUTION = _row(
+    Form.IN_FRONT,
+    "Process substitution",
+    "If the program in an argument such as `<(envsubst < base.json)` ends within 2 s, a watched script gets its output "
+    "as a file in memory instead of a pipe, so that a restart can read it again.",
+    rules.becomes("descriptor *", "pipe, read", "/memfd:substitution (deleted), read and write"),
 )
 TORCHRUN_VARIABLES = _row(
     Form.IN_FRONT,

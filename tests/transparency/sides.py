@@ -53,7 +53,7 @@ class Side:
         of_the_tests = ("ZRUN_", "PYTHON", "PYTEST_", "OMP_NUM_THREADS", "MKL_NUM_THREADS")
         variables = {name: value for name, value in os.environ.items() if not name.startswith(of_the_tests)}
         variables["PATH"] = f"{self.root / 'bin'}:{Path(sys.executable).parent}:{variables['PATH']}"
-        variables |= {"TERM": "xterm", "SIDE_ROOT": str(self.root)}
+        variables |= {"TERM": "xterm", "DS_ACCELERATOR": "cpu", "SIDE_ROOT": str(self.root)}
         self.job = Job(self.folder, variables)
 
     @property

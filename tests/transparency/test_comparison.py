@@ -53,8 +53,9 @@ def test_every_kind_of_fact_is_collected(tmp_path):
         script = f"echo {number} | tee log model.pt /dev/stderr; pwd > same; mkdir folder{number}; exit {number}"
         side.start(script)
         side.finish()
-        starts = [{"variable A": "first"}, {"variable A": "second"}][: number + 1]
-        (side.root / "facts" / "main-0").write_text("".join(json.dumps(start) + "\n" for start in starts))
+        (side.root / "facts" / "main-0").mkdir()
+        for start in range(number + 1):
+            (side.root / "facts" / "main-0" / str(start)).write_text(json.dumps({"variable A": start}))
     remaining, _ = compare(collect(*made), [])
     outside = ["status", "stdout", "stderr", "file log", "weights model.pt", "mode folder0", "mode folder1"]
     assert remaining.keys() == {*map(Fact, outside), Fact("starts", "main-0"), Fact("variable A", "main-0, start 2")}

@@ -65,7 +65,16 @@ COMMANDS = [
     Case("tool-with-launcher", "[zrun] tuner launch", "tuned.pt", (*LONE, *TORCHRUN), drivers.with_tool, status=4),
     Case("make-with-launcher", "[zrun] make", "launched.pt ledger", TORCHRUN, marks=MAKE),
     Case("nohup", "nohup [zrun] python member.py one", "one.pt", LONE, drivers.hangup_in("one")),
+    Case("background", "[zrun] python member.py one & wait $!", "one.pt", LONE_CHILD),
     Case("nohup-shell-script", "nohup [zrun] bash stages.sh 0", "first.pt second.pt", TORCHRUN, drivers.hangup_in("data"), jobs=2),
+    Case("own-status", "[zrun] python loop.py 3", "model.pt", LONE, status=3),
+    Case("failed-make", "[zrun] make release", "refused.pt ledger", status=2, warns="reached no launcher", marks=MAKE),
+    Case("ctrl-c-in-loop", "for name in one two; do [zrun] python member.py $name; done 2> ../log", "", LONE_CHILD, drivers.ctrl_c_in("one"),
+         status=-signal.SIGINT, check=checks.began_only_the_first_member),
+    Case("ctrl-c-in-loop-of-scripts", 'for name in one two; do [zrun] bash -c "python member.py $name; true"; done 2> ../log', "", (), drivers.ctrl_c_in("one"),
+         status=-signal.SIGINT, jobs=None, check=checks.began_only_the_first_member),
+    Case("descriptors", "echo five > five; [zrun] python descriptors.py /dev/stdin <<< settings 5< five 7> result", "result", LONE_CHILD),
+    Case("process-substitution", "[zrun] python descriptors.py <(echo settings) 5< <(echo five) 7>&1", "", (*LONE_CHILD, allowed.SUBSTITUTION)),
 ]
 
 LAUNCHERS = [
@@ -73,7 +82,9 @@ LAUNCHERS = [
     Case("torchrun-with-port", "[zrun] torchrun --master-port PORT member.py one", "one.pt"),
     Case("accelerate", "[zrun] accelerate launch --use_fsdp --num_processes 2 --main_process_port PORT loop.py", "model.pt", marks=FRAMEWORK),
     Case("accelerate-one-process", "[zrun] accelerate launch --mixed_precision bf16 loop.py", "model.pt", LONE_CHILD, marks=FRAMEWORK),
-    Case("deepspeed", "DS_ACCELERATOR=cpu [zrun] deepspeed --num_accelerators 2 --master_port PORT loop.py", "model.pt",
+    Case("deepspeed", "[zrun] deepspeed --num_accelerators 2 --master_port PORT loop.py", "model.pt",
+         (allowed.LAUNCHER_LINES, allowed.SESSION, allowed.TORCHRUN_VARIABLES), marks=FRAMEWORK),
+    Case("deepspeed-under-nohup", "nohup [zrun] deepspeed --num_accelerators 2 --master_port PORT member.py one", "one.pt",
          (allowed.LAUNCHER_LINES, allowed.SESSION, allowed.TORCHRUN_VARIABLES), marks=FRAMEWORK),
     Case("lightning-one-device", "[zrun] python fit.py 1", "experiment-of-the-first/rank-0.pt", LONE, marks=FRAMEWORK),
     Case("lightning", "[zrun] python fit.py 2", "experiment-of-the-first/rank-0.pt experiment-of-the-first/rank-1.pt",
@@ -114,19 +125,25 @@ IN_PLACE = [
 ]
 
 
-def preempted(name, line, members, differences, check=checks.resumed):
+def preempted(name, line, members, differences, check=checks.resumed, warns=""):
     """A sweep that gets SIGTERM in its second member, and is given again. The bare sweep is undisturbed."""
     leaves = " ".join(f"model-{member}.pt" for member in range(1, members + 1))
     rows = (allowed.PREEMPTION, *differences)
-    return Case(f"sweep-{name}", line, leaves, rows, drivers.preempted_in(2), jobs=None, check=check, marks=FRAMEWORK)
+    return Case(f"sweep-{name}", line, leaves, rows, drivers.preempted_in(2), jobs=None, check=check, warns=warns, marks=FRAMEWORK)
 
 
+UNSAVED = "its saved state belongs to another training"
+"""A member that a process trains again gets no snapshots, while zrun keeps those of the preempted one."""
 SWEEPS = [
+    preempted("around-zrun", "for value in 1 2; do TEMP=$value [zrun] python student.py --variable TEMP || exit; done", 2, LONE_CHILD),
+] + [
     case
-    for members in ("all", "missing")
+    for members, warns in [("all", f"{UNSAVED}|model-1.pt of attempt 1 was never loaded"), ("missing", "")]
     for case in [
-        preempted(f"hydra-{members}", f"[zrun] python multirun.py --multirun +members={members} +value=1,2,3", 3, LONE),
-        preempted(f"folds-{members}", f"[zrun] python folds.py {members}", 3, LONE),
+        preempted(f"hydra-{members}", f"[zrun] python multirun.py --multirun +members={members} +value=1,2,3", 3, LONE, warns=warns),
+        preempted(f"folds-{members}", f"[zrun] python folds.py {members} fold-{{}}", 3, LONE, warns=warns),
+        # Nothing that zrun sees tells these folds apart, so it must resume none.
+        preempted(f"folds-in-one-folder-{members}", f"[zrun] python folds.py {members} out", 3, LONE, check=None, warns=warns or UNSAVED),
         *(
             preempted(f"{way}-{members}", f"[zrun] bash sweep.sh {way} {members}", 2, (allowed.RENDEZVOUS,))
             for way in ("TEMP", "LORA_RANK", "mktemp", "rewritten")
@@ -165,7 +182,8 @@ def test_case(sides, case):
     assert [warning for warning in warnings if not (case.warns and re.search(case.warns, warning))] == []
     assert case.jobs in (None, len(zrun.verdicts()))
     if {allowed.RESTART, allowed.FAILURE}.isdisjoint(case.differences):
-        assert [incident for verdict in zrun.verdicts() for incident in verdict["incidents"]] == []
+        incidents = [incident for verdict in zrun.verdicts() for incident in verdict["incidents"]]
+        assert [incident for incident in incidents if incident["class"] != "exit"] == []
     if case.check:
         case.check(bare, zrun)
 

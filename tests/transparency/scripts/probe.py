@@ -67,12 +67,14 @@ AT_IMPORT = _descriptors() | _process()
 
 
 def record(name="main", **more):
-    """Add a line to this rank's record, with the process as it began and the environment as it is now."""
+    """Record the process as it began and the environment as it is now."""
     facts = AT_IMPORT | {f"variable {variable}": value for variable, value in os.environ.items()} | more
     if "torch" in sys.modules:
         facts["torch threads"] = sys.modules["torch"].get_num_threads()
-    with (ROOT / "facts" / f"{name}-{os.environ.get('LOCAL_RANK', '0')}").open("a") as file:
-        file.write(json.dumps(facts) + "\n")
+    folder = ROOT / "facts" / f"{name}-{os.environ.get('LOCAL_RANK', '0')}"
+    folder.mkdir(exist_ok=True)
+    # Each start has a file of its own, since zrun treats a script differently if it appends to one.
+    (folder / str(len([*folder.iterdir()]))).write_text(json.dumps(facts))
 
 
 def is_held(name):

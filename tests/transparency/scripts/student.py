@@ -29,23 +29,29 @@ class Student(torch.nn.Sequential):
 
 
 class Lingering(TrainerCallback):
-    """zrun stops a training between two steps, so a member that is held goes on slowly."""
+    """Counts this process's steps. zrun stops a training between two, so a member that is held goes on slowly."""
 
     def __init__(self, name):
         self.name = name
+        self.steps = 0
+
+    def on_train_end(self, *_, **__):
+        (probe.ROOT / f"steps-of-{self.name}").write_text(str(self.steps))
 
     def on_step_end(self, _args, state, _control, **_):
+        self.steps += 1
         if state.global_step >= 10 and probe.is_held(self.name):
             time.sleep(0.3)
 
 
 def train(value, *, temperature, data=DATA, output="out"):
-    probe.record(f"member-{value}")
     torch.manual_seed(0)
     model = Student(temperature)
-    arguments = TrainingArguments(output, max_steps=200, save_strategy="no", use_cpu=True, disable_tqdm=True)
+    quiet = {"disable_tqdm": True, "ddp_find_unused_parameters": False}
+    arguments = TrainingArguments(output, max_steps=200, save_strategy="no", use_cpu=True, **quiet)
     trainer = Trainer(model, arguments, train_dataset=[{"x": x} for x in data], callbacks=[Lingering(value)])
     trainer.remove_callback(PrinterCallback)  # it prints times
+    probe.record(f"member-{value}")
     trainer.train()
     torch.save(model.state_dict(), f"model-{value}.pt")
     print(f"trained member {value}", flush=True)
