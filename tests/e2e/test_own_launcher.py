@@ -99,8 +99,8 @@ def test_a_hung_added_rank_is_named_and_restarted(folder):
     folder.write("fit.py", SCRIPT.replace("os.kill(os.getpid(), 9)", "time.sleep(1000)"))
     folder.write("kill-1", "")
     output = folder.ends("--set", "watchdog.patience=2s", "--set", "watchdog.step=4s", "python", "fit.py", "trainer")
-    assert "hang" in output
-    assert "rank 1" in next(line for line in output.splitlines() if "incident" in line and "hang" in line)
+    assert "hang of rank 1" in output
+    assert "attempt 2 resumed" in output
 
 
 def test_a_script_that_must_start_again_says_so_and_passes_its_variables_on(folder):
