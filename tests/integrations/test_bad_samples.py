@@ -76,3 +76,48 @@ def test_an_observed_job_is_not_changed(tmp_path):
     seen, _ = run_loops(tmp_path, bad_samples=QUARANTINED, observe=True)
     assert seen.pop("healthy twin")
     assert seen == dict.fromkeys(seen)
+
+
+RAGGED = """
+import time, torch
+from torch.utils.data import DataLoader, get_worker_info
+
+class Rows:
+    width = 1
+
+    def __len__(self):
+        return 12
+
+    def __getitem__(self, index):
+        return torch.ones(self.width + (index == 5))
+
+def open_rows(_):
+    get_worker_info().dataset.width = 1
+
+rows, workers = Rows(), {workers}
+if workers:
+    rows.width = None
+optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
+try:
+    list(DataLoader(rows, 4, num_workers=workers, worker_init_fn=open_rows))
+{handler}
+"""
+WAITS_FOR_THE_REPORT = """finally:
+    while '"sample"' not in open("attempt-1/rank-0.notes").read().replace('"sample": null', ""):
+        time.sleep(0.01)
+"""
+
+
+@pytest.mark.parametrize(
+    ("workers", "handler"),
+    [(1, "finally: pass"), (0, "except RuntimeError: raise SystemExit(1)"), (0, WAITS_FOR_THE_REPORT)],
+    ids=["in a worker that opens the data", "logged before an exit", "before the end of a slow cleanup"],
+)
+def test_a_fatal_error_of_a_whole_batch_names_the_sample(tmp_path, workers, handler):
+    stage = Stage(tmp_path, 1, RankSettings())
+    try:
+        assert stage.run(stage.script(RAGGED.format(workers=workers, handler=handler))) == 1, stage.story()
+    finally:
+        stage.end()
+    (report,) = stage.final_reports()
+    assert (report["sample"], report["failed_read"]["is_training"], report["failed_read"]["spare"]) == ("5", True, 4)

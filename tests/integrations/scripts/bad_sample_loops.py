@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
-from zrun.worker.errors import report
+from zrun.worker.errors import report, samples
 
 BAD = 5
 
@@ -65,6 +65,12 @@ def decode(indices):
     return torch.tensor(indices)
 
 
+def as_fatal(error):
+    """Return the failed read that the rank would report if the error ended the script."""
+    samples.investigate([error])
+    return report.describe(error).get("failed_read")
+
+
 def read(loader, *, trains):
     received = []
     try:
@@ -74,7 +80,7 @@ def read(loader, *, trains):
                 model(torch.ones(1)).sum().backward()
                 optimizer.step()
     except (OSError, RuntimeError) as error:
-        return report.describe(error).get("failed_read")
+        return as_fatal(error)
     return received
 
 
@@ -103,7 +109,7 @@ def validate_within_steps(train, place, every):
             optimizer.step()
             validate("after the update", step)
     except OSError as error:
-        return report.describe(error).get("failed_read") or {"is_training": False}
+        return as_fatal(error) or {"is_training": False}
     return "the bad sample was replaced"
 
 
@@ -117,7 +123,7 @@ def validate_with_the_only_loader():
             model.eval()
             model.train()
     except OSError as error:
-        return report.describe(error).get("failed_read") or {"is_training": False}
+        return as_fatal(error) or {"is_training": False}
     return "the bad sample was replaced"
 
 

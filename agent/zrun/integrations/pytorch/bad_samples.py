@@ -9,42 +9,18 @@ lengths or shapes. A batch without another sample gets the spare that the quaran
 
 # ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes
 
-import copy
-import weakref
-from collections import deque
-from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import Any
-
-from torch.utils.data import IterableDataset, _utils
 
 from zrun.core.batches.bad_samples import BadSample, FailedRead, samples_among
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
-from zrun.integrations.pytorch.loader_roles import LoaderRoles, Pass, Role, innermost_index
+from zrun.integrations.pytorch.loader_roles import LoaderRole, LoaderRoles, PassEvidence, has_optimizer, innermost_index
+from zrun.training.sources import reads
+from zrun.training.sources.reads import PassRecord, ReadListener
 from zrun.training.training import training_of
 from zrun.worker.errors import samples
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
-
-
-@dataclass
-class _Reading:
-    """The requests of one pass."""
-
-    current: Pass
-    requests: deque[tuple[int | None, Any]]
-    """The indices of the latest batches, each with torch's number for it if a worker reads it."""
-    substitutes: set[int] = field(default_factory=set)
-
-    def just_read(self, batches: Any) -> list[int]:
-        """Return the indices of the batch that the iterator has just handed out or failed to read, if known."""
-        if not getattr(batches, "_in_order", True):
-            return []
-        wanted = batches._rcvd_idx - 1 if hasattr(batches, "_rcvd_idx") else None
-        return next(
-            (samples.as_numbers(indices) for number, indices in reversed(self.requests) if number == wanted), []
-        )
 
 
 class BadSamples:
@@ -55,7 +31,6 @@ class BadSamples:
         self._training = training_of(rank)
         self.guard = Guard("replacing bad samples", rank.warn)
         self._roles = LoaderRoles(rank)
-        self._readings: weakref.WeakKeyDictionary[Any, _Reading] = weakref.WeakKeyDictionary()
         self._spares: dict[str, int] = {}
         """By source, a sample that this process has read."""
         self._quarantined: dict[str, dict[int, BadSample]] = {}
@@ -63,7 +38,7 @@ class BadSamples:
             self._quarantined.setdefault(sample.source, {})[sample.index] = sample
 
     def _is_active(self) -> bool:
-        return not (self.guard.disabled or self._rank.child or self._training.uses_session)
+        return not (self._rank.child or self._training.uses_session)
 
     def create_loader(self, loader: Any, /, *_: Any, **__: Any) -> Observation:
         _result, error = yield
@@ -72,31 +47,24 @@ class BadSamples:
 
     # Replacing
 
-    def next_index(self, original: Callable[[Any], Any], batches: Any) -> Any:
-        indices = original(batches)
-        if self._is_active() and not isinstance(batches._dataset, IterableDataset):
-            with self.guard:
-                indices = self._request(batches, indices)
+    def request(self, batches: Any, record: PassRecord, indices: Any) -> Any:
+        """Return the indices to load in the place of the sampler's."""
+        if record.is_stream or not self._is_active():
+            return indices
+        if (current := record.parts.get(PassEvidence)) is None:
+            current = self._roles.begin_pass(batches)
+            record.parts[PassEvidence] = current
+        if bad := self._quarantined.get(current.source):
+            indices = self._replace(batches, record, indices, bad)
+            record.note_request(batches, indices)
         return indices
 
-    def _request(self, batches: Any, indices: Any) -> Any:
-        number = getattr(batches, "_send_idx", None)
-        reading = self._readings.get(batches)
-        begins_again = number == 0 and not batches._num_yielded  # persistent workers keep their iterator
-        if reading is None or begins_again:
-            in_progress = batches._num_workers * (getattr(batches, "_prefetch_factor", None) or 0)
-            reading = _Reading(self._roles.begin_pass(batches), deque(maxlen=in_progress + 1))
-            self._readings[batches] = reading
-        if bad := self._quarantined.get(reading.current.source):
-            indices = self._replace(batches, reading, indices, bad)
-        reading.requests.append((number, indices))
-        return indices
-
-    def _replace(self, batches: Any, reading: _Reading, indices: Any, bad: dict[int, BadSample]) -> Any:
+    def _replace(self, batches: Any, record: PassRecord, indices: Any, bad: dict[int, BadSample]) -> Any:
+        current = record.parts[PassEvidence]
         dataset = batches._dataset
         numbers = samples.as_numbers(indices)
         found = [bad.get(innermost_index(dataset, number)) for number in numbers]
-        if not any(found) or self._roles.role_of(reading.current) is Role.EVALUATION:
+        if not any(found) or self._roles.role_of(record, current) is LoaderRole.EVALUATION:
             return indices
         good = [position for position, sample in enumerate(found) if sample is None]
         replaced = list(numbers)
@@ -107,58 +75,51 @@ class BadSamples:
                 replaced[position] = numbers[max((one for one in good if one < position), default=good[-1])]
             else:
                 replaced[position] = _choose_spare(dataset, numbers[position], sample, bad)
-            reading.substitutes.add(replaced[position])
+            current.substitutes.add(replaced[position])
             samples.replaced.add(str(numbers[position]))
         return replaced if samples.is_batch(indices) else replaced[0]
 
     # Reporting
 
-    def read(self, batches: Any) -> Observation:
+    def read(self, batches: Any, record: PassRecord) -> Observation:
+        """Collect the evidence of what the loader is for, and report a sample that raises."""
         if not self._is_active():
             return
-        self._roles.before_read()
+        self._roles.before_read(record)
         _, error = yield
-        if error is None or isinstance(error, Exception):
-            self._end_read(batches, error)
+        current = record.parts.get(PassEvidence)
+        if error is None or isinstance(error, StopIteration) or current is None:
+            self._roles.after_read(batches, record, current, has_batch=error is None)
+        elif isinstance(error, Exception):
+            self._report(batches, record, current, error)
+        if error is None and current is not None and not (current.reads > 1 and current.source in self._spares):
+            read = samples.as_numbers(record.indices)
+            if read and self._roles.role_of(record, current) is not LoaderRole.EVALUATION:
+                self._spares[current.source] = read[0]
 
-    def _end_read(self, batches: Any, error: Exception | None) -> None:
-        if (reading := self._readings.get(batches)) is None:
-            self._roles.after_read(batches, None, has_batch=error is None)
+    def _report(self, batches: Any, record: PassRecord, current: PassEvidence, error: Exception) -> None:
+        """Attach what is known now, and again if the error is fatal, when the sample may have been found."""
+        role = self._roles.role_of(record, current)
+        if role is LoaderRole.EVALUATION:
             return
-        current = reading.current
-        if error is not None and not isinstance(error, StopIteration):
-            self._report(batches, reading, error)
-            return
-        self._roles.after_read(batches, current, has_batch=error is None)
-        if error is None and not (current.reads > 1 and current.source in self._spares):
-            self._remember_spare(current, reading.just_read(batches))
+        dataset = batches._dataset
+        batch = samples.as_numbers(record.indices)
+        may_start_training = self._roles.may_start_training(batches, record, current)
 
-    def _remember_spare(self, current: Pass, read: list[int]) -> None:
-        if read and self._roles.role_of(current) is not Role.EVALUATION:
-            self._spares[current.source] = read[0]
+        def attach(raised: BaseException, *, is_fatal: bool = True) -> None:
+            if (index := samples.index_of(raised)) is None:
+                return
+            failed = FailedRead(
+                source=current.source,
+                index=innermost_index(dataset, index),
+                spare=batch[0] if index in batch and index != batch[0] else self._spares.get(current.source),
+                is_training=role is LoaderRole.TRAINING or (is_fatal and may_start_training and has_optimizer()),
+                is_substitute=index in current.substitutes,
+            )
+            samples.attach_read(raised, failed)
 
-    def _report(self, batches: Any, reading: _Reading, error: Exception) -> None:
-        current = reading.current
-        role = self._roles.role_of(current)
-        if role is Role.EVALUATION:
-            return
-        batch = reading.just_read(batches)
-        if samples.is_from_unhooked_worker(error):
-            dataset = copy.copy(batches._dataset)  # what it opens must not reach later workers
-            fetcher = _utils.fetch._MapDatasetFetcher(dataset, batches._auto_collation, batches._collate_fn, False)
-            samples.search(fetcher, batch, error)
-        if (index := samples.index_of(error)) is None:
-            return
-        if index in batch:
-            self._remember_spare(current, batch[: batch.index(index)])
-        failed = FailedRead(
-            source=current.source,
-            index=innermost_index(batches._dataset, index),
-            spare=self._spares.get(current.source),
-            is_training=role is Role.TRAINING or self._roles.is_start_of_training(current, batches),
-            is_substitute=index in reading.substitutes,
-        )
-        samples.attach_read(error, failed)
+        attach(error, is_fatal=False)
+        samples.postpone(error, attach)
 
 
 def _choose_spare(dataset: Any, index: int, sample: BadSample, bad: dict[int, BadSample]) -> int:
@@ -174,5 +135,4 @@ def _choose_spare(dataset: Any, index: int, sample: BadSample, bad: dict[int, Ba
 def install(patches: Patches, rank: RankContext) -> None:
     bad_samples = BadSamples(rank)
     patches.observe("DataLoader.__init__", bad_samples.create_loader, bad_samples.guard)
-    patches.around("_BaseDataLoaderIter._next_index", bad_samples.next_index)
-    patches.observe("_BaseDataLoaderIter.__next__", bad_samples.read, bad_samples.guard)
+    reads.listen(patches, rank, ReadListener(bad_samples.guard, request=bad_samples.request, observe=bad_samples.read))

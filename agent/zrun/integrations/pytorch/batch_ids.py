@@ -4,7 +4,7 @@ The hooks see when a batch is *read*, which is not always when it is used:
 
 - Trainer reads all micro-batches of a step before it computes. So batches that arrive with no computation between them
   form one batch. Autograd's node counter and the optimizer's steps tell whether anything was computed.
-- A prefetcher hands out each batch only after reading the next. `Reader` finds out how far ahead it is.
+- A prefetcher hands out each batch only after reading the next. `ReadAhead` finds out how far ahead it is.
 
 During a read, the rank shows the batch that it waits for, and afterwards the one that the script has received.
 """
@@ -12,22 +12,20 @@ During a read, the rank shows the batch that it waits for, and afterwards the on
 import dis
 import inspect
 import sys
-import weakref
 from collections import deque
 from contextlib import suppress
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
 import torch
-from torch.utils.data import IterableDataset
 
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
-from zrun.core.ipc.heartbeat import Phase
 from zrun.data.indices import describe_indices
 from zrun.integrations.observers import Observers
-from zrun.training.training import training_of
+from zrun.training.sources import reads
+from zrun.training.sources.reads import PassRecord, ReadListener
 from zrun.worker.rank.context import RankContext
 
 _MAX_AHEAD: Final = 2
@@ -43,31 +41,31 @@ _LEADS: Final = {
 }
 
 
-class Batch(NamedTuple):
+class NamedBatch(NamedTuple):
+    """A batch's id, and the samples from which that is derived."""
+
     id: BatchId
     samples: str
     """The indices, as a list in JSON."""
 
 
-class Reader:
-    """One pass of one iterator.
+class ReadAhead:
+    """Finds out which of the batches that one pass has read the script has received.
 
     A *burst* is a run of reads with no computation between them. A prefetcher that is `ahead` by n batches shows as a
     first burst of n + 1 reads, followed by single reads. Until the second burst has ended, `ahead` is None, and every
     batch that the script may have received is named.
     """
 
-    def __init__(self, ahead: int | None, name: str = "") -> None:
-        self.ahead = ahead
+    def __init__(self, name: str) -> None:
+        self.ahead: int | None = None
         self.name = name
-        """In the record of batches."""
-        self.requested: dict[int, Batch | None] = {}
-        """Of the batches that workers are loading, by their number."""
-        self._recent: deque[Batch | None] = deque(maxlen=_MAX_AHEAD + 1)
+        """The name of the pass in the record of batches."""
+        self._recent: deque[NamedBatch | None] = deque(maxlen=_MAX_AHEAD + 1)
         self._bursts: list[int] = []
         self._computed: object = None
 
-    def received(self, batch: Batch | None, computed: object) -> list[Batch]:
+    def received(self, batch: NamedBatch | None, computed: object) -> list[NamedBatch]:
         """Count a read, also the one that finds the end. Return the batches that it gives to the script."""
         self._recent.append(batch)
         if self.ahead is None:
@@ -93,66 +91,58 @@ class BatchNamer:
         self._rank = observers.rank
         self._training = observers.training
         self._optimizers = observers.optimizers
-        self._readers: weakref.WeakKeyDictionary[Any, Reader] = weakref.WeakKeyDictionary()
-        self._reading: Batch | None = None
+        self._indices: Any = None
+        """The indices from which `_reading` was named."""
+        self._reading: NamedBatch | None = None
         self._used: BatchId | None = None
-        self._parts = self._passes = 0
+        self._parts = 0
+        self._passes = 0
         self._computed: object = None
 
-    def _is_active(self) -> bool:
-        return not self._rank.names_batches and self._training.in_training_thread()
+    def request(self, batches: Any, record: PassRecord, indices: Any) -> Any:
+        """Show the batch that the rank is about to load itself. A worker's is shown when the script asks for it."""
+        if record.in_training_thread and not (self._rank.names_batches or record.in_workers or record.is_stream):
+            self._wait_for(batches, record.indices)
+        return indices
 
-    def next_index(self, batches: Any) -> Observation:
-        indices, error = yield
-        if error is None and self._is_active() and not isinstance(batches._dataset, IterableDataset):  # noqa: SLF001
-            self._request(batches, indices)
-
-    def _request(self, batches: Any, indices: Any) -> None:
-        samples, kind = describe_indices(indices), type(batches._dataset).__name__  # noqa: SLF001
-        batch = None if samples is None else Batch(BatchId.of_content(f"{kind}{samples}"), samples)
-        number = getattr(batches, "_send_idx", None)
-        first = not batches._num_yielded and not number  # noqa: SLF001
-        if first or batches not in self._readers:
-            self._passes = self._passes + 1
-            size = 0
-            with suppress(Exception):  # with a sampler of its own, it needs no length
-                size = len(batches._dataset)  # noqa: SLF001
-            self._readers[batches] = Reader(None, f"[{self._passes},{size},{self._rank.world_size}]")
-        if number is None:  # no workers: the read follows at once
-            self._wait_for(batch)
-        else:
-            self._readers[batches].requested[number] = batch
-
-    def _wait_for(self, batch: Batch | None) -> None:
+    def _wait_for(self, batches: Any, indices: Any) -> None:
+        samples = None if indices is None else describe_indices(indices)
+        kind = type(batches._dataset).__name__  # noqa: SLF001
+        batch = None if samples is None else NamedBatch(BatchId.of_content(f"{kind}{samples}"), samples)
+        self._indices = indices
         self._reading = batch
         if batch is not None and self._rank.batch_record is not None:
             self._rank.batch_record.write(str(batch.id), samples=batch.samples)
         self._rank.show_batch(batch.id if batch is not None else None)
 
-    def read(self, batches: Any) -> Observation:
-        if not self._is_active():
+    def read(self, batches: Any, record: PassRecord) -> Observation:
+        """Show the batch that the rank waits for, and afterwards the one that the script has received."""
+        if self._rank.names_batches or not record.in_training_thread:
             return
+        self._indices = None
         self._reading = None
-        if (reader := self._readers.get(batches)) is not None and reader.requested:
-            in_order = getattr(batches, "_in_order", True)
-            self._wait_for(reader.requested.get(batches._rcvd_idx) if in_order else None)  # noqa: SLF001
+        if record.in_workers:
+            self._wait_for(batches, record.indices)
         _, error = yield
-        self._end(batches, error)
+        if record.indices is not self._indices:  # workers that deliver out of order, or a loader inside the dataset
+            self._wait_for(batches, record.indices)
+        if ReadAhead not in record.parts and record.indices is not None:
+            self._passes += 1
+            size = 0
+            with suppress(Exception):  # with a sampler of its own, it needs no length
+                size = len(batches._dataset)  # noqa: SLF001
+            record.parts[ReadAhead] = ReadAhead(f"[{self._passes},{size},{self._rank.world_size}]")
+        if ReadAhead not in record.parts:
+            self._rank.show_batch(None)
+        elif error is None or isinstance(error, StopIteration):  # otherwise the batch that failed stays shown
+            self._end(record, error)
 
-    def _end(self, batches: Any, error: BaseException | None) -> None:
+    def _end(self, record: PassRecord, error: StopIteration | None) -> None:
         rank = self._rank
-        reader = self._readers.get(batches)
-        if reader is None:
-            rank.show_batch(None)
-            return
-        for number in [one for one in reader.requested if one not in batches._task_info]:  # noqa: SLF001
-            if (batch := reader.requested.pop(number)) is not self._reading:
-                self._wait_for(batch)
-        if error is not None and not isinstance(error, StopIteration):
-            return  # the rank keeps showing the batch that could not be read
+        reader = record.parts[ReadAhead]
         if reader.ahead is None:
             reader.ahead = _known_lead()
-        training = torch.is_grad_enabled() and rank.phase()[0] is not Phase.EVAL and not rank.rereading
+        training = not (record.is_evaluation or rank.rereading)
         computed = (torch.autograd._get_sequence_nr(), self._optimizers.calls)  # type: ignore[attr-defined]  # noqa: SLF001
         if not training and reader.ahead is None:
             reader.ahead = 0  # an evaluation's computations cannot be seen
@@ -165,10 +155,10 @@ class BatchNamer:
             self._use(batch, reader, training=training)
         rank.show_batch(self._used)
         if error and training:
-            for listener in training_of(rank).epoch_listeners:
+            for listener in self._training.epoch_listeners:
                 listener()
 
-    def _use(self, batch: Batch, reader: Reader, *, training: bool) -> None:
+    def _use(self, batch: NamedBatch, reader: ReadAhead, *, training: bool) -> None:
         rank = self._rank
         parts = () if self._used is None else (str(self._used), str(batch.id))
         self._used = BatchId.of_content("+".join(parts)) if parts else batch.id
@@ -190,7 +180,7 @@ def _known_lead() -> int | None:
 
 
 def _is_plain_loop(frame: FrameType) -> bool:
-    """Such a loop does not prefetch. It has a longer first burst only if it skips batches, as after a resume."""
+    """Return whether a `for` reads the batch. Its first burst is longer only if it skips batches after a resume."""
     code = frame.f_code
     return not code.co_flags & inspect.CO_GENERATOR and code.co_code[frame.f_lasti] == dis.opmap["FOR_ITER"]
 
@@ -198,5 +188,4 @@ def _is_plain_loop(frame: FrameType) -> bool:
 def install(patches: Patches, rank: RankContext) -> None:
     observers = Observers(patches, rank)
     namer = BatchNamer(observers)
-    observers.attach("_BaseDataLoaderIter._next_index", namer.next_index)
-    observers.attach("_BaseDataLoaderIter.__next__", namer.read)
+    reads.listen(patches, rank, ReadListener(observers.guard, request=namer.request, observe=namer.read))

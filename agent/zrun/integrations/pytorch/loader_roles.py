@@ -1,6 +1,8 @@
 """Tells the loaders that a script trains on from those that it evaluates with, and names their datasets.
 
-Trainer and Lightning say when they evaluate. A plain loop may not, so there the evidence is what follows a read.
+A PassRecord says whether a read is surely an evaluation's, which Trainer and Lightning declare. A plain loop may not,
+so there the evidence is what follows a read.
+
 A *round* is the reads between two backward passes or updates. A loader is trained on if it is the only one in a round,
 and a forward pass with gradients follows, but no `model.eval()`. Loaders that one `for` statement reads together, as
 through `zip`, count as one. Any other round with several loaders proves nothing: one of them may be a validation set.
@@ -14,16 +16,16 @@ import inspect
 import sys
 import weakref
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Final
 
 import torch
 from torch.utils.data import DistributedSampler, RandomSampler, Subset, SubsetRandomSampler, WeightedRandomSampler
 
-from zrun.core.ipc.heartbeat import Phase
 from zrun.integrations.pytorch import backward_loss
 from zrun.training.sources.optimizers import optimizer_steps_of
+from zrun.training.sources.reads import PassRecord
 from zrun.training.training import Source, training_of
 from zrun.worker.rank.context import RankContext
 
@@ -33,7 +35,7 @@ _MAX_WRAPPERS: Final = 6
 _RANDOM_SAMPLERS: Final = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 
-class Role(Enum):
+class LoaderRole(Enum):
     TRAINING = auto()
     UNKNOWN = auto()
     """Nothing speaks against training. This includes the batches that a resumed script reads only to skip them."""
@@ -41,8 +43,8 @@ class Role(Enum):
 
 
 @dataclass(eq=False)
-class Pass:
-    """One pass of one iterator."""
+class PassEvidence:
+    """What is known about one pass over a map-style dataset."""
 
     source: str
     sampler: Callable[[], object]
@@ -54,6 +56,8 @@ class Pass:
     is_trained_on: bool = False
     loop: object = None
     """Identifies the `for` statement that reads it, if one does."""
+    substitutes: set[int] = field(default_factory=set)
+    """The indices that it has read in the place of bad samples."""
 
 
 @dataclass(slots=True)
@@ -69,14 +73,13 @@ class LoaderRoles:
     """Follows a rank's loaders. Call `before_read` and `after_read` around each read, and ask `role_of` at any time."""
 
     def __init__(self, rank: RankContext) -> None:
-        self._rank = rank
         self._training = training_of(rank)
         self._steps = optimizer_steps_of(rank)
         self._datasets: list[weakref.ref[Any]] = []
-        """Those inside any Subset, in the order of their first loaders."""
+        """The datasets inside any Subset, in the order of their first loaders."""
         self._loaders: weakref.WeakSet[Any] = weakref.WeakSet()
         self._trained: dict[str, _Trained] = {}
-        self._round: weakref.WeakKeyDictionary[Any, Pass | None] = weakref.WeakKeyDictionary()
+        self._round: weakref.WeakKeyDictionary[Any, PassEvidence | None] = weakref.WeakKeyDictionary()
         """The passes of the current round, by iterator. None stands for an exhausted one, or an IterableDataset."""
         self._work_before_round = 0
         self._nodes_at_last_read = 0
@@ -86,7 +89,7 @@ class LoaderRoles:
         self._loaders.add(loader)
         self._remember(innermost(loader.dataset))
 
-    def begin_pass(self, batches: Any) -> Pass:
+    def begin_pass(self, batches: Any) -> PassEvidence:
         dataset = innermost(batches._dataset)
         parts = [type(dataset).__name__, _length(dataset)]
         if _shuffles(batches._index_sampler):
@@ -94,7 +97,7 @@ class LoaderRoles:
         if (number := self._number_of(dataset)) > 1:
             parts.append(number)
         source = "/".join(map(str, parts)).replace(" ", "_")
-        return Pass(source, _weakly(batches._index_sampler), follows_training=self._work() > 0)
+        return PassEvidence(source, _weakly(batches._index_sampler), follows_training=self._work() > 0)
 
     def _remember(self, dataset: Any) -> list[Any]:
         """Add a dataset unless it is known, and return all that are alive."""
@@ -113,10 +116,10 @@ class LoaderRoles:
     def _work(self) -> int:
         return self._steps.calls + backward_loss.count_passes()
 
-    def before_read(self) -> None:
+    def before_read(self, record: PassRecord) -> None:
         """End the round if the script has trained since it began, and note on which passes."""
         work = self._work()
-        if work == self._work_before_round or not self._training.in_training_thread():
+        if work == self._work_before_round or not record.in_training_thread:
             return
         self._work_before_round = work
         passes = list(self._round.values())
@@ -130,25 +133,25 @@ class LoaderRoles:
             if one is not None and not one.is_trained_on and (is_proof or self._continues_training(one)):
                 self._mark_trained(one)
 
-    def _continues_training(self, current: Pass) -> bool:
+    def _continues_training(self, current: PassEvidence) -> bool:
         """Return whether an earlier pass of the same loader was trained on."""
         trained = self._trained.get(current.source)
         sampler = current.sampler()
         return trained is not None and sampler is not None and trained.sampler() is sampler
 
-    def _mark_trained(self, current: Pass) -> None:
+    def _mark_trained(self, current: PassEvidence) -> None:
         current.is_trained_on = True
         known = self._trained.get(current.source)
         lead = current.reads if known is None else min(current.reads, known.lead)
         self._trained[current.source] = _Trained(current.sampler, lead)
 
-    def after_read(self, batches: Any, current: Pass | None, *, has_batch: bool) -> None:
+    def after_read(self, batches: Any, record: PassRecord, current: PassEvidence | None, *, has_batch: bool) -> None:
         """Add a read of the iterator `batches` to the round. An IterableDataset has no `current` pass."""
         if not has_batch:
             current = None  # a prefetcher has yet to hand out its last batch, so it stays in the round
         if current is not None:
             current.reads += 1
-        if not self._training.in_training_thread() or self._is_evaluating():
+        if not record.in_training_thread or record.is_evaluation:
             return
         self._round[batches] = current
         self._nodes_at_last_read = _autograd_nodes()
@@ -156,40 +159,40 @@ class LoaderRoles:
         if current is not None and not current.is_trained_on:
             current.loop = _reading_loop()
 
-    def _is_evaluating(self) -> bool:
-        return not torch.is_grad_enabled() or self._rank.phase()[0] is Phase.EVAL
-
-    def role_of(self, current: Pass) -> Role:
+    def role_of(self, record: PassRecord, current: PassEvidence) -> LoaderRole:
         """Return what the batches that the pass reads now are for."""
-        if self._is_evaluating():
-            return Role.EVALUATION
+        if record.is_evaluation:
+            return LoaderRole.EVALUATION
         if self._training.source is Source.FRAMEWORK:
             if _is_in_callback():
-                return Role.EVALUATION
-            return Role.TRAINING if self._training.in_training_thread() else Role.UNKNOWN
+                return LoaderRole.EVALUATION
+            return LoaderRole.TRAINING if record.in_training_thread else LoaderRole.UNKNOWN
         if current.is_trained_on:
-            return Role.TRAINING
+            return LoaderRole.TRAINING
         trained = self._trained.get(current.source)
         if current.follows_training and current.reads >= (_USUAL_LEAD if trained is None else trained.lead):
-            return Role.EVALUATION
+            return LoaderRole.EVALUATION
         if trained is None:
-            return Role.UNKNOWN
+            return LoaderRole.UNKNOWN
         sampler = trained.sampler()
         is_other_loader = sampler is not None and sampler is not current.sampler()
-        return Role.EVALUATION if is_other_loader else Role.TRAINING
+        return LoaderRole.EVALUATION if is_other_loader else LoaderRole.TRAINING
 
-    def is_start_of_training(self, current: Pass, batches: Any) -> bool:
-        """Return whether these are the first reads of the only loader that an existing optimizer can be meant for.
+    def may_start_training(self, batches: Any, record: PassRecord, current: PassEvidence) -> bool:
+        """Return whether these are the first reads of the only loader that an optimizer can be meant for.
 
-        That is the script's only loader, or the only one that shuffles. It searches all objects, so it is slow.
+        That is the script's only loader, or the only one that shuffles.
         """
-        if self._work() or current.reads >= _USUAL_LEAD or not self._training.in_training_thread():
+        if self._work() or current.reads >= _USUAL_LEAD or not record.in_training_thread:
             return False
         others = [loader for loader in self._loaders if loader.dataset is not batches._dataset]
         alone_shuffles = _shuffles(batches._index_sampler) and not any(_shuffles(one._index_sampler) for one in others)
-        if others and not alone_shuffles:
-            return False
-        return any(issubclass(type(one), torch.optim.Optimizer) for one in gc.get_objects())
+        return alone_shuffles or not others
+
+
+def has_optimizer() -> bool:
+    """Return whether the script has created an optimizer. It searches all objects, so it is slow."""
+    return any(issubclass(type(one), torch.optim.Optimizer) for one in gc.get_objects())
 
 
 def innermost(dataset: Any) -> Any:

@@ -1,21 +1,22 @@
 """Tracks and times batch reads, and corrects the step count for steps that are skipped or are not training."""
 
 import functools
-from collections.abc import Callable
 from typing import Any
 
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
-from zrun.core.ipc.heartbeat import Flag, Phase
+from zrun.core.ipc.heartbeat import Flag
 from zrun.core.ipc.time_account import Part
 from zrun.integrations.observers import Observers
+from zrun.training.sources import reads
+from zrun.training.sources.reads import PassRecord, ReadListener
 from zrun.worker.rank.context import RankContext
 from zrun.worker.timing.reads import ReadTimer
 
 
 def install_data_loader(patches: Patches, rank: RankContext) -> None:
     observers = Observers(patches, rank)
-    observers.attach("_BaseDataLoaderIter.__next__", functools.partial(_read, observers))
+    reads.listen(patches, rank, ReadListener(observers.guard, observe=functools.partial(_read, observers)))
 
 
 def install_read_times(patches: Patches, rank: RankContext) -> None:
@@ -23,8 +24,8 @@ def install_read_times(patches: Patches, rank: RankContext) -> None:
         return
     observers = Observers(patches, rank)
     timer = ReadTimer(rank.heartbeat.time, observers.guard)
-    observers.attach("_BaseDataLoaderIter.__next__", functools.partial(_timed, observers, timer, _describe_read))
-    observers.attach("DataLoader.__iter__", functools.partial(_timed, observers, timer, _describe_start))
+    reads.listen(patches, rank, ReadListener(observers.guard, observe=functools.partial(_time_read, timer)))
+    observers.attach("DataLoader.__iter__", functools.partial(_time_start, observers, timer))
 
 
 def install_grad_scaler(patches: Patches, rank: RankContext) -> None:
@@ -36,15 +37,14 @@ def install_state_initialization(patches: Patches, rank: RankContext) -> None:
     Observers(patches, rank).ignore_steps("_init_optim_state")
 
 
-def _read(observers: Observers, batches: Any) -> Observation:
+def _read(observers: Observers, batches: Any, record: PassRecord) -> Observation:
     """Mark the rank as waiting for its loader, and count each batch as progress."""
     rank = observers.rank
-    training = observers.training
-    if rank.data_position_unknown and training.in_training_thread() and rank.phase()[0] is not Phase.EVAL:
+    if rank.data_position_unknown and record.in_training_thread and not record.is_evaluation:
         _warn_if_restarted(rank, batches)
-    if rank.has_loader or not training.in_training_thread():
+    if rank.has_loader or not record.in_training_thread:
         return
-    if not training.uses_session:
+    if not observers.training.uses_session:
         observers.optimizers.on_batch_read(is_exhausted=_is_exhausted(batches))
     rank.raise_flag(Flag.IN_LOADER)
     yield
@@ -52,27 +52,21 @@ def _read(observers: Observers, batches: Any) -> Observation:
     rank.progressed()
 
 
-def _timed(
-    observers: Observers, timer: ReadTimer, describe: Callable[[Any], tuple[Part, int, bool]], source: Any
-) -> Observation:
-    """Charge the call to the rank's time account. `source` is a DataLoader or its iterator."""
-    part, workers, persistent = describe(source)
-    if observers.training.in_training_thread() and timer.begin(part):
-        yield
-        timer.end(workers, persistent=persistent)
-
-
-def _describe_start(loader: Any) -> tuple[Part, int, bool]:
-    """Return the part that pays for `iter(loader)`, the number of workers, and whether they persist."""
+def _time_start(observers: Observers, timer: ReadTimer, loader: Any) -> Observation:
+    """Charge `iter(loader)` to the rank's time account."""
     workers = getattr(loader, "num_workers", 0)
-    return Part.WORKERS if workers else Part.DATA, workers, getattr(loader, "persistent_workers", False)
+    if observers.training.in_training_thread() and timer.begin(Part.WORKERS if workers else Part.DATA):
+        yield
+        timer.end(workers, persistent=getattr(loader, "persistent_workers", False))
 
 
-def _describe_read(batches: Any) -> tuple[Part, int, bool]:
-    """The same for `next(batches)`. The first read waits for the workers' start, and the last one for their end."""
+def _time_read(timer: ReadTimer, batches: Any, record: PassRecord) -> Observation:
+    """Charge a read to the time account. The first waits for the workers' start, and the last one for their end."""
     workers = getattr(batches, "_num_workers", 0)
     at_the_edge = workers and (not getattr(batches, "_num_yielded", 1) or not getattr(batches, "_tasks_outstanding", 1))
-    return Part.WORKERS if at_the_edge else Part.DATA, workers, getattr(batches, "_persistent_workers", False)
+    if record.in_training_thread and timer.begin(Part.WORKERS if at_the_edge else Part.DATA):
+        yield
+        timer.end(workers, persistent=getattr(batches, "_persistent_workers", False))
 
 
 def _warn_if_restarted(rank: RankContext, batches: Any) -> None:

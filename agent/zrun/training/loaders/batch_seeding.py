@@ -17,10 +17,14 @@ from torch.utils.data import dataloader
 from zrun.core.hooks.patches import acquire
 from zrun.data.seeding import SeededRequest, seed_sample
 from zrun.training.loaders import worker_pools
+from zrun.training.sources import reads
+from zrun.training.sources.reads import PassRecord, ReadListener
+from zrun.worker.guard import Guard
+from zrun.worker.rank.context import current_rank
 
 
 class BatchSeeder:
-    """One per process, because it patches torch's iterator class. It is inactive until it has a seed."""
+    """Seeds and skips the batches of every loader in the process. It seeds none until it has a seed."""
 
     def __init__(self) -> None:
         self.seed: int | None = None
@@ -55,13 +59,12 @@ class BatchSeeder:
             self._to_skip[batches] = self._skip
             self.skips += 1
 
-    def next_index(self, original: Callable[[Any], Any], batches: Any) -> Any:
-        """Wrap `_next_index`: return the next indices, and seed this process or the worker for them."""
-        if skipped := self._to_skip.pop(batches, 0):
-            for _ in range(skipped):
-                original(batches)
-            worker_pools.note_skipped(batches, skipped)
-        index = original(batches)
+    def prepare(self, batches: Any, record: PassRecord) -> None:
+        """Have the first request of a pass skip the batches that were noted for it."""
+        record.skip = self._to_skip.pop(batches, 0)
+
+    def request(self, batches: Any, _record: PassRecord, index: Any) -> Any:
+        """Seed this process for the indices, or return a request that seeds the worker."""
         if self.seed is None:
             return index
         stream = batches._dataset_kind != dataloader._DatasetKind.Map  # noqa: SLF001 - they have no public names
@@ -82,7 +85,8 @@ def get_seeder() -> BatchSeeder | None:
     if (patches := acquire("batch-seeding")) is None:
         return None
     seeder = BatchSeeder()
-    patches.around("_BaseDataLoaderIter._next_index", seeder.next_index)
+    rank = current_rank()
+    reads.listen(patches, rank, ReadListener(Guard(patches.feature.name, rank.warn), seeder.prepare, seeder.request))
     patches.around("_BaseDataLoaderIter.__init__", seeder.begin_pass)
     patches.around("_BaseDataLoaderIter._reset", seeder.begin_pass)
     return seeder

@@ -20,7 +20,7 @@ from zrun.core.errors import CheckpointError
 from zrun.data import passes
 from zrun.data.worker_generators import GLOBAL_NAMES, State, States
 from zrun.state.tensors.values import encode
-from zrun.training.loaders.worker_pools import Followed, Mark, clock, get_follower, stop_workers
+from zrun.training.loaders.worker_pools import Followed, PoolMark, clock, get_follower, stop_workers
 from zrun.training.verify.results import Risk
 from zrun.worker.rank.context import current_rank
 
@@ -52,7 +52,7 @@ class TrainingWorkers:
         follower = get_follower() if loader.num_workers else None
         self._followed = None if follower is None else follower.follow(loader)
         self._in_epoch = False
-        self._inside: tuple[int, Mark] | None = None
+        self._inside: tuple[int, PoolMark] | None = None
 
     def begin_epoch(self) -> None:
         """Call before the epoch's iterator is created."""
@@ -216,7 +216,7 @@ def _report_other_workers(loader: Any, saved: Mapping[str, Any]) -> None:
         )
 
 
-def _pack(mark: Mark | None, followed: Followed) -> dict[str, Any] | None:
+def _pack(mark: PoolMark | None, followed: Followed) -> dict[str, Any] | None:
     """Return a mark as one tensor and plain values. None if a request is something that a checkpoint cannot hold."""
     if mark is None or not _is_savable(mark.pending):
         return None
@@ -235,7 +235,7 @@ def _pack(mark: Mark | None, followed: Followed) -> dict[str, Any] | None:
     }
 
 
-def _unpack(saved: Mapping[str, Any]) -> Mark:
+def _unpack(saved: Mapping[str, Any]) -> PoolMark:
     words = b""
     if saved["words"] is not None:
         tensor = saved["words"].cpu().contiguous()
@@ -248,7 +248,7 @@ def _unpack(saved: Mapping[str, Any]) -> Mark:
             states[name] = State(words[offset : offset + size], rest)
             offset += size
         workers.append(None if described is None else states)
-    return Mark(saved["seed"], workers, saved["probe"], saved["pending"])
+    return PoolMark(saved["seed"], workers, saved["probe"], saved["pending"])
 
 
 def _is_savable(value: Any) -> bool:

@@ -39,7 +39,7 @@ _Places = dict[str, tuple[Any, str]]
 """The owner and attribute of each of a loader's own generators, by path."""
 
 
-class _Record:
+class _GeneratorRecord:
     """The generators at one moment. Taking it is cheap; it is converted only if it is saved."""
 
     def __init__(self, places: _Places, saved: dict[str, Any] | None = None) -> None:
@@ -81,8 +81,8 @@ class EpochReader:
         """Those that a read can change. Workers use their own copies of the nested ones."""
         self._planned = False
         """The workers' states at the position to which `replay` will skip are known."""
-        self._start: _Record | None = None
-        self._recent: deque[_Record] = deque(maxlen=_RECORDED_READS)
+        self._start: _GeneratorRecord | None = None
+        self._recent: deque[_GeneratorRecord] = deque(maxlen=_RECORDED_READS)
         self._last: list[tuple[Any, int]] | None = None
         """The values in the last batch, with the versions of tensors."""
         self._restored: dict[str, Any] | None = None
@@ -140,14 +140,14 @@ class EpochReader:
             for workers in self._workers:
                 workers.begin_epoch()
             if self._restored is not None and self._restored["start"] is not None:
-                self._start = _Record(self._places, self._restored["start"])
+                self._start = _GeneratorRecord(self._places, self._restored["start"])
                 self._start.apply(self._places)
                 self._order.restore(self._restored.get("order"), "start")
                 position = _unread(self._restored["batches"])
                 self._planned = len(self._workers) == 1 and self._workers[0].plan(position)
             else:
                 self.forget()
-                self._start = _Record(self._places)
+                self._start = _GeneratorRecord(self._places)
                 self.batches = skipped
             self._order.begin_epoch()
 
@@ -174,7 +174,7 @@ class EpochReader:
         record = None
         if not self._guard.disabled:
             with self._guard:
-                record = _Record(self._places_of_read)
+                record = _GeneratorRecord(self._places_of_read)
         batch = fetch()
         self.batches += 1
         if record is not None:
@@ -193,7 +193,7 @@ class EpochReader:
         if saved is None:
             return
         target = saved["batches"]
-        recent = [_Record(self._places, one) for one in saved["recent"]]
+        recent = [_GeneratorRecord(self._places, one) for one in saved["recent"]]
         unread = _unread(target)
         rereads = self._has_workers and not self._planned and target <= _REREAD_WITH_WORKERS
         seeder = get_seeder() if by_index and unread > 0 and not rereads else None

@@ -1,9 +1,9 @@
 """Follows the generators of a DataLoader's workers from the rank. It changes no batch, and never waits for a worker.
 
-    Follower    one for the process: the hooks
-    Followed    one for each DataLoader
-    Pool        one for each set of worker processes, which is one for each of torch's iterators
-    Pass        one for each pass over the data. Only persistent workers make several.
+    PoolFollower    one for the process: the hooks
+    Followed        one for each DataLoader
+    Pool            one for each set of worker processes, which is one for each of torch's iterators
+    PoolPass        one for each pass over the data. Only persistent workers make several.
 
 Workers report their generators with each batch (data/worker_reports.py). torch gives batch n of a pass to worker
 n % num_workers, and each worker answers in order. So the state of the workers before any recent batch is known, however
@@ -29,6 +29,8 @@ from zrun.data import worker_reports
 from zrun.data.seeding import preserve_states
 from zrun.data.worker_generators import States
 from zrun.data.worker_reports import Report, Restore, Setup
+from zrun.training.sources import reads
+from zrun.training.sources.reads import PassRecord, ReadListener
 from zrun.training.training import training_of
 from zrun.training.verify.results import Risk
 from zrun.worker.guard import Guard
@@ -43,7 +45,7 @@ clock = itertools.count()
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class PoolMark:
     """The workers of a pool at one point in their requests."""
 
     seed: int
@@ -62,7 +64,7 @@ class Followed:
 
     name: str
     """The class of its dataset."""
-    first: "Pass | None" = None
+    first: "PoolPass | None" = None
     """The first pass since this was set to None. A callback may begin others, to look at a batch."""
     reported: bool = False
     """One of its workers has reported, in this attempt or an earlier one."""
@@ -70,7 +72,7 @@ class Followed:
     """The names of the generators that its workers have used."""
     seeded: bool = False
     """Each batch is seeded by its indices, so it does not matter which worker loads it."""
-    plan: tuple[int, Mark] | None = None
+    plan: tuple[int, PoolMark] | None = None
     """If the next pass starts at this position, its workers start from this mark."""
     idle: bool = False
     """The next pass is empty, and only starts the workers."""
@@ -78,10 +80,10 @@ class Followed:
     """Replaces the base seed of the next workers."""
 
 
-class Pass:
+class PoolPass:
     """The recent states of each worker, by the position in the pass after which it had them."""
 
-    def __init__(self, pool: "Pool", origin: Mark | None, depth: int) -> None:
+    def __init__(self, pool: "Pool", origin: PoolMark | None, depth: int) -> None:
         self.pool = pool
         self.origin = origin
         """None if the workers were started for this pass."""
@@ -91,7 +93,7 @@ class Pass:
         if origin is not None:
             self.start_from(origin)
 
-    def start_from(self, mark: Mark) -> None:
+    def start_from(self, mark: PoolMark) -> None:
         for worker, states in enumerate(mark.states):
             if states is not None:
                 self.add(worker, -1, states)
@@ -99,7 +101,7 @@ class Pass:
     def add(self, worker: int, position: int, states: States) -> None:
         self._history[worker].append((position, states))
 
-    def before(self, position: int) -> Mark | None:
+    def before(self, position: int) -> PoolMark | None:
         """Return the workers as they were before a batch whose predecessors have been received, if that is known."""
         self.pool.collect()
         if self.pool.failed or position < self.skipped:
@@ -125,7 +127,7 @@ class Pool:
         self.stream = isinstance(loader.dataset, IterableDataset)
         self.seed = 0
         self.failed = False
-        self.current: Pass | None = None
+        self.current: PoolPass | None = None
         self._per_worker: int = loader.prefetch_factor + 1
         """How many answers a worker can owe."""
         self._inbox: deque[Report] = deque(maxlen=self.size * self._per_worker)  # nobody empties it after an error
@@ -135,15 +137,15 @@ class Pool:
         self._unanswered: dict[int, Any] = {}
         """The requests of the current pass, by their number. Those for a stream are not kept."""
         self._probe: list[Any] = []
-        self._restored: Mark | None = None
+        self._restored: PoolMark | None = None
         """The workers were told to return to this mark, and will report at the start of the next pass."""
         self._tasks: object = None
         """torch's table of the current pass. It creates a new one for each."""
 
-    def mark(self, states: list[States | None], pending: list[list[Any]] | None = None) -> Mark:
-        return Mark(self.seed, list(states), self._probe, pending or [[] for _ in states])
+    def mark(self, states: list[States | None], pending: list[list[Any]] | None = None) -> PoolMark:
+        return PoolMark(self.seed, list(states), self._probe, pending or [[] for _ in states])
 
-    def carried(self) -> Mark | None:
+    def carried(self) -> PoolMark | None:
         """Return what persistent workers would take into a pass that began now, if that is known.
 
         They first load what was requested for the current pass, even if nobody reads it. In a stream, that cannot be
@@ -188,7 +190,7 @@ class Pool:
             return
         # A new pass. torch has waited until all workers had answered everything from the previous one.
         origin = None if self.current is None else self.mark(self._latest)
-        self.current = Pass(self, origin, self._per_worker + _LOOK_BACK + 1)
+        self.current = PoolPass(self, origin, self._per_worker + _LOOK_BACK + 1)
         self._tasks = batches._task_info
         self._unanswered.clear()
         self._restored = None
@@ -204,28 +206,26 @@ class Pool:
             self._unanswered[batches._send_idx] = request
 
     def skipped(self, batches: Any, count: int) -> None:
-        """Call once the first `count` batches of a pass have been taken from the sampler and dropped."""
-        self.before_request(batches)
+        """Call before the first `count` batches of a pass are taken from the sampler and dropped."""
         assert self.current is not None
         self.current.skipped = count
-        self._unanswered.clear()
         for _ in range(count % self.size):
             next(batches._worker_queue_idx_cycle)
         self._follow_plan(batches, self.current)
 
-    def _follow_plan(self, batches: Any, current: Pass) -> None:
+    def _follow_plan(self, batches: Any, current: PoolPass) -> None:
         plan = self.followed.plan
         if plan is not None and plan[0] == current.skipped:
             self.followed.plan = None
             self._send(batches, plan[1])
             current.start_from(plan[1])
 
-    def restore(self, batches: Any, mark: Mark) -> None:
+    def restore(self, batches: Any, mark: PoolMark) -> None:
         """Make persistent workers begin their next pass from `mark`."""
         self._send(batches, mark)
         self._restored = mark
 
-    def _send(self, batches: Any, mark: Mark) -> None:
+    def _send(self, batches: Any, mark: PoolMark) -> None:
         drawn = frozenset(self.followed.drawn)
         self._probe = self._probe or mark.probe
         for queue, states, pending in zip(batches._index_queues, mark.states, mark.pending, strict=True):
@@ -243,7 +243,7 @@ class _View:
         return getattr(self._viewed, name)
 
 
-class Follower:
+class PoolFollower:
     """Follows every loader with persistent workers, and any other once `follow` has been called for it.
 
     Persistent workers may start long before it is known that they matter, as in an evaluation before the training.
@@ -272,7 +272,7 @@ class Follower:
         pools = ((loader, self.pool_of(loader._iterator)) for loader in list(self._loaders))
         return [(loader, pool) for loader, pool in pools if pool is not None]
 
-    def start(self, loader: Any, mark: Mark | None) -> None:
+    def start(self, loader: Any, mark: PoolMark | None) -> None:
         """Have a loader's persistent workers running, without loading a batch, and make them continue from `mark`.
 
         Workers that are running are kept if possible, because their copy of the dataset is as old as in the first
@@ -324,18 +324,17 @@ class Follower:
                 options |= {"target": worker_reports.serve, "args": (setup, options["target"], arguments)}
         return context.Process(*args, **options)
 
-    def next_index(self, original: Callable[[Any], Any], batches: Any) -> Any:
-        """Wrap `_next_index`."""
-        pool = None
-        with self.guard:
-            if (pool := self.pool_of(batches)) is not None:
-                pool.before_request(batches)
-        if pool is None:
-            return original(batches)
-        if pool.followed.idle:
-            raise StopIteration
-        indices = original(batches)
-        with self.guard:
+    def prepare(self, batches: Any, record: PassRecord) -> None:
+        """Tell the iterator's pool that a request follows."""
+        if (pool := self._pools.get(batches)) is not None:
+            record.is_empty = pool.followed.idle
+            pool.before_request(batches)
+            if record.skip:
+                pool.skipped(batches, record.skip)
+
+    def request(self, batches: Any, _record: PassRecord, indices: Any) -> Any:
+        """Tell the iterator's pool what is requested."""
+        if (pool := self._pools.get(batches)) is not None:
             pool.requested(batches, indices)
         return indices
 
@@ -347,24 +346,17 @@ def stop_workers(loader: Any) -> None:
         loader._iterator = None
 
 
-_follower: Final = Follower()
+_follower: Final = PoolFollower()
 
 
 @functools.cache
-def get_follower() -> Follower | None:
+def get_follower() -> PoolFollower | None:
     """Install and return this process's follower, or None if its hooks are off."""
     if (patches := acquire(FEATURE)) is None:
         return None
     patches.around("_MultiProcessingDataLoaderIter.__init__", _follower.create)
-    patches.around("_BaseDataLoaderIter._next_index", _follower.next_index)
+    reads.listen(patches, current_rank(), ReadListener(_follower.guard, _follower.prepare, _follower.request))
     return _follower
-
-
-def note_skipped(batches: Any, count: int) -> None:
-    """Call when an iterator has dropped the indices of its first `count` batches."""
-    with _follower.guard:
-        if (pool := _follower.pool_of(batches)) is not None:
-            pool.skipped(batches, count)
 
 
 def note_seeded(batches: Any) -> None:

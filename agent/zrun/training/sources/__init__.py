@@ -1,1 +1,1 @@
-"""What tells a Training of its steps, besides Session: the optimizer hooks, or a framework's adapter."""
+"""What tells a Training of its steps, besides Session: the optimizer hooks, a framework's adapter, and the reads."""

@@ -51,5 +51,8 @@ class _Recorder:
         handler = (trace.tb_frame.f_code, trace.tb_lasti, type(error))
         if handler not in self._analyzed and rank.reported_error != report.serial_of(error):
             self._analyzed.add(handler)
-            if unwinding.predict_safely(error, self._main, self._script) is not Outcome.CAUGHT:
+            outcome = unwinding.predict_safely(error, self._main, self._script)
+            if outcome is not Outcome.CAUGHT:
                 report.send(rank, error, final=False)  # the operation may kill this rank too
+            if outcome is Outcome.LEAVES:
+                report.investigate(rank, error)

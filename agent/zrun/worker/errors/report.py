@@ -287,6 +287,14 @@ def send(rank: RankContext, error: BaseException, *, final: bool) -> None:
         rank.raise_flag(Flag.ERROR_REPORT)
 
 
+def investigate(rank: RankContext, error: BaseException) -> None:
+    """Search for the bad sample behind an error that is known to end the script, and add it to the report."""
+    if samples.has_postponed(errors := chain(error)):
+        send(rank, error, final=False)  # the search may be slow, or may crash
+        samples.investigate(errors)
+        send(rank, error, final=False)
+
+
 def retry_if_interrupted(callback: Callable[[], None]) -> None:
     """Run the reporting callback, and retry if a signal handler raises."""
     for turn in range(_INTERRUPTIONS):
@@ -303,6 +311,7 @@ def send_final(rank: RankContext, error: BaseException, before: Callable[[], Non
     A signal handler can raise anywhere in the main thread: torch's for a dead DataLoader worker, an alarm or Ctrl-C.
     """
     rank.over = True
+    retry_if_interrupted(lambda: investigate(rank, error))  # on this thread, to which the dataset may be bound
 
     begun, done = threading.Lock(), threading.Event()
 

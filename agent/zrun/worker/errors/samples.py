@@ -1,26 +1,28 @@
 """Marks an exception from a map-style dataset with the index of the sample, in the rank or in a forked worker.
 
-The exception's type and message stay as they are.
+The exception's type and message stay as they are. Work that is slow, or that changes the script's objects, is left on
+the exception with `postpone`. It is done by `investigate`, once the exception is known to end the script.
 """
 
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import partial
 from operator import index as as_index
 from operator import length_hint
 from typing import Any, Final
 
 from zrun.core.batches.bad_samples import FailedRead
 from zrun.core.hooks.patches import Patches
-from zrun.worker.rank.context import RankContext
 
 _SAMPLE: Final = "_zrun_sample"
+_BATCH: Final = "_zrun_batch"
+_POSTPONED: Final = "_zrun_postponed"
 _READ: Final = "_zrun_failed_read"
 _UNHOOKED: Final = "_zrun_from_unhooked_worker"
 _LONGEST: Final = 100
-_FEWEST_FOR_MISFIT: Final = 3
-"""Of two samples that do not fit together, either may be the odd one."""
+_investigating: Final = threading.RLock()
+"""The watcher thread may be investigating when the main thread comes to its final report."""
 
 replaced: Final[set[str]] = set()
 """The quarantined indices that this process has taken out of its batches."""
@@ -37,6 +39,17 @@ def index_of(error: BaseException) -> int | None:
     return int(sample) if sample is not None and sample.isdecimal() else None
 
 
+def batch_of(error: BaseException) -> list[int] | None:
+    """Return the indices of a batch that has raised as a whole."""
+    found: list[int] | None = vars(error).get(_BATCH)
+    return found
+
+
+def is_from_dataset(error: BaseException) -> bool:
+    """Return whether loading or collating has raised it, and not the loader itself."""
+    return sample_of(error) is not None or batch_of(error) is not None
+
+
 def is_from_unhooked_worker(error: BaseException) -> bool:
     """Return whether a worker raised it that was not forked, and so could not name the sample."""
     return bool(vars(error).get(_UNHOOKED))
@@ -44,6 +57,32 @@ def is_from_unhooked_worker(error: BaseException) -> bool:
 
 def attach_read(error: BaseException, read: FailedRead) -> None:
     vars(error)[_READ] = read
+
+
+class _Postponed(list[Callable[[BaseException], None]]):
+    def __reduce__(self) -> Any:
+        return list, ()  # a script may pickle the exception
+
+
+def postpone(error: BaseException, task: Callable[[BaseException], None]) -> None:
+    """Have `task(error)` called if the error turns out to be fatal. The task must not refer to the error."""
+    vars(error)[_POSTPONED] = _Postponed([*vars(error).get(_POSTPONED, ()), task])
+
+
+def has_postponed(errors: list[BaseException]) -> bool:
+    return any(vars(error).get(_POSTPONED) for error in errors)
+
+
+def investigate(errors: list[BaseException]) -> None:
+    """Run the postponed tasks of a fatal chain. The global generators are kept, since a `finally` may save them."""
+    from zrun.data.seeding import preserve_states
+
+    with _investigating:
+        for error in errors:
+            for task in vars(error).get(_POSTPONED, ()):
+                with suppress(BaseException), preserve_states():  # nothing may replace the script's error
+                    task(error)
+            vars(error).pop(_POSTPONED, None)
 
 
 def describe(errors: list[BaseException]) -> dict[str, Any]:
@@ -69,7 +108,7 @@ def as_numbers(indices: Any) -> list[int]:
 
 
 class _Indices(list[Any]):
-    """Remembers how far torch has got in it."""
+    """A list of indices that remembers how far torch has iterated over it."""
 
     _unread: Any = None
 
@@ -83,7 +122,7 @@ class _Indices(list[Any]):
         return [self[-1 - length_hint(self._unread)]] if running else []
 
 
-def _fetch(may_reread: bool, original: Callable[..., Any], fetcher: Any, indices: Any) -> Any:
+def _fetch(original: Callable[..., Any], fetcher: Any, indices: Any) -> Any:
     """A dataset's own `__getitems__` reads the batch as a whole, so it gets the plain list."""
     batched = getattr(fetcher, "auto_collation", True)
     reader = getattr(getattr(fetcher, "dataset", None), "__getitems__", None) if batched else None
@@ -94,58 +133,24 @@ def _fetch(may_reread: bool, original: Callable[..., Any], fetcher: Any, indices
         return original(fetcher, indices)
     except Exception as error:
         with suppress(Exception):
+            for inherited in (_SAMPLE, _BATCH, _READ, _POSTPONED):  # from a loader inside the dataset
+                vars(error).pop(inherited, None)
             if not batched:
-                _mark(error, indices)
+                mark(error, indices)
             elif isinstance(indices, _Indices) and (current := indices.current()):
-                _mark(error, current[0])
-            elif may_reread:
-                search(fetcher, as_numbers(indices), error, original)
+                mark(error, current[0])
+            else:
+                vars(error)[_BATCH] = as_numbers(indices)
         raise
     finally:
         if isinstance(indices, _Indices):
             vars(indices).clear()  # the list and its iterator form a cycle
 
 
-def _mark(error: BaseException, index: Any) -> None:
+def mark(error: BaseException, index: Any) -> None:
+    """Name `index` as the sample that has raised."""
     numbers = [] if is_batch(index) else as_numbers(index)
     vars(error)[_SAMPLE] = str(numbers[0] if numbers else index)[:_LONGEST]
-
-
-def search(fetcher: Any, batch: list[int], error: Exception, fetch: Callable[..., Any] | None = None) -> None:
-    """Find the sample that has made a whole batch raise, by reading each alone, and then in pairs.
-
-    No sample is named if all of them fail. The global generators are left as they were, since the script may catch the
-    error and go on.
-    """
-    from zrun.data.seeding import preserve_states
-
-    def fails(indices: list[int]) -> bool:
-        try:
-            (fetch or type(fetcher).fetch)(fetcher, indices if fetcher.auto_collation else indices[0])
-        except Exception as again:
-            if type(again) is not type(error):
-                raise
-            return True
-        return False
-
-    with preserve_states(), suppress(Exception):  # another error makes the search inconclusive
-        failing = [index for index in batch if fails([index])]
-        if not failing and fetcher.auto_collation:
-            failing = _find_misfit(batch, fails)
-        if failing and (len(failing) < len(batch) or len(batch) == 1):
-            _mark(error, failing[0])
-
-
-def _find_misfit(batch: list[int], fails: Callable[[list[int]], bool]) -> list[int]:
-    """Return the one sample that cannot be collated with the others, such as a grey image among colour ones."""
-    if len(set(batch)) < _FEWEST_FOR_MISFIT:
-        return []
-    first, *others = dict.fromkeys(batch)
-    clashing = [index for index in others if fails([first, index])]
-    suspects = [first] if clashing == others else clashing
-    if len(suspects) != 1 or fails([index for index in batch if index not in suspects]):
-        return []
-    return suspects
 
 
 def _wrap(original: Callable[..., None], wrapper: Any, /, *args: Any, **kwargs: Any) -> None:
@@ -153,6 +158,7 @@ def _wrap(original: Callable[..., None], wrapper: Any, /, *args: Any, **kwargs: 
     original(wrapper, *args, **kwargs)
     error = sys.exc_info()[1]
     vars(wrapper)[_SAMPLE] = None if error is None else sample_of(error)
+    vars(wrapper)[_BATCH] = None if error is None else batch_of(error)
 
 
 def _reraise(original: Callable[..., None], wrapper: Any) -> None:
@@ -160,11 +166,12 @@ def _reraise(original: Callable[..., None], wrapper: Any) -> None:
         original(wrapper)
     except Exception as error:
         vars(error)[_SAMPLE] = vars(wrapper).get(_SAMPLE)
+        vars(error)[_BATCH] = vars(wrapper).get(_BATCH)
         vars(error)[_UNHOOKED] = _SAMPLE not in vars(wrapper)
         raise
 
 
-def install(patches: Patches, rank: RankContext) -> None:
-    patches.around("_utils.fetch._MapDatasetFetcher.fetch", partial(_fetch, not rank.settings.observe))
+def install(patches: Patches) -> None:
+    patches.around("_utils.fetch._MapDatasetFetcher.fetch", _fetch)
     patches.around("ExceptionWrapper.__init__", _wrap)
     patches.around("ExceptionWrapper.reraise", _reraise)

@@ -113,6 +113,7 @@ class Watcher:
             outcome = unwinding.predict_safely(error, self._main, self._script)
             if outcome is Outcome.LEAVES and not self._rank.over:
                 self._leaving = serial
+                report.investigate(self._rank, error)
                 self._rank.note(RankEventKind.LEAVING)
             elif outcome is Outcome.CAUGHT and self._catching != serial and not self._rank.over:
                 self._catching = serial

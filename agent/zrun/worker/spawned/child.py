@@ -74,6 +74,7 @@ class _WorkerContext(RankContext):
 
     def fail_rank(self, error: BaseException) -> None:
         """Report the error as the one that has ended the rank's script."""
+        report.investigate(self, error)
         super().note(
             RankEventKind.ERROR_REPORT, **report.record_origin(self, error), **report.describe(error), final=True
         )

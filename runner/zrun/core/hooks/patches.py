@@ -176,7 +176,7 @@ class Patches:
     def uses(self, target: str) -> bool:
         return self._used[target]
 
-    def targets(self, kind: Kind) -> list[str]:
+    def targets(self, kind: Kind = Kind.WRAPPER) -> list[str]:
         """The feature's targets of one kind that are in use."""
         return [hook.target for hook in self.feature.hooks if hook.kind is kind and self.uses(hook.target)]
 
@@ -238,6 +238,10 @@ class Patches:
         """Pass `hook` to the target, a method of `on` that registers hooks and returns a handle."""
         if self.uses(target):
             self._undo.append(getattr(on, target.rpartition(".")[2])(dynamo.hidden(hook)).remove)
+
+    def on_remove(self, undo: Callable[[], object]) -> None:
+        """Have `remove` call `undo`, for a hook that several features share."""
+        self._undo.append(undo)
 
     def remove(self) -> None:
         """Undo everything. An attribute that somebody else has replaced since stays as it is."""

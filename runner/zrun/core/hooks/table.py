@@ -358,11 +358,15 @@ _TORCH: Final = (
     Feature(
         "failing-sample",
         _LOADER,
-        "worker.errors.samples:install",
+        "integrations.pytorch.failed_batches:install",
         "an exception in a dataset does not name the sample",
         (
-            Hook(
-                "_utils.fetch._MapDatasetFetcher.fetch", "Notes which sample raised, if need be by reading each again"
+            Hook("_utils.fetch._MapDatasetFetcher.fetch", "Notes which sample or batch raised"),
+            *_hooks(
+                "__next__ _next_index",
+                "Notes how to read a failed batch again, which happens only if the error ends the script",
+                prefix="_BaseDataLoaderIter.",
+                required=False,
             ),
             *_hooks("__init__ reraise", "Carries that sample from a worker to the rank", prefix="ExceptionWrapper."),
         ),

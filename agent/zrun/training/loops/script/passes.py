@@ -29,6 +29,8 @@ from zrun.training.loaders.loader_workers import OtherLoaders
 from zrun.training.loaders.reading import EpochReader
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.loops.script import frames
+from zrun.training.sources import reads
+from zrun.training.sources.reads import ReadListener
 from zrun.training.training import Source, training_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
@@ -181,7 +183,7 @@ class Passes:
 
     def install(self, patches: Patches) -> None:
         patches.around("DataLoader.__iter__", self._begin)
-        patches.around("_BaseDataLoaderIter.__next__", self._read)
+        reads.listen(patches, self._rank, ReadListener(self._guard, serve=self._read))
 
     def _fail(self, error: Exception) -> None:
         self.problem = f"a DataLoader could not be followed ({type(error).__name__}: {error})"
