@@ -143,7 +143,8 @@ def exists(module: ModuleType, feature: Feature, hook: Hook) -> bool:
     value = _get(owner, name)
     if hook.kind is Kind.ATTRIBUTE:
         code = getattr(inspect.unwrap(owner.__init__), "__code__", None)
-        return value is not _ABSENT or (code is not None and name in (*code.co_names, *code.co_consts))
+        is_declared = name in getattr(owner, "__annotations__", ())  # torch.compile replaces Module.__init__
+        return value is not _ABSENT or is_declared or (code is not None and name in (*code.co_names, *code.co_consts))
     if (expected := PARAMETERS.get(feature.name_of(hook))) and not has_parameters(value, expected):
         return False
     return isinstance(value, _WatchedMethod) or (callable(value) and not isinstance(value, staticmethod))
