@@ -64,10 +64,10 @@ def said(text):
     return check
 
 
-def resumed(bare, zrun):
+def resumed(_bare, zrun):
     """The preempted member went on from its save. Training it again would give the same weights."""
-    all_steps, after_the_save = (int((side.root / "steps-of-2").read_text()) for side in (bare, zrun))
-    assert 0 < after_the_save <= all_steps - 10
+    first, last = ((zrun.root / f"{which}-step-of-2").read_text() for which in ("first", "last"))
+    assert first != last, "one process has made all of its steps"
 
 
 def began_only_the_first_member(bare, _zrun):

@@ -29,17 +29,15 @@ class Student(torch.nn.Sequential):
 
 
 class Lingering(TrainerCallback):
-    """Counts this process's steps. zrun stops a training between two, so a member that is held goes on slowly."""
+    """Notes which processes begin and end the training. zrun stops one between steps, so a held one goes on slowly."""
 
     def __init__(self, name):
         self.name = name
-        self.steps = 0
-
-    def on_train_end(self, *_, **__):
-        (probe.ROOT / f"steps-of-{self.name}").write_text(str(self.steps))
 
     def on_step_end(self, _args, state, _control, **_):
-        self.steps += 1
+        if state.global_step in (1, state.max_steps):
+            which = "first" if state.global_step == 1 else "last"
+            (probe.ROOT / f"{which}-step-of-{self.name}").write_text(str(os.getpid()))
         if state.global_step >= 10 and probe.is_held(self.name):
             time.sleep(0.3)
 
