@@ -98,9 +98,9 @@ def rank(folder: Path, mib: int, times: int) -> None:
     """One rank."""
     import torch
 
-    from zrun.state.capture.progress import Progress
-    from zrun.state.capture.train_state import TrainState
     from zrun.state.checkpointer import Checkpointer
+    from zrun.state.components.progress import Progress
+    from zrun.state.components.train_state import TrainState
 
     torch.set_num_threads(1)
     torch.distributed.init_process_group("gloo")

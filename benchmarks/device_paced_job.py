@@ -123,7 +123,7 @@ def train_with_dcp():
 
 
 if under_zrun := "ZRUN_JOB" in os.environ:
-    from zrun.state.tensors.checksums import Checksums
+    from zrun.restart.models.checksums import Checksums
 
     real = Checksums.result  # the null GPU computes nothing, so do the work and ignore its result
     Checksums.result = lambda self: ["" for _ in real(self)]

@@ -25,13 +25,13 @@ from pathlib import Path
 
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ids import JobId
-from zrun.machine import events as e
-from zrun.machine.job.machine import JobMachine
-from zrun.machine.job.membership.exclusion import can_replace
-from zrun.machine.job.membership.node_faults import SPARE_CHECK_S, incident_under_check, spares_to_check
-from zrun.machine.policy import CURRENT_POLICY
-from zrun.machine.scheduling import node_check
-from zrun.machine.transitions import TRAINING, Stage
+from zrun.decisions import events as e
+from zrun.decisions.job.machine import JobMachine
+from zrun.decisions.job.membership.exclusion import can_replace
+from zrun.decisions.job.membership.node_faults import SPARE_CHECK_S, incident_under_check, spares_to_check
+from zrun.decisions.policy import CURRENT_POLICY
+from zrun.decisions.scheduling import node_check
+from zrun.decisions.transitions import TRAINING, Stage
 from zrun.spec.job import JobSpec, Placement, spec_to_dict
 from zrun.wire.node_check import CheckOutcome
 from zrun.wire.report import Doing

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from zrun.agent.machine.exhaustion import blame_growth
-from zrun.agent.machine.growth import GrowthDetector, Holder, Reading, Sample
+from zrun.agent.decisions.exhaustion import blame_growth
+from zrun.agent.decisions.growth import GrowthDetector, Holder, Reading, Sample
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.diagnosis.growth import Growth, Resource, Role
 

@@ -17,8 +17,8 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset
 
-from zrun.data import worker_generators
-from zrun.training.loaders.worker_pools import get_follower
+from zrun.state.data import worker_generators
+from zrun.state.loaders.worker_pools import get_follower
 
 
 class Noise(Dataset[float]):

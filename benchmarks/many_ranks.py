@@ -31,16 +31,16 @@ import torch
 
 from zrun.core.ipc.snapshots import KINDS, label
 from zrun.formats.checkpoint.manifest import MANIFEST, Chunk, Manifest, TensorEntry
-from zrun.state import consensus
-from zrun.state.capture.compatibility import Layout
-from zrun.state.capture.progress import Progress
 from zrun.state.checkpointer import Checkpointer
+from zrun.state.components.compatibility import Layout
+from zrun.state.components.progress import Progress
 from zrun.state.snapshot.files import Node, SnapshotPaths
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import Origin
 from zrun.state.tensors.planner import FEW_WRITERS
-from zrun.state.tensors.shards import Replication, Shard
-from zrun.state.tree import neighbours
+from zrun.watch.objects.shards import Replication, Shard
+from zrun.watch.rank import consensus
+from zrun.watch.rank.tree import neighbours
 
 HIDDEN, WIDE, VOCABULARY, LAYERS = 8192, 28672, 128256, 80
 LAYER = {f"self_attn.{name}_proj": (rows, 1) for name, rows in zip("qkvo", (HIDDEN, 1024, 1024, HIDDEN), strict=True)}

@@ -20,7 +20,7 @@ from zrun.coordinator.jobs.saved_state import AFTER_END_S, EVENTS_PER_SAVE
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.coordinator.journal.log import Journal, Listener
 from zrun.coordinator.recovery import rebuild, save_due_states
-from zrun.machine.events import AttemptStarted, Event, NodeHeard, ProgressVerified, Submitted
+from zrun.decisions.events import AttemptStarted, Event, NodeHeard, ProgressVerified, Submitted
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.wire.report import Doing
 

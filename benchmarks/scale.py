@@ -33,7 +33,7 @@ import psutil
 import uvloop
 from benchmarks.simulated_agents import RANKS, Agent
 
-from zrun.agent.machine.partition import report_interval_s
+from zrun.agent.decisions.partition import report_interval_s
 from zrun.spec.job import JobSpec, Restart, Watchdog, spec_to_dict
 from zrun.wire.order import JobOrder
 

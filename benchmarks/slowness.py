@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from tests.machine.slowness.traces import FAULTS, Trace
+from tests.decisions.slowness.traces import FAULTS, Trace
 
 SCRIPT = Path(__file__).with_name("slowness_job.py")
 ZRUN = Path(sys.executable).with_name("zrun")

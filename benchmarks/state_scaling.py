@@ -22,13 +22,13 @@ import torch
 
 from zrun.core.host.syscalls import anonymous_file
 from zrun.core.ipc.snapshots import KINDS, file_name
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
 from zrun.state.snapshot.files import find_local_files
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import Origin
-from zrun.worker.native import crc32
+from zrun.watch.native import crc32
 
 ROWS = {
     "size": [(0.15, 300), (1.5, 300), (4.0, 300)],

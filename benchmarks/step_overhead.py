@@ -92,7 +92,7 @@ def main() -> None:
     parser.add_argument("--memory", default="auto", help="checkpoint.memory_every")
     options = parser.parse_args()
     if options.recorder == "built":
-        subprocess.run([sys.executable, "-m", "zrun.worker.native.extension"], check=True, capture_output=True)
+        subprocess.run([sys.executable, "-m", "zrun.watch.native.extension"], check=True, capture_output=True)
     for ms in options.ms:
         for script in options.scripts:
             measure(script, ms, options)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from zrun.worker.rank.context import RankContext
+from zrun.watch.rank.context import RankContext
 
 DISABLED = re.compile(
     r" was disabled after an error \(| is off because (?!of disable_hooks)| is incomplete because "

@@ -9,8 +9,8 @@ import pytest
 TESTS = """
 import os
 import pytest
-from zrun.worker.guard import Guard
-from zrun.worker.rank.context import current_rank
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import current_rank
 
 def disable(warn):
     with Guard("a hook", warn):

@@ -13,7 +13,7 @@ from zrun.cli.commands.inspecting.status import describe_status
 from zrun.cli.main import main
 from zrun.cli.output import verdict
 from zrun.core.run_dir import RunFolder
-from zrun.machine.views.decoding import decode_status
+from zrun.decisions.views.decoding import decode_status
 
 MakeRun = Callable[..., RunFolder]
 Captured = pytest.CaptureFixture[str]

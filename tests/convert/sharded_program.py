@@ -19,9 +19,9 @@ from zrun.convert.exporting import export_checkpoint
 from zrun.convert.importing import import_checkpoint
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.local import LocalFolder
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
 
 
 def checkpointer(folder):

@@ -13,7 +13,7 @@ from zrun.cli.main import main
 from zrun.convert import lazy
 from zrun.convert.exporting import export_checkpoint
 from zrun.core.errors import CheckpointError, DamagedError, UsageError
-from zrun.state.capture.train_state import TrainState
+from zrun.state.components.train_state import TrainState
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
 

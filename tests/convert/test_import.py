@@ -17,7 +17,7 @@ from zrun.convert import lazy
 from zrun.convert.importing import import_checkpoint
 from zrun.core.errors import CheckpointError, DamagedError, UsageError
 from zrun.formats.checkpoint.verify import verify
-from zrun.state.capture.train_state import TrainState
+from zrun.state.components.train_state import TrainState
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
 

@@ -12,7 +12,7 @@ from zrun.convert import lazy
 from zrun.convert.exporting import export_checkpoint
 from zrun.convert.importing import import_checkpoint
 from zrun.core.errors import CheckpointError
-from zrun.state.capture.train_state import TrainState
+from zrun.state.components.train_state import TrainState
 
 pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore")]
 

@@ -4,8 +4,8 @@ import torch
 from tests.state.test_checkpointer import Folder
 from torch import nn
 
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.train_state import TrainState
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
 
 
 class Training:

@@ -22,7 +22,7 @@ from zrun.coordinator.nodes.reports import ALIVE_S, VERIFY_EVERY_S
 from zrun.coordinator.timers import IDLE_TIMEOUT_S, Sweep
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag, pack_rows
-from zrun.machine.events import (
+from zrun.decisions.events import (
     AttemptStarted,
     CheckpointCommitted,
     Command,

@@ -2,12 +2,12 @@
 
 from msgspec.structs import replace
 from tests.coordinator.test_clocks_and_inbox import world  # noqa: F401 - a fixture
-from tests.machine.playbook import After, fails, goes_on, killed, running
+from tests.decisions.playbook import After, fails, goes_on, killed, running
 
 from zrun.coordinator.nodes.reports import EventSummary
-from zrun.machine.events import FindingReported
-from zrun.machine.views.findings import findings_view
-from zrun.machine.views.notifications import list_notifications
+from zrun.decisions.events import FindingReported
+from zrun.decisions.views.findings import findings_view
+from zrun.decisions.views.notifications import list_notifications
 from zrun.wire.findings import MAX_PER_CODE, Finding
 
 LEAK = Finding("growth", "memory-grows", "rank 1 grows by 1 GB/h", subject="rank 1", evidence={"rank": 1})

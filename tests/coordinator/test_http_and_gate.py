@@ -32,9 +32,9 @@ from zrun.core.errors import LaunchError, UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FaultClass
 from zrun.core.strings.redact import MASK, Redactor
+from zrun.decisions.events import Event, Submitted
+from zrun.decisions.job.state import Incident
 from zrun.formats.batches.index import BatchIndex, DataFacts
-from zrun.machine.events import Event, Submitted
-from zrun.machine.job.state import Incident
 from zrun.spec.job import JobSpec, Torchrun, spec_to_dict
 from zrun.wire.frames import PROTOCOL, decode_down, encode
 from zrun.wire.report import Hello

@@ -9,7 +9,7 @@ from tests.coordinator.test_clocks_and_inbox import World, block
 
 from zrun.coordinator.api.agents import handle_frame, join
 from zrun.coordinator.jobs.saved_state import encode_state
-from zrun.machine.events import Command
+from zrun.decisions.events import Command
 from zrun.spec.job import Placement
 from zrun.wire.frames import PROTOCOL, decode_down, encode
 from zrun.wire.order import JobOrder, LaunchPlan, Order, Peer, PeerLists

@@ -12,7 +12,7 @@ from tests.coordinator.test_http_and_gate import TOKEN, Site, site
 
 from zrun.coordinator.commands import submit_job
 from zrun.core.auth.tokens import Grant, Scope, derive
-from zrun.machine.events import Submitted
+from zrun.decisions.events import Submitted
 from zrun.spec.job import JobSpec, spec_to_dict
 
 __all__ = ["site"]  # a fixture

@@ -2,12 +2,12 @@
 
 import pytest
 from tests.coordinator.test_clocks_and_inbox import world  # noqa: F401 - a fixture
-from tests.machine.playbook import After, asks, ended, fails, goes_on, heard, killed, running, spec_of
+from tests.decisions.playbook import After, asks, ended, fails, goes_on, heard, killed, running, spec_of
 
-from zrun.agent.machine.state import AttemptRecord
+from zrun.agent.decisions.state import AttemptRecord
 from zrun.cli.output.verdict import format_origin
-from zrun.machine.events import AttemptStarted, RiskReported
-from zrun.machine.views.status import verdict_view
+from zrun.decisions.events import AttemptStarted, RiskReported
+from zrun.decisions.views.status import verdict_view
 from zrun.spec.job import Checkpoint
 from zrun.wire.risks import MAX_PER_CODE, MAX_RISKS, MAX_TEXT_LENGTH, ResumeRisk
 

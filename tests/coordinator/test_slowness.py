@@ -10,8 +10,8 @@ from zrun.cli.commands.inspecting.status import describe_status
 from zrun.coordinator.api.metrics import Metrics
 from zrun.coordinator.jobs.time_chart import MAX_SPANS, TimeChart
 from zrun.core.ipc.time_account import SEES_READS, SEES_WAITS, Account, LoaderInfo, Part, pack_accounts
-from zrun.machine.views.decoding import decode_status
-from zrun.machine.views.notifications import list_notifications
+from zrun.decisions.views.decoding import decode_status
+from zrun.decisions.views.notifications import list_notifications
 
 
 class Training:

@@ -8,7 +8,7 @@ from tests.coordinator.test_clocks_and_inbox import World
 
 from zrun.coordinator import timers
 from zrun.coordinator.commands import submit_job
-from zrun.machine.events import Submitted
+from zrun.decisions.events import Submitted
 from zrun.spec.job import spec_to_dict
 
 LOOK_S = 0.04

@@ -57,7 +57,7 @@ def recorder(request):
 def _native_recorder_env():
     """The library in the user's own cache, which ./tests/run has already built."""
     with simulator_build.build_lock("recorder"):
-        subprocess.run([sys.executable, "-m", "zrun.worker.native.extension"], check=True)
+        subprocess.run([sys.executable, "-m", "zrun.watch.native.extension"], check=True)
     return {}
 
 

@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.conftest import PATIENCE, ZRUN, Job, until
 
 from zrun.coordinator.journal.log import Journal
-from zrun.machine.events import Submitted
+from zrun.decisions.events import Submitted
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 

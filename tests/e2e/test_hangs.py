@@ -93,7 +93,7 @@ def line_of(script: str, marker: str) -> str:
 @pytest.mark.parametrize("recorder", ["python", pytest.param("native", marks=pytest.mark.system("g++"))])
 def test_mismatches_of_many_buckets_are_proved_and_healthy_pauses_are_not(make_job, tmp_path, recorder) -> None:
     if recorder == "native":
-        subprocess.run([sys.executable, "-m", "zrun.worker.native.extension"], check=True)
+        subprocess.run([sys.executable, "-m", "zrun.watch.native.extension"], check=True)
     variables = {"XDG_CACHE_HOME": str(tmp_path / "empty"), "CXX": "false"} if recorder == "python" else {}
     job = make_job(str(SCRIPTS / "buckets.py"), env=variables)
     assert job.run() == 0, job.story()

@@ -7,7 +7,7 @@ import pytest
 SECRET = "correct-horse-battery"
 SCRIPT = """
 import os
-from zrun.worker.rank.context import current_rank
+from zrun.watch.rank.context import current_rank
 
 try:
     current_rank().report_risk("example-risk", f"{os.environ['API_KEY']} is not saved", "save it")

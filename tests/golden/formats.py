@@ -6,7 +6,7 @@ from typing import get_args
 import msgspec
 from msgspec import inspect
 
-from zrun.machine.events import Event
+from zrun.decisions.events import Event
 from zrun.wire import frames
 from zrun.wire.order import Down
 from zrun.wire.report import Up

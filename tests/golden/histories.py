@@ -5,14 +5,14 @@ from contextlib import closing
 from unittest.mock import patch
 
 import pytest
+from tests.decisions.playbook import After, fails, goes_on, raised, running
 from tests.golden.formats import as_json, samples
-from tests.machine.playbook import After, fails, goes_on, raised, running
 from tests.simulation.stories import play
 
 from zrun.coordinator.journal.log import Journal, Listener
-from zrun.machine.actions import RecordNodeFault, SendDesiredState
-from zrun.machine.events import Command, Event
-from zrun.machine.job.machine import JobMachine
+from zrun.decisions.actions import RecordNodeFault, SendDesiredState
+from zrun.decisions.events import Command, Event
+from zrun.decisions.job.machine import JobMachine
 
 SIMULATIONS = 30
 _DEVICE_ERRORS = ("device-side assert triggered", "uncorrectable ECC error encountered", "CUBLAS_STATUS_ALLOC_FAILED")
@@ -29,7 +29,7 @@ def record(path):
     with patch.object(JobMachine, "handle", recording):
         # test_transitions generates thousands of histories, and the view tests build very large ones.
         selection = "not (test_transitions or views)"
-        assert pytest.main(["-q", "--assert=plain", "-p", "no:cacheprovider", "tests/machine", "-k", selection]) == 0
+        assert pytest.main(["-q", "--assert=plain", "-p", "no:cacheprovider", "tests/decisions", "-k", selection]) == 0
         for seed in range(SIMULATIONS):
             play(seed)
         running().given(*(event for event in samples(Event) if not isinstance(event, Command)))

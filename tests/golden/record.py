@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.golden import commands, formats, histories, interface, runs
 
-from zrun.machine.job.machine import JobMachine
+from zrun.decisions.job.machine import JobMachine
 
 
 def record_histories(target):

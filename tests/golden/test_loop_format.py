@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from tests.training.loops.attempts import KILLED, SAVED, Job
+from tests.capture.attempts import KILLED, SAVED, Job
 
 GOLDEN = Path(__file__).parent / "loop-1"
 ARCHIVE = GOLDEN / "run.tar.xz"

@@ -13,16 +13,16 @@ from tests.state.threads import Wires
 from zrun.formats.checkpoint import manifest as manifests
 from zrun.formats.checkpoint.export import export
 from zrun.formats.checkpoint.verify import verify
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.replicas import Replicas
-from zrun.state.capture.train_state import TrainState
-from zrun.state.capture.verified_state import Capture
 from zrun.state.checkpointer import Checkpointer
+from zrun.state.components.progress import Progress
+from zrun.state.components.replicas import Replicas
+from zrun.state.components.train_state import TrainState
+from zrun.state.components.verified_state import Capture
 from zrun.state.disk import fencing
 from zrun.state.disk.frozen import SavePlan
 from zrun.state.disk.save import JobIdentity, Saver
 from zrun.state.tensors.reader import CheckpointReader
-from zrun.state.tensors.shards import Replication, Shard
+from zrun.watch.objects.shards import Replication, Shard
 
 RECORDED = HERE / "manifest-3" / "step-000007"
 GRID = torch.arange(24.0).view(6, 4)

@@ -9,14 +9,14 @@ from pathlib import Path
 import msgspec
 import pytest
 from tests.coordinator.test_clocks_and_inbox import world  # noqa: F401 - a fixture
+from tests.decisions.playbook import After, Playbook, heard, submitted
 from tests.golden import formats, histories
-from tests.machine.playbook import After, Playbook, heard, submitted
 
 from zrun.coordinator.journal.log import Journal, JournalError, Listener
-from zrun.machine.events import CoordinatorStarted
-from zrun.machine.job.machine import JobMachine
-from zrun.machine.policy import CURRENT_POLICY, Policy
-from zrun.machine.views.status import job_view
+from zrun.decisions.events import CoordinatorStarted
+from zrun.decisions.job.machine import JobMachine
+from zrun.decisions.policy import CURRENT_POLICY, Policy
+from zrun.decisions.views.status import job_view
 
 HERE = Path(__file__).parent
 each_release = pytest.mark.parametrize("release", sorted(HERE.glob("[0-9]*")), ids=lambda path: path.name)
@@ -59,7 +59,7 @@ def test_replay_repeats_every_decision(release, tmp_path):
     for job, decisions in json.loads(lzma.decompress((release / "decisions.json.xz").read_bytes())).items():
         machine = JobMachine(job)
         for entry, decision in zip(entries[job], decisions, strict=True):
-            assert histories.decide(machine, entry) == decision, f"see machine/policy.py: {entry}"
+            assert histories.decide(machine, entry) == decision, f"see decisions/policy.py: {entry}"
             tags.add(entry.event.__struct_config__.tag)
     assert tags == {sample["value"]["e"] for sample in samples_of(release) if sample["codec"] == "event"}
 

@@ -16,9 +16,9 @@ from torch import nn
 from zrun.core.errors import CheckpointError
 from zrun.integrations.hf.loop_state import watch_models
 from zrun.integrations.lightning.hook_state import HookState
-from zrun.state.capture.train_state import TrainState
-from zrun.training.attributes.attribute_state import AttributeState
-from zrun.training.attributes.attributes import MAX_VALUES, Attributes, by_class
+from zrun.state.attributes.attribute_state import AttributeState
+from zrun.state.attributes.attributes import MAX_VALUES, Attributes, by_class
+from zrun.state.components.train_state import TrainState
 
 __all__ = ["risks"]
 

@@ -6,17 +6,17 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tests.training.script_saves.test_saved_work import attempt
+from tests.restart.script_saves.test_saved_work import attempt
 from tests.worker.hooked import install
 
 from zrun.core import env
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.run_dir import RunFolder
-from zrun.training.resume import call_matching, framework_checkpoints, settings, source
-from zrun.training.resume.call_matching import Call
-from zrun.training.resume.chooser import Candidate
-from zrun.training.resume.framework_checkpoints import Format, FrameworkCheckpoints
-from zrun.training.resume.source import choose_source
+from zrun.restart.resume import call_matching, framework_checkpoints, settings, source
+from zrun.restart.resume.call_matching import Call
+from zrun.restart.resume.chooser import Candidate
+from zrun.restart.resume.framework_checkpoints import Format, FrameworkCheckpoints
+from zrun.restart.resume.source import choose_source
 
 __all__ = ["attempt", "install"]
 FILES = Format("Toy", lambda path: Candidate(path, 0), lambda path: "truncated" if path.name == "bad" else None)

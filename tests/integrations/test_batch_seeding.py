@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from zrun.training.loaders.batch_seeding import BatchSeeder, get_seeder
+from zrun.state.loaders.batch_seeding import BatchSeeder, get_seeder
 
 
 class Noisy(torch.utils.data.Dataset):  # type: ignore[type-arg]

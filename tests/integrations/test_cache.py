@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from tests.training.script_saves.test_saved_work import attempt
+from tests.restart.script_saves.test_saved_work import attempt
 from tests.worker.hooked import install
 
 from zrun.agent.launch import torchrun
@@ -17,18 +17,18 @@ from zrun.core.run_dir import OWN_SAVE_REQUEST
 from zrun.formats.checkpoint import pins, pruning
 from zrun.formats.checkpoint.manifest import scan
 from zrun.formats.script_saves import ledger
+from zrun.restart.script_saves import hooks, room
 from zrun.spec.job import Keep
 from zrun.spec.load import load_job
 from zrun.spec.write import to_yaml
-from zrun.state.capture.progress import Progress, SaveOutcome
-from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
+from zrun.state.components.progress import Progress, SaveOutcome
+from zrun.state.components.train_state import TrainState
 from zrun.state.disk.write_errors import DiskFullError
-from zrun.training.resume.cache import Cache, frugal
-from zrun.training.saves.saving import NoCheckpoints
-from zrun.training.script_saves import hooks, room
+from zrun.state.resume.cache import Cache, frugal
+from zrun.state.saves.saving import NoCheckpoints
+from zrun.watch.rank.metrics import recorder_of
 from zrun.wire.order import LaunchPlan
-from zrun.worker.rank.metrics import recorder_of
 
 __all__ = ["attempt", "install"]
 QUOTA = OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))

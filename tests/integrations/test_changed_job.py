@@ -9,7 +9,7 @@ SCRIPT = """
 import json, os, signal, time
 import lightning.pytorch as pl
 import torch
-from zrun.worker.rank.context import current_rank
+from zrun.watch.rank.context import current_rank
 
 with open("settings.json" if os.path.exists("settings.json") else "decay.txt") as file:
     decay = json.load(file)

@@ -13,9 +13,9 @@ from zrun.formats.checkpoint import seal
 from zrun.formats.checkpoint.safetensors import Entry, encode_header
 from zrun.integrations.hf import checkpoints as hf_checkpoints
 from zrun.integrations.lightning import checkpoints as lightning_checkpoints
-from zrun.training.resume import chooser
-from zrun.training.resume.chooser import FEW_STEPS, Candidate, Lack, Origin, Selection, Source
-from zrun.training.resume.sealed_checkpoints import SealedCheckpoints
+from zrun.restart.resume import chooser
+from zrun.restart.resume.chooser import FEW_STEPS, Candidate, Lack, Origin, Selection, Source
+from zrun.state.resume.sealed_checkpoints import SealedCheckpoints
 
 
 def checkpoint(output: Path, step: int, *, job: str | None = "toy-1") -> Path:

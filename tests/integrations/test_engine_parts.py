@@ -11,14 +11,14 @@ from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler
 
 from zrun.core.hooks import patches
 from zrun.core.ipc.settings import RankSettings
-from zrun.state.capture import rng
+from zrun.state.components import rng
+from zrun.state.loaders import batch_seeding
+from zrun.state.loaders.reading import EpochReader
+from zrun.state.resume.cache import frugal
+from zrun.state.resume.managed_state import ManagedTraining
 from zrun.state.tensors.values import decode, encode
-from zrun.training.loaders import batch_seeding
-from zrun.training.loaders.reading import EpochReader
-from zrun.training.resume.cache import frugal
-from zrun.training.resume.managed_state import ManagedTraining
-from zrun.worker.guard import Guard
-from zrun.worker.rank import context
+from zrun.watch.guard import Guard
+from zrun.watch.rank import context
 
 
 @pytest.fixture(autouse=True)
@@ -174,7 +174,7 @@ def test_a_batch_that_the_step_changes_in_place_is_no_false_alarm(risks):
 
 @pytest.mark.parametrize(("resume", "codes"), [("/runs/old/checkpoints", ["checkpoint-not-resumed"]), ("auto", [])])
 def test_a_path_to_resume_from_is_reported_as_ignored(resume, codes, risks, monkeypatch):
-    monkeypatch.delitem(sys.modules, "zrun.training.session.session", raising=False)
+    monkeypatch.delitem(sys.modules, "zrun.state.session.session", raising=False)
     context.current_rank().settings = RankSettings(resume=resume)
     ManagedTraining(None, world_size=1)
     assert [code for code, _ in risks] == codes

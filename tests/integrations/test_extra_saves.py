@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.training.saves.test_save_requests import begin
-from tests.training.verify.test_verification import start
+from tests.restart.saves.test_save_requests import begin
+from tests.restart.verify.test_verification import start
 from tests.worker.hooked import install
 
 from zrun.core.ipc.events import RankEventKind
 from zrun.integrations.hf.save_adapter import TrainerSaves
 from zrun.integrations.lightning.save_adapter import LightningSaves
-from zrun.training.saves.save_adapter import save_extra
+from zrun.restart.saves.save_adapter import save_extra
 
 __all__ = ["begin", "install", "start"]
 pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore")]  # the frameworks give many

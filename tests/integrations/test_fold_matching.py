@@ -7,8 +7,8 @@ import time
 import pytest
 import torch
 
-from zrun.training.resume.call_matching import Call, Training, follow_edits, is_same_folder, match
-from zrun.training.resume.framework_checkpoints import describe
+from zrun.restart.resume.call_matching import Call, Training, follow_edits, is_same_folder, match
+from zrun.restart.resume.framework_checkpoints import describe
 
 
 @pytest.mark.parametrize(

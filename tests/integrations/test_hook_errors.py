@@ -9,17 +9,17 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from tests.training.sources.test_step_count import rank
+from tests.watch.steps.test_step_count import rank
 from tests.worker.hooked import install
 from torch.utils.data import dataloader
 
 from zrun.core.ipc.heartbeat import Flag
-from zrun.training.sources.optimizers import OptimizerSteps
-from zrun.training.training import Training
+from zrun.watch.errors import report
+from zrun.watch.process import shm_tracking
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.optimizers import OptimizerSteps
+from zrun.watch.steps.training import Training
 from zrun.worker import reexec
-from zrun.worker.errors import report
-from zrun.worker.process import shm_tracking
-from zrun.worker.rank.context import RankContext
 
 __all__ = ["install", "rank"]
 

@@ -13,14 +13,14 @@ import torch
 from tests.integrations.test_engine_parts import prefetched, risks, stored
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset, get_worker_info
 
-from zrun.data import worker_generators
-from zrun.state.capture import rng
-from zrun.training.loaders import worker_pools
-from zrun.training.loaders.loader_workers import OtherLoaders
-from zrun.training.loaders.reading import EpochReader
-from zrun.training.training import Source, training_of
-from zrun.worker.guard import Guard
-from zrun.worker.rank.context import current_rank
+from zrun.state.components import rng
+from zrun.state.data import worker_generators
+from zrun.state.loaders import worker_pools
+from zrun.state.loaders.loader_workers import OtherLoaders
+from zrun.state.loaders.reading import EpochReader
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import current_rank
+from zrun.watch.steps.training import Source, training_of
 
 __all__ = ["risks"]
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")

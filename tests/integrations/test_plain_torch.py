@@ -13,7 +13,7 @@ from zrun.core.ipc.settings import RankSettings
 SCRIPT = """
 import io, json, sys, threading, time, torch
 from zrun.core.ipc.heartbeat import Flag
-from zrun.worker.rank.context import current_rank
+from zrun.watch.rank.context import current_rank
 
 rank, seen = current_rank(), {}
 def look(name):
@@ -122,7 +122,7 @@ def test_an_optimizer_that_steps_ends_an_evaluation(seen: Any) -> None:
 IN_A_SESSION = """
 import torch
 from zrun.worker import Session
-from zrun.worker.rank.context import current_rank
+from zrun.watch.rank.context import current_rank
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 seen = []
@@ -147,7 +147,7 @@ def test_an_evaluation_within_a_session_needs_no_name_either(stage: Stage) -> No
 ENDED_WITHIN = """
 import torch
 from zrun.worker import Session
-from zrun.worker.rank.context import current_rank
+from zrun.watch.rank.context import current_rank
 model, probe = torch.nn.Linear(4, 1), torch.nn.Linear(4, 1)
 optimizer, other = (torch.optim.SGD(one.parameters(), lr=0.1) for one in (model, probe))
 seen = []
@@ -175,7 +175,7 @@ def test_an_evaluation_that_ends_within_its_phase_is_over_and_one_that_trains_a_
 
 SCALED = """
 import torch
-from zrun.worker.rank.context import current_rank
+from zrun.watch.rank.context import current_rank
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 scaler = torch.amp.GradScaler("cpu")
@@ -197,7 +197,7 @@ def test_a_step_that_grad_scaler_skips_is_a_step(stage: Stage) -> None:
 COMPILED = """
 import torch, warnings
 warnings.filterwarnings("error", message="Dynamo does not know")
-from zrun.worker.rank.context import current_rank
+from zrun.watch.rank.context import current_rank
 model = torch.nn.Linear(4, 4)
 optimizer = torch.optim.AdamW(model.parameters())
 step = torch.compile(optimizer.step, backend="eager")
@@ -218,7 +218,7 @@ def test_a_compiled_optimizer_counts_steps_without_dynamo_warnings(stage: Stage)
 LOADS = """
 import torch
 from torch.distributed.checkpoint.state_dict import get_state_dict
-from zrun.worker.rank.context import current_rank
+from zrun.watch.rank.context import current_rank
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
 get_state_dict(model, optimizer)

@@ -13,7 +13,7 @@ from types import ModuleType, SimpleNamespace
 import pytest
 from tests.integrations import test_chooser, test_lightning_resume
 from tests.integrations.test_resumable import Accelerator
-from tests.training.script_saves.test_saved_work import attempt
+from tests.restart.script_saves.test_saved_work import attempt
 from tests.worker.hooked import install
 
 from zrun.core import env
@@ -22,7 +22,7 @@ from zrun.core.ipc.settings import RankSettings
 from zrun.formats.checkpoint import seal
 from zrun.integrations import hf
 from zrun.integrations.accelerate import Resumable
-from zrun.worker.rank import context
+from zrun.watch.rank import context
 
 __all__ = ["attempt", "install"]
 JOB, ERROR = "toy-1", "error"

@@ -23,12 +23,12 @@ from tests.integrations.test_engine_parts import risks, stored
 from torch import nn
 
 from zrun.core.ipc.settings import RankSettings
-from zrun.training.attributes import clocks
-from zrun.training.attributes.attribute_state import AttributeState, LoadedAttributes
-from zrun.training.attributes.attributes import Attributes
-from zrun.training.audit import sources
-from zrun.worker.guard import Guard
-from zrun.worker.rank import context
+from zrun.restart import sources
+from zrun.state.attributes import clocks
+from zrun.state.attributes.attribute_state import AttributeState, LoadedAttributes
+from zrun.state.attributes.attributes import Attributes
+from zrun.watch.guard import Guard
+from zrun.watch.rank import context
 
 __all__ = ["risks"]
 SETTINGS = {}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from zrun.integrations.trackers.run_ids import RunIds, run_key
+from zrun.restart.trackers.run_ids import RunIds, run_key
 
 
 @pytest.mark.parametrize(

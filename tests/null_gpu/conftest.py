@@ -25,7 +25,7 @@ def torch_version():
 
 @functools.cache
 def _build_native_recorder(version):
-    command = [sys.executable, "-m", "zrun.worker.native.extension"]
+    command = [sys.executable, "-m", "zrun.watch.native.extension"]
     subprocess.run(command, env=os.environ | build.variables(version), check=True)
 
 

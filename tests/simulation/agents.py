@@ -10,7 +10,7 @@ from typing import Any
 
 from tests.simulation.world import STEP_S, Training, World
 
-from zrun.agent.machine.partition import DOUBT, Connectivity, PartitionDetector
+from zrun.agent.decisions.partition import DOUBT, Connectivity, PartitionDetector
 from zrun.agent.shim.lease import LeaseGuard
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.wire.order import CommonStep, End, JobOrder, LaunchPlan, Lease

@@ -12,8 +12,8 @@ from tests.simulation.world import BrokenInvariantError, World
 
 from zrun.coordinator.embedded import launch_commands
 from zrun.core.ids import JobId
-from zrun.machine.actions import Action, CloseIncident, OpenIncident, SendDesiredState
-from zrun.machine.events import (
+from zrun.decisions.actions import Action, CloseIncident, OpenIncident, SendDesiredState
+from zrun.decisions.events import (
     AttemptStarted,
     CheckpointCommitted,
     CoordinatorStarted,
@@ -28,14 +28,14 @@ from zrun.machine.events import (
     Suspected,
     TimerFired,
 )
-from zrun.machine.job.context import EventContext
-from zrun.machine.job.machine import JobMachine
-from zrun.machine.job.membership import leases, nodes
-from zrun.machine.job.membership.nodes import Silence
-from zrun.machine.job.orders import send_desired_states
-from zrun.machine.job.state import Job
-from zrun.machine.policy import CURRENT_POLICY
-from zrun.machine.transitions import LEAVING, TRAINING
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.machine import JobMachine
+from zrun.decisions.job.membership import leases, nodes
+from zrun.decisions.job.membership.nodes import Silence
+from zrun.decisions.job.orders import send_desired_states
+from zrun.decisions.job.state import Job
+from zrun.decisions.policy import CURRENT_POLICY
+from zrun.decisions.transitions import LEAVING, TRAINING
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.wire.order import JobOrder
 from zrun.wire.report import Doing

@@ -23,7 +23,7 @@ from zrun.coordinator.journal.log import Entry
 from zrun.coordinator.timers import Sweep
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag, pack_rows
-from zrun.machine.events import Command, Event, Submitted
+from zrun.decisions.events import Command, Event, Submitted
 from zrun.spec.job import JobSpec, Resources, spec_to_dict
 from zrun.wire.frames import encode
 from zrun.wire.order import JobOrder, LaunchPlan, Lease

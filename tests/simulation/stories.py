@@ -10,9 +10,9 @@ from tests.simulation.world import CALM, LEASE_S, TOTAL_STEPS, BrokenInvariantEr
 
 from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.ids import JobId
-from zrun.machine.events import Command
-from zrun.machine.job.machine import JobMachine
-from zrun.machine.job.state import Job
+from zrun.decisions.events import Command
+from zrun.decisions.job.machine import JobMachine
+from zrun.decisions.job.state import Job
 from zrun.spec.job import Backoff, Budgets, JobSpec, Placement, Restart, Watchdog
 from zrun.wire.report import Doing
 

@@ -11,10 +11,10 @@ from tests.simulation.world import CALM, LEASE_S, TOTAL_STEPS, Bugs, World
 
 from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.states import JobState
-from zrun.machine.actions import FinishJob
-from zrun.machine.events import Command, DurationOver, Suspected, Suspended
-from zrun.machine.job.machine import JobMachine
-from zrun.machine.transitions import Stage
+from zrun.decisions.actions import FinishJob
+from zrun.decisions.events import Command, DurationOver, Suspected, Suspended
+from zrun.decisions.job.machine import JobMachine
+from zrun.decisions.transitions import Stage
 from zrun.spec.job import Backoff, Budgets, JobSpec, Restart
 from zrun.wire.report import Doing
 

@@ -8,7 +8,7 @@ from tests.simulation.test_stories import caught
 from tests.simulation.world import CALM, Bugs, World
 
 from zrun.core.states import JobState
-from zrun.machine.job.membership import leases
+from zrun.decisions.job.membership import leases
 from zrun.spec.job import Restart
 
 DEFAULT = Plot(CALM, how_many=1, nodes=3, least=2, spares=1, commands=False, lease_s=Restart().lease_s, steps=300)
@@ -61,7 +61,7 @@ def test_a_coordinator_that_ignores_the_progress_of_the_ranks_is_caught(monkeypa
 
 def test_two_attempts_that_commit_are_caught(monkeypatch):
     monkeypatch.setattr(leases, "extended_leases", lambda *_: frozenset())
-    monkeypatch.setattr("zrun.machine.job.membership.nodes.is_lost", lambda _job, node: node.silent)
+    monkeypatch.setattr("zrun.decisions.job.membership.nodes.is_lost", lambda _job, node: node.silent)
     monkeypatch.setattr(World, "born", lambda world, node, attempt: world.alive.update({node: attempt}))
     far_side = Plot(CALM, ("far side",), 1, nodes=2, least=1, spares=1, commands=False)
     assert "two attempts commit" in caught(plot=far_side)

@@ -10,12 +10,12 @@ from tests.simulation.world import CALM, LEASE_S, ROUGH, BrokenInvariantError, B
 
 from zrun.core.ids import JobId
 from zrun.core.states import JobState
-from zrun.machine.actions import Action, PublishState
-from zrun.machine.events import Event, NodeHeard
-from zrun.machine.job import end, orders, start
-from zrun.machine.job.machine import JobMachine
-from zrun.machine.job.membership import leases, nodes
-from zrun.machine.job.recovery import faults
+from zrun.decisions.actions import Action, PublishState
+from zrun.decisions.events import Event, NodeHeard
+from zrun.decisions.job import end, orders, start
+from zrun.decisions.job.machine import JobMachine
+from zrun.decisions.job.membership import leases, nodes
+from zrun.decisions.job.recovery import faults
 
 STORIES = 500
 TRIES = 400
@@ -209,7 +209,7 @@ def test_nodes_that_were_in_touch_all_the_time_are_not_waited_for_when_another_o
 
 def test_an_incident_that_is_never_closed_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(start, "record_recovery", lambda _turn, _words: None)
-    monkeypatch.setattr("zrun.machine.job.context.EventContext.close_incident", lambda _turn, _words: None)
+    monkeypatch.setattr("zrun.decisions.job.context.EventContext.close_incident", lambda _turn, _words: None)
     assert "still open" in caught()
 
 

@@ -10,8 +10,8 @@ from zrun.core.ipc.settings import RankSettings
 from zrun.spec.effects import limited_entries
 from zrun.spec.fields import paths
 from zrun.spec.job import Checkpoint, Data, JobSpec, Keep, Watchdog
-from zrun.worker.rank import script_kinds
-from zrun.worker.rank.context import RankContext
+from zrun.watch.rank import script_kinds
+from zrun.watch.rank.context import RankContext
 
 
 def test_every_field_is_in_the_table() -> None:

@@ -25,11 +25,11 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LinearLR, SequentialLR
 
 from zrun.formats.checkpoint.manifest import Manifest
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.rng import seed_step
-from zrun.state.capture.train_state import TrainState
+from zrun.restart.models.byte_view import view_of
 from zrun.state.checkpointer import Checkpointer
-from zrun.state.tensors.byte_view import view_of
+from zrun.state.components.progress import Progress
+from zrun.state.components.rng import seed_step
+from zrun.state.components.train_state import TrainState
 from zrun.state.tensors.reader import CheckpointReader
 
 STEPS = 7

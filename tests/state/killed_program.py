@@ -1,7 +1,7 @@
 """`killed_program.py FOLDER full`: saves step 1, then runs into a limit in the middle of step 2.
 
 `killed_program.py FOLDER POINT:N:WHO …`: for each, two forked ranks train with a Session that saves every other step.
-At the Nth arrival at POINT (zrun.state.kill_points) rank WHO is killed, or the whole `group`.
+At the Nth arrival at POINT (zrun.restart.drill.kill_points) rank WHO is killed, or the whole `group`.
 Two new ranks then resume and finish. Each case prints one JSON line, and is compared with an uninterrupted run.
 """
 
@@ -23,9 +23,9 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from zrun.core.ipc.settings import RankSettings
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
 from zrun.worker import Session
 
 CADENCE = 2

@@ -19,7 +19,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from zrun.core.ipc.settings import RankSettings
-from zrun.state.tensors.byte_view import view_of
+from zrun.restart.models.byte_view import view_of
 from zrun.worker import Session
 
 

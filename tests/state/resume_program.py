@@ -38,10 +38,10 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LinearLR, Sequ
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from zrun.core.ipc.settings import RankSettings
-from zrun.state.capture.train_state import TrainState
-from zrun.state.tensors.byte_view import view_of
+from zrun.restart.models.byte_view import view_of
+from zrun.state.components.train_state import TrainState
+from zrun.watch.rank import context as worker_rank
 from zrun.worker import Loader, Session
-from zrun.worker.rank import context as worker_rank
 
 WORDS = 13
 

@@ -16,15 +16,15 @@ from torch import nn
 
 from zrun.core.errors import CheckpointError
 from zrun.formats.checkpoint.manifest import CONTROL, scan
-from zrun.state.capture.progress import Progress, SaveOutcome
-from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
+from zrun.state.components.progress import Progress, SaveOutcome
+from zrun.state.components.train_state import TrainState
 from zrun.state.disk import fencing
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.disk.fencing import FencingToken
 from zrun.state.disk.write_errors import DiskFullError, explain_error
-from zrun.state.tensors.shards import Shard
 from zrun.state.tensors.staging import StagingBuffers
+from zrun.watch.objects.shards import Shard
 
 
 class Gate:

@@ -16,9 +16,9 @@ from torch import nn
 from zrun.core.errors import CheckpointError
 from zrun.formats.checkpoint.manifest import CONTROL, scan, unmark_damaged
 from zrun.formats.checkpoint.verify import verify
-from zrun.state.capture.progress import Progress, SaveResult
-from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
+from zrun.state.components.progress import Progress, SaveResult
+from zrun.state.components.train_state import TrainState
 from zrun.state.disk import commit
 from zrun.state.disk.fencing import FencingToken
 from zrun.state.disk.write_errors import DiskFullError, explain_error

@@ -10,7 +10,7 @@ import pytest
 from tests.forking import starts
 from tests.state.threads import Wires
 
-from zrun.state.consensus import Consensus, disconnect
+from zrun.watch.rank.consensus import Consensus, disconnect
 
 ROOT = Path(__file__).parents[2]
 

@@ -18,12 +18,12 @@ from zrun.core.storage.local import LocalFolder
 from zrun.formats.checkpoint.export import export
 from zrun.formats.checkpoint.manifest import read, scan
 from zrun.formats.checkpoint.verify import verify
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
-from zrun.state.consensus import Consensus
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
 from zrun.state.disk.write_errors import DiskFullError
 from zrun.state.tensors import safetensors_file
+from zrun.watch.rank.consensus import Consensus
 
 
 class Job:

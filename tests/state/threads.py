@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
-from zrun.state.consensus import Consensus
+from zrun.watch.rank.consensus import Consensus
 
 
 class Wires:

@@ -121,7 +121,7 @@ PROCESS = _row(
     "A rank has [hooks and seeds](../guides/other-scripts.md#what-zrun-changes-in-the-process), a watcher thread, "
     "a handler for TERM, and a few file descriptors that its programs do not inherit. "
     "Each loader worker has one more thread and file descriptor.",
-    rules.becomes("handler SIGTERM", "SIG_DFL", "zrun.worker.rank.sigterm"),
+    rules.becomes("handler SIGTERM", "SIG_DFL", "zrun.watch.rank.sigterm"),
     rules.when("private descriptors", lambda bare, zrun: Counter(bare) <= Counter(zrun)),
     always=True,
 )

@@ -40,7 +40,7 @@ def bare(make_stage: Callable[..., Stage]) -> Stage:
 @pytest.fixture(scope="session")
 def cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A cache directory with the native library, which is compiled once per machine."""
-    command = [sys.executable, "-m", "zrun.worker.native.extension"]
+    command = [sys.executable, "-m", "zrun.watch.native.extension"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     folder = tmp_path_factory.mktemp("cache")

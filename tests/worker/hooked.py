@@ -6,7 +6,7 @@ import pytest
 
 from zrun.core.hooks import patches
 from zrun.core.hooks.table import FEATURES
-from zrun.worker.hook_installer import install_feature
+from zrun.watch.hook_installer import install_feature
 
 
 @pytest.fixture

@@ -615,7 +615,7 @@ def test_importing_the_package_brings_neither_torch_nor_anything_of_ours_beyond_
 def test_rank_side_packages_import_only_torch_and_the_standard_library() -> None:
     code = (
         "import sys, torch, torch.distributed, torch.utils.data, torch.distributed.tensor; before = set(sys.modules); "
-        "from zrun.worker import Session, Loader; import zrun.worker.bootstrap, zrun.worker.collectives.recorder; "
+        "from zrun.worker import Session, Loader; import zrun.worker.bootstrap, zrun.watch.collectives.recorder; "
         "new = {m.split('.')[0] for m in set(sys.modules) - before}; "
         "print(sorted(new - set(sys.stdlib_module_names) - {'zrun', 'torch'} - {n for n in new if n.startswith('_sysconfigdata')}))"
     )

@@ -6,8 +6,8 @@ import pytest
 
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.settings import RankSettings
-from zrun.worker.guard import Guard
-from zrun.worker.rank.context import RankContext
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
 
 
 @pytest.mark.disables_hooks
@@ -45,10 +45,10 @@ def test_an_error_from_the_scripts_signal_handler_passes_through():
 
 BREAK_THE_WATCHER = """
 import threading
-from zrun.worker.rank import stack_dumps as dumps
-from zrun.worker.rank import sigterm as term
-from zrun.worker.errors import unwinding
-from zrun.worker.rank.context import current_rank
+from zrun.watch.rank import stack_dumps as dumps
+from zrun.watch.rank import sigterm as term
+from zrun.watch.errors import unwinding
+from zrun.watch.rank.context import current_rank
 
 def broken(*_):
     raise RuntimeError("injected")

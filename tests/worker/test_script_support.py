@@ -12,10 +12,11 @@ from tests.worker.hooked import install
 
 from zrun.core import env
 from zrun.core.ipc.settings import RankSettings
-from zrun.state.capture.rng import seed_step
-from zrun.worker.process import script_logs, seeds
-from zrun.worker.process.script_imports import imports_zrun
-from zrun.worker.rank.context import RankContext
+from zrun.restart import script_logs
+from zrun.state.components.rng import seed_step
+from zrun.watch.rank.context import RankContext
+from zrun.worker.startup import seeds
+from zrun.worker.startup.script_imports import imports_zrun
 
 
 def draw():

@@ -20,7 +20,7 @@ Environ.__getitem__ = told
 os.environ.get("RANK")
 assert asked == {"RANK"}, "it is heard"
 asked.clear()
-import numpy.random, torch.distributed.fsdp, torch._dynamo, zrun.training.session.session
+import numpy.random, torch.distributed.fsdp, torch._dynamo, zrun.state.session.session
 print(sorted(asked), "torch" in sys.modules)
 """
 

@@ -13,11 +13,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final, cast
 
+from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.host.health import full_disks
 from zrun.agent.host.oom import MemoryWatch
 from zrun.agent.launch.torchrun import SHM, AttemptPaths, describe_error
 from zrun.agent.logs.collector import STREAMS, AttemptLogs, cap_per_rank, unread_attempts
-from zrun.agent.machine.rank import WorkerRecord
 from zrun.agent.monitor import flight_recorder
 from zrun.agent.monitor import stacks as monitor_stacks
 from zrun.agent.monitor.communicator_errors import CommunicatorErrors
@@ -32,8 +32,8 @@ from zrun.core.ipc.events import RankEvent, RankEventKind, RankEventReader, admi
 from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path, wake_path
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.redact import Redactor
+from zrun.decisions.stop_step import StopProposal
 from zrun.formats.logs.spools import spool_path
-from zrun.machine.stop_step import StopProposal
 from zrun.spec.job import JobSpec
 
 CHILD_KILLED: Final = re.compile(r"killed by signal: Killed|died with <Signals.SIGKILL|exit status (137|-9)")

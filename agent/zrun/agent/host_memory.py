@@ -1,4 +1,4 @@
-"""Measures a job's host memory on this node, and carries out what machine/memory_budget.py decides.
+"""Measures a job's host memory on this node, and carries out what decisions/memory_budget.py decides.
 
 Ranks get their limits through the control blocks, and free what they have mapped themselves. The node's state machine
 starts and drops the standbys. Snapshot files that no rank has mapped are emptied here, on a thread: that takes seconds.
@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Final
 
 from zrun.agent.attempt import Attempt
+from zrun.agent.decisions.events import HostMemoryChanged
+from zrun.agent.decisions.memory_budget import Limits, MemoryBudget, Reading, Use
+from zrun.agent.decisions.state import NodeState
 from zrun.agent.host.usage import ZrunMemory
 from zrun.agent.host.vitals import SHM
-from zrun.agent.machine.events import HostMemoryChanged
-from zrun.agent.machine.memory_budget import Limits, MemoryBudget, Reading, Use
-from zrun.agent.machine.state import NodeState
 from zrun.core.host.memory import Memory, private_memory, read_memory, slurm_allocation
 from zrun.core.host.procfs import descendants
 from zrun.core.ipc.heartbeat import Phase, RankMemory

@@ -21,6 +21,8 @@ import msgspec
 import structlog
 from structlog.typing import FilteringBoundLogger
 
+from zrun.agent.decisions import events as e
+from zrun.agent.decisions.partition import requires_lease
 from zrun.agent.host import vitals
 from zrun.agent.host.hardware import HardwareMonitor
 from zrun.agent.host.health import HealthCheck
@@ -28,8 +30,6 @@ from zrun.agent.host.networks import choose_address, networks
 from zrun.agent.job.runner import JobRunner
 from zrun.agent.launch.node_check import run_check
 from zrun.agent.launch.probe import probe_node
-from zrun.agent.machine import events as e
-from zrun.agent.machine.partition import requires_lease
 from zrun.agent.net.client import CoordinatorClient, Credential
 from zrun.agent.net.reachability import Reachability
 from zrun.agent.net.referral import Referral

@@ -10,8 +10,8 @@ import time
 from pathlib import Path
 from typing import Final
 
+from zrun.agent.decisions import events as e
 from zrun.agent.job.runner import JobRunner
-from zrun.agent.machine import events as e
 from zrun.core.host.storage_thread import StorageStalledError
 from zrun.core.run_dir import RunFolder
 

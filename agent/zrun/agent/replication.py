@@ -5,9 +5,9 @@ from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 
+from zrun.agent.decisions.memory_budget import Use
+from zrun.agent.decisions.state import NodeState
 from zrun.agent.job.runner import JobRunner
-from zrun.agent.machine.memory_budget import Use
-from zrun.agent.machine.state import NodeState
 from zrun.agent.net.snapshot_mirror import Mirror, find_source
 from zrun.agent.net.snapshot_server import SnapshotServer
 from zrun.core.ipc.peer_snapshots import key_for

@@ -4,9 +4,9 @@ from collections.abc import Collection, Iterable
 from typing import Any, Final
 
 from zrun.agent.attempt import Attempt
-from zrun.agent.machine.rank import WorkerRecord
-from zrun.agent.machine.snapshots import held_snapshot
-from zrun.agent.machine.state import NodeState
+from zrun.agent.decisions.rank import WorkerRecord
+from zrun.agent.decisions.snapshots import held_snapshot
+from zrun.agent.decisions.state import NodeState
 from zrun.agent.monitor.activity import grown_files
 from zrun.agent.monitor.heartbeats import moved_at
 from zrun.core.ipc.first_steps import merge_measurements

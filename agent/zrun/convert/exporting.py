@@ -15,7 +15,7 @@ from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint import manifest as manifests
 from zrun.formats.checkpoint.export import new_directory
 from zrun.formats.checkpoint.verify import check_coverage
-from zrun.state.capture.optimizer import tensors_in
+from zrun.state.components.optimizer import tensors_in
 from zrun.state.tensors.reader import CheckpointReader
 
 

@@ -17,7 +17,7 @@ from zrun.state.tensors import safetensors_file
 
 
 def write(folder: Path, state: dict[str, Any], info: dict[str, Any], config_path: str | None) -> list[str]:
-    """Write the weights and configuration, and return warnings. `info`: see zrun.state.capture.export_info."""
+    """Write the weights and configuration, and return warnings. `info`: see zrun.state.components.export_info."""
     for key, value in state.items():
         if not isinstance(value, torch.Tensor):
             raise CheckpointError(f"{key} is not a tensor, so safetensors cannot hold it", "use --format torch")

@@ -1,6 +1,6 @@
 """Converts another tool's checkpoint into one that `checkpoint.resume` accepts.
 
-Names are stored as the source has them. zrun.state.capture.imported matches them to the script at the restore.
+Names are stored as the source has them. zrun.state.components.imported matches them to the script at the restore.
 """
 
 import secrets
@@ -17,12 +17,12 @@ from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.strings.formatting import current_timestamp
 from zrun.formats.checkpoint.export import new_directory, require_new
 from zrun.formats.checkpoint.manifest import MANIFEST, Chunk, Manifest, ShardFile, TensorEntry, folder_name
-from zrun.state.capture.imported import IMPORTED
-from zrun.state.capture.optimizer import encode_settings
+from zrun.restart.models.byte_view import dtype_name
+from zrun.state.components.imported import IMPORTED
+from zrun.state.components.optimizer import encode_settings
 from zrun.state.tensors import safetensors_file
-from zrun.state.tensors.byte_view import dtype_name
-from zrun.state.tensors.shards import is_sharded
 from zrun.state.tensors.values import encode
+from zrun.watch.objects.shards import is_sharded
 
 
 @dataclass(frozen=True, slots=True)

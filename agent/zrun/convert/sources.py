@@ -12,7 +12,7 @@ from zrun.convert.lazy import defer
 from zrun.core.errors import CheckpointError, DamagedError, NotFoundError, UsageError
 from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST
 from zrun.formats.checkpoint.safetensors import HeaderEntry
-from zrun.state.tensors.byte_view import dtype_of, view_of
+from zrun.restart.models.byte_view import dtype_of, view_of
 from zrun.state.tensors.safetensors_file import read_header
 
 _WEIGHTS: Final = (

@@ -11,8 +11,8 @@ from zrun.convert.lazy import defer, equal
 from zrun.core.errors import CheckpointError
 from zrun.core.strings.formatting import format_list
 from zrun.formats.checkpoint.manifest import without_rank
-from zrun.state.capture.export_info import expand_shared, info_key
-from zrun.state.capture.optimizer import PARTITION_BOUND
+from zrun.state.components.export_info import expand_shared, info_key
+from zrun.state.components.optimizer import PARTITION_BOUND
 from zrun.state.tensors.reader import RANKS, CheckpointReader, FrozenMissingError, describe_sources
 from zrun.state.tensors.values import decode
 

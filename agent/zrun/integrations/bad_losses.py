@@ -12,13 +12,13 @@ import torch.distributed as dist
 from zrun.core.batches.batch_id import any_batch_at
 from zrun.core.errors import BadLossError
 from zrun.core.hooks.layers import Layer
-from zrun.training.sources.framework import framework_steps_of
-from zrun.training.training import training_of
-from zrun.worker.errors import report
-from zrun.worker.rank.context import RankContext
+from zrun.watch.errors import report
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.framework import framework_steps_of
+from zrun.watch.steps.training import training_of
 
 if TYPE_CHECKING:
-    from zrun.training.losses import LossMonitor
+    from zrun.restart.losses import LossMonitor
 
 _ADVICE = "return it from training_step, or call the base class's"
 
@@ -54,7 +54,7 @@ class BadLosses:
         self.has_failed = False
         if not self.active:
             return
-        from zrun.training.losses import LossMonitor  # a job that is only watched has no zrun.restart
+        from zrun.restart.losses import LossMonitor  # a job that is only watched has no zrun.restart
 
         together = world_size == rank.world_size and dist.is_available() and dist.is_initialized()
         if together not in self._monitors:

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
-from zrun.integrations.observers import Observers
-from zrun.integrations.pytorch import eval_mode
-from zrun.worker.rank.context import RankContext
+from zrun.watch.observers import Observers
+from zrun.watch.pytorch import eval_mode
+from zrun.watch.rank.context import RankContext
 
 _STAND_IN: Final = "_zrun_optimizer"
 

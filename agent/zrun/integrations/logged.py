@@ -15,10 +15,10 @@ from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.formats.metrics.losses import LOSS
 from zrun.integrations.bad_losses import bad_losses_of
-from zrun.integrations.observers import Observers
-from zrun.training.session.reports import Reports, is_readable
-from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.metrics import recorder_of
+from zrun.watch.observers import Observers
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.metrics import recorder_of
+from zrun.watch.rank.reports import Reports, is_readable
 
 
 class LoggedValues:

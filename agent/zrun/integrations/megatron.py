@@ -11,10 +11,10 @@ from zrun.core.hooks.patches import Patches, is_on
 from zrun.core.host.atomic_files import write_bytes
 from zrun.core.ipc.heartbeat import Phase
 from zrun.integrations.logged import LoggedValues
-from zrun.training.saves.save_adapter import StagedSaves
-from zrun.training.saves.save_requests import SaveRequests
-from zrun.training.script_saves.extra_saves import extra_saves_of, is_remote
-from zrun.worker.rank.context import RankContext, current_rank
+from zrun.restart.saves.save_adapter import StagedSaves
+from zrun.restart.saves.save_requests import SaveRequests
+from zrun.restart.script_saves.extra_saves import extra_saves_of, is_remote
+from zrun.watch.rank.context import RankContext, current_rank
 
 _TRACKER: Final = "latest_checkpointed_iteration.txt"
 _redirected: dict[str, str] = {}

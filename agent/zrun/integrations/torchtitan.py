@@ -9,10 +9,10 @@ from typing import Any
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
 from zrun.integrations.logged import LoggedValues
-from zrun.training.saves.save_adapter import StagedSaves
-from zrun.training.saves.save_requests import SaveRequests
-from zrun.training.script_saves.extra_saves import extra_saves_of, is_remote
-from zrun.worker.rank.context import RankContext
+from zrun.restart.saves.save_adapter import StagedSaves
+from zrun.restart.saves.save_requests import SaveRequests
+from zrun.restart.script_saves.extra_saves import extra_saves_of, is_remote
+from zrun.watch.rank.context import RankContext
 
 
 class _Saves(StagedSaves):

@@ -19,12 +19,11 @@ from zrun.core.storage.path import StoragePath, parse_location
 from zrun.formats.checkpoint.frozen_store import store_in
 from zrun.formats.checkpoint.manifest import CONTROL, folder_name, scan
 from zrun.state import first_node
-from zrun.state.capture.export_info import describe_models
-from zrun.state.capture.progress import Progress, RestoreResult, SaveOutcome, SaveResult
-from zrun.state.capture.replicas import Divergence, Replicas
-from zrun.state.capture.train_state import TrainState
-from zrun.state.capture.verified_state import Capture, HostCopy, capture
-from zrun.state.consensus import Consensus
+from zrun.state.components.export_info import describe_models
+from zrun.state.components.progress import Progress, RestoreResult, SaveOutcome, SaveResult
+from zrun.state.components.replicas import Divergence, Replicas
+from zrun.state.components.train_state import TrainState
+from zrun.state.components.verified_state import Capture, HostCopy, capture
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.disk.fencing import FencingToken
@@ -37,6 +36,7 @@ from zrun.state.snapshot.restore import Gathered, SnapshotRestorer
 from zrun.state.tensors import allowance
 from zrun.state.tensors.planner import Comparison
 from zrun.state.tensors.staging import cores_per_rank, staging_limit
+from zrun.watch.rank.consensus import Consensus
 
 
 class Checkpointer:
@@ -298,7 +298,7 @@ class Checkpointer:
         return self._saver.doing
 
     def capture(self, train_state: TrainState, progress: Progress) -> Capture:
-        """The verified state of the step just done; see zrun.state.capture.verified_state."""
+        """The verified state of the step just done; see zrun.state.components.verified_state."""
         state = capture(train_state, progress, self._replicas, self._aborted)
         if state.replicas is not self._sized:
             self._sized = state.replicas

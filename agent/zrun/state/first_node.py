@@ -17,9 +17,9 @@ from zrun.core.storage.factory import get_storage, mounts
 from zrun.core.storage.local import LocalDisk
 from zrun.core.storage.path import StoragePath, within
 from zrun.core.storage.protocol import NewFile, OpenFile, OpenFolder
-from zrun.state.consensus import Consensus
 from zrun.state.snapshot.files import this_node
 from zrun.state.snapshot.open_files import SnapshotFiles, read_range
+from zrun.watch.rank.consensus import Consensus
 
 REPLICATED: Final = ("ddp", "own", "deepspeed-zero0")
 """The strategies under which the first node may hold nearly all of the state."""

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from zrun.core.errors import CheckpointError
-from zrun.state.consensus import Consensus
+from zrun.watch.rank.consensus import Consensus
 
 _FAILED: Final = "#failed"
 

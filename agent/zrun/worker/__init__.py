@@ -7,12 +7,12 @@ TYPE_CHECKING = False  # `python -m zrun.worker` gets here while the user's file
 if TYPE_CHECKING:
     from typing import Any
 
-    from zrun.data.loader import Loader
-    from zrun.state.engines.adapter import EngineAdapter, Partition, Segment
-    from zrun.state.engines.registry import register_adapter
-    from zrun.training.saves.save_adapter import SaveAdapter
-    from zrun.training.saves.save_requests import SaveRequests
-    from zrun.training.session.session import Session
+    from zrun.restart.saves.save_adapter import SaveAdapter
+    from zrun.restart.saves.save_requests import SaveRequests
+    from zrun.state.data.loader import Loader
+    from zrun.state.session.session import Session
+    from zrun.watch.objects.engines.adapter import EngineAdapter, Partition, Segment
+    from zrun.watch.objects.engines.registry import register_adapter
 
 __all__ = ["EngineAdapter", "Loader", "Partition", "Segment", "Session", "register_adapter"]
 __all__ += ["SaveAdapter", "SaveRequests"]
@@ -22,26 +22,26 @@ def __getattr__(name: str) -> "Any":
     if name in __all__:
         import torch  # noqa: F401 - its instrumentation must not find one of the modules below half imported
 
-        from zrun.worker.process.seeds import api_used
+        from zrun.worker.startup.seeds import api_used
 
         api_used()
     if name == "Session":
-        from zrun.worker.process.launcher_variables import protect_snapshots
+        from zrun.worker.startup.launcher_variables import protect_snapshots
 
         protect_snapshots()
-        from zrun.training.session.session import Session
+        from zrun.state.session.session import Session
 
         return Session
     if name == "Loader":
-        from zrun.data.loader import Loader
+        from zrun.state.data.loader import Loader
 
         return Loader
     if name in ("SaveAdapter", "SaveRequests"):
-        from zrun.training.saves import save_requests
+        from zrun.restart.saves import save_requests
 
         return getattr(save_requests, name)
     if name in __all__:
-        from zrun.state.engines import adapter, registry
+        from zrun.watch.objects.engines import adapter, registry
 
         return getattr(registry if name == "register_adapter" else adapter, name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -2,7 +2,7 @@
 
 import sys
 
-from zrun.worker.process.own_modules import without_script_dir
+from zrun.watch.process.own_modules import without_script_dir
 
 if __name__ == "__main__":
     with without_script_dir():

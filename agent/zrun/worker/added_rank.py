@@ -6,7 +6,7 @@ PIPE. Once the shim watches it, it runs the normal bootstrap. worker/command/own
 
 import sys
 
-from zrun.worker.process.own_modules import without_script_dir
+from zrun.watch.process.own_modules import without_script_dir
 
 with without_script_dir():
     import os
@@ -28,9 +28,9 @@ def main(pipe: int, arguments: list[str]) -> None:
     os.setsid()
     with without_script_dir():
         from zrun.core.ipc.heartbeat import Flag
+        from zrun.watch.errors.report import exit_code_of
+        from zrun.watch.rank.context import current_rank
         from zrun.worker import bootstrap
-        from zrun.worker.errors.report import exit_code_of
-        from zrun.worker.rank.context import current_rank
     admission = admission_path(Path(env.get(env.SPOOL_DIR)))
     while not admission.exists():  # if the attempt is ending, the shim kills this process
         time.sleep(_POLL_S)

@@ -28,34 +28,27 @@ from zrun.core.storage.path import parse_location
 from zrun.core.strings.secret_references import reveal_variables, reveal_words
 from zrun.formats.checkpoint.manifest import newest_step
 from zrun.formats.logs.spools import inlet_path, spool_path
-from zrun.training.audit import sources
-from zrun.training.script_saves import hooks as saved_work
-from zrun.training.script_saves import restart_args
-from zrun.worker import hook_installer
-from zrun.worker.collectives.flight_recorder import FlightDump
+from zrun.restart import sources
+from zrun.restart.script_saves import hooks as saved_work
+from zrun.restart.script_saves import restart_args
+from zrun.watch import hook_installer
+from zrun.watch.collectives.flight_recorder import FlightDump
+from zrun.watch.errors import hook_frames
+from zrun.watch.errors import report as errors_report
+from zrun.watch.errors.watcher import Watcher
+from zrun.watch.guard import Guard
+from zrun.watch.process import own_modules
+from zrun.watch.process.import_hooks import when_imported
+from zrun.watch.process.script_children import ScriptChildren, Termination
+from zrun.watch.rank import stack_dumps
+from zrun.watch.rank.context import RankContext, arm
+from zrun.watch.rank.marked_stream import MarkedStream
+from zrun.watch.rank.metrics import recorder_of
+from zrun.watch.rank.script_kinds import script_kinds_of
+from zrun.watch.rank.sigterm import SigtermHandler
 from zrun.worker.command.host import Host
-from zrun.worker.errors import hook_frames
-from zrun.worker.errors import report as errors_report
-from zrun.worker.errors.watcher import Watcher
-from zrun.worker.guard import Guard
-from zrun.worker.process import (
-    descriptors,
-    import_record,
-    launcher_variables,
-    output,
-    own_modules,
-    script_globals,
-    seeds,
-)
-from zrun.worker.process.import_hooks import when_imported
-from zrun.worker.process.script_children import ScriptChildren, Termination
-from zrun.worker.rank import stack_dumps
-from zrun.worker.rank.context import RankContext, arm
-from zrun.worker.rank.marked_stream import MarkedStream
-from zrun.worker.rank.metrics import recorder_of
-from zrun.worker.rank.script_kinds import script_kinds_of
-from zrun.worker.rank.sigterm import SigtermHandler
 from zrun.worker.script import load_module, load_script, without_our_frames
+from zrun.worker.startup import descriptors, import_record, launcher_variables, output, script_globals, seeds
 
 _QUICK_FLUSH_S: Final = 0.1
 _SLOW_FLUSH_S: Final = 1.0
@@ -182,9 +175,9 @@ def _observe_torch(rank: RankContext) -> None:
 
 
 def _instrument_torch(rank: RankContext) -> None:
-    from zrun.training.first_steps import FirstSteps
-    from zrun.worker.collectives import recorder
-    from zrun.worker.native import crc32
+    from zrun.watch.collectives import recorder
+    from zrun.watch.native import crc32
+    from zrun.watch.steps.first_steps import FirstSteps
 
     if not recorder.is_installed():
         rank.lower_flag(Flag.RECORDER)
@@ -194,7 +187,7 @@ def _instrument_torch(rank: RankContext) -> None:
         rank.first_steps = FirstSteps(rank)
     if asked := env.get(env.DRILL):
         with Guard("fault injection", rank.warn):
-            from zrun.training.drill import fault_injection
+            from zrun.restart.drill import fault_injection
 
             fault_injection.arm(rank, asked)  # after the step counter, whose numbers it uses
 
@@ -284,7 +277,7 @@ def _capture_loops(rank: RankContext, arguments: list[str]) -> contextlib.Abstra
     """Return what surrounds the script for `checkpoint.capture_loop`. Without that, nothing is imported for it."""
     if not rank.settings.capture_loop or rank.heartbeat is None:
         return contextlib.nullcontext()
-    from zrun.training.loops.start import Loops
+    from zrun.capture.start import Loops
 
     loops = Loops(rank)
     loops.prepare(arguments)

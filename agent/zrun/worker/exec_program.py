@@ -10,8 +10,8 @@ from pathlib import Path
 from zrun.core import env
 from zrun.core.interpreters import training_folders
 from zrun.core.ipc.heartbeat import Flag
-from zrun.worker.rank.context import current_rank
-from zrun.worker.rank.script_kinds import script_kinds_of
+from zrun.watch.rank.context import current_rank
+from zrun.watch.rank.script_kinds import script_kinds_of
 
 
 def main(command: list[str]) -> None:

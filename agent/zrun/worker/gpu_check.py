@@ -101,8 +101,8 @@ def _train_in_session(training: Training, faults: list[str]) -> dict[str, Any]:
 def _pin_and_fork(device: torch.device) -> dict[str, Any]:
     """Copy a tensor as a save does, and see how much more private memory a forked child then starts with."""
     from zrun.core.host.memory import free_memory
-    from zrun.state.tensors.shards import Replication, make_shard
     from zrun.state.tensors.staging import StagingBuffers
+    from zrun.watch.objects.shards import Replication, make_shard
 
     size = min(_PIN_BYTES, free_memory() // 4, torch.cuda.mem_get_info(device)[0] // 2)
     shard = make_shard("check", torch.empty(size, dtype=torch.uint8, device=device), Replication.OWN)

@@ -14,9 +14,9 @@ import torch.distributed as dist
 from torch import nn
 
 from zrun.core import env
+from zrun.watch.rank.context import current_rank
+from zrun.watch.rank.groups import ensure_group
 from zrun.worker.collective_timing import SIZES, time_collective
-from zrun.worker.rank.context import current_rank
-from zrun.worker.rank.groups import ensure_group
 
 OPS: Final = ("all_gather", "reduce_scatter", "all_reduce")
 

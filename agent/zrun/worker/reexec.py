@@ -17,8 +17,8 @@ from zrun.core import env
 from zrun.core.hooks.patches import Patches
 from zrun.core.interpreters import RANK_PATH
 from zrun.core.ipc.heartbeat import Flag
-from zrun.worker.guard import Guard
-from zrun.worker.rank.context import RankContext
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
 
 _SPECIAL_OPTION: Final = re.compile(r"-[^cmEIWX]*(?P<option>[cmEIWX])(?P<value>.*)", re.DOTALL)
 """Interpreter options that take a value, start the program, or may make zrun unimportable."""

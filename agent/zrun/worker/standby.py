@@ -11,7 +11,7 @@ at import. The CUDA context and compilation are not prepared.
 
 import sys
 
-from zrun.worker.process.own_modules import without_script_dir
+from zrun.watch.process.own_modules import without_script_dir
 
 with without_script_dir():
     import contextlib
@@ -28,9 +28,9 @@ with without_script_dir():
     from zrun.core.ipc import descriptors as inherited
     from zrun.core.run_dir import ANY_NODE_RANK, LEFT_OUT_MODULES, WANTED
     from zrun.worker import bootstrap
-    from zrun.worker.process import import_record, store_host
-    from zrun.worker.process.pace import Pacer
-    from zrun.worker.process.preload import NotPreloadableError, Preload
+    from zrun.worker.startup import import_record, store_host
+    from zrun.worker.startup.pace import Pacer
+    from zrun.worker.startup.preload import NotPreloadableError, Preload
 
 _ONE_LINE: Final = 4096
 

@@ -9,7 +9,7 @@ from typing import Any, Final, Literal, Self
 from zrun.client.lookup import Target, find, is_supervised
 from zrun.core.errors import CheckpointError, Exit, UnreachableError, UsageError, ZrunError
 from zrun.core.states import FINAL, JobState, exit_code_of
-from zrun.machine.views.decoding import StatusView, decode_status
+from zrun.decisions.views.decoding import StatusView, decode_status
 
 POLL_S: Final = 0.25
 _GONE_AFTER_S: Final = 3.0

@@ -9,10 +9,10 @@ from zrun.core import stdio
 from zrun.core.errors import NotFoundError, UnreachableError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.decisions.views.schema import IncidentSummary
 from zrun.formats.logs import files, merge
 from zrun.formats.logs.files import Line
 from zrun.formats.logs.merge import Filter, Follower
-from zrun.machine.views.schema import IncidentSummary
 
 MAX_REMOTE_LINES: Final = 10_000
 """Maximum number of lines that a coordinator returns per request."""

@@ -19,7 +19,7 @@ from zrun.core.lenient_json import read_json as read_json  # noqa: PLC0414 - the
 from zrun.core.resume_advice import OBSERVED, repeat_command
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
-from zrun.machine.views.decoding import StatusView, decode_status
+from zrun.decisions.views.decoding import StatusView, decode_status
 
 if TYPE_CHECKING:
     from zrun.client.http import Client

@@ -8,8 +8,8 @@ from zrun.core.errors import UsageError
 from zrun.core.host.trust import why_foreign
 from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
-from zrun.machine.views.decoding import StatusView, decode, decode_status
-from zrun.machine.views.schema import IfAbsent, JobProgress
+from zrun.decisions.views.decoding import StatusView, decode, decode_status
+from zrun.decisions.views.schema import IfAbsent, JobProgress
 
 
 class StoredCheckpoint(TypedDict):

@@ -20,8 +20,8 @@ from zrun.core.host.private_files import make_unversioned_folder
 from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.secret_references import hide_variables
-from zrun.machine.events import Command, Submitted
-from zrun.machine.policy import CURRENT_POLICY
+from zrun.decisions.events import Command, Submitted
+from zrun.decisions.policy import CURRENT_POLICY
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.spec.secret_values import hide_secrets, select_secrets
 

@@ -18,8 +18,8 @@ from zrun.core.errors import UsageError
 from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState, exit_code_of
-from zrun.machine.events import Command, Submitted
-from zrun.machine.job.state import Job
+from zrun.decisions.events import Command, Submitted
+from zrun.decisions.job.state import Job
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.order import Leave
 

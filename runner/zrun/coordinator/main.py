@@ -45,9 +45,9 @@ from zrun.core.host.atomic_files import write_json
 from zrun.core.host.private_files import make_folder
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, OVER_UNWRITTEN
+from zrun.decisions.job.commands import GUARD_S
+from zrun.decisions.transitions import ACTIVE_STAGES, LEAVING
 from zrun.formats.logs.process_log import BackgroundLogger, Renderer
-from zrun.machine.job.commands import GUARD_S
-from zrun.machine.transitions import ACTIVE_STAGES, LEAVING
 
 if TYPE_CHECKING:
     from fastapi import APIRouter

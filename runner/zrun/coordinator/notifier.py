@@ -16,7 +16,7 @@ from zrun.coordinator.webhook import DeliveryResult, build_body, deliver
 from zrun.core.host.private_files import read_plain
 from zrun.core.lenient_json import parse_objects
 from zrun.core.strings.formatting import current_timestamp
-from zrun.machine.views.notifications import Notification, list_notifications
+from zrun.decisions.views.notifications import Notification, list_notifications
 
 POLL_S: Final = 1.0
 """Polling interval, and the minimum interval between messages to one URL."""

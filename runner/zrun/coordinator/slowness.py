@@ -9,8 +9,8 @@ from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.core.ipc.rows import RankRow
 from zrun.core.ipc.time_account import Account, unpack_accounts
-from zrun.machine.events import StragglersChanged
-from zrun.machine.transitions import LEAVING, TRAINING
+from zrun.decisions.events import StragglersChanged
+from zrun.decisions.transitions import LEAVING, TRAINING
 from zrun.wire.findings import Finding
 from zrun.wire.report import JobReport
 

@@ -18,10 +18,10 @@ from zrun.coordinator.nodes.reports import ALIVE_S, Assignment, derive_events
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.coordinator.slowness import check_slowness
 from zrun.coordinator.watchdog import check_job
-from zrun.machine.events import Command, DurationOver, NodeGone, NodeHeard, NodeSilent, TimerFired
-from zrun.machine.job.membership.leases import ABSENT
-from zrun.machine.job.membership.nodes import Silence, classify_silence
-from zrun.machine.job.membership.placement import WORKLOAD
+from zrun.decisions.events import Command, DurationOver, NodeGone, NodeHeard, NodeSilent, TimerFired
+from zrun.decisions.job.membership.leases import ABSENT
+from zrun.decisions.job.membership.nodes import Silence, classify_silence
+from zrun.decisions.job.membership.placement import WORKLOAD
 from zrun.wire.metrics import ALL_CHARTED_NODES
 
 ALLOCATE_S: Final = 1.0

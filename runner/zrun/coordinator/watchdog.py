@@ -16,13 +16,13 @@ from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.slowness import check_stragglers
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RowFlag
-from zrun.machine.events import Suspected, Suspended
-from zrun.machine.hang.collective_timeout import collective_limit
-from zrun.machine.hang.patience import patience_s
-from zrun.machine.hang.timeout_conflicts import check_collective_timeout
-from zrun.machine.job.state import LARGE_NODES, AttemptRecord
-from zrun.machine.transitions import LEAVING, TRAINING
-from zrun.machine.views.ranks import TABLE
+from zrun.decisions.events import Suspected, Suspended
+from zrun.decisions.hang.collective_timeout import collective_limit
+from zrun.decisions.hang.patience import patience_s
+from zrun.decisions.hang.timeout_conflicts import check_collective_timeout
+from zrun.decisions.job.state import LARGE_NODES, AttemptRecord
+from zrun.decisions.transitions import LEAVING, TRAINING
+from zrun.decisions.views.ranks import TABLE
 from zrun.wire.report import JobReport
 
 _ODD: Final = int(RowFlag.FAILED | RowFlag.ERROR_REPORT | RowFlag.FINISHED | RowFlag.GIL_HELD)

@@ -1,4 +1,4 @@
-"""Job states, fault classes and the exit code for each state. The transitions are in zrun.machine."""
+"""Job states, fault classes and the exit code for each state. The transitions are in zrun.decisions."""
 
 from typing import Final
 

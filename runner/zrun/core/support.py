@@ -12,7 +12,7 @@ MIN_PYTHON: Final = "3.11"
 MIN_RANK_PYTHON: Final = "3.10"
 MIN_TORCH: Final = "2.6"
 BYTECODE_PYTHONS: Final = ("3.11", "3.12", "3.13", "3.14")
-"""The versions of CPython on which tests/worker/errors/test_unwinding.py passes. Run it before adding one."""
+"""The versions of CPython on which tests/watch/errors/test_unwinding.py passes. Run it before adding one."""
 BYTECODE_RANGE: Final = f"{BYTECODE_PYTHONS[0]} to {BYTECODE_PYTHONS[-1]}"
 
 

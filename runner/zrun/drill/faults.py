@@ -1,6 +1,6 @@
 """Defines the fault kinds, parses `kind:rank=R,step=N`, and chooses default ranks and steps.
 
-Faults are injected by `zrun.training.drill.fault_injection` and `zrun.drill.external_faults`.
+Faults are injected by `zrun.restart.drill.fault_injection` and `zrun.drill.external_faults`.
 """
 
 import difflib

@@ -1,4 +1,4 @@
-"""Incrementally reads the traces that `zrun.training.drill.trace` writes during a drill.
+"""Incrementally reads the traces that `zrun.restart.drill.trace` writes during a drill.
 
 Each rank has one file per attempt. One key gives the kind of a line:
 

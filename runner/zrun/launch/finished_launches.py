@@ -19,12 +19,12 @@ from zrun.core.host.procfs import read_or_empty
 from zrun.core.host.trust import why_foreign
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import parse_location
+from zrun.decisions.views.decoding import last_attempt
 from zrun.formats.script_saves import history
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import launch_record
 from zrun.launch.identity.values import Identity
 from zrun.launch.launch_record import LaunchRecord
-from zrun.machine.views.decoding import last_attempt
 
 _PASSES: Final = "passed-over"
 _MOST_OUTPUT_FILES: Final = 10_000

@@ -18,8 +18,8 @@ from zrun.core.interpreters import RANK_PATH, default_python
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import StoragePath as CheckpointPlace
 from zrun.core.storage.path import parse_location
+from zrun.decisions.views.decoding import decode
 from zrun.launch import runs
-from zrun.machine.views.decoding import decode
 from zrun.plan import benchmarks, table
 from zrun.plan.inputs import resolve_inputs
 from zrun.plan.model_size import ModelContext, ModelSize

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from zrun.core.errors import Exit
-from zrun.machine.views.schema import JobStatus
+from zrun.decisions.views.schema import JobStatus
 
 Request = tuple[str, dict[str, Any]]
 """The command and its body."""

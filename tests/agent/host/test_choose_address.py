@@ -3,8 +3,8 @@
 import pytest
 
 from zrun.agent.host.networks import GLOO, NCCL, choose_address
-from zrun.machine.job.membership.addresses import move_first_node
-from zrun.machine.job.state import Member
+from zrun.decisions.job.membership.addresses import move_first_node
+from zrun.decisions.job.state import Member
 
 KNOWN = {"lo": "127.0.0.1/8", "eth0": "10.0.0.1/24", "eth1": "10.1.0.1/24", "ib0": "10.2.0.1/24"}
 

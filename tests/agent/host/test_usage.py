@@ -7,8 +7,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from zrun.agent.decisions.growth import Holder
 from zrun.agent.host.usage import LiveRank, UsageMeter, ZrunMemory
-from zrun.agent.machine.growth import Holder
 from zrun.core.diagnosis.growth import Resource, Role
 from zrun.core.host.procfs import children
 

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from msgspec import structs
 
+from zrun.agent.decisions import events as e
 from zrun.agent.host.networks import GLOO, NCCL
 from zrun.agent.launch.ranks import LaunchConfig, RankLauncher
 from zrun.agent.launch.torchrun import AttemptPaths
-from zrun.agent.machine import events as e
 from zrun.agent.shim.client import KeepaliveThread, ShimClient
 from zrun.core.run_dir import ANY_NODE_RANK, WANTED, RunFolder
 from zrun.spec.job import JobSpec

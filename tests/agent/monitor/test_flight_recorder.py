@@ -19,8 +19,8 @@ import sys, time
 from pathlib import Path
 import torch
 import torch.distributed as dist
-from zrun.worker.collectives.flight_recorder import FlightDump
-from zrun.worker.rank.context import arm
+from zrun.watch.collectives.flight_recorder import FlightDump
+from zrun.watch.rank.context import arm
 rank, folder = arm()
 dist.init_process_group("gloo", init_method="file://" + sys.argv[1], rank=0, world_size=1)
 for _ in range(3):

@@ -8,8 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from zrun.agent import reporting
-from zrun.agent.machine.rank import WorkerRecord
-from zrun.agent.machine.state import NodeState
+from zrun.agent.decisions.rank import WorkerRecord
+from zrun.agent.decisions.state import NodeState
 from zrun.agent.monitor.heartbeats import BUSY_IO, HeartbeatMonitor
 from zrun.agent.monitor.log_steps import LogSteps
 from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path

@@ -27,7 +27,7 @@ def _worker_loop(tasks):
 
 if __name__ == "__main__":
     from zrun.core.hooks import patches
-    from zrun.worker.rank import loader_dumps, stack_dumps
+    from zrun.watch.rank import loader_dumps, stack_dumps
 
     stack_dumps.StackDumper(pathlib.Path("rank.stacks"))
     loader_dumps.install(patches.acquire("loader-stacks"), None)

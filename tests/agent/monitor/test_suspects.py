@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 import pytest
-from tests.agent.machine.test_node import heartbeat
+from tests.agent.decisions.test_node import heartbeat
 
 from zrun.agent.monitor.stack_activity import FRESH_S, RESAMPLE_S, StackActivity, saving_ranks, works
 from zrun.agent.monitor.wait_share import WaitShares

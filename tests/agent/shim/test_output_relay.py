@@ -17,8 +17,8 @@ from zrun.core.ipc import console
 from zrun.core.ipc.settings import RankSettings
 from zrun.formats.logs.marks import encode_mark
 from zrun.formats.logs.spools import inlet_path, spool_path
-from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.marked_stream import MarkedStream
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.marked_stream import MarkedStream
 
 
 @pytest.fixture

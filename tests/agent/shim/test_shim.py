@@ -260,8 +260,8 @@ from multiprocessing import resource_tracker, shared_memory
 from pathlib import Path
 from zrun.core import env
 from zrun.core.hooks.patches import acquire
-from zrun.worker.process import shm_tracking
-from zrun.worker.rank.context import current_rank
+from zrun.watch.process import shm_tracking
+from zrun.watch.rank.context import current_rank
 resource_tracker.register = lambda *_: None
 name = sys.argv[1] if len(sys.argv) > 1 else os.environ["NAME"]
 env.put(env.SHM_DIR, os.environ["FOLDER"])

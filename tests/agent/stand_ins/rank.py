@@ -18,9 +18,9 @@ from zrun.core.ipc.events import RankEventKind, RankEventWriter
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind, heartbeat_path, wake_path
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.formats.logs.marks import encode_mark
-from zrun.worker.process import shm_tracking
-from zrun.worker.process.output import reopen
-from zrun.worker.rank.context import current_rank
+from zrun.watch.process import shm_tracking
+from zrun.watch.rank.context import current_rank
+from zrun.worker.startup.output import reopen
 
 
 class Rank:

@@ -1,10 +1,10 @@
 """`zrun status` says what zrun holds, and what it has given up."""
 
-from tests.machine.playbook import running
+from tests.decisions.playbook import running
 
 from zrun.cli.commands.inspecting.status import describe_status
-from zrun.machine.views.decoding import decode_status
-from zrun.machine.views.status import LiveNode, job_view
+from zrun.decisions.views.decoding import decode_status
+from zrun.decisions.views.status import LiveNode, job_view
 from zrun.wire.report import HeldMemory
 
 GIB = 1 << 30

@@ -10,8 +10,8 @@ from rich.console import Console
 from zrun.cli.main import main
 from zrun.cli.output.top import CELLS, render_screen
 from zrun.coordinator.api.responses import DashboardState
-from zrun.machine.views.decoding import decode
-from zrun.machine.views.ranks import Cell
+from zrun.decisions.views.decoding import decode
+from zrun.decisions.views.ranks import Cell
 
 
 def told(cells: list[int], **now: Any) -> dict[str, Any]:

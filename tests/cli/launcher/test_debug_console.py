@@ -5,7 +5,7 @@ import io
 from zrun.cli.launcher.debug_console import DebugConsole
 from zrun.core.ipc.debugger import DebugChannel
 from zrun.core.run_dir import RunFolder
-from zrun.machine.views.decoding import decode_status
+from zrun.decisions.views.decoding import decode_status
 
 
 def test_ranks_get_the_terminal_in_turn_and_then_the_end_of_input(tmp_path):

@@ -15,7 +15,7 @@ import pytest
 from zrun.client import lookup
 from zrun.core.errors import Exit
 from zrun.core.run_dir import RunFolder
-from zrun.machine.views.decoding import decode_status
+from zrun.decisions.views.decoding import decode_status
 
 MakeRun = Callable[..., RunFolder]
 VIEWER = """

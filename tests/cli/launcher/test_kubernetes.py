@@ -4,7 +4,7 @@ import pytest
 
 from zrun.cli.launcher import kubernetes
 from zrun.core.errors import NotFoundError, UsageError
-from zrun.machine.job.membership.placement import WAIT_EXPIRED, WORKLOAD
+from zrun.decisions.job.membership.placement import WAIT_EXPIRED, WORKLOAD
 from zrun.render.job import FINAL_CODES
 from zrun.spec.job import JobSpec, Placement
 

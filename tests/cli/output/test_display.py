@@ -3,7 +3,7 @@
 import io
 
 from zrun.cli.output.display import Display
-from zrun.machine.views.decoding import decode_status
+from zrun.decisions.views.decoding import decode_status
 
 
 class Terminal(io.StringIO):

@@ -14,9 +14,9 @@ from zrun.cli.main import main
 from zrun.cli.output import console, verdict
 from zrun.cli.output.progress import Progress, format_progress
 from zrun.core.run_dir import RunFolder
+from zrun.decisions.views.decoding import decode, decode_status
+from zrun.decisions.views.schema import AttemptSummary, IncidentSummary
 from zrun.formats.checkpoint.manifest import Manifest, ShardFile
-from zrun.machine.views.decoding import decode, decode_status
-from zrun.machine.views.schema import AttemptSummary, IncidentSummary
 
 RUNNING: dict[str, Any] = {
     "state": "RUNNING",

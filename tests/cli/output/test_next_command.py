@@ -12,8 +12,8 @@ from zrun.cli.launcher.follow import Viewer
 from zrun.cli.main import main
 from zrun.client.lookup import Target
 from zrun.core.resume_advice import repeat_command
+from zrun.decisions.views.decoding import decode_status
 from zrun.launch.choice import RunChoice
-from zrun.machine.views.decoding import decode_status
 from zrun.spec.job import JobSpec, Torchrun, spec_to_dict
 
 JOB = "train-0000aa"

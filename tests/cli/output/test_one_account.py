@@ -11,8 +11,8 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 from rich.console import Console
-from tests.machine.job.test_hardware import BATCH, ECC, all_report, error, fail, with_spares
-from tests.machine.playbook import (
+from tests.decisions.job.test_hardware import BATCH, ECC, all_report, error, fail, with_spares
+from tests.decisions.playbook import (
     After,
     Playbook,
     asks,
@@ -31,7 +31,7 @@ from tests.machine.playbook import (
     suspects,
     verified,
 )
-from tests.machine.views.test_status import row
+from tests.decisions.views.test_status import row
 
 from zrun.cli.commands.inspecting.incidents import summary
 from zrun.cli.commands.inspecting.status import describe_status
@@ -49,13 +49,13 @@ from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.rows import RowFlag, pack_rows
 from zrun.core.resume_advice import OBSERVED
 from zrun.core.states import FaultClass
-from zrun.machine.events import AttemptStarted
-from zrun.machine.job.machine import JobMachine
-from zrun.machine.views.dashboard import LiveReports, history_view, live_view
-from zrun.machine.views.decoding import decode, decode_status
-from zrun.machine.views.notifications import list_notifications
-from zrun.machine.views.ranks import NodeRows
-from zrun.machine.views.status import LiveNode, job_view, verdict_view
+from zrun.decisions.events import AttemptStarted
+from zrun.decisions.job.machine import JobMachine
+from zrun.decisions.views.dashboard import LiveReports, history_view, live_view
+from zrun.decisions.views.decoding import decode, decode_status
+from zrun.decisions.views.notifications import list_notifications
+from zrun.decisions.views.ranks import NodeRows
+from zrun.decisions.views.status import LiveNode, job_view, verdict_view
 from zrun.spec.job import Restart, Torchrun
 
 OOM = "CUDA out of memory. Tried to allocate 2.00 GiB. " + "Of the allocated memory much is reserved. " * 12

@@ -1,14 +1,14 @@
 """A finding has one wording in the console, the status and the verdict."""
 
-from tests.machine.playbook import heard, running
+from tests.decisions.playbook import heard, running
 
 from zrun.cli.commands.inspecting.status import describe_status
 from zrun.cli.launcher.follow import collect_notices
 from zrun.cli.output.verdict import format_verdict
 from zrun.core.ipc.time_account import SEES_READS, SEES_WAITS, Account
-from zrun.machine.events import FindingReported
-from zrun.machine.views.decoding import decode_status
-from zrun.machine.views.status import LiveNode, job_view
+from zrun.decisions.events import FindingReported
+from zrun.decisions.views.decoding import decode_status
+from zrun.decisions.views.status import LiveNode, job_view
 from zrun.wire.findings import Finding
 
 TEXT = "ranks wait for data 88% of the time (train.py:31, num_workers=0)"

@@ -10,7 +10,7 @@ from itertools import pairwise
 
 import pytest
 from rich.console import Console
-from tests.machine.playbook import After, asks, heard, running, suspects, verified
+from tests.decisions.playbook import After, asks, heard, running, suspects, verified
 from tests.simulation.shared import SimulatedCluster, rows
 
 from zrun.cli.commands.inspecting import ls
@@ -22,10 +22,10 @@ from zrun.coordinator.api.metrics import Metrics
 from zrun.coordinator.api.responses import DashboardState
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RowFlag, pack_rows, unpack_rows
-from zrun.machine.job.state import LARGE_NODES
-from zrun.machine.views.decoding import decode, decode_status
-from zrun.machine.views.goodput import goodput
-from zrun.machine.views.standstill import LARGE_EVERY_S, StandstillWatch
+from zrun.decisions.job.state import LARGE_NODES
+from zrun.decisions.views.decoding import decode, decode_status
+from zrun.decisions.views.goodput import goodput
+from zrun.decisions.views.standstill import LARGE_EVERY_S, StandstillWatch
 from zrun.spec.job import Watchdog
 
 IN_BARRIER = {"flags": RowFlag.ALIVE | RowFlag.STEPPING | RowFlag.IN_COLLECTIVE, "coll_op": "barrier", "coll_seq": 7}

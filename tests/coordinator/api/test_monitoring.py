@@ -22,8 +22,8 @@ from zrun.coordinator.api.agents import join
 from zrun.core.auth.tokens import Grant, Scope, derive
 from zrun.core.ipc.time_account import SEES_READS, Account
 from zrun.core.states import FaultClass
-from zrun.machine.hang.stragglers import Straggler
-from zrun.machine.job.state import FindingRecord, Incident
+from zrun.decisions.hang.stragglers import Straggler
+from zrun.decisions.job.state import FindingRecord, Incident
 from zrun.wire.findings import Finding
 from zrun.wire.frames import PROTOCOL
 from zrun.wire.report import CheckpointInfo, Doing, GpuReading, Hello, JobReport, NodeReport, Vitals

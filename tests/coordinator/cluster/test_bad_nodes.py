@@ -3,14 +3,14 @@
 import dataclasses
 
 import pytest
-from tests.machine.playbook import raised
+from tests.decisions.playbook import raised
 from tests.simulation.shared import SimulatedCluster, rows
 
 from zrun.cli.commands.inspecting.status import describe_status
 from zrun.coordinator.api.metrics import Metrics
 from zrun.core.ipc.rows import pack_rows, unpack_rows
-from zrun.machine.events import Command, NodeCleared, Suspected
-from zrun.machine.views.decoding import decode_status
+from zrun.decisions.events import Command, NodeCleared, Suspected
+from zrun.decisions.views.decoding import decode_status
 from zrun.spec.job import Placement, Watchdog
 from zrun.wire.node_check import CheckOutcome
 from zrun.wire.order import Examine

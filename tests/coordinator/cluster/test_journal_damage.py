@@ -15,8 +15,8 @@ from zrun.coordinator.jobs.clock import MachineClock, SilenceClock
 from zrun.coordinator.jobs.saved_state import schema_hash
 from zrun.coordinator.journal.log import Journal, JournalError, Listener
 from zrun.coordinator.recovery import rebuild
-from zrun.machine.events import CoordinatorStarted, NodeStruck
-from zrun.machine.policy import CURRENT_POLICY
+from zrun.decisions.events import CoordinatorStarted, NodeStruck
+from zrun.decisions.policy import CURRENT_POLICY
 
 FIRST, LAST = (f"n = (SELECT {end}(n) FROM events WHERE job = 'bad-0001')" for end in ("min", "max"))
 

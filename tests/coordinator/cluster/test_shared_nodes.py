@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from tests.simulation.shared import SimulatedCluster
 
 from zrun.core.states import JobState
-from zrun.machine.events import CheckpointCommitted
+from zrun.decisions.events import CheckpointCommitted
 from zrun.spec.job import Resources
 from zrun.wire.report import Doing
 

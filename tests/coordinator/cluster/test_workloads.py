@@ -6,7 +6,7 @@ from tests.coordinator.test_clocks_and_inbox import World
 from zrun.coordinator.api.agents import handle_frame, leave
 from zrun.coordinator.timers import DELETED_AFTER_S
 from zrun.core.states import JobState
-from zrun.machine.job.membership.placement import WORKLOAD
+from zrun.decisions.job.membership.placement import WORKLOAD
 from zrun.spec.job import Placement
 from zrun.wire.frames import encode
 from zrun.wire.report import NodeReport, Vitals

@@ -9,7 +9,7 @@ import pytest
 from zrun.coordinator.jobs.timing import EVERY_S, FILE, TimingStore
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.core.run_dir import RunFolder
-from zrun.machine.hang.timeouts import LearnedTimings
+from zrun.decisions.hang.timeouts import LearnedTimings
 from zrun.spec.job import JobSpec, Watchdog
 
 SPEC = JobSpec("toy", ["train.py"])

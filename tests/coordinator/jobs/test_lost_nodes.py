@@ -9,7 +9,7 @@ from tests.simulation.shared import SimulatedCluster
 
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.core.states import JobState
-from zrun.machine.events import NodeHeard
+from zrun.decisions.events import NodeHeard
 from zrun.wire.report import Doing
 
 

@@ -12,7 +12,7 @@ from tests.simulation.stories import play
 from zrun.coordinator.jobs.saved_state import SavedState, decode_state, encode_state, schema_hash
 from zrun.coordinator.journal.log import Journal, Listener, StateRow
 from zrun.coordinator.nodes.reports import EventSummary
-from zrun.machine.events import ProgressVerified, Submitted
+from zrun.decisions.events import ProgressVerified, Submitted
 
 
 def test_any_job_history_round_trips_through_a_saved_state() -> None:

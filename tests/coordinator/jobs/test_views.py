@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 
 from tests.coordinator.test_clocks_and_inbox import block, world  # noqa: F401 - a fixture
-from tests.machine.hang.test_patience import stall
-from tests.machine.playbook import raised, running, suspects
+from tests.decisions.hang.test_patience import stall
+from tests.decisions.playbook import raised, running, suspects
 
 from zrun.cli.output.verdict import format_attempt
 from zrun.coordinator.jobs.views import JobViews

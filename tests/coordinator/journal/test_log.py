@@ -12,7 +12,7 @@ import pytest
 
 from zrun.coordinator.journal.log import Entry, Journal, JournalError, Listener
 from zrun.coordinator.journal.store import FORMAT, SqliteStore
-from zrun.machine.events import Command, NodeHeard, ProgressVerified, RankEnded, Submitted
+from zrun.decisions.events import Command, NodeHeard, ProgressVerified, RankEnded, Submitted
 from zrun.wire.report import Doing
 
 EVENTS = [
@@ -27,7 +27,7 @@ WRITER = """
 import sys, threading
 from pathlib import Path
 from zrun.coordinator.journal.log import Journal, Listener
-from zrun.machine.events import ProgressVerified
+from zrun.decisions.events import ProgressVerified
 journal = Journal(Path(sys.argv[1]))
 list(journal.replay())
 lock = threading.Lock()

@@ -7,7 +7,7 @@ import pytest
 
 from zrun.coordinator.journal import store
 from zrun.coordinator.journal.log import Journal, Listener
-from zrun.machine.events import Waits
+from zrun.decisions.events import Waits
 
 
 @pytest.mark.parametrize("networked", [False, True])

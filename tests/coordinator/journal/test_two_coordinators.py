@@ -17,7 +17,7 @@ from zrun.coordinator.journal.log import Journal, Listener
 from zrun.coordinator.journal.postgres import PostgresStore
 from zrun.core.auth.leader import LEADER_HEADER, LeaderLocator
 from zrun.core.errors import UsageError
-from zrun.machine.events import Command
+from zrun.decisions.events import Command
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from zrun.coordinator.api.nodes import renew_lease
 from zrun.coordinator.nodes.final_reports import recover_at_startup, recover_for_new_agent
 from zrun.coordinator.server.tokens import Keys
 from zrun.core.run_dir import RunFolder
-from zrun.machine.events import Command, NodeSilent
+from zrun.decisions.events import Command, NodeSilent
 from zrun.wire.final_report import write_final_report
 from zrun.wire.report import Doing, JobReport
 

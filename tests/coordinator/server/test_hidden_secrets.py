@@ -17,7 +17,7 @@ from zrun.coordinator.server.hidden_secrets import hide_secrets
 from zrun.core.auth.tokens import Grant, Scope, derive
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.scrubber import scrub_words
-from zrun.machine.events import Command
+from zrun.decisions.events import Command
 from zrun.spec.job import JobSpec, Restart, spec_to_dict
 
 HUB = "hf_" + "a1" * 17

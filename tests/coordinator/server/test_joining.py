@@ -15,8 +15,8 @@ from websockets.sync.client import connect
 from zrun.agent.net.client import Credential
 from zrun.coordinator.server.http import Certificate
 from zrun.core.errors import UsageError
-from zrun.machine.events import JoinAllowed, NodeJoined
-from zrun.machine.scheduling.node_quarantine import NodeRegistry
+from zrun.decisions.events import JoinAllowed, NodeJoined
+from zrun.decisions.scheduling.node_quarantine import NodeRegistry
 from zrun.wire.frames import PROTOCOL, decode_down, encode
 from zrun.wire.order import Welcome
 from zrun.wire.report import Hello

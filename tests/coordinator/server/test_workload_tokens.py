@@ -6,7 +6,7 @@ from tests.coordinator.test_http_and_gate import AGENTS, TOKEN, site
 
 from zrun.core.auth.tokens import LOCKED_OUT_PATH, derive
 from zrun.core.auth.workload import Workload
-from zrun.machine.job.membership.placement import WORKLOAD
+from zrun.decisions.job.membership.placement import WORKLOAD
 from zrun.spec.job import JobSpec, Placement, spec_to_dict
 from zrun.wire.frames import PROTOCOL, encode
 from zrun.wire.report import Doing, Hello, JobReport, NodeReport, Vitals

@@ -15,9 +15,9 @@ from zrun.core.hooks import patches
 from zrun.core.hooks.parameters import PARAMETERS, has_parameters
 from zrun.core.hooks.table import FEATURES, Feature, Hook, names
 from zrun.core.ipc.settings import RankSettings
-from zrun.worker.guard import Guard
-from zrun.worker.hook_installer import install_feature
-from zrun.worker.rank.context import RankContext
+from zrun.watch.guard import Guard
+from zrun.watch.hook_installer import install_feature
+from zrun.watch.rank.context import RankContext
 
 LIBRARY = """
 __version__ = "1.2"

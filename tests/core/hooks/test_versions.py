@@ -17,7 +17,7 @@ from tests.environments.torch_releases import conda_python
 from tests.forking import starts
 
 from zrun.core.hooks.table import FEATURES, SUPPORTED, Kind
-from zrun.worker.collectives.operators import OPERATORS
+from zrun.watch.collectives.operators import OPERATORS
 
 ROOT = Path(__file__).resolve().parents[3]
 RESOLVE = Path(__file__).with_name("resolve.py")

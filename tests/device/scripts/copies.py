@@ -9,17 +9,17 @@ from tests.device.accelerator import DEVICE, busy
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.settings import RankSettings
 from zrun.integrations.logged import LoggedValues
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.replicas import Replicas
-from zrun.state.capture.train_state import TrainState
-from zrun.state.capture.verified_state import capture
-from zrun.state.consensus import Consensus
-from zrun.state.tensors.checksums import checksums
-from zrun.state.tensors.shards import Shard
+from zrun.restart.models.checksums import checksums
+from zrun.state.components.progress import Progress
+from zrun.state.components.replicas import Replicas
+from zrun.state.components.train_state import TrainState
+from zrun.state.components.verified_state import capture
 from zrun.state.tensors.staging import StagingBuffers
-from zrun.training.session.reports import Reports
-from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.metrics import recorder_of
+from zrun.watch.objects.shards import Shard
+from zrun.watch.rank.consensus import Consensus
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.metrics import recorder_of
+from zrun.watch.rank.reports import Reports
 
 module = torch.get_device_module(DEVICE.type)
 

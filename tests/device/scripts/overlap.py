@@ -10,16 +10,16 @@ from tests.device.simulator import native
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from zrun.core.errors import CheckpointError
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.replicas import Replicas
-from zrun.state.capture.train_state import TrainState
-from zrun.state.capture.verified_state import capture
-from zrun.state.consensus import Consensus
+from zrun.state.components.progress import Progress
+from zrun.state.components.replicas import Replicas
+from zrun.state.components.train_state import TrainState
+from zrun.state.components.verified_state import capture
+from zrun.state.memory.overlap import SnapshotOverlap
 from zrun.state.snapshot import slot
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import Origin
 from zrun.state.tensors.side_copy import SideStream
-from zrun.training.snapshots.overlap import SnapshotOverlap
+from zrun.watch.rank.consensus import Consensus
 
 LINK_S = 0.002
 module, rng = torch.get_device_module(DEVICE.type), random.Random(0)

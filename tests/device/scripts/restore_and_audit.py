@@ -9,8 +9,8 @@ from tests.device.accelerator import DEVICE, busy
 from torch import nn
 
 from zrun.core.ipc.settings import RankSettings
+from zrun.watch.rank import context
 from zrun.worker import Session
-from zrun.worker.rank import context
 
 os.environ.update(ZRUN_RUN_DIR=".", ZRUN_CHECKPOINT_DIR="checkpoints")
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)

@@ -3,8 +3,8 @@
 import sys
 import time
 
-from zrun.training.training import training_of
-from zrun.worker.rank.context import current_rank
+from zrun.watch.rank.context import current_rank
+from zrun.watch.steps.training import training_of
 
 rank = current_rank()
 for step in range(1, int(sys.argv[1]) + 1):

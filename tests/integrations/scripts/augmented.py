@@ -69,7 +69,7 @@ def fault(step):
 
 def wait_for_request():
     """The steps are so fast that training would be over before the stop is agreed."""
-    rank = sys.modules["zrun.worker.rank.context"].current_rank()
+    rank = sys.modules["zrun.watch.rank.context"].current_rank()
     while rank.stop_request() is None:
         time.sleep(0.01)
 

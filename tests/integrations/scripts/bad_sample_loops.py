@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
-from zrun.worker.errors import report, samples
+from zrun.watch.errors import report, samples
 
 BAD = 5
 

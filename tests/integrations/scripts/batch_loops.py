@@ -15,7 +15,7 @@ loops, errors = {}, {}
 
 
 def shown():
-    context = sys.modules.get("zrun.worker.rank.context")
+    context = sys.modules.get("zrun.watch.rank.context")
     return context and context.current_rank().heartbeat.batch()
 
 
@@ -93,7 +93,7 @@ for name, failing in {
     try:
         list(failing)
     except ValueError as error:
-        report = sys.modules.get("zrun.worker.errors.report")
+        report = sys.modules.get("zrun.watch.errors.report")
         errors[name] = [shown(), report and report.describe(error).get("sample")]
 
 Path("seen.json").write_text(json.dumps({"loops": loops, "errors": errors, "random": torch.rand(()).item()}))

@@ -120,13 +120,13 @@ def kill():
 def term():
     """Wait for the request, so that the few remaining steps cannot outrun it."""
     os.kill(os.getpid(), signal.SIGTERM)
-    while sys.modules["zrun.worker.rank.context"].current_rank().stop_request() is None:
+    while sys.modules["zrun.watch.rank.context"].current_rank().stop_request() is None:
         time.sleep(0.02)
 
 
 def fail():
     """One error inside zrun, on one rank."""
-    saver = sys.modules["zrun.training.saves.state_saver"].StateSaver
+    saver = sys.modules["zrun.state.saves.state_saver"].StateSaver
     snapshot = saver.snapshot
 
     def failing(*_, **__):

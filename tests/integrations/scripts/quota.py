@@ -41,8 +41,8 @@ def record(when, **more):
 
 def step_begins(step):
     """Wait for zrun's save, so that what the disk holds does not depend on its speed."""
-    if module := sys.modules.get("zrun.training.resume.state_sequence"):
-        rank = sys.modules["zrun.worker.rank.context"].current_rank()
+    if module := sys.modules.get("zrun.state.resume.state_sequence"):
+        rank = sys.modules["zrun.watch.rank.context"].current_rank()
         rank.part(module.StateSequence).saver.checkpoints.abandon()
     record(step)
     if step == WRITE_AT and RANK == WORLD - 1:

@@ -150,7 +150,7 @@ def main():
         out = f"out/{case}" if name == "accelerate" else f"out/{case}/dated-{ATTEMPT}"
         results[case] = result(framework, net, out, exact=exact)
     if ATTEMPT == 2:
-        from zrun.training.sources.framework import FrameworkSteps
+        from zrun.watch.steps.framework import FrameworkSteps
 
         FrameworkSteps.on_step_begin = lambda *_: 1 / 0
         for framework in (transformers, lightning, accelerate):

@@ -15,7 +15,7 @@ from tests.null_gpu import controls
 from tests.null_gpu.scripts.weights import advance, expected
 from torch.utils.data import DataLoader, Dataset
 
-from zrun.state.tensors import devices
+from zrun.watch.objects import devices
 from zrun.worker import Session
 
 STEPS, KILLED_AT = 30, 25

@@ -5,9 +5,9 @@ import torch.distributed as dist
 
 from zrun.core.hooks.patches import acquire
 from zrun.core.ipc.settings import RankSettings
-from zrun.worker.collectives import recorder
-from zrun.worker.collectives.device_waits import DeviceWaits
-from zrun.worker.rank.context import RankContext
+from zrun.watch.collectives import recorder
+from zrun.watch.collectives.device_waits import DeviceWaits
+from zrun.watch.rank.context import RankContext
 
 device = torch.device("cuda", 0)
 dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=1, device_id=device)

@@ -17,14 +17,15 @@ from zrun.core.host import file_system
 from zrun.formats.checkpoint import frozen_store, manifest, pruning
 from zrun.formats.checkpoint.export import export
 from zrun.formats.checkpoint.verify import verify
-from zrun.state import checkpointer, consensus
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.train_state import TrainState
+from zrun.state import checkpointer
 from zrun.state.checkpointer import Checkpointer
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
 from zrun.state.disk import frozen, frozen_writer
 from zrun.state.disk.frozen import SavePlan
 from zrun.state.tensors.frozen_sources import ModelFiles
 from zrun.state.tensors.reader import FrozenMissingError
+from zrun.watch.rank import consensus
 from zrun.worker import EngineAdapter, Partition, Segment, register_adapter
 
 LAYER = 4 * 128 * 128

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from zrun.state.kill_points import POINTS
+from zrun.restart.drill.kill_points import POINTS
 
 PROGRAM = Path(__file__).parent.with_name("killed_program.py")
 CADENCE, TOTAL = 2, 14

@@ -21,9 +21,9 @@ from zrun.core.storage.path import ObjectPath, StoragePath, parse_location
 from zrun.formats.checkpoint import pruning
 from zrun.formats.checkpoint.manifest import scan
 from zrun.formats.checkpoint.verify import verify
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
 from zrun.state.disk import fencing
 
 PROGRAM = Path(__file__).parent.with_name("object_program.py")

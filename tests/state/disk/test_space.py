@@ -9,9 +9,9 @@ from tests.core import written
 from torch import nn
 
 from zrun.core.host import file_system
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
 from zrun.state.disk import space
 from zrun.state.disk.space import Retention
 from zrun.state.disk.write_errors import DiskFullError

@@ -9,9 +9,9 @@ from torch import nn
 
 from zrun.formats.checkpoint import verify as checking
 from zrun.formats.checkpoint.export import export
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
 
 
 def test_a_checkpoint_of_a_real_optimizer_is_digested_once_and_exported_whole(

@@ -21,15 +21,15 @@ from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_
 from zrun.core.errors import CheckpointError
 from zrun.formats.checkpoint import manifest
 from zrun.formats.checkpoint.verify import check_coverage
-from zrun.state.capture.accumulation import Accumulation
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.train_state import TrainState
+from zrun.state.audit.changes import Changes
 from zrun.state.checkpointer import Checkpointer
+from zrun.state.components.accumulation import Accumulation
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
 from zrun.state.disk import frozen, space
+from zrun.state.saves import stages
 from zrun.state.tensors.reader import CheckpointReader
-from zrun.training.audit.changes import Changes
-from zrun.training.saves import stages
-from zrun.worker.rank.parallelism import strategy_of
+from zrun.watch.rank.parallelism import strategy_of
 
 FOLDER = Path(sys.argv[1])
 SAVED, LAST = 3, 5

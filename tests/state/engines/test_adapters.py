@@ -9,11 +9,11 @@ from torch import nn
 
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.formats.checkpoint import manifest
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
-from zrun.state.engines.segments import shards_of
-from zrun.training.saves.stages import number_stages
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
+from zrun.state.saves.stages import number_stages
+from zrun.watch.objects.engines.segments import shards_of
 from zrun.worker import EngineAdapter, Partition, Segment, register_adapter
 
 

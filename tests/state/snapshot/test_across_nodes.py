@@ -9,15 +9,15 @@ import torch
 from tests.state.threads import Wires
 
 from zrun.core.ipc.snapshots import label, pack_trailer, read_sealed
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.replicas import Replicas
-from zrun.state.capture.verified_state import Capture
+from zrun.state.components.progress import Progress
+from zrun.state.components.replicas import Replicas
+from zrun.state.components.verified_state import Capture
 from zrun.state.snapshot import merge
 from zrun.state.snapshot.files import SnapshotPaths
 from zrun.state.snapshot.index import SnapshotKey, build_index
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import Origin
-from zrun.state.tensors.shards import Replication, Shard
+from zrun.watch.objects.shards import Replication, Shard
 
 ROWS = torch.arange(24.0).view(12, 2)
 KEY = SnapshotKey(1, 5)

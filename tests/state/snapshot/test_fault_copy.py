@@ -11,11 +11,10 @@ from torch import nn
 
 from zrun.core.errors import CheckpointError
 from zrun.core.host import syscalls
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.replicas import Replicas
-from zrun.state.capture.train_state import TrainState
-from zrun.state.capture.verified_state import capture
-from zrun.state.consensus import Consensus
+from zrun.state.components.progress import Progress
+from zrun.state.components.replicas import Replicas
+from zrun.state.components.train_state import TrainState
+from zrun.state.components.verified_state import capture
 from zrun.state.disk.restore import read_progress
 from zrun.state.snapshot import index
 from zrun.state.snapshot.fault_copy import FaultCopy
@@ -23,6 +22,7 @@ from zrun.state.snapshot.files import SnapshotPaths
 from zrun.state.snapshot.index import AssembledSnapshot, SnapshotKey
 from zrun.state.snapshot.merge import SnapshotReader
 from zrun.state.snapshot.slot import Origin, Slot
+from zrun.watch.rank.consensus import Consensus
 
 
 class Net(nn.Module):

@@ -9,7 +9,7 @@ from zrun.core import env
 from zrun.core.ipc.peer_snapshots import Peers
 from zrun.formats.checkpoint import frozen_store, manifest
 from zrun.formats.checkpoint.verify import verify
-from zrun.state.capture.progress import Progress
+from zrun.state.components.progress import Progress
 from zrun.state.snapshot import survey
 from zrun.state.snapshot.files import SnapshotPaths
 from zrun.state.snapshot.persist import persist_newest

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.state.capture.test_replicas import Ranks
+from tests.state.components.test_replicas import Ranks
 from torch import nn
 
 from zrun.core.errors import CheckpointError
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.train_state import TrainState
-from zrun.state.capture.verified_state import capture
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
+from zrun.state.components.verified_state import capture
 from zrun.state.disk.restore import read_progress
 from zrun.state.snapshot import index, slot
 from zrun.state.snapshot.fault_copy import FaultCopy

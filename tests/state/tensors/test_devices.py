@@ -9,8 +9,8 @@ import torch
 import torch.distributed as dist
 
 from zrun.core.hooks import patches
-from zrun.state.tensors import devices
-from zrun.state.tensors.devices import HostBuffer, allocate_host, communicator_failure
+from zrun.watch.objects import devices
+from zrun.watch.objects.devices import HostBuffer, allocate_host, communicator_failure
 
 CUDA = [torch.device("cuda", 1)]
 

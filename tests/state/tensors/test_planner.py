@@ -4,11 +4,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.state.threads import Wires
 
-from zrun.state.capture.comparison import collect_catalog, compare_parts, stored_as
-from zrun.state.consensus import Consensus
+from zrun.state.components.comparison import collect_catalog, compare_parts, stored_as
 from zrun.state.parts import Parts
 from zrun.state.tensors.families import ShardMetadata
-from zrun.state.tensors.shards import Replication
+from zrun.watch.objects.shards import Replication
+from zrun.watch.rank.consensus import Consensus
 
 
 def held(name, size=8, copies=Replication.EQUAL, digest="x", at=0, whole=16):

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from zrun.core.errors import CheckpointError, DamagedError
+from zrun.restart.models.byte_view import view_of
 from zrun.state.tensors import read_queue
-from zrun.state.tensors.byte_view import view_of
 from zrun.state.tensors.read_queue import ReadQueue, StoredRange
 from zrun.state.tensors.safetensors_file import digest_of
 

@@ -15,7 +15,7 @@ from safetensors.torch import load_file, save_file
 from zrun.convert.sources import _read_tensor
 from zrun.core.errors import CheckpointError
 from zrun.formats.checkpoint.digest import digest
-from zrun.state.tensors.byte_view import DTYPES, view_of
+from zrun.restart.models.byte_view import DTYPES, view_of
 from zrun.state.tensors.safetensors_file import read_header, write
 
 FLOAT8 = [name for name in DTYPES if name.startswith("F8")]

@@ -5,14 +5,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from zrun.capture.saving import surroundings
+from zrun.capture.variables.graph import Graph
 from zrun.core import env
 from zrun.core.ipc.rank_secrets import declared_secrets
 from zrun.core.ipc.settings import RankSettings
-from zrun.state.tensors.byte_view import view_of
+from zrun.restart.models.byte_view import view_of
 from zrun.state.tensors.values import decode, encode
-from zrun.training.loops.saving import surroundings
-from zrun.training.loops.variables.graph import Graph
-from zrun.worker.process.import_record import without_secrets
+from zrun.worker.startup.import_record import without_secrets
 
 
 @pytest.fixture

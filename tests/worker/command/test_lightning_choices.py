@@ -8,7 +8,7 @@ import pytest
 from zrun.core.ipc.command_folder import CommandContext
 from zrun.core.run_dir import RunFolder
 from zrun.worker.command.earlier_launches import may_resume_launch
-from zrun.worker.process.script_imports import imports_package
+from zrun.worker.startup.script_imports import imports_package
 
 
 def test_only_a_tools_own_package_is_searched_among_the_installed_ones(tmp_path):

@@ -8,9 +8,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from zrun.agent.decisions.growth import Holder, Reading, Sample
 from zrun.agent.host import mappings
 from zrun.agent.host.vitals import SHM
-from zrun.agent.machine.growth import Holder, Reading, Sample
 from zrun.core.diagnosis.growth import Resource, Role
 from zrun.core.host.memory import read_memory, slurm_allocation
 from zrun.core.host.procfs import PROC, descendants, read_number, read_or_empty, read_proc

@@ -11,13 +11,13 @@ from typing import Any, TypeVar
 from structlog.typing import FilteringBoundLogger
 
 from zrun.agent.attempt import Attempt, drain_leftover_output
+from zrun.agent.decisions.events import LaunchRefused, NodeEvent, RankEventRead
+from zrun.agent.decisions.finish import ACTIVE_STATES
+from zrun.agent.decisions.node import NodeMachine
 from zrun.agent.host_memory import HostMemory
 from zrun.agent.job.storage import JobStorage
 from zrun.agent.launch.setup import SetupMarkers
 from zrun.agent.launch.torchrun import AttemptPaths, describe_error
-from zrun.agent.machine.events import LaunchRefused, NodeEvent, RankEventRead
-from zrun.agent.machine.finish import ACTIVE_STATES
-from zrun.agent.machine.node import NodeMachine
 from zrun.agent.shim.client import ShimClient
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.errors import LaunchError

@@ -6,6 +6,7 @@ from dataclasses import replace
 from functools import cache, partial
 
 from zrun.agent.attempt import Attempt, drain_leftover_output
+from zrun.agent.decisions import events as e
 from zrun.agent.host import vitals
 from zrun.agent.host.gpus import (
     VISIBLE_DEVICES,
@@ -20,7 +21,6 @@ from zrun.agent.job.context import Job
 from zrun.agent.launch import connectivity_check, preflight, shared_dir_check, torchrun
 from zrun.agent.launch.ranks import LaunchConfig, RankLauncher
 from zrun.agent.launch.setup_environment import SetupEnvironment, build_script, take_changes
-from zrun.agent.machine import events as e
 from zrun.agent.shim.client import ShimClient
 from zrun.agent.shim.messages import ProcessExit
 from zrun.core.diagnosis.failure import FailureKind

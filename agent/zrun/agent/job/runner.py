@@ -1,6 +1,6 @@
 """Runs one job on this node: executes the node state machine's actions and feeds the results back as events.
 
-Decisions are made in zrun.agent.machine; this folder connects them to files (storage.py), the shim (shim.py) and
+Decisions are made in zrun.agent.decisions; this folder connects them to files (storage.py), the shim (shim.py) and
 the start of an attempt (launch.py).
 """
 
@@ -17,17 +17,17 @@ import msgspec
 from structlog.typing import FilteringBoundLogger
 
 from zrun.agent.attempt import Attempt
+from zrun.agent.decisions import actions as a
+from zrun.agent.decisions import events as e
+from zrun.agent.decisions.events import SpecChanged
+from zrun.agent.decisions.node import NodeMachine
+from zrun.agent.decisions.snapshots import is_persisting
 from zrun.agent.host.hardware import HardwareMonitor
 from zrun.agent.job.context import Job
 from zrun.agent.job.launch import Launcher
 from zrun.agent.job.shim import ShimLink
 from zrun.agent.job.snapshot_writer import SnapshotWriter
 from zrun.agent.launch import torchrun
-from zrun.agent.machine import actions as a
-from zrun.agent.machine import events as e
-from zrun.agent.machine.events import SpecChanged
-from zrun.agent.machine.node import NodeMachine
-from zrun.agent.machine.snapshots import is_persisting
 from zrun.agent.monitor import stacks as monitor_stacks
 from zrun.agent.monitor.stack_activity import saving_ranks
 from zrun.agent.reporting import build_job_report, total_steps, urgent_fields
@@ -36,9 +36,9 @@ from zrun.core.hooks.patches import is_disabled
 from zrun.core.hooks.table import FEATURES
 from zrun.core.host.storage_thread import StorageStalledError
 from zrun.core.storage.path import parse_location
+from zrun.decisions.hang.patience import NCCL_TIMEOUT_S
+from zrun.decisions.hang.timeouts import EXIT_S
 from zrun.formats.checkpoint import pruning
-from zrun.machine.hang.patience import NCCL_TIMEOUT_S
-from zrun.machine.hang.timeouts import EXIT_S
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.final_report import write_final_report
 from zrun.wire.metrics import ChartData, sends_chart_data

@@ -6,14 +6,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, cast
 
+from zrun.agent.decisions import events as e
+from zrun.agent.decisions.rank import PostMortem
 from zrun.agent.host.health import full_disks
 from zrun.agent.job import snapshot_writer
 from zrun.agent.job.context import Job
 from zrun.agent.job.launch import Launcher
 from zrun.agent.job.snapshot_writer import SnapshotWriter
 from zrun.agent.launch.torchrun import address_in_use, describe_error, users_code
-from zrun.agent.machine import events as e
-from zrun.agent.machine.rank import PostMortem
 from zrun.agent.monitor.stacks import fatal_stack
 from zrun.agent.shim.client import KeepaliveThread, ShimClient
 from zrun.agent.shim.lease import MAX_PAUSE_S

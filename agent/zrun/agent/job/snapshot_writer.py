@@ -7,9 +7,9 @@ from typing import Final
 
 import msgspec
 
+from zrun.agent.decisions import events as e
 from zrun.agent.job.context import Job
 from zrun.agent.launch import torchrun
-from zrun.agent.machine import events as e
 from zrun.agent.shim.messages import ProcessExit
 from zrun.wire.report import Persisted
 

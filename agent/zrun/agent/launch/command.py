@@ -11,7 +11,7 @@ from typing import Final
 from zrun.core import env
 from zrun.core.ipc.command_folder import CommandContext
 from zrun.core.run_dir import RunFolder
-from zrun.machine.root_cause.own_exit import is_typed_command
+from zrun.decisions.root_cause.own_exit import is_typed_command
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.wire.order import LaunchPlan
 

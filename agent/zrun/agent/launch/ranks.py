@@ -16,12 +16,12 @@ from pathlib import Path
 from string import Template
 from typing import Final
 
+from zrun.agent.decisions import events as e
 from zrun.agent.host.networks import GLOO, NCCL
 from zrun.agent.host.vitals import resident_bytes
 from zrun.agent.launch import torchrun
 from zrun.agent.launch.command import as_the_command_sees
 from zrun.agent.launch.torchrun import AttemptPaths
-from zrun.agent.machine import events as e
 from zrun.agent.shim.client import ShimClient
 from zrun.agent.shim.messages import StandbyGone, StandbyMessage
 from zrun.agent.shim.standbys import pack_rank_config
@@ -212,7 +212,7 @@ class RankLauncher:
     def build_recorder(self, shim: ShimClient) -> None:
         """Compile the native library in the background, for the torch version of the running ranks."""
         if (newest := self._newest) is not None:
-            argv = ["nice", "-n", "19", torchrun.python_of(newest.spec), "-m", "zrun.worker.native.extension"]
+            argv = ["nice", "-n", "19", torchrun.python_of(newest.spec), "-m", "zrun.watch.native.extension"]
             log = self._node_dir / "recorder.log"
             shim.spawn_background("recorder", argv, newest.environment, newest.spec.workdir, log)
 

@@ -34,7 +34,7 @@ from zrun.core.ipc.peer_snapshots import Peers, key_for
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import parse_location
-from zrun.machine.hang.collective_timeout import longest_wait_s
+from zrun.decisions.hang.collective_timeout import longest_wait_s
 from zrun.spec.effects import limited_entries
 from zrun.spec.field_types import units
 from zrun.spec.job import JobSpec, Torchrun

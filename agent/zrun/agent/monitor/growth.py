@@ -7,10 +7,10 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from zrun.agent.decisions.exhaustion import Shortages
+from zrun.agent.decisions.growth import GrowthDetector, Sample
+from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.host.usage import LiveRank, UsageMeter, ZrunMemory
-from zrun.agent.machine.exhaustion import Shortages
-from zrun.agent.machine.growth import GrowthDetector, Sample
-from zrun.agent.machine.rank import WorkerRecord
 from zrun.core import env
 from zrun.core.diagnosis.growth import Growth
 from zrun.core.ipc.heartbeat import Phase

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from zrun.agent.machine.rank import WorkerRecord
+from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.monitor.activity import Activity, has_new_child
 from zrun.agent.monitor.log_steps import LogSteps
 from zrun.agent.monitor.stack_activity import StackActivity, place_of
@@ -22,7 +22,7 @@ from zrun.core.ipc.group_position import GroupPosition, position_on_device, posi
 from zrun.core.ipc.heartbeat import OPS, Flag, Phase, RankMemory, heartbeat_path
 from zrun.core.ipc.heartbeat_reader import CollectiveRecord, HeartbeatReader, HeartbeatState
 from zrun.core.ipc.rows import RankRow, RowFlag
-from zrun.machine.stop_step import StopProposal
+from zrun.decisions.stop_step import StopProposal
 from zrun.wire.report import Wait
 
 STOPPED_S: Final = 0.5

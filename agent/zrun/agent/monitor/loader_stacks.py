@@ -1,4 +1,4 @@
-"""Takes the stacks of a rank's DataLoader workers, which `zrun.worker.rank.stack_dumps` has prepared for that."""
+"""Takes the stacks of a rank's DataLoader workers, which `zrun.watch.rank.stack_dumps` has prepared for that."""
 
 import asyncio
 import contextlib

@@ -15,7 +15,7 @@ from pathlib import Path
 from signal import SIGRTMIN
 from typing import Any, Final
 
-from zrun.agent.machine.rank import WorkerRecord
+from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.monitor import loader_stacks
 from zrun.agent.monitor.loader_stacks import STUCK_SIGNAL
 from zrun.core.diagnosis.user_code import UserCode, format_location

@@ -1,6 +1,6 @@
 """Derives from the ranks' time accounts the fraction of time that each has recently waited for the others.
 
-A rank whose collectives run on a GPU measures the fraction itself (worker/collectives/device_waits.py).
+A rank whose collectives run on a GPU measures the fraction itself (watch/collectives/device_waits.py).
 """
 
 from collections.abc import Mapping

@@ -1,6 +1,6 @@
 """Monitors contact with the coordinator and peers, and reports which jobs must stop because of a partition.
 
-The decision itself is in zrun.agent.machine.partition.
+The decision itself is in zrun.agent.decisions.partition.
 """
 
 import math
@@ -10,9 +10,9 @@ from typing import Final
 
 from structlog.typing import FilteringBoundLogger
 
-from zrun.agent.machine.joint_progress import JointProgress
-from zrun.agent.machine.partition import DOUBT, Connectivity, PartitionDetector, report_interval_s
-from zrun.agent.machine.state import NodeState
+from zrun.agent.decisions.joint_progress import JointProgress
+from zrun.agent.decisions.partition import DOUBT, Connectivity, PartitionDetector, report_interval_s
+from zrun.agent.decisions.state import NodeState
 from zrun.agent.net.peers import PeerGroup, PeerPort
 from zrun.agent.net.snapshot_server import SnapshotServer
 from zrun.wire.order import Lease

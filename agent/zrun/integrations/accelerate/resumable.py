@@ -18,15 +18,15 @@ from zrun.core import env
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.field_effects import Script
-from zrun.data.passes import length_of
 from zrun.formats.checkpoint import seal
 from zrun.formats.checkpoint.added_files import describe_added
-from zrun.training.attributes.model_changes import ModelChanges
-from zrun.training.resume.chooser import Selection, Source, list_steps, rename_skipped, seal_of
-from zrun.training.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
-from zrun.training.sources.framework import FrameworkSteps, framework_steps_of
-from zrun.worker.guard import Guard
-from zrun.worker.process import seeds
+from zrun.restart.resume.chooser import Selection, Source, list_steps, rename_skipped, seal_of
+from zrun.restart.resume.model_changes import ModelChanges
+from zrun.state.data.passes import length_of
+from zrun.state.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
+from zrun.watch.guard import Guard
+from zrun.watch.steps.framework import FrameworkSteps, framework_steps_of
+from zrun.worker.startup import seeds
 
 _NAME: Final = re.compile(r"step-(\d{6,})")
 _START_OVER_HINT: Final = "start over with --fresh, or use another folder"

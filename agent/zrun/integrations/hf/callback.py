@@ -12,9 +12,9 @@ from zrun.core.hooks import patches
 from zrun.core.hooks.table import FEATURES
 from zrun.integrations.hf import checkpoints, hooks, train_call
 from zrun.integrations.hf.save_adapter import TrainerSaves
-from zrun.training.resume.chooser import Selection, Source, newest_first
-from zrun.training.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
-from zrun.worker.process import seeds
+from zrun.restart.resume.chooser import Selection, Source, newest_first
+from zrun.state.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
+from zrun.worker.startup import seeds
 
 _FEATURE: Final = "trainer-callback"
 _LOGGED: Final = ("_tr_loss", "_globalstep_last_logged")

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.formats.script_saves.file_types import is_complete_safetensors
-from zrun.training.resume.chooser import Candidate, list_steps
+from zrun.restart.resume.chooser import Candidate, list_steps
 
 PREFIX: Final = "checkpoint"
 _NAME: Final = re.compile(rf"{PREFIX}-(\d+)")

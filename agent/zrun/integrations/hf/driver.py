@@ -27,13 +27,13 @@ from zrun.core.hooks.patches import Patches
 from zrun.integrations.hf import checkpoints, loop_state
 from zrun.integrations.hf.loaders import evaluation_loaders
 from zrun.integrations.hf.save_adapter import TrainerSaves
-from zrun.training.attributes.attribute_state import AttributeState, LoadedAttributes
-from zrun.training.loaders.loader_workers import OtherLoaders
-from zrun.training.loaders.reading import EpochReader
-from zrun.training.resume.framework_checkpoints import FrameworkCheckpoints
-from zrun.training.resume.managed_state import ManagedTraining, Parts
-from zrun.training.resume.source import Saved
-from zrun.worker.rank.context import current_rank
+from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
+from zrun.restart.resume.source import Saved
+from zrun.state.attributes.attribute_state import AttributeState, LoadedAttributes
+from zrun.state.loaders.loader_workers import OtherLoaders
+from zrun.state.loaders.reading import EpochReader
+from zrun.state.resume.managed_state import ManagedTraining, Parts
+from zrun.watch.rank.context import current_rank
 
 
 def create(patches: Patches, trainer: Any, files: FrameworkCheckpoints, *, has_callback: bool) -> "ManagedLoop | None":

@@ -23,9 +23,9 @@ from zrun.core.hooks.table import Kind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.integrations.hf import skipped_steps
 from zrun.integrations.logged import LoggedValues
-from zrun.integrations.observers import Observers
-from zrun.training.sources.framework import FrameworkSteps
-from zrun.worker.rank.context import RankContext
+from zrun.watch.observers import Observers
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.framework import FrameworkSteps
 
 if TYPE_CHECKING:
     from zrun.integrations.hf.driver import ManagedLoop
@@ -94,7 +94,7 @@ def install_resume(patches: Patches, _rank: RankContext | None = None) -> None:
 
 def install_engine(patches: Patches, _rank: RankContext) -> None:
     from zrun.integrations.hf import driver
-    from zrun.training.loaders.worker_pools import get_follower
+    from zrun.state.loaders.worker_pools import get_follower
 
     _wrap(patches)
     patches.around("speed_metrics", _speed_metrics, on=patches.module)

@@ -9,14 +9,14 @@ from typing import Any, Final
 import torch
 from torch import nn
 
-from zrun.data import digests
-from zrun.data.walker import CONTAINERS
 from zrun.integrations.hf import log_history
-from zrun.state.tensors.shards import is_sharded
-from zrun.training.attributes.attribute_state import AttributeState, LoadedAttributes
-from zrun.training.attributes.attributes import Attributes, by_class
-from zrun.training.loaders.reading import EpochReader
-from zrun.training.resume.managed_state import Parts
+from zrun.state.attributes.attribute_state import AttributeState, LoadedAttributes
+from zrun.state.attributes.attributes import Attributes, by_class
+from zrun.state.data.walker import CONTAINERS
+from zrun.state.loaders.reading import EpochReader
+from zrun.state.resume.managed_state import Parts
+from zrun.watch.objects import digests
+from zrun.watch.objects.shards import is_sharded
 
 LOADERS: Final = ("_load_from_checkpoint", "_load_optimizer_and_scheduler", "_load_scaler", "_load_callback_state")
 _FROM_ARGUMENTS: Final = frozenset(

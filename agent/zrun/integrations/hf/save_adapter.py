@@ -12,11 +12,11 @@ import torch
 
 from zrun.core.hooks.patches import Patches
 from zrun.integrations.hf import checkpoints
-from zrun.training.saves.save_adapter import StagedSaves
-from zrun.training.script_saves import staging
-from zrun.training.script_saves.extra_saves import extra_saves_of
-from zrun.worker.rank import sigterm
-from zrun.worker.rank.context import current_rank
+from zrun.restart.saves.save_adapter import StagedSaves
+from zrun.restart.script_saves import staging
+from zrun.restart.script_saves.extra_saves import extra_saves_of
+from zrun.watch.rank import sigterm
+from zrun.watch.rank.context import current_rank
 
 _ARGUMENTS: Final = "training_args.bin"
 

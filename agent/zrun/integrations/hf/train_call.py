@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from zrun.core.hooks.layers import Layer
 from zrun.core.hooks.patches import is_on
 from zrun.integrations.hf import checkpoints
-from zrun.training.attributes.model_changes import ModelChanges
-from zrun.training.resume.call_matching import Call
-from zrun.training.resume.chooser import Candidate
-from zrun.training.resume.framework_checkpoints import Format, FrameworkCheckpoints, describe
-from zrun.training.resume.source import ResumeSource, choose_source
-from zrun.training.verify.verification import verifier_of
-from zrun.worker.guard import Guard
-from zrun.worker.rank.context import current_rank
+from zrun.restart.resume.call_matching import Call
+from zrun.restart.resume.chooser import Candidate
+from zrun.restart.resume.framework_checkpoints import Format, FrameworkCheckpoints, describe
+from zrun.restart.resume.model_changes import ModelChanges
+from zrun.restart.resume.source import ResumeSource, choose_source
+from zrun.restart.verify.verification import verifier_of
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import current_rank
 
 if TYPE_CHECKING:
     from zrun.integrations.hf.driver import ManagedLoop

@@ -4,7 +4,7 @@ import importlib
 import sys
 from typing import Any
 
-from zrun.worker.process import seeds
+from zrun.worker.startup import seeds
 
 
 def __getattr__(name: str) -> Any:

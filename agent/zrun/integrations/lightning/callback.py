@@ -13,14 +13,14 @@ from typing import Any, Final
 from torch.utils.data import IterableDataset
 
 from zrun.core.hooks.patches import Patches, acquire
-from zrun.data.sampler_state import has_state_dict
 from zrun.formats.checkpoint import seal
 from zrun.integrations.lightning import checkpoints, fit_call
 from zrun.integrations.lightning.save_adapter import SealedSaves
-from zrun.training.resume import rank_files
-from zrun.training.resume.chooser import Selection, Source, newest_first
-from zrun.training.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
-from zrun.training.script_saves import staging
+from zrun.restart.resume import rank_files
+from zrun.restart.resume.chooser import Selection, Source, newest_first
+from zrun.restart.script_saves import staging
+from zrun.state.data.sampler_state import has_state_dict
+from zrun.state.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
 
 _HINT: Final = "choose one with fit(ckpt_path=PATH), or move them away to start over"
 

@@ -5,7 +5,7 @@ import zipfile
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.training.resume.chooser import Candidate, seal_of
+from zrun.restart.resume.chooser import Candidate, seal_of
 
 _STEP: Final = re.compile(r"step=(\d+)")
 _VERSION: Final = re.compile(r"version_\d+")

@@ -11,15 +11,15 @@ from typing import Any, Final
 from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.core.errors import CheckpointError
-from zrun.data.sampler_state import has_state_dict
-from zrun.state.capture import rng
+from zrun.restart.verify.results import Risk
+from zrun.state.components import rng
+from zrun.state.data.sampler_state import has_state_dict
+from zrun.state.loaders.loader_workers import OtherLoaders, undescribed
+from zrun.state.loaders.reading import EpochReader
+from zrun.state.loaders.worker_pools import get_follower
 from zrun.state.tensors.values import encode
-from zrun.training.loaders.loader_workers import OtherLoaders, undescribed
-from zrun.training.loaders.reading import EpochReader
-from zrun.training.loaders.worker_pools import get_follower
-from zrun.training.verify.results import Risk
-from zrun.worker.guard import Guard
-from zrun.worker.rank.context import current_rank
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import current_rank
 
 _ALWAYS_REREAD: Final = 3
 """EpochReader sets the generators before its last reads, so the epoch must have been started by then."""

@@ -23,13 +23,13 @@ from zrun.integrations.lightning.hook_state import HookState, find_attributes
 from zrun.integrations.lightning.loop_state import LoopState
 from zrun.integrations.lightning.prologue import undone
 from zrun.integrations.lightning.save_adapter import LightningSaves
-from zrun.training.attributes.attribute_state import LoadedAttributes
-from zrun.training.resume.framework_checkpoints import FrameworkCheckpoints
-from zrun.training.resume.managed_state import ManagedTraining, Parts
-from zrun.training.resume.source import Saved
-from zrun.training.script_saves import room
-from zrun.training.verify.results import Risk
-from zrun.worker.rank.context import RankContext, current_rank
+from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
+from zrun.restart.resume.source import Saved
+from zrun.restart.script_saves import room
+from zrun.restart.verify.results import Risk
+from zrun.state.attributes.attribute_state import LoadedAttributes
+from zrun.state.resume.managed_state import ManagedTraining, Parts
+from zrun.watch.rank.context import RankContext, current_rank
 
 _installed: list[Patches] = []
 _running: list["ManagedLoop"] = []

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from zrun.core.hooks.patches import Patches, is_on
 from zrun.integrations.lightning import checkpoints, moved_folder
-from zrun.training.attributes.model_changes import ModelChanges
-from zrun.training.resume.call_matching import Call
-from zrun.training.resume.chooser import Lack
-from zrun.training.resume.framework_checkpoints import Format, FrameworkCheckpoints, describe
-from zrun.training.resume.source import choose_source
-from zrun.worker.guard import Guard
-from zrun.worker.rank.context import RankContext, current_rank
+from zrun.restart.resume.call_matching import Call
+from zrun.restart.resume.chooser import Lack
+from zrun.restart.resume.framework_checkpoints import Format, FrameworkCheckpoints, describe
+from zrun.restart.resume.model_changes import ModelChanges
+from zrun.restart.resume.source import choose_source
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext, current_rank
 
 if TYPE_CHECKING:
     from zrun.integrations.lightning.driver import ManagedLoop

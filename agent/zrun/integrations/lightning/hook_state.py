@@ -9,8 +9,8 @@ from typing import Any, Final
 from torch.utils.data import DataLoader
 
 from zrun.integrations.lightning import moved_folder
-from zrun.training.attributes.attribute_state import AttributeState, LoadedAttributes
-from zrun.training.attributes.attributes import SELF, Attributes, by_class
+from zrun.state.attributes.attribute_state import AttributeState, LoadedAttributes
+from zrun.state.attributes.attributes import SELF, Attributes, by_class
 
 _CHECKPOINT_COUNTERS: Final = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
 

@@ -8,9 +8,9 @@ from typing import Any, Final
 import torch
 from torch.utils._pytree import tree_map_only
 
-from zrun.training.attributes.attributes import MAX_TENSORS
-from zrun.training.attributes.model_changes import NOT_RESTORED
-from zrun.worker.rank.context import current_rank
+from zrun.restart.resume.model_changes import NOT_RESTORED
+from zrun.state.attributes.attributes import MAX_TENSORS
+from zrun.watch.rank.context import current_rank
 
 _PLAIN_COUNTERS: Final = ("_batches_that_stepped", "_has_run", "_last_val_dl_reload_epoch")
 _PUBLISHED: Final = ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics")

@@ -12,9 +12,9 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
 from zrun.integrations.lightning import skipped_steps
 from zrun.integrations.logged import LoggedValues
-from zrun.integrations.observers import Observers
-from zrun.training.sources.framework import framework_steps_of
-from zrun.worker.rank.context import RankContext, current_rank
+from zrun.watch.observers import Observers
+from zrun.watch.rank.context import RankContext, current_rank
+from zrun.watch.steps.framework import framework_steps_of
 
 _EVALUATIONS: Final = ("sanity_check", "validation", "test", "predict")
 

@@ -12,7 +12,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from zrun.state.tensors.shards import address, is_sharded, local_of
+from zrun.watch.objects.shards import address, is_sharded, local_of
 
 
 class _CopyOnWrite(TorchDispatchMode):

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 from zrun.integrations.lightning import checkpoints
-from zrun.training.saves.save_adapter import StagedSaves
+from zrun.restart.saves.save_adapter import StagedSaves
 
 
 class LightningSaves(StagedSaves):

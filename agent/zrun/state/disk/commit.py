@@ -18,9 +18,9 @@ from zrun.formats.checkpoint import pruning
 from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST, Manifest, folder_name, scan
 from zrun.formats.checkpoint.pruning import set_aside
 from zrun.formats.checkpoint.retention import RetentionPolicy
+from zrun.restart.drill.kill_points import reached
 from zrun.state.disk import object_commit
 from zrun.state.disk.write_errors import make_disk_full_error
-from zrun.state.kill_points import reached
 
 _AT_FDCWD: Final = -100
 _RENAME_EXCHANGE: Final = 2

@@ -32,15 +32,15 @@ from zrun.core.errors import CheckpointError
 from zrun.core.ipc.snapshots import FrozenNote
 from zrun.core.storage.factory import get_storage
 from zrun.core.strings.formatting import format_size
-from zrun.state.capture.base_models import find_model_files, is_quantized
-from zrun.state.capture.replicas import Replicas
-from zrun.state.capture.train_state import TrainState
-from zrun.state.capture.verified_state import Capture
-from zrun.state.consensus import Consensus
+from zrun.state.components.base_models import find_model_files, is_quantized
+from zrun.state.components.replicas import Replicas
+from zrun.state.components.train_state import TrainState
+from zrun.state.components.verified_state import Capture
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.disk.frozen_writer import FrozenWriter
 from zrun.state.tensors.frozen_sources import FrozenShard, ModelFiles, StoredShards, content_ids, stamp_files
-from zrun.state.tensors.shards import Shard
+from zrun.watch.objects.shards import Shard
+from zrun.watch.rank.consensus import Consensus
 
 _SMALLEST_SHARD: Final = 4 << 10
 """A smaller one is cheaper to save than to look up."""

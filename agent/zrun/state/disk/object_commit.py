@@ -15,7 +15,7 @@ from zrun.core.storage.path import ObjectPath
 from zrun.formats.checkpoint import pruning
 from zrun.formats.checkpoint.added_files import find_added
 from zrun.formats.checkpoint.manifest import MANIFEST, Manifest, folder_name, parse_prefix
-from zrun.state.kill_points import reached
+from zrun.restart.drill.kill_points import reached
 
 
 def begin(directory: ObjectPath, step: int, attempt: int, warn: Callable[[str], None]) -> ObjectPath:

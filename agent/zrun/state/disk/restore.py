@@ -27,15 +27,15 @@ from zrun.formats.checkpoint.manifest import (
     scan,
     without_rank,
 )
-from zrun.state.capture import imported
-from zrun.state.capture.compatibility import Difference, find_differences
-from zrun.state.capture.progress import Progress, RestoreResult
-from zrun.state.capture.train_state import TrainState
-from zrun.state.consensus import Consensus
+from zrun.state.components import imported
+from zrun.state.components.compatibility import Difference, find_differences
+from zrun.state.components.progress import Progress, RestoreResult
+from zrun.state.components.train_state import TrainState
 from zrun.state.disk import commit, read_errors
 from zrun.state.disk.fencing import list_archives, read_owners
 from zrun.state.tensors.reader import RANKS, CheckpointReader, FrozenMissingError, describe_sources
 from zrun.state.tensors.values import decode
+from zrun.watch.rank.consensus import Consensus
 
 _FRESH_HINT: Final = "start over with --fresh, or select a checkpoint with checkpoint.resume: PATH"
 

@@ -18,21 +18,21 @@ from zrun.core.storage.path import StoragePath, parse_location
 from zrun.core.strings.formatting import current_timestamp
 from zrun.formats.checkpoint.file_index import INDEX, encode_index
 from zrun.formats.checkpoint.manifest import FORMAT, OMITTING_FORMAT, Manifest, Omitted, ShardFile
-from zrun.state.capture.comparison import collect_catalog, stored_as
-from zrun.state.capture.merged_values import collect_values
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.verified_state import Capture, HostCopy
-from zrun.state.consensus import Consensus
+from zrun.restart.drill.kill_points import reached
+from zrun.restart.models.byte_view import dense
+from zrun.state.components.comparison import collect_catalog, stored_as
+from zrun.state.components.merged_values import collect_values
+from zrun.state.components.progress import Progress
+from zrun.state.components.verified_state import Capture, HostCopy
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.fencing import FencingToken
 from zrun.state.disk.write_errors import DiskFullError, explain_error
-from zrun.state.kill_points import reached
 from zrun.state.parts import Parts
-from zrun.state.tensors.byte_view import dense
 from zrun.state.tensors.families import ShardMetadata, describe_shard
 from zrun.state.tensors.safetensors_file import Span, write
-from zrun.state.tensors.shards import Shard
 from zrun.state.tensors.staging import StagingBuffers
+from zrun.watch.objects.shards import Shard
+from zrun.watch.rank.consensus import Consensus
 
 
 @dataclass(frozen=True, slots=True)

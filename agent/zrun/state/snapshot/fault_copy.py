@@ -15,9 +15,9 @@ from zrun.core.errors import CheckpointError
 from zrun.core.hooks.optimizer_steps import is_late
 from zrun.core.hooks.patches import acquire
 from zrun.core.hooks.table import BEFORE_STEP
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.train_state import TrainState
-from zrun.state.capture.verified_state import Capture
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
+from zrun.state.components.verified_state import Capture
 from zrun.state.snapshot.page import PageWriter
 from zrun.state.snapshot.slot import Origin, Slot
 from zrun.state.snapshot.step_state import StepState, values_of

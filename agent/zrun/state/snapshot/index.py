@@ -15,7 +15,7 @@ from zrun.core.errors import CheckpointError
 from zrun.core.ipc.snapshots import FAULT_SLOT, PAGE, SLOTS, SlotHeader, label, read_sealed
 from zrun.formats.checkpoint.catalog import Sizes, unpack_ranks
 from zrun.formats.checkpoint.manifest import Chunk, Manifest, TensorEntry, per_rank_name
-from zrun.state.capture.merged_values import merge
+from zrun.state.components.merged_values import merge
 from zrun.state.snapshot import page as snapshot_page
 from zrun.state.snapshot.files import SnapshotPaths
 from zrun.state.snapshot.page import Page

@@ -14,16 +14,16 @@ from zrun.core.errors import CheckpointError
 from zrun.core.storage.protocol import OpenFile
 from zrun.formats.checkpoint.catalog import Piece
 from zrun.formats.checkpoint.manifest import FORMAT, Chunk, Manifest, without_rank
-from zrun.state.capture.comparison import collect_catalog, compare_parts, stored_as
-from zrun.state.capture.merged_values import collect_values
-from zrun.state.consensus import Consensus
+from zrun.state.components.comparison import collect_catalog, compare_parts, stored_as
+from zrun.state.components.merged_values import collect_values
 from zrun.state.parts import Parts
 from zrun.state.snapshot import page as snapshot_page
 from zrun.state.snapshot.index import AssembledSnapshot, RankSnapshot, SnapshotIndex, SnapshotKey, bare_manifest
 from zrun.state.snapshot.open_files import SnapshotFiles, read_header, read_whole
 from zrun.state.tensors.planner import FEW_WRITERS
 from zrun.state.tensors.reader import CheckpointReader
-from zrun.state.tensors.shards import Shard
+from zrun.watch.objects.shards import Shard
+from zrun.watch.rank.consensus import Consensus
 
 Found = TypeVar("Found")
 Copies = dict[int, tuple[str, str]]

@@ -16,9 +16,9 @@ from typing import Any, Final
 import torch
 
 from zrun.formats.checkpoint.digest import digest
+from zrun.restart.models.byte_view import aligned
 from zrun.state.snapshot.slot import map_file, spans_of
-from zrun.state.tensors.byte_view import aligned
-from zrun.state.tensors.devices import HostBuffer
+from zrun.watch.objects.devices import HostBuffer
 
 _HEAD: Final = struct.Struct("<8sQ")
 """Magic, and the size of the JSON header."""

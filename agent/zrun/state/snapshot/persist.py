@@ -45,7 +45,6 @@ from zrun.formats.checkpoint.manifest import (
     per_rank_name,
 )
 from zrun.formats.checkpoint.safetensors import Entry, encode_header, sort_entries
-from zrun.state.consensus import Consensus
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.write_errors import explain_error
 from zrun.state.snapshot.index import SnapshotKey, StoredShard
@@ -53,6 +52,7 @@ from zrun.state.snapshot.merge import GatheredSnapshot, gather_snapshot
 from zrun.state.snapshot.omission import Omission
 from zrun.state.snapshot.open_files import SnapshotFiles
 from zrun.state.snapshot.survey import Survey
+from zrun.watch.rank.consensus import Consensus
 
 _Stored = list[tuple[str, StoredShard]]
 """The shards of one file, each with the name that it has in the manifest.

@@ -11,15 +11,15 @@ from typing import Any, Final
 from zrun.core.errors import CheckpointError, StoreError
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint.manifest import claims, newest_complete, overtaken_by
-from zrun.state.capture.compatibility import find_differences
-from zrun.state.capture.progress import Progress, RestoreResult
-from zrun.state.capture.train_state import TrainState
-from zrun.state.consensus import Consensus
+from zrun.state.components.compatibility import find_differences
+from zrun.state.components.progress import Progress, RestoreResult
+from zrun.state.components.train_state import TrainState
 from zrun.state.disk.restore import finish_restore, read_progress
 from zrun.state.snapshot import index, merge
 from zrun.state.snapshot.files import find_local_files, this_node
 from zrun.state.snapshot.index import AssembledSnapshot, SnapshotIndex, SnapshotKey
 from zrun.state.snapshot.merge import GatheredSnapshot, SnapshotReader
+from zrun.watch.rank.consensus import Consensus
 
 _MAX_ASSEMBLED: Final = 6
 """How many snapshots to try to assemble across nodes. Each costs several exchanges."""

@@ -18,12 +18,12 @@ import torch
 
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.snapshots import SlotHeader
-from zrun.state.capture.replicas import Comparison, Ranks
-from zrun.state.capture.verified_state import Capture, HostCopy
+from zrun.restart.models.checksums import pack_checksums
+from zrun.state.components.replicas import Comparison, Ranks
+from zrun.state.components.verified_state import Capture, HostCopy
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.snapshot import slot as snapshot_slot
 from zrun.state.snapshot.slot import Origin, Slot
-from zrun.state.tensors.checksums import pack_checksums
 from zrun.state.tensors.families import describe_shard
 from zrun.state.tensors.side_copy import SideCopy, SideStream
 from zrun.state.tensors.staging import Spread

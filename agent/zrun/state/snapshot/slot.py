@@ -25,14 +25,14 @@ from zrun.core.ipc.snapshots import (
     pack_trailer,
     read_sealed,
 )
-from zrun.state.capture.progress import Progress
+from zrun.restart.models.byte_view import aligned, dense, on_cpu, view_of
+from zrun.state.components.progress import Progress
 from zrun.state.tensors.allowance import allowed_bytes
-from zrun.state.tensors.byte_view import aligned, dense, on_cpu, view_of
-from zrun.state.tensors.devices import HostBuffer, accelerators
 from zrun.state.tensors.families import describe_shard
 from zrun.state.tensors.safetensors_file import digest_of
-from zrun.state.tensors.shards import Shard
 from zrun.state.tensors.staging import Pair, Spread, copy_pairs
+from zrun.watch.objects.devices import HostBuffer, accelerators
+from zrun.watch.objects.shards import Shard
 
 
 @dataclass(frozen=True, slots=True)

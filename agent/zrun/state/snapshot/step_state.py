@@ -11,13 +11,13 @@ from typing import Any, Final
 import torch
 
 from zrun.core.errors import CheckpointError
-from zrun.state.capture.optimizer import encode_settings, with_settings
-from zrun.state.capture.progress import Progress
-from zrun.state.capture.train_state import TrainState
-from zrun.state.capture.verified_state import encode_progress
-from zrun.state.tensors.byte_view import view_middle_element, view_of
-from zrun.state.tensors.devices import accelerators
-from zrun.state.tensors.shards import Replication, Shard
+from zrun.restart.models.byte_view import view_middle_element, view_of
+from zrun.state.components.optimizer import encode_settings, with_settings
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
+from zrun.state.components.verified_state import encode_progress
+from zrun.watch.objects.devices import accelerators
+from zrun.watch.objects.shards import Replication, Shard
 
 _SMALL_TENSOR: Final = 1 << 20
 _SMALL_TOTAL: Final = 8 << 20

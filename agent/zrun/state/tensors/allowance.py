@@ -1,4 +1,4 @@
-"""A rank's side of its node's host memory budget, which the agent decides (zrun.agent.machine.memory_budget).
+"""A rank's side of its node's host memory budget, which the agent decides (zrun.agent.decisions.memory_budget).
 
 The agent's limits are a moment old, and without an agent there are none. So a rank also checks the free memory itself.
 """

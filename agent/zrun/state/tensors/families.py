@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple
 from zrun.core.errors import CheckpointError
 from zrun.formats.checkpoint.catalog import Catalog, Listing, Piece, Run, Sizes, find_runs
 from zrun.formats.checkpoint.safetensors import ITEM_BYTES
-from zrun.state.tensors.byte_view import dtype_name
-from zrun.state.tensors.shards import Shard
+from zrun.restart.models.byte_view import dtype_name
+from zrun.watch.objects.shards import Shard
 
 PER_RANK: Final = "per-rank"
 """The tag of a shard that is stored as its rank's own copy. Other stored shards have an empty tag."""

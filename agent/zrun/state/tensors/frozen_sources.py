@@ -18,8 +18,8 @@ import torch
 from zrun.core.errors import CheckpointError
 from zrun.formats.checkpoint.manifest import OMITTED
 from zrun.formats.checkpoint.safetensors import HeaderEntry, parse_header
-from zrun.state.tensors.byte_view import DTYPES, view_of
-from zrun.state.tensors.checksums import checksums
+from zrun.restart.models.byte_view import DTYPES, view_of
+from zrun.restart.models.checksums import checksums
 
 _HEAD_ELEMENTS: Final = 32
 

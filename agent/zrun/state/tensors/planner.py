@@ -1,7 +1,7 @@
 """Plans which rank stores each shard, so that replicas are stored once and the load is balanced. Pure.
 
 Rank 0 finds the ranks with equal shards (`Judge`), and tells each rank about its own. Each group of such ranks then
-splits its shards by itself (`assign`). zrun.state.capture.comparison carries the messages.
+splits its shards by itself (`assign`). zrun.state.components.comparison carries the messages.
 """
 
 import heapq
@@ -13,7 +13,7 @@ from zrun.core.compat import Self
 from zrun.formats.checkpoint.catalog import pack_ranks, unpack_ranks
 from zrun.formats.checkpoint.manifest import per_rank_name
 from zrun.state.tensors.families import Holder, ShardMetadata, find_families
-from zrun.state.tensors.shards import Replication
+from zrun.watch.objects.shards import Replication
 
 FEW_WRITERS: Final = 8
 _BYTES_PER_WRITER: Final = 64 << 20

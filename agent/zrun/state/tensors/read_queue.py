@@ -15,7 +15,7 @@ from zrun.core.errors import CheckpointError, DamagedError
 from zrun.core.host.syscalls import prefer_huge_pages
 from zrun.core.storage.protocol import OpenFile
 from zrun.formats.checkpoint import digest as digests
-from zrun.state.tensors.byte_view import aligned, view_of
+from zrun.restart.models.byte_view import aligned, view_of
 
 MAX_THREADS: Final = 8
 _INLINE_BYTES: Final = 256 << 10

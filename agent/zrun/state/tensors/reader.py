@@ -32,11 +32,11 @@ from zrun.formats.checkpoint.manifest import (
     per_rank_name,
     split_rank,
 )
-from zrun.state.tensors.byte_view import dtype_of
+from zrun.restart.models.byte_view import dtype_of
 from zrun.state.tensors.frozen_sources import FrozenShard, ModelFiles, StoredShards, content_ids
 from zrun.state.tensors.read_queue import ReadQueue, StoredRange
-from zrun.state.tensors.shards import Shard
 from zrun.state.tensors.staging import cores_per_rank
+from zrun.watch.objects.shards import Shard
 
 RANKS: Final = "#ranks"
 """The key in `manifest.values` for per-rank values that differ from the shared ones."""

@@ -18,8 +18,8 @@ from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint import digest as digests
 from zrun.formats.checkpoint.file_index import INDEX
 from zrun.formats.checkpoint.safetensors import HEADER_LIMIT, Entry, Header, encode_header, parse_header, sort_entries
-from zrun.state.kill_points import reached
-from zrun.state.tensors.byte_view import dense, dtype_name, dtype_of, on_cpu, view_of
+from zrun.restart.drill.kill_points import reached
+from zrun.restart.models.byte_view import dense, dtype_name, dtype_of, on_cpu, view_of
 
 
 @dataclass(frozen=True, slots=True)

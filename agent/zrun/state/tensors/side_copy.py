@@ -14,9 +14,9 @@ from typing import Any, Final
 import torch
 
 from zrun.core.errors import CheckpointError
-from zrun.state.tensors.checksums import Checksums, checksums, find_packs
-from zrun.state.tensors.devices import bind_thread, is_capturing, record_event, split_at_pieces
+from zrun.restart.models.checksums import Checksums, checksums, find_packs
 from zrun.state.tensors.staging import Pair, Spread
+from zrun.watch.objects.devices import bind_thread, is_capturing, record_event, split_at_pieces
 
 _POLL_S: Final = 0.002
 """Waiting for an event would keep a core spinning."""

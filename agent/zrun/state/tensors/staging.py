@@ -13,10 +13,10 @@ import torch
 from zrun.core import env
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.heartbeat import RankMemory
+from zrun.restart.models.byte_view import aligned, dense
 from zrun.state.tensors import allowance
-from zrun.state.tensors.byte_view import aligned, dense
-from zrun.state.tensors.devices import HostBuffer, accelerators, allocate_host, copy_to_host, synchronize
-from zrun.state.tensors.shards import Shard
+from zrun.watch.objects.devices import HostBuffer, accelerators, allocate_host, copy_to_host, synchronize
+from zrun.watch.objects.shards import Shard
 
 _PIECE: Final = 16 << 20
 """Large tensors are copied in pieces of this many bytes, so that threads share them evenly."""

@@ -14,8 +14,8 @@ import torch
 
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.rank_secrets import hide_in_state, reveal_in_state
-from zrun.data.digests import is_array
-from zrun.state.tensors.shards import Replication, Shard, is_wrapper, make_shard
+from zrun.watch.objects.digests import is_array
+from zrun.watch.objects.shards import Replication, Shard, is_wrapper, make_shard
 
 _TAG: Final = "~"
 """A one-key dict whose key has this prefix is a tagged value. A user dict of that form is escaped with a tag."""

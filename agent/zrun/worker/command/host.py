@@ -28,16 +28,16 @@ from zrun.core.errors import Exit, ZrunError
 from zrun.core.hooks import patches
 from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandContext, CommandFolder, Nodes
 from zrun.core.ipc.heartbeat import Flag, StopKind
+from zrun.watch.errors.report import exit_code_of, is_own_exit
+from zrun.watch.guard import Guard
+from zrun.watch.process.import_hooks import when_imported
+from zrun.watch.process.script_children import has_group_or_session
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.sigterm import EndedByAgent
 from zrun.worker import reexec
 from zrun.worker.command import launchers, stand_in
 from zrun.worker.command.own_ranks import OwnRanks
-from zrun.worker.errors.report import exit_code_of, is_own_exit
-from zrun.worker.guard import Guard
-from zrun.worker.process import own_group
-from zrun.worker.process.import_hooks import when_imported
-from zrun.worker.process.script_children import has_group_or_session
-from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.sigterm import EndedByAgent
+from zrun.worker.startup import own_group
 
 _POLL_S: Final = 0.05
 _AGENT_ANSWERS_S: Final = 30.0

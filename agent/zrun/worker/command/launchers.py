@@ -20,10 +20,10 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import FEATURES
 from zrun.core.host import procfs
 from zrun.core.ipc.command_folder import CommandFolder, Launch
+from zrun.watch.guard import Guard
+from zrun.watch.process.import_hooks import when_imported
 from zrun.worker.command import stand_in
 from zrun.worker.command.earlier_launches import may_resume_launch
-from zrun.worker.guard import Guard
-from zrun.worker.process.import_hooks import when_imported
 
 if TYPE_CHECKING:
     from zrun.worker.command.own_ranks import OwnRanks

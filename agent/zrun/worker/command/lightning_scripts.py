@@ -16,7 +16,7 @@ from zrun.core.hooks import patches
 from zrun.core.host import procfs
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder
 from zrun.worker.command.earlier_launches import may_resume_launch
-from zrun.worker.process.script_imports import imports_package
+from zrun.worker.startup.script_imports import imports_package
 
 _PACKAGES: Final = ("lightning", "lightning_fabric", "pytorch_lightning")
 _OWN_COMMANDS: Final = ("fabric", "lightning.fabric.cli", "lightning_fabric.cli")

@@ -21,10 +21,10 @@ from zrun.core.errors import LaunchError
 from zrun.core.hooks.patches import Patches
 from zrun.core.host import procfs
 from zrun.core.ipc.events import RankEventKind
-from zrun.training.sources.framework import framework_steps_of
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.sigterm import EndedByAgent
+from zrun.watch.steps.framework import framework_steps_of
 from zrun.worker import reexec
-from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.sigterm import EndedByAgent
 
 _ENTRY: Final = "zrun.worker.added_rank"
 _OF_THE_COMMAND: Final = (env.COMMAND, env.COMMAND_DIR)

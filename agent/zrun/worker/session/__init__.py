@@ -6,8 +6,8 @@ from typing import Any
 def __getattr__(name: str) -> Any:
     """Export Session lazily, because it imports torch."""
     if name == "Session":
-        from zrun.training.session.session import Session
-        from zrun.worker.process.seeds import api_used
+        from zrun.state.session.session import Session
+        from zrun.worker.startup.seeds import api_used
 
         api_used()
         return Session

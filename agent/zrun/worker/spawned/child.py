@@ -16,13 +16,13 @@ from zrun.core.ipc.events import RankEventFields, RankEventKind, RankEventWriter
 from zrun.core.ipc.heartbeat import create_heartbeat
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
-from zrun.training.script_saves import hooks
-from zrun.worker import hook_installer
-from zrun.worker.errors import report
-from zrun.worker.process import launcher_variables, own_group
-from zrun.worker.process.launcher_variables import Store
-from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.marked_stream import MarkedStream
+from zrun.restart.script_saves import hooks
+from zrun.watch import hook_installer
+from zrun.watch.errors import report
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.marked_stream import MarkedStream
+from zrun.worker.startup import launcher_variables, own_group
+from zrun.worker.startup.launcher_variables import Store
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

@@ -12,7 +12,7 @@ def _enter(path: list[str], shadowing_dirs: list[str], start: bytes) -> None:
     try:
         import pickle
 
-        from zrun.worker.process import own_modules
+        from zrun.watch.process import own_modules
         from zrun.worker.spawned.child import set_up
 
         set_up(pickle.loads(start))  # noqa: S301 - from the parent, like all of the worker's arguments

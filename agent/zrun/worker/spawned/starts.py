@@ -21,12 +21,13 @@ from typing import Any, Final
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.host import procfs
-from zrun.training.script_saves import hooks
-from zrun.worker.guard import Guard
-from zrun.worker.process import launcher_variables, own_group, own_modules, script_children
-from zrun.worker.process.script_children import Worker
-from zrun.worker.rank.context import RankContext
+from zrun.restart.script_saves import hooks
+from zrun.watch.guard import Guard
+from zrun.watch.process import own_modules, script_children
+from zrun.watch.process.script_children import Worker
+from zrun.watch.rank.context import RankContext
 from zrun.worker.spawned.child import WorkerStart, set_up
+from zrun.worker.startup import launcher_variables, own_group
 
 _HELPER_PACKAGES: Final = ("multiprocessing.", "concurrent.", "torch.")
 """Their processes serve a pool, a manager, a loader or a save."""

@@ -19,8 +19,8 @@ from zrun.core.errors import NotAllowedError, UnreachableError, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.core.strings.formatting import format_timestamp
-from zrun.machine.views.decoding import StatusView, decode, decode_status
-from zrun.machine.views.job_list import first_start, format_command, matches, secrets_of
+from zrun.decisions.views.decoding import StatusView, decode, decode_status
+from zrun.decisions.views.job_list import first_start, format_command, matches, secrets_of
 
 _CACHED_RUNS: Final = 32
 _PARALLEL_QUERIES: Final = 16

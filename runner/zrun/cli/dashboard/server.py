@@ -33,7 +33,7 @@ from zrun.coordinator.server.tokens import Keys
 from zrun.core.auth import tokens
 from zrun.core.errors import NotFoundError, ZrunError
 from zrun.dashboard.pages import OPEN_PATHS, dashboard_router
-from zrun.machine.views.job_list import MAX_FILTER_LENGTH
+from zrun.decisions.views.job_list import MAX_FILTER_LENGTH
 
 HOST: Final = "127.0.0.1"
 POLL_S: Final = 1.0

@@ -17,9 +17,9 @@ from zrun.core.errors import ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.redact import MASK
 from zrun.core.strings.scrubber import Scrubber
+from zrun.decisions.views.decoding import decode, decode_status
+from zrun.decisions.views.schema import IncidentSummary
 from zrun.formats.logs import files as log_files
-from zrun.machine.views.decoding import decode, decode_status
-from zrun.machine.views.schema import IncidentSummary
 
 _LARGEST_FILE: Final = 1 << 20
 _NEWEST: Final = 5

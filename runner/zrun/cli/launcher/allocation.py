@@ -12,9 +12,9 @@ from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.core.resume_advice import repeat_command
 from zrun.core.run_dir import RunFolder
+from zrun.decisions.views.decoding import last_incident
 from zrun.launch.supervisor import slurm_job, ssh
 from zrun.launch.supervisor.backend import LOOPBACK, Backend, command, find_local_address, read
-from zrun.machine.views.decoding import last_incident
 from zrun.render.slurm import AGENTS
 from zrun.spec.job import JobSpec
 

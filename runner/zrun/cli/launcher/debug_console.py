@@ -10,7 +10,7 @@ from typing import Final, TextIO
 
 from zrun.core.ipc.debugger import DEBUGGER_PHASE, KEEPALIVE_S, DebugChannel
 from zrun.core.run_dir import RunFolder
-from zrun.machine.views.schema import JobStatus
+from zrun.decisions.views.schema import JobStatus
 
 SWITCH_AFTER_S: Final = 1.0
 """How long a rank keeps the terminal after it continues. After `next`, it is usually back by then."""

@@ -29,14 +29,14 @@ from zrun.core.host.deleted_files import is_missing
 from zrun.core.host.syscalls import send
 from zrun.core.resume_advice import TYPED, repeat_command
 from zrun.core.states import FINAL, FaultClass, JobState
+from zrun.decisions.views.account import describe_skipped, is_notable, without_cause
+from zrun.decisions.views.decoding import StatusView, decode_status, last_incident
+from zrun.decisions.views.schema import IncidentSummary
 from zrun.launch import command_record, stop_requests
 from zrun.launch.node_access import JoinWatch
 from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.supervisor import pid1, slurm_job
 from zrun.launch.supervisor.start import explain_failure, wait_for_coordinator, wait_for_end
-from zrun.machine.views.account import describe_skipped, is_notable, without_cause
-from zrun.machine.views.decoding import StatusView, decode_status, last_incident
-from zrun.machine.views.schema import IncidentSummary
 
 if TYPE_CHECKING:  # imported later, while the coordinator starts
     from zrun.client.http import Client

@@ -20,7 +20,7 @@ from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.strings.formatting import format_list
-from zrun.machine.views.decoding import decode
+from zrun.decisions.views.decoding import decode
 from zrun.spec.job import JobSpec
 
 _VARIABLE: Final = re.compile(r"\$\{?([A-Za-z_][A-Za-z0-9_]*)")

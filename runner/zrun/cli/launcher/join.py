@@ -31,6 +31,7 @@ from zrun.core.errors import Exit, NotAllowedError, UnreachableError, UsageError
 from zrun.core.host import atomic_files, private_files
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState, exit_code_of
+from zrun.decisions.job.membership.placement import NPROC
 from zrun.formats.logs.process_log import format_for_display
 from zrun.launch import node_access, runs, stop_requests
 from zrun.launch.observer import RunObserver
@@ -41,7 +42,6 @@ from zrun.launch.supervisor import backend, slurm_job
 from zrun.launch.supervisor.main import zrun
 from zrun.launch.supervisor.process import open_log, terminate_with_parent
 from zrun.launch.supervisor.start import last_lines
-from zrun.machine.job.membership.placement import NPROC
 from zrun.spec.field_types import units
 from zrun.spec.job import JobSpec
 

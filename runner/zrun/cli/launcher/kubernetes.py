@@ -30,11 +30,11 @@ from zrun.core.auth.workload import Workload
 from zrun.core.errors import Exit, NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
+from zrun.decisions.job.membership.placement import HOST, WAIT_EXPIRED, WORKLOAD
+from zrun.decisions.views.decoding import decode_status
+from zrun.decisions.views.schema import JobStatus
 from zrun.launch import runs
 from zrun.launch.supervisor.main import zrun
-from zrun.machine.job.membership.placement import HOST, WAIT_EXPIRED, WORKLOAD
-from zrun.machine.views.decoding import decode_status
-from zrun.machine.views.schema import JobStatus
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.spec.write import to_yaml
 

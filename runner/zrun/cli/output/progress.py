@@ -5,8 +5,8 @@ import time
 from typing import Final, TextIO
 
 from zrun.cli.output.console import format_duration
-from zrun.machine.views.account import BUSY_PAUSE_S, describe_overdue, is_advancing
-from zrun.machine.views.schema import JobStatus
+from zrun.decisions.views.account import BUSY_PAUSE_S, describe_overdue, is_advancing
+from zrun.decisions.views.schema import JobStatus
 
 _PLAIN_EVERY_S: Final = 5.0
 _BAR_STAYS_S: Final = 10.0

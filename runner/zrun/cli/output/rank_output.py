@@ -5,10 +5,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from zrun.core.run_dir import RunFolder
+from zrun.decisions.views.schema import IncidentSummary
 from zrun.formats.logs import files
 from zrun.formats.logs.files import Line
 from zrun.formats.logs.follow import FileFollower
-from zrun.machine.views.schema import IncidentSummary
 
 _FAILED_RANK_LINES: Final = 30
 

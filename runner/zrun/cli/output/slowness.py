@@ -4,7 +4,7 @@ from typing import cast
 
 from zrun.cli.output.console import one_line
 from zrun.core.ipc.time_account import LABELS
-from zrun.machine.views.schema import FindingStatus, TimeStatus
+from zrun.decisions.views.schema import FindingStatus, TimeStatus
 
 _LONGEST = 500
 _MIN_SHOWN = 0.005

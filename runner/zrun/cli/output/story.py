@@ -6,7 +6,7 @@ from typing import Any, Final
 from zrun.cli.output.console import format_duration, size
 from zrun.core.states import name_fault
 from zrun.core.strings.formatting import format_list, truncate
-from zrun.machine.views.account import describe_skipped, without_cause
+from zrun.decisions.views.account import describe_skipped, without_cause
 
 _Record = dict[str, Any]
 _INTERNAL: Final = frozenset(

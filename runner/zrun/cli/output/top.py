@@ -12,7 +12,7 @@ from rich.text import Text
 from zrun.cli.output import console
 from zrun.cli.output.progress import format_speed
 from zrun.coordinator.api.responses import DashboardState, LiveUpdate
-from zrun.machine.views.account import (
+from zrun.decisions.views.account import (
     describe_overdue,
     describe_skipped,
     describe_stall,
@@ -21,7 +21,7 @@ from zrun.machine.views.account import (
     summarize_cost,
     without_cause,
 )
-from zrun.machine.views.schema import IncidentSummary, JobHistory, PlacedRank
+from zrun.decisions.views.schema import IncidentSummary, JobHistory, PlacedRank
 
 CELLS: Final = (
     ("·", "dim", "no process"),
@@ -36,7 +36,7 @@ CELLS: Final = (
     ("/", "bold red", "hung"),
     ("✕", "bold red", "failed"),
 )
-"""(symbol, style, label), indexed by a rank's state byte (machine/views/ranks.py)."""
+"""(symbol, style, label), indexed by a rank's state byte (decisions/views/ranks.py)."""
 _AT_WORK: Final = range(1, 5)
 """The cells whose label says that a rank is doing something."""
 _OUTDATED_S: Final = 2.0

@@ -14,8 +14,8 @@ from zrun.core.diagnosis.risks import NOT_RESUMED, TRAINING_FAULTS, describe_che
 from zrun.core.resume_advice import spell_out
 from zrun.core.states import FINAL, FaultClass, JobState, name_fault
 from zrun.core.strings.formatting import format_list, format_ranks
-from zrun.machine.views.account import is_notable, without_cause
-from zrun.machine.views.schema import (
+from zrun.decisions.views.account import is_notable, without_cause
+from zrun.decisions.views.schema import (
     AttemptSummary,
     BadLossStatus,
     IncidentSummary,

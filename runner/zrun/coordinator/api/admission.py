@@ -12,7 +12,7 @@ from urllib.parse import quote
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.server.tokens import Keys
 from zrun.core.errors import ProtocolError
-from zrun.machine.events import JoinAllowed, NodeJoined
+from zrun.decisions.events import JoinAllowed, NodeJoined
 from zrun.wire.report import Hello
 
 JOIN_PREFIX: Final = "zrun-join-"

@@ -18,7 +18,7 @@ from zrun.coordinator.server.auth import GRANT
 from zrun.core import env
 from zrun.core.auth.workload import Workload
 from zrun.core.errors import ProtocolError
-from zrun.machine.job.membership.placement import WORKLOAD
+from zrun.decisions.job.membership.placement import WORKLOAD
 from zrun.wire.frames import PROTOCOL, decode_up, encode
 from zrun.wire.order import Goodbye, PeerLists, Stacks, TellSecrets, Welcome
 from zrun.wire.profile import Profiled

@@ -19,7 +19,7 @@ from zrun.coordinator.server.auth import STILL_AUTHORIZED
 from zrun.coordinator.server.event_stream import Events, EventStream, event, to_json
 from zrun.core.errors import NotFoundError
 from zrun.core.strings.text import encodable
-from zrun.machine.views.dashboard import group_rank_exits
+from zrun.decisions.views.dashboard import group_rank_exits
 
 MAX_WATCHED_JOBS: Final = 20
 

@@ -12,8 +12,8 @@ from zrun.coordinator.api.openapi import DocumentedRoute, RequestBody
 from zrun.coordinator.api.responses import NodeCheckResult, NodeDiagnostics
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.nodes.checks import CheckSettings, NodeCheck
-from zrun.machine.job.membership.nodes import occupied_nodes
-from zrun.machine.job.state import Member
+from zrun.decisions.job.membership.nodes import occupied_nodes
+from zrun.decisions.job.state import Member
 from zrun.wire.order import Examine
 from zrun.wire.report import Examined
 

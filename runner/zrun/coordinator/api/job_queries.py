@@ -33,12 +33,12 @@ from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_timestamp
 from zrun.core.strings.text import encodable
+from zrun.decisions.views.job_list import MAX_FILTER_LENGTH, matches
+from zrun.decisions.views.schema import JobDescription
 from zrun.formats.batches.lookup import look_up
 from zrun.formats.checkpoint.manifest import scan
 from zrun.formats.logs import files
 from zrun.formats.logs.merge import Filter
-from zrun.machine.views.job_list import MAX_FILTER_LENGTH, matches
-from zrun.machine.views.schema import JobDescription
 
 MOST_LINES: Final = 10_000
 LARGEST_NUMBER: Final = 1_000_000

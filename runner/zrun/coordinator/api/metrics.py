@@ -20,9 +20,9 @@ from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.core.ipc.rows import RowSummary, worst
 from zrun.core.states import FaultClass, JobState
-from zrun.machine.job.membership.placement import WORKLOAD
-from zrun.machine.views.goodput import goodput
-from zrun.machine.views.status import overdue_view
+from zrun.decisions.job.membership.placement import WORKLOAD
+from zrun.decisions.views.goodput import goodput
+from zrun.decisions.views.status import overdue_view
 
 FORGET_AFTER_S: Final = 3600.0
 """Series of finished jobs and disconnected nodes are dropped after this time."""

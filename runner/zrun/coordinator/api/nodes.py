@@ -13,8 +13,8 @@ from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.core.errors import NotFoundError
-from zrun.machine.events import NodeCleared
-from zrun.machine.views.status import gpu_statuses
+from zrun.decisions.events import NodeCleared
+from zrun.decisions.views.status import gpu_statuses
 
 
 class JoinBody(RequestBody):

@@ -11,7 +11,7 @@ from typing_extensions import is_typeddict
 
 from zrun.coordinator.api import responses
 from zrun.coordinator.server.auth import OPEN_PATHS
-from zrun.machine.views import schema
+from zrun.decisions.views import schema
 
 _REFERENCE: Final = "#/components/schemas/{model}"
 

@@ -16,7 +16,7 @@ from zrun.coordinator.commands import ConflictError
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.core.errors import NotFoundError
 from zrun.core.ipc.profiles import MAX_STEPS
-from zrun.machine.transitions import TRAINING
+from zrun.decisions.transitions import TRAINING
 from zrun.wire.order import Stacks
 from zrun.wire.profile import PENDING, Profile, ProfileRequest
 

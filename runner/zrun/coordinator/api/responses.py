@@ -1,10 +1,10 @@
-"""Response models of the HTTP API. Those shared with the run directory are in machine/views/schema.py."""
+"""Response models of the HTTP API. Those shared with the run directory are in decisions/views/schema.py."""
 
 from typing import Any, NotRequired
 
 from typing_extensions import TypedDict
 
-from zrun.machine.views.schema import (
+from zrun.decisions.views.schema import (
     ExitGroup,
     GpuStatus,
     IncidentDetail,

@@ -10,7 +10,7 @@ from zrun.coordinator.server.auth import GRANT
 from zrun.core.auth.workload import Workload
 from zrun.core.errors import NotAllowedError
 from zrun.core.ids import dns_label
-from zrun.machine.job.membership.placement import WORKLOAD
+from zrun.decisions.job.membership.placement import WORKLOAD
 
 
 def workload_guard(cluster: ClusterState) -> Any:

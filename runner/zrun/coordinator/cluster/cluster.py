@@ -28,10 +28,10 @@ from zrun.coordinator.nodes.checks import NodeChecks
 from zrun.coordinator.nodes.orders import Link, PeerKeys
 from zrun.coordinator.nodes.reports import VERIFY_EVERY_S, Assignment, derive_events
 from zrun.coordinator.nodes.table import NodeEntry
-from zrun.machine.events import CoordinatorStarted, NodeGone, NodeHeard, ProgressVerified, Waits
-from zrun.machine.job.membership.nodes import DEAD, occupied_nodes
-from zrun.machine.policy import CURRENT_POLICY
-from zrun.machine.scheduling.allocation import JobAllocation
+from zrun.decisions.events import CoordinatorStarted, NodeGone, NodeHeard, ProgressVerified, Waits
+from zrun.decisions.job.membership.nodes import DEAD, occupied_nodes
+from zrun.decisions.policy import CURRENT_POLICY
+from zrun.decisions.scheduling.allocation import JobAllocation
 from zrun.wire.beats import pack
 from zrun.wire.frames import decode_beat
 from zrun.wire.report import Examined, NodeReport

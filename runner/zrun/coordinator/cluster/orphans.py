@@ -9,7 +9,7 @@ from typing import Final
 
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.core.ids import JOB_ID
-from zrun.machine.job.membership.nodes import DEAD
+from zrun.decisions.job.membership.nodes import DEAD
 from zrun.spec.job import STOP_GRACE_S
 from zrun.wire.order import End, Ending, JobOrder
 from zrun.wire.report import JobReport

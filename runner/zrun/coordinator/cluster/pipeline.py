@@ -17,7 +17,7 @@ from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.jobs.write_queue import WriteQueue
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.coordinator.journal.log import Entry
-from zrun.machine.actions import (
+from zrun.decisions.actions import (
     Action,
     FinishJob,
     OpenIncident,
@@ -26,7 +26,7 @@ from zrun.machine.actions import (
     SendDesiredState,
     StrikeNode,
 )
-from zrun.machine.events import (
+from zrun.decisions.events import (
     Command,
     Event,
     JoinAllowed,
@@ -38,7 +38,7 @@ from zrun.machine.events import (
     NodeStruck,
     Submitted,
 )
-from zrun.machine.hang.roll_call import describe_rank
+from zrun.decisions.hang.roll_call import describe_rank
 
 
 class Appender(Protocol):

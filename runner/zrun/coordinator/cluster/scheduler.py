@@ -11,13 +11,13 @@ from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.nodes.eligibility import absence_reason
 from zrun.coordinator.nodes.table import NodeEntry
-from zrun.machine.events import NodeGone
-from zrun.machine.job.membership.drain import replacements_wanted
-from zrun.machine.job.membership.nodes import DEAD, RECONNECT_S, occupied_nodes
-from zrun.machine.job.membership.placement import check_placement
-from zrun.machine.scheduling.allocation import JobAllocation, ResourceRequest, allocate
-from zrun.machine.scheduling.capacity import WHOLE_NODE, Devices, NodeCapacity
-from zrun.machine.transitions import Stage
+from zrun.decisions.events import NodeGone
+from zrun.decisions.job.membership.drain import replacements_wanted
+from zrun.decisions.job.membership.nodes import DEAD, RECONNECT_S, occupied_nodes
+from zrun.decisions.job.membership.placement import check_placement
+from zrun.decisions.scheduling.allocation import JobAllocation, ResourceRequest, allocate
+from zrun.decisions.scheduling.capacity import WHOLE_NODE, Devices, NodeCapacity
+from zrun.decisions.transitions import Stage
 
 NEEDS_NODES: Final = frozenset({Stage.WAITING, Stage.RETRYING})
 RETURN_S: Final = 1.0

@@ -11,8 +11,8 @@ from zrun.coordinator.jobs.record import EnvironmentStore, JobRecord
 from zrun.coordinator.nodes import eligibility
 from zrun.coordinator.nodes.orders import Link, OrderBook, PeerKeys
 from zrun.coordinator.nodes.table import NodeEntry, NodeTable
-from zrun.machine.scheduling.node_quarantine import NodeRegistry
-from zrun.machine.views.schema import JobStatus
+from zrun.decisions.scheduling.node_quarantine import NodeRegistry
+from zrun.decisions.views.schema import JobStatus
 
 
 class ClusterState:

@@ -30,14 +30,14 @@ from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.redact import MASK, Redactor, looks_secret
 from zrun.core.strings.scrubber import scrub_words
-from zrun.machine.actions import Action, RecordEvent
-from zrun.machine.events import Command, Submitted
-from zrun.machine.job.machine import JobMachine
-from zrun.machine.job.state import Job
-from zrun.machine.scheduling.capacity import Devices
-from zrun.machine.views.job_list import format_command, secrets_of
-from zrun.machine.views.losses import bad_losses_view
-from zrun.machine.views.schema import JobSummary
+from zrun.decisions.actions import Action, RecordEvent
+from zrun.decisions.events import Command, Submitted
+from zrun.decisions.job.machine import JobMachine
+from zrun.decisions.job.state import Job
+from zrun.decisions.scheduling.capacity import Devices
+from zrun.decisions.views.job_list import format_command, secrets_of
+from zrun.decisions.views.losses import bad_losses_view
+from zrun.decisions.views.schema import JobSummary
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.wire.beats import Beat
 from zrun.wire.order import JobConfig

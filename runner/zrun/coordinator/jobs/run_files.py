@@ -19,7 +19,7 @@ from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.formatting import current_timestamp
 from zrun.core.strings.redact import Redactor
-from zrun.machine.actions import (
+from zrun.decisions.actions import (
     Action,
     CloseIncident,
     FinishJob,
@@ -31,9 +31,9 @@ from zrun.machine.actions import (
     StrikeNode,
     UpdateIncident,
 )
-from zrun.machine.events import Command, RankEnded, Submitted
-from zrun.machine.job.state import Incident
-from zrun.machine.views.schema import IncidentDetail, JobVerdict
+from zrun.decisions.events import Command, RankEnded, Submitted
+from zrun.decisions.job.state import Incident
+from zrun.decisions.views.schema import IncidentDetail, JobVerdict
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.wire.order import JobOrder
 

@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 
 from zrun.coordinator.nodes.reports import EventSummary
-from zrun.machine.events import Submitted
-from zrun.machine.job.state import Job
+from zrun.decisions.events import Submitted
+from zrun.decisions.job.state import Job
 
 EVENTS_PER_SAVE: Final = 1000
 """Events of a live job between two saved states."""

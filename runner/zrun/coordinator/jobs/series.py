@@ -18,10 +18,10 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import ROW, RankRow
 from zrun.core.ipc.time_account import Account
 from zrun.core.run_dir import RunFolder
+from zrun.decisions.scheduling.capacity import Devices
+from zrun.decisions.views.schema import LossStatus
 from zrun.formats.metrics.losses import loss_priority
 from zrun.formats.metrics.points import MAX_CHARTS, Point, Points, Summary
-from zrun.machine.scheduling.capacity import Devices
-from zrun.machine.views.schema import LossStatus
 from zrun.wire.metrics import ChartData, LastLoss
 from zrun.wire.report import Vitals
 from zrun.wire.usage import NodeUsage

@@ -14,11 +14,11 @@ from typing import Any, Final
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.core.ipc.time_account import Account
 from zrun.core.run_dir import RunFolder
-from zrun.machine.hang.collective_timeout import collective_limit
-from zrun.machine.hang.detector import HangDetector
-from zrun.machine.hang.stragglers import StragglerDetector
-from zrun.machine.hang.timeouts import LearnedTimings, Limit, Limits
-from zrun.machine.slowness.watch import SlownessWatch
+from zrun.decisions.hang.collective_timeout import collective_limit
+from zrun.decisions.hang.detector import HangDetector
+from zrun.decisions.hang.stragglers import StragglerDetector
+from zrun.decisions.hang.timeouts import LearnedTimings, Limit, Limits
+from zrun.decisions.slowness.watch import SlownessWatch
 from zrun.spec.job import JobSpec, Watchdog, spec_to_dict
 
 FILE: Final = "learned.json"

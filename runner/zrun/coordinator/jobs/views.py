@@ -11,12 +11,12 @@ from zrun.coordinator.jobs.timing import WatchdogState
 from zrun.coordinator.nodes.table import NodeEntry, NodeTable
 from zrun.core.ipc.first_steps import merge_measurements
 from zrun.core.ipc.time_account import unpack_accounts
-from zrun.machine.hang.timeouts import Limit
-from zrun.machine.job.state import Job
-from zrun.machine.views.cache import ViewCache
-from zrun.machine.views.dashboard import history_view
-from zrun.machine.views.ranks import NodeRows, motion
-from zrun.machine.views.schema import (
+from zrun.decisions.hang.timeouts import Limit
+from zrun.decisions.job.state import Job
+from zrun.decisions.views.cache import ViewCache
+from zrun.decisions.views.dashboard import history_view
+from zrun.decisions.views.ranks import NodeRows, motion
+from zrun.decisions.views.schema import (
     EffectiveLimit,
     IncidentDetail,
     JobDescription,
@@ -25,8 +25,8 @@ from zrun.machine.views.schema import (
     JobSummary,
     JobVerdict,
 )
-from zrun.machine.views.standstill import StandstillWatch
-from zrun.machine.views.status import (
+from zrun.decisions.views.standstill import StandstillWatch
+from zrun.decisions.views.status import (
     LiveNode,
     current_speed,
     gpu_statuses,

@@ -7,8 +7,8 @@ from typing import Final
 
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.journal.log import Entry
-from zrun.machine.actions import Action, CloseIncident, FinishJob, OpenIncident
-from zrun.machine.events import Command
+from zrun.decisions.actions import Action, CloseIncident, FinishJob, OpenIncident
+from zrun.decisions.events import Command
 
 SLICE_S: Final = 0.005
 """Time slice after which the queue yields to the event loop."""

@@ -19,7 +19,7 @@ import sqlalchemy as sa
 
 from zrun.coordinator.journal.store import JournalError, LeadLostError, SqliteStore, Store
 from zrun.core.strings.formatting import current_timestamp
-from zrun.machine.events import Event
+from zrun.decisions.events import Event
 
 RETRY_S: Final = 1.0
 """Retry interval after a failed commit (disk full, server unreachable)."""

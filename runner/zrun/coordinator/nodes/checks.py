@@ -1,4 +1,4 @@
-"""Carries out node checks for jobs, spares and `zrun doctor`. machine/scheduling/node_check.py makes the decisions.
+"""Carries out node checks for jobs, spares and `zrun doctor`. decisions/scheduling/node_check.py makes the decisions.
 
 Only a check's verdict is journaled. A restarted coordinator runs an unfinished check again.
 """
@@ -12,19 +12,19 @@ from typing import Final
 from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.nodes.eligibility import SILENT_S
-from zrun.machine.events import NodesChecked, SparesFailed
-from zrun.machine.job.membership.addresses import choose_addresses
-from zrun.machine.job.membership.exclusion import can_replace
-from zrun.machine.job.membership.node_faults import (
+from zrun.decisions.events import NodesChecked, SparesFailed
+from zrun.decisions.job.membership.addresses import choose_addresses
+from zrun.decisions.job.membership.exclusion import can_replace
+from zrun.decisions.job.membership.node_faults import (
     SPARE_CHECK_S,
     incident_under_check,
     nodes_under_start_check,
     spares_to_check,
 )
-from zrun.machine.job.membership.nodes import RECONNECT_S
-from zrun.machine.job.state import Member
-from zrun.machine.policy import Policy
-from zrun.machine.scheduling.node_check import Check, CheckVerdict, PairTest
+from zrun.decisions.job.membership.nodes import RECONNECT_S
+from zrun.decisions.job.state import Member
+from zrun.decisions.policy import Policy
+from zrun.decisions.scheduling.node_check import Check, CheckVerdict, PairTest
 from zrun.spec.job import NODE_CHECK_S
 from zrun.wire.node_check import CheckOutcome, PairCheck
 from zrun.wire.order import Examine

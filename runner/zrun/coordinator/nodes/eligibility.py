@@ -7,7 +7,7 @@ import math
 from typing import Final
 
 from zrun.coordinator.nodes.table import NodeEntry
-from zrun.machine.scheduling.node_quarantine import NodeRegistry
+from zrun.decisions.scheduling.node_quarantine import NodeRegistry
 
 SILENT_S: Final = 3.0
 """Agents report every second. A timeout is needed because a power loss does not close the connection."""

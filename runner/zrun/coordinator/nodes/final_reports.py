@@ -13,8 +13,8 @@ from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.nodes.reports import Assignment, derive_events
 from zrun.coordinator.nodes.table import NodeEntry, NodeTable
 from zrun.core.run_dir import RunFolder
-from zrun.machine.job.state import AttemptRecord
-from zrun.machine.transitions import TRAINING
+from zrun.decisions.job.state import AttemptRecord
+from zrun.decisions.transitions import TRAINING
 from zrun.wire.final_report import read_final_report
 from zrun.wire.report import NodeReport, Vitals
 

@@ -6,9 +6,9 @@ from collections.abc import Set as AbstractSet
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.nodes.table import NodeEntry
-from zrun.machine.events import LeasesExtended
-from zrun.machine.job.membership.leases import ABSENT, Absence, Witness, extended_leases, is_proved_down
-from zrun.machine.job.membership.nodes import is_lost
+from zrun.decisions.events import LeasesExtended
+from zrun.decisions.job.membership.leases import ABSENT, Absence, Witness, extended_leases, is_proved_down
+from zrun.decisions.job.membership.nodes import is_lost
 
 
 def review_leases(cluster: Cluster, job: JobRecord, quiet: AbstractSet[str]) -> list[NodeEntry]:

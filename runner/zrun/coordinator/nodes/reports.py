@@ -15,7 +15,7 @@ from zrun.coordinator.nodes.table import NodeEntry, NodeTable
 from zrun.core.diagnosis.error_codes import LINGERING_MARKER, UNKILLABLE_MARKER
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag
-from zrun.machine.events import (
+from zrun.decisions.events import (
     AttemptStarted,
     BadLossReported,
     CheckpointCommitted,
@@ -38,8 +38,8 @@ from zrun.machine.events import (
     Suspended,
     Waits,
 )
-from zrun.machine.hang.wait_graph import describe_mismatch
-from zrun.machine.job.recovery.appends import MAX_FILES
+from zrun.decisions.hang.wait_graph import describe_mismatch
+from zrun.decisions.job.recovery.appends import MAX_FILES
 from zrun.wire.findings import Finding, is_new_finding
 from zrun.wire.metrics import BadLoss, is_news
 from zrun.wire.report import Doing, JobReport

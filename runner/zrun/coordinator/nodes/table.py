@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.rows import ROW, RankRow, count_completed, unpack_rows
-from zrun.machine.views.ranks import NodeRows, Pace, pace
+from zrun.decisions.views.ranks import NodeRows, Pace, pace
 from zrun.wire.beats import join, rows_in, unpack
 from zrun.wire.report import JobReport, NodeReport, Vitals
 from zrun.wire.usage import NodeUsage

@@ -1,4 +1,4 @@
-"""The record of one rank's failure. Root cause analysis is in zrun.machine.root_cause."""
+"""The record of one rank's failure. Root cause analysis is in zrun.decisions.root_cause."""
 
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any

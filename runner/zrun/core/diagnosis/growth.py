@@ -1,4 +1,4 @@
-"""Describes the steady growth of something that a job can run out of. The detector is zrun.agent.machine.growth."""
+"""Describes the steady growth of something that a job can run out of. The detector is zrun.agent.decisions.growth."""
 
 from dataclasses import asdict, dataclass
 from typing import Any, Final

@@ -125,14 +125,14 @@ _PYTHON: Final = (
     Feature(
         "thread-errors",
         ("threading",),
-        "worker.errors.report:install_thread_hook",
+        "watch.errors.report:install_thread_hook",
         "an exception that ends another thread is only printed",
         (Hook("excepthook", "Reports the exception, then calls the previous hook"),),
     ),
     Feature(
         "cleanup-processes",
         ("os",),
-        "worker.errors.cleanup:install",
+        "watch.errors.cleanup:install",
         _WRONG_BLAME,
         _hooks(
             "os.kill os.killpg os.system os.posix_spawn subprocess.Popen zrun.meeting",
@@ -151,7 +151,7 @@ _PYTHON: Final = (
     Feature(
         "log-flushing",
         ("builtins",),
-        "worker.process.script_logs:install",
+        "restart.script_logs:install",
         "a killed rank loses the lines that its own log files still buffer",
         (Hook("open", "Remembers files open for writing text or for appending, to flush them after each step"),),
         intervenes=True,
@@ -159,7 +159,7 @@ _PYTHON: Final = (
     Feature(
         "shared-memory",
         ("_posixshmem",),
-        "worker.process.shm_tracking:install",
+        "watch.process.shm_tracking:install",
         "shared memory and socket directories of a killed rank may be left behind",
         (
             Hook("shm_open", "Records a new segment", required=False),
@@ -169,14 +169,14 @@ _PYTHON: Final = (
     Feature(
         "tree-removal",
         ("shutil",),
-        "worker.process.tree_removal:install",
+        "worker.startup.tree_removal:install",
         "a script that deletes a directory above the run directory may fail, because zrun writes there",
         (Hook("rmtree", "Moves what zrun adds to the run directory out of the way"),),
     ),
     Feature(
         "checkpoint-tracking",
         ("os",),
-        "training.script_saves.hooks:install",
+        "restart.script_saves.hooks:install",
         "the script's own checkpoints are not protected, verified or handed back to it, and appends are not seen",
         (
             *_hooks("open os.rename os.remove shutil.rmtree", "Follows the files that the script saves", Kind.AUDIT),
@@ -190,14 +190,14 @@ _PYTHON: Final = (
     Feature(
         "settings-files",
         ("os",),
-        "training.audit.sources:install",
+        "restart.sources:install",
         "an edit of a settings file goes unnoticed, unless it is YAML, TOML or gin and on the command line",
         _hooks("open os.rename", "Records the settings that the script reads, and never writes", Kind.AUDIT),
     ),
     Feature(
         "resume-option",
         ("argparse",),
-        "training.script_saves.resume_option:install",
+        "restart.script_saves.resume_option:install",
         "a restarted script gets its resume option only from `restart.args`",
         (Hook("ArgumentParser._parse_known_args", "Finds the script's resume option; fills it in after a restart"),),
         needs=("checkpoint-tracking",),
@@ -222,14 +222,14 @@ _PYTHON: Final = (
     Feature(
         "loader-stacks",
         ("multiprocessing.process",),
-        "worker.rank.loader_dumps:install",
+        "watch.rank.loader_dumps:install",
         "a stuck loader does not show its workers' stacks",
         (Hook("BaseProcess.start", "Gives a DataLoader's worker a thread that dumps its stack on request"),),
     ),
     Feature(
         "launcher-variables",
         ("os",),
-        "worker.process.launcher_variables:install",
+        "worker.startup.launcher_variables:install",
         "zrun cannot tell the script's `WORLD_SIZE` and the like from its own, so `workers` is off",
         (
             Hook("os.putenv", "Notes a launcher's variable that the script sets", Kind.AUDIT),
@@ -239,21 +239,21 @@ _PYTHON: Final = (
     Feature(
         "servers",
         ("os",),
-        "worker.process.listeners:install",
+        "watch.process.listeners:install",
         "a rank that waits for connections may be taken for hung",
         (Hook("socket.bind", "Reports the sockets that the script binds", Kind.AUDIT),),
     ),
     Feature(
         "boot-phase",
         ("os",),
-        "worker.process.boot_phase:install",
+        "watch.process.boot_phase:install",
         "the import of torch counts as the script's setup",
         (Hook("import", "Notices the start of the import of torch", Kind.AUDIT),),
     ),
     Feature(
         "debugger",
         ("pdb",),
-        "integrations.debugger:install",
+        "watch.debugger:install",
         "`zrun debug` cannot attach, and the watchdog keeps running at a breakpoint",
         (Hook("Pdb.interaction", "Connects the prompt to a terminal and pauses the watchdog"),),
     ),
@@ -263,14 +263,14 @@ _TORCH: Final = (
     Feature(
         "steps",
         _OPTIMIZER,
-        "training.sources.optimizers:install",
+        "watch.steps.optimizers:install",
         "optimizer steps are not counted, and hangs are detected only once a framework or `Session` reports steps",
         _hooks(f"{BEFORE_STEP} {AFTER_STEP}", "Counts the steps of the outermost optimizers", Kind.REGISTERED),
     ),
     Feature(
         "grad-scaler",
         ("torch.amp.grad_scaler",),
-        "integrations.pytorch.progress:install_grad_scaler",
+        "watch.pytorch.progress:install_grad_scaler",
         "a step that overflows is not counted",
         (Hook("GradScaler.step", "Counts a step that is skipped"),),
         needs=("steps",),
@@ -278,7 +278,7 @@ _TORCH: Final = (
     Feature(
         "backward-loss",
         ("torch",),
-        "integrations.pytorch.backward_loss:install",
+        "watch.pytorch.backward_loss:install",
         "a plain loop's loss is not recorded, and a non-finite one is not noticed",
         (
             Hook("autograd.backward", "Records the scalar of a plain loop's backward pass"),
@@ -291,7 +291,7 @@ _TORCH: Final = (
     Feature(
         "sharded-scaler",
         ("torch.distributed.fsdp.sharded_grad_scaler",),
-        "integrations.pytorch.backward_loss:install_scaling",
+        "watch.pytorch.backward_loss:install_scaling",
         _STAYS_SCALED,
         (Hook("ShardedGradScaler.scale", _UNSCALED),),
         needs=("backward-loss",),
@@ -299,7 +299,7 @@ _TORCH: Final = (
     Feature(
         "cuda-graphs",
         ("torch",),
-        "training.sources.graph_replays:install",
+        "watch.steps.graph_replays:install",
         "steps that are replayed from a graph are not seen, so the job may be taken for hung and is rarely saved",
         (
             *(Hook(f"cuda.CUDAGraph.{name}", purpose) for name, purpose in _GRAPH_METHODS.items()),
@@ -312,14 +312,14 @@ _TORCH: Final = (
     Feature(
         "data-loader",
         _LOADER,
-        "integrations.pytorch.progress:install_data_loader",
+        "watch.pytorch.progress:install_data_loader",
         "a batch is no progress, and a hang in a loader is not named as such",
         (Hook("_BaseDataLoaderIter.__next__", "Reports the wait for a batch"),),
     ),
     Feature(
         "bad-samples",
         _LOADER,
-        "integrations.pytorch.bad_samples:install",
+        "restart.bad_samples:install",
         "without `Session`, a sample that always raises fails the job",
         (
             Hook("DataLoader.__init__", "Numbers datasets that look alike"),
@@ -332,7 +332,7 @@ _TORCH: Final = (
     Feature(
         "read-times",
         _LOADER,
-        "integrations.pytorch.progress:install_read_times",
+        "watch.pytorch.progress:install_read_times",
         "the time spent waiting for data is unknown",
         _hooks("_BaseDataLoaderIter.__next__ DataLoader.__iter__", "Times the wait for a batch or for the workers"),
     ),
@@ -348,7 +348,7 @@ _TORCH: Final = (
     Feature(
         "batch-ids",
         _LOADER,
-        "integrations.pytorch.batch_ids:install",
+        "watch.pytorch.batch_ids:install",
         "without `Session`, incidents and logs name no batch",
         (
             Hook("_BaseDataLoaderIter._next_index", "Records the indices of each batch"),
@@ -358,7 +358,7 @@ _TORCH: Final = (
     Feature(
         "failing-sample",
         _LOADER,
-        "integrations.pytorch.failed_batches:install",
+        "watch.pytorch.failed_batches:install",
         "an exception in a dataset does not name the sample",
         (
             Hook("_utils.fetch._MapDatasetFetcher.fetch", "Notes which sample or batch raised"),
@@ -374,7 +374,7 @@ _TORCH: Final = (
     Feature(
         "profiling",
         ("torch",),
-        "worker.rank.profiling:install",
+        "watch.rank.profiling:install",
         "`zrun profile` is refused",
         (
             *_hooks("start stop", "Notes that the script's own profiler is open", prefix="profiler.profile."),
@@ -389,7 +389,7 @@ _TORCH: Final = (
     Feature(
         "eval-mode",
         ("torch.nn.modules.module",),
-        "integrations.pytorch.eval_mode:install",
+        "watch.pytorch.eval_mode:install",
         "an evaluation counts as part of its step",
         (Hook("Module.eval", "Begins the phase `eval`"), Hook("Module.train", "Ends the phase `eval`")),
         needs=("steps",),
@@ -397,21 +397,21 @@ _TORCH: Final = (
     Feature(
         "torch-save",
         ("torch.serialization",),
-        "integrations.pytorch.saves:install_torch",
+        "watch.pytorch.saves:install_torch",
         f"{_SAVE_IS_A_STEP}, and its file is not protected",
         (Hook("save", "Reports the phase `save` and the file; writes again if zrun could free disk space"),),
     ),
     Feature(
         "dcp-save",
         ("torch.distributed.checkpoint.state_dict_saver",),
-        "integrations.pytorch.saves:install_phases",
+        "watch.pytorch.saves:install_phases",
         _SAVE_IS_A_STEP,
         _phases("save save_state_dict async_save", "save"),
     ),
     Feature(
         "dcp-state",
         ("torch.distributed.checkpoint.state_dict",),
-        "integrations.pytorch.progress:install_state_initialization",
+        "watch.pytorch.progress:install_state_initialization",
         "the empty step with which torch creates optimizer state is counted",
         (Hook("_init_optim_state", "Ignores its optimizer step"),),
         needs=("steps",),
@@ -419,7 +419,7 @@ _TORCH: Final = (
     Feature(
         "collectives",
         ("torch",),
-        "worker.collectives.recorder:install",
+        "watch.collectives.recorder:install",
         "a collective is no progress, and a hang report cannot say who waits for whom",
         (
             *_hooks(
@@ -438,7 +438,7 @@ _TORCH: Final = (
     Feature(
         "host-waits",
         ("torch",),
-        "worker.timing.host_waits:install",
+        "watch.timing.host_waits:install",
         "under gloo, the time spent waiting for other ranks is unknown, and stragglers are not reported",
         _hooks(
             "distributed.Work.wait distributed._broadcast_coalesced autograd._engine_run_backward",
@@ -449,7 +449,7 @@ _TORCH: Final = (
     Feature(
         "device-waits",
         ("torch",),
-        "worker.collectives.device_waits:install",
+        "watch.collectives.device_waits:install",
         "stragglers are not reported under NCCL",
         (
             Hook("autograd._engine_run_backward", "Times the wait for gradients at the end of a backward pass"),
@@ -473,7 +473,7 @@ _TORCH: Final = (
     Feature(
         "group-timeouts",
         ("torch.distributed.distributed_c10d",),
-        "worker.collectives.group_events:install",
+        "watch.collectives.group_events:install",
         "process groups keep torch's default timeouts, which the watchdog does not learn",
         (
             Hook("_get_default_timeout", "Makes the default timeout fire after the watchdog's limits"),
@@ -483,7 +483,7 @@ _TORCH: Final = (
     Feature(
         "own-store",
         ("torch.distributed.rendezvous",),
-        "worker.process.own_store:install",
+        "worker.startup.own_store:install",
         "a rank that picks its own port never connects, as under torchrun",
         (
             Hook("_create_c10d_store", "Lets the script host a store on another port than zrun's"),
@@ -493,7 +493,7 @@ _TORCH: Final = (
     Feature(
         "cleanup-collectives",
         ("torch.distributed",),
-        "worker.errors.cleanup:install",
+        "watch.errors.cleanup:install",
         _WRONG_BLAME,
         (
             *_hooks("set add append compare_set multi_set delete_key", _IN_CLEANUP, prefix="Store.", required=False),
@@ -513,14 +513,14 @@ _TORCH: Final = (
     Feature(
         "pipeline-stages",
         _STAGE,
-        "integrations.pytorch.pipelining:install",
+        "watch.pytorch.pipelining:install",
         "a hang report does not name pipeline stages",
         (Hook("_PipelineStageBase.__init__", "Reports the stage's index"),),
     ),
     Feature(
         "compile-cache",
         ("torch._inductor.compile_fx",),
-        "integrations.pytorch.compile_cache:install",
+        "restart.compile_cache:install",
         "a new node compiles from scratch",
         (Hook("compile_fx", "Loads the job's compile cache before the first compilation"),),
         intervenes=True,
@@ -528,7 +528,7 @@ _TORCH: Final = (
     Feature(
         "tensorboard",
         ("torch.utils.tensorboard.writer",),
-        "integrations.trackers.tensorboard_runs:install",
+        "restart.trackers.tensorboard_runs:install",
         "each attempt may log to a new directory, and repeated steps appear twice",
         (
             Hook("SummaryWriter.__init__", "Reuses the directory of the previous attempt"),
@@ -542,7 +542,7 @@ _LIBRARIES: Final = (
     Feature(
         "safetensors-files",
         ("safetensors",),
-        "integrations.pytorch.saves:install_safetensors",
+        "watch.pytorch.saves:install_safetensors",
         "safetensors files are not protected, and loading one is not seen as a resume",
         (
             Hook("serialize_file", "Reports the file that is written; writes again if zrun could free disk space"),
@@ -553,7 +553,7 @@ _LIBRARIES: Final = (
     Feature(
         "safetensors-save",
         ("safetensors.torch",),
-        "integrations.pytorch.saves:install_phases",
+        "watch.pytorch.saves:install_phases",
         _SAVE_IS_A_STEP,
         _phases("save_file save_model", "save"),
     ),
@@ -709,14 +709,14 @@ _LIBRARIES: Final = (
     Feature(
         "fabric-save",
         ("lightning.fabric.fabric", "lightning_fabric.fabric"),
-        "integrations.pytorch.saves:install_phases",
+        "watch.pytorch.saves:install_phases",
         _SAVE_IS_A_STEP,
         _phases("Fabric.save", "save"),
     ),
     Feature(
         "accelerate-save",
         ("accelerate.accelerator",),
-        "integrations.pytorch.saves:install_phases",
+        "watch.pytorch.saves:install_phases",
         _SAVE_IS_A_STEP,
         _phases("Accelerator.save_state Accelerator.save_model Accelerator.save", "save"),
     ),
@@ -736,7 +736,7 @@ _LIBRARIES: Final = (
     Feature(
         "deepspeed-loss",
         ("deepspeed.runtime.engine",),
-        "integrations.pytorch.backward_loss:install_scaling",
+        "watch.pytorch.backward_loss:install_scaling",
         _STAYS_SCALED,
         _hooks("backward scale", _UNSCALED, prefix="DeepSpeedEngine."),
         needs=("backward-loss",),
@@ -792,7 +792,7 @@ _LIBRARIES: Final = (
     Feature(
         "wandb",
         ("wandb",),
-        "integrations.trackers.wandb_runs:install",
+        "restart.trackers.wandb_runs:install",
         _NEW_RUN,
         (
             Hook("init", "Continues the run of the previous attempt"),
@@ -803,7 +803,7 @@ _LIBRARIES: Final = (
     Feature(
         "mlflow",
         ("mlflow.tracking.client",),
-        "integrations.trackers.mlflow_runs:install",
+        "restart.trackers.mlflow_runs:install",
         _NEW_RUN,
         (
             Hook("MlflowClient.create_run", "Continues the run of the previous attempt"),
@@ -977,7 +977,7 @@ _ON_REQUEST: Final = (
     Feature(
         "gpu-memory",
         ("torch",),
-        "worker.device_watch.memory:install",
+        "watch.device.memory:install",
         "a rank's GPU memory is not charted, and its growth is not reported",
         (Hook("cuda.memory_stats_as_nested_dict", "Reads the allocator's counters between steps", Kind.CALL),),
         on_device=True,

@@ -1,6 +1,6 @@
 """The format of the time and memory measurements from an attempt's first steps, and how they are merged.
 
-zrun.training.first_steps takes the measurements.
+zrun.watch.steps.first_steps takes the measurements.
 """
 
 from collections.abc import Iterable, Mapping

@@ -17,5 +17,5 @@ def inlet_path(folder: Path, rank: int, stream: int) -> Path:
 
 
 def slot_path(inlet: Path) -> Path:
-    """The shared memory for a pipe's pending step marker. See zrun.worker.rank.marked_stream."""
+    """The shared memory for a pipe's pending step marker. See zrun.watch.rank.marked_stream."""
     return inlet.with_name(f"{inlet.name}-marker")

@@ -16,9 +16,9 @@ from zrun.client.stored import read_spec
 from zrun.core.errors import ZrunError
 from zrun.core.run_dir import OWN_SAVE_REQUEST, RunFolder
 from zrun.core.strings.formatting import format_duration
+from zrun.decisions.views.decoding import decode_status
+from zrun.decisions.views.schema import JobStatus
 from zrun.launch.supervisor import slurm_job
-from zrun.machine.views.decoding import decode_status
-from zrun.machine.views.schema import JobStatus
 
 SLACK_S: Final = 10.0
 """The time for the request to reach the ranks, and for them to agree on a step."""

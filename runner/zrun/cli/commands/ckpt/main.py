@@ -17,9 +17,9 @@ from zrun.client.lookup import find
 from zrun.core.errors import Exit, NotFoundError, UsageError, ZrunError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
+from zrun.decisions.views.decoding import decode_status
 from zrun.formats.checkpoint import manifest, pins, pruning
 from zrun.formats.checkpoint.manifest import CheckpointInfo
-from zrun.machine.views.decoding import decode_status
 
 _MANIFEST_KEYS = ("bytes", "world_size", "strategy", "attempt", "batch", "job", "saved_at")
 

@@ -18,8 +18,8 @@ from zrun.core.batches.batch_id import names_content
 from zrun.core.errors import Exit, UsageError
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import StoragePath, parse_location
+from zrun.decisions.views.decoding import decode
 from zrun.formats.batches.lookup import describe_batch, look_up, read_facts
-from zrun.machine.views.decoding import decode
 
 
 @job_command

@@ -9,8 +9,8 @@ from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import Target, read_json
-from zrun.machine.views.decoding import decode_status
-from zrun.machine.views.schema import CheckpointStatus
+from zrun.decisions.views.decoding import decode_status
+from zrun.decisions.views.schema import CheckpointStatus
 
 
 @job_command

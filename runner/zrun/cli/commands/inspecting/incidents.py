@@ -7,9 +7,9 @@ from zrun.cli.output import console
 from zrun.cli.output.verdict import format_cause, headline
 from zrun.client.lookup import find, read_json
 from zrun.core.errors import NotFoundError
-from zrun.machine.views.account import itemize_cost, summarize_cost, without_cause
-from zrun.machine.views.decoding import decode, decode_status
-from zrun.machine.views.schema import IncidentSummary
+from zrun.decisions.views.account import itemize_cost, summarize_cost, without_cause
+from zrun.decisions.views.decoding import decode, decode_status
+from zrun.decisions.views.schema import IncidentSummary
 
 
 @click.command()

@@ -23,10 +23,10 @@ from zrun.core.errors import UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.core.strings.formatting import format_timestamp
-from zrun.machine.views.account import describe_overdue
-from zrun.machine.views.decoding import StatusView, decode, decode_status, last_attempt
-from zrun.machine.views.job_list import first_start, format_command
-from zrun.machine.views.schema import JobSummary
+from zrun.decisions.views.account import describe_overdue
+from zrun.decisions.views.decoding import StatusView, decode, decode_status, last_attempt
+from zrun.decisions.views.job_list import first_start, format_command
+from zrun.decisions.views.schema import JobSummary
 
 UNKNOWN: Final = "UNKNOWN"
 """The state shown for a job whose coordinator does not respond."""

@@ -12,8 +12,8 @@ from zrun.client.lookup import Target
 from zrun.coordinator.api.responses import IncidentReport, StackCapture, StackGroup
 from zrun.core.errors import NotFoundError, UnreachableError, ZrunError
 from zrun.core.states import FINAL, JobState
-from zrun.machine.views.decoding import decode, last_incident
-from zrun.machine.views.schema import JobStatus
+from zrun.decisions.views.decoding import decode, last_incident
+from zrun.decisions.views.schema import JobStatus
 
 _TIMEOUT_S = 15.0
 

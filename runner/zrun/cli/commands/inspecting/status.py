@@ -17,9 +17,9 @@ from zrun.client.lookup import Target, as_shown
 from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.states import FINAL, JobState
 from zrun.core.strings.formatting import format_list
-from zrun.machine.views.account import describe_skipped, describe_stall, describe_wait, is_notable, without_cause
-from zrun.machine.views.decoding import StatusView, decode_status, last_attempt, last_incident
-from zrun.machine.views.schema import NodeStatus, RankStatus
+from zrun.decisions.views.account import describe_skipped, describe_stall, describe_wait, is_notable, without_cause
+from zrun.decisions.views.decoding import StatusView, decode_status, last_attempt, last_incident
+from zrun.decisions.views.schema import NodeStatus, RankStatus
 
 _MAX_RANKS = 64
 _MEMORY_USES = {

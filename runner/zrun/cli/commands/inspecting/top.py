@@ -11,7 +11,7 @@ from zrun.client.lookup import Target
 from zrun.coordinator.api.responses import DashboardState
 from zrun.core.errors import UnreachableError
 from zrun.core.states import FINAL
-from zrun.machine.views.decoding import decode, decode_status
+from zrun.decisions.views.decoding import decode, decode_status
 
 EVERY_S: Final = 0.5
 PATIENCE_S: Final = 30.0

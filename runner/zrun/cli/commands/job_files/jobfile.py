@@ -24,7 +24,7 @@ from zrun.launch import past_runs, runs
 @json_option
 def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], as_json: bool) -> int:
     """Validate FILE (default: job.yaml) as launch would, and summarize the job."""
-    from zrun.machine.hang.timeout_conflicts import check_job_timeouts
+    from zrun.decisions.hang.timeout_conflicts import check_job_timeouts
     from zrun.spec.job import spec_to_dict
     from zrun.spec.load import load_job
     from zrun.spec.syntax.env_file import read_env_files

@@ -22,8 +22,8 @@ from zrun.client.runs_folder import default_runs_folder
 from zrun.core import env
 from zrun.core.errors import SpecError, UsageError, ZrunError
 from zrun.core.states import FINAL, JobState
+from zrun.decisions.views.decoding import decode_status
 from zrun.launch import planning, runs
-from zrun.machine.views.decoding import decode_status
 from zrun.plan import benchmarks, table
 from zrun.plan.benchmarks import BENCHMARK_ARGS, Measurement, parse_measurement
 from zrun.plan.model_size import ModelContext, resolve_model_size

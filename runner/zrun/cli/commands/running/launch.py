@@ -36,6 +36,7 @@ from zrun.core.host.trust import why_foreign
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.core.strings.secret_references import reveal_variables
+from zrun.decisions.hang.timeout_conflicts import check_job_timeouts
 from zrun.launch import command_record, runs, same_command
 from zrun.launch.choice import LaunchRequest, RunChoice, choose_run
 from zrun.launch.node_access import JoinWatch
@@ -48,7 +49,6 @@ from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import Backend
 from zrun.launch.supervisor.backend import write as write_backend
 from zrun.launch.supervisor.start import request_resume, start_supervisor, wait_for_end
-from zrun.machine.hang.timeout_conflicts import check_job_timeouts
 from zrun.render.target import RenderRequest
 from zrun.spec.host_check import with_active_python
 from zrun.spec.job import JobSpec, keep_seeding, spec_to_dict

@@ -25,6 +25,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_list
+from zrun.decisions.views.decoding import decode, decode_status
 from zrun.formats.checkpoint.manifest import scan
 from zrun.launch import command_record, launch_environment, runs
 from zrun.launch.choice import describe_resume
@@ -32,7 +33,6 @@ from zrun.launch.launch_environment import NotRepeatableError
 from zrun.launch.rollback import rollback_options
 from zrun.launch.stop_requests import to_numbers
 from zrun.launch.supervisor.backend import write as write_backend
-from zrun.machine.views.decoding import decode, decode_status
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.spec.syntax.env_file import read_env_files
 

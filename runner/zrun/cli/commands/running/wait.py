@@ -7,7 +7,7 @@ from zrun.cli.options import parse_duration
 from zrun.cli.output import console
 from zrun.client.job import Job, WaitTimeoutError, final_code
 from zrun.client.lookup import Target
-from zrun.machine.views.decoding import decode_status
+from zrun.decisions.views.decoding import decode_status
 
 
 @job_command

@@ -1,0 +1,32 @@
+"""After a fault, ranks abort their device communicators before they are killed (watch/device/abort.py). Pure."""
+
+from typing import Final
+
+from zrun.agent.decisions.actions import AbortCommunicators
+from zrun.agent.decisions.state import NodeState
+from zrun.core.ipc.heartbeat import Flag
+from zrun.wire.order import End, Ending
+
+ABORT_S: Final = 1.5
+
+
+def drive_abort(state: NodeState, ending: Ending | None) -> None:
+    """Ask as soon as the order arrives, so that the ranks of all nodes are parked before any of them aborts."""
+    record = state.record
+    after_fault = ending is not None and ending.how == End.KILL and ending.keep
+    if after_fault and record.abort_until is None and not record.killing and _has_communicators(state):
+        record.abort_until = state.now + ABORT_S
+        state.out.append(AbortCommunicators([worker.rank for worker in record.living], "the attempt has failed"))
+
+
+def abort_deadline(state: NodeState) -> float | None:
+    """When the ranks are killed regardless; None if no abort is awaited."""
+    until = state.record.abort_until
+    awaited = until is not None and state.now < until and not state.record.killing and _has_communicators(state)
+    return until if awaited else None
+
+
+def _has_communicators(state: NodeState) -> bool:
+    return any(
+        Flag.DEVICE_COLLECTIVES in worker.flags and worker.is_responsive(state.now) for worker in state.record.living
+    )

@@ -1,0 +1,105 @@
+"""Decides when to start standbys and when to compile the native collective recorder.
+
+Both wait until training has started. Standbys are also started on a spare node, and again after one is lost. Both
+need room in the memory budget.
+"""
+
+from typing import Final
+
+from zrun.agent.decisions import events as e
+from zrun.agent.decisions.actions import BuildRecorder, DropStandbys, EnsureShim, PrepareSpare, PrepareStandbys
+from zrun.agent.decisions.state import NodeState
+from zrun.core.ipc.heartbeat import Flag
+from zrun.wire.order import JobOrder
+from zrun.wire.report import Doing
+
+TRIES: Final = 8
+"""Sets of standbys tried between two launches. Each failure may exclude one more package from preloading."""
+UNSEEN_S: Final = 60.0
+"""A script without visible steps is assumed to be training after this long."""
+
+
+def drive_standbys(state: NodeState) -> None:
+    """Request standbys after the first step: the ranks' imports have priority, and show what to preload."""
+    record = state.record
+    if state.host_memory.standbys_given_up and (state.standbys_requested or state.spare_requested):
+        forget(state)
+        state.out.append(DropStandbys("training needs their memory"))
+    if state.doing != Doing.RUNNING:
+        return
+    if record.running_since is None:
+        record.running_since = state.now
+    if not state.standby_bytes or state.standbys_requested or not _may_try(state):
+        return
+    workers = record.workers.values()
+    stepping = all(
+        worker.alive and worker.heartbeat is not None and worker.heartbeat.completed > 0 for worker in workers
+    )
+    if stepping or state.now >= record.running_since + UNSEEN_S:
+        state.standbys_requested = True
+        state.standby_tries += 1
+        state.out.append(PrepareStandbys("training has started"))
+
+
+def drive_spare(state: NodeState, order: JobOrder) -> None:
+    """Request or drop standbys on an idle spare node. A node that must still run setup gets none."""
+    if order.spare is None or state.setup or not state.standby_bytes:
+        if state.spare_requested:
+            forget(state)
+            state.out.append(DropStandbys("this node is no longer a spare"))
+    elif not (state.spare_requested or state.shim_requested) and _may_try(state):
+        state.standby_tries += 1
+        if state.shim_ready:
+            state.spare_requested = True
+            state.out.append(PrepareSpare(order.spare, "this node is a spare"))
+        else:
+            state.shim_requested = True
+            state.out.append(EnsureShim("a spare node needs standbys"))
+
+
+def _may_try(state: NodeState) -> bool:
+    memory = state.host_memory
+    return state.standby_tries < TRIES and memory.standbys_fit and not memory.standbys_given_up
+
+
+def forget(state: NodeState) -> None:
+    """Record that there are no usable standbys."""
+    state.standbys_requested = state.spare_requested = False
+
+
+def handle_standby_event(state: NodeState, event: e.StandbyReady | e.StandbyLost) -> None:
+    match event:
+        case e.StandbyReady(_, size):
+            if size > state.standby_bytes:
+                _disable_standbys(state, size)
+        case e.StandbyLost(rank, left_out):
+            forget(state)
+            why = f"the standby of rank {rank} was lost"
+            state.out.append(DropStandbys(f"{why}: {left_out} starts threads or opens a GPU" if left_out else why))
+
+
+def _disable_standbys(state: NodeState, size: int) -> None:
+    if state.standby_bytes:
+        why = f"a standby uses {size >> 20} MiB, more than standby.max_memory ({state.standby_bytes >> 20} MiB)"
+        state.standby_bytes, state.spare_requested = 0, False
+        state.record.warn(f"{why}; standbys are disabled and restarts will use torchrun")
+        state.out.append(DropStandbys(why))
+
+
+def reset_after_launch(state: NodeState) -> None:
+    """Reset after a launch, which has either used or dropped the standbys."""
+    forget(state)
+    state.standby_tries = 0
+
+
+def drive_recorder(state: NodeState) -> None:
+    """Request the build at most once per attempt, after the first step so that it cannot delay startup."""
+    record = state.record
+    workers = list(record.workers.values())
+    if record.recorder_requested or state.doing != Doing.RUNNING or not workers or not state.host_memory.compiler_fits:
+        return
+    if not all(worker.heartbeat is not None and worker.heartbeat.completed > 0 for worker in workers):
+        return
+    if any(Flag.RECORDER in worker.flags and Flag.BUILT_RECORDER not in worker.flags for worker in workers):
+        record.recorder_requested = True
+        state.out.append(BuildRecorder("the ranks are using the slower Python recorder"))

@@ -1,0 +1,287 @@
+"""The events that the node state machine handles. The current time is passed separately."""
+
+from dataclasses import dataclass, field
+
+from zrun.agent.decisions.rank import NOTHING_FOUND, PostMortem
+from zrun.core.diagnosis.failure import Failure
+from zrun.core.ipc.events import RankEvent
+from zrun.core.ipc.heartbeat_reader import HeartbeatState
+from zrun.wire.order import JobOrder
+from zrun.wire.report import Persisted
+
+
+@dataclass(frozen=True, slots=True)
+class OrderReceived:
+    """The coordinator sent the job's desired state, which may be unchanged."""
+
+    order: JobOrder
+
+
+@dataclass(frozen=True, slots=True)
+class ShimReady:
+    """A shim holds the node's lock and has cleaned up after any previous agent."""
+
+    left: list[str]
+    removed: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class PreviousAgentFound:
+    """A previous agent ran this job here. Its processes may still be alive, with or without their shim."""
+
+
+@dataclass(frozen=True, slots=True)
+class ShimLost:
+    """The shim died, so the job's processes are unsupervised."""
+
+    unix: float = 0.0
+    last_lines: tuple[str, ...] = ()
+    """The end of its log."""
+
+
+@dataclass(frozen=True, slots=True)
+class AgentStalled:
+    """The agent was unresponsive for so long that the shim began killing the workers at time `unix`."""
+
+    stood_s: float
+    unix: float
+
+
+@dataclass(frozen=True, slots=True)
+class SetupEnded:
+    """The setup commands finished. `failure` is None on success."""
+
+    failure: Failure | None
+
+
+@dataclass(frozen=True, slots=True)
+class SpecChanged:
+    """The job's settings changed. `setup` is True if this node must still run the setup commands."""
+
+    setup: bool
+    setup_s: float | None
+    """The timeout of the setup commands."""
+    exit_s: float
+    """How long a process may outlive its script."""
+    standby_bytes: int = 0
+    """The memory limit per standby; 0 disables standbys."""
+
+
+@dataclass(frozen=True, slots=True)
+class HostMemoryChanged:
+    """What the memory budget has room for, and whether memory is being freed, which a launch waits for."""
+
+    standbys_fit: bool = True
+    standbys_given_up: bool = False
+    freeing: bool = False
+    compiler_fits: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class GpusReady:
+    """The wait for GPU memory has ended."""
+
+    attempt: int
+
+
+@dataclass(frozen=True, slots=True)
+class SharedDirChecked:
+    """The checks of checkpoint.dir and connectivity finished. `failure` is None on success."""
+
+    attempt: int
+    failure: Failure | None
+
+
+@dataclass(frozen=True, slots=True)
+class LaunchRefused:
+    """The workers cannot be started, and trying again would not help."""
+
+    failure: Failure
+
+
+@dataclass(frozen=True, slots=True)
+class Launched:
+    """The launch of these ranks has begun."""
+
+    ranks: list[int]
+    port: int = 0
+    """The store's port, if this node hosts it for other nodes."""
+
+
+@dataclass(frozen=True, slots=True)
+class RankSeen:
+    """The shim found this rank's process."""
+
+    rank: int
+    pid: int
+
+
+@dataclass(frozen=True, slots=True)
+class RankExited:
+    """A rank exited. All of its events and output have already been read."""
+
+    rank: int
+    pid: int
+    exit_code: int | None
+    signal: str | None
+    unix: float
+    last_lines: list[str]
+    oom: bool = False
+    after: PostMortem = NOTHING_FOUND
+
+
+@dataclass(frozen=True, slots=True)
+class StandbyReady:
+    """This rank's standby has finished its imports and uses `bytes` of memory."""
+
+    rank: int
+    bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class StandbyLost:
+    """A standby exited. If the package `left_out` was the cause, the next one does not preload it."""
+
+    rank: int
+    left_out: str
+
+
+@dataclass(frozen=True, slots=True)
+class TorchrunExited:
+    exit_code: int | None
+    signal: str | None
+    unix: float
+    address_in_use: bool
+    last_lines: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class HeartbeatsRead:
+    """The latest heartbeat of every local rank."""
+
+    heartbeats: dict[int, HeartbeatState]
+
+
+@dataclass(frozen=True, slots=True)
+class RankEventRead:
+    """A rank wrote an event (core/ipc/events.py)."""
+
+    rank: int
+    note: RankEvent
+
+
+@dataclass(frozen=True, slots=True)
+class Signalled:
+    """zrun is about to send these ranks a terminating signal."""
+
+    ranks: list[int]
+    unix: float
+
+
+@dataclass(frozen=True, slots=True)
+class CollectEnded:
+    """The available diagnostics were written. `places` maps each rank to its line in the user's code."""
+
+    incident: int
+    places: dict[int, str] = field(default_factory=dict)
+    saving: frozenset[int] = frozenset()
+    """The ranks that have a thread in the middle of a save."""
+    loader_places: dict[int, str] = field(default_factory=dict)
+    """The line of a busy worker, for each rank that waits for its loader."""
+
+
+@dataclass(frozen=True, slots=True)
+class CleanupFinished:
+    """The job's processes and leftover resources are gone from this node, except for those in `left`."""
+
+    left: list[str]
+    removed: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class StuckProcessExited:
+    """An unkillable process has finally exited. `left` lists what remains."""
+
+    left: list[str]
+    removed: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class PreemptRequested:
+    """The agent received a preemption signal for this job."""
+
+
+@dataclass(frozen=True, slots=True)
+class GracefulShutdown:
+    """The node must shut down within `within_s`, and the coordinator is unreachable."""
+
+    within_s: float
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class ImmediateShutdown:
+    """The agent is exiting: kill the job regardless of its desired state."""
+
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class Partitioned:
+    """This node is partitioned from the coordinator, and other nodes may start the next attempt."""
+
+    why: str
+    unix: float
+
+
+@dataclass(frozen=True, slots=True)
+class NoticeRead:
+    """A scheduler gave a reason for evicting this node's ranks."""
+
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotPersisted:
+    """The answer to PersistSnapshot."""
+
+    result: Persisted
+
+
+@dataclass(frozen=True, slots=True)
+class TimeUp:
+    """The time returned by `NodeMachine.deadline` has passed."""
+
+
+NodeEvent = (
+    OrderReceived
+    | PreviousAgentFound
+    | ShimReady
+    | ShimLost
+    | AgentStalled
+    | SetupEnded
+    | SpecChanged
+    | HostMemoryChanged
+    | GpusReady
+    | SharedDirChecked
+    | LaunchRefused
+    | Launched
+    | RankSeen
+    | RankExited
+    | TorchrunExited
+    | HeartbeatsRead
+    | RankEventRead
+    | Signalled
+    | CollectEnded
+    | CleanupFinished
+    | PreemptRequested
+    | StuckProcessExited
+    | GracefulShutdown
+    | ImmediateShutdown
+    | Partitioned
+    | NoticeRead
+    | StandbyReady
+    | StandbyLost
+    | SnapshotPersisted
+    | TimeUp
+)

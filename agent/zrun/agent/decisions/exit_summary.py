@@ -1,0 +1,42 @@
+"""Composes the line that zrun appends to a rank's log to explain its exit.
+
+A rank that printed its own traceback only gets a pointer to the attempt's root cause, if that lies elsewhere.
+"""
+
+from zrun.agent.decisions.actions import AppendRankLog
+from zrun.agent.decisions.rank import WorkerRecord, ended_by_us, failure_of
+from zrun.agent.decisions.state import NodeState
+from zrun.core.diagnosis.failure import Failure, FailureKind
+
+
+def drive_last_lines(state: NodeState) -> None:
+    """Emit one summary per exited rank, as soon as it is known."""
+    why = state.record.ending.why if state.record.ending is not None else ""
+    for worker in state.record.workers.values():
+        if worker.summary_written or worker.alive:
+            continue
+        failure = failure_of(worker, state.node, job_failing=True, why=why)
+        text = last_line(worker, failure, why, over=state.record.swept)
+        if text:
+            worker.summary_written = True
+            state.out.append(AppendRankLog(worker.rank, text))
+
+
+def last_line(worker: WorkerRecord, failure: Failure | None, why: str, *, over: bool) -> str:
+    """Return the summary, if any. `why` is the attempt's stop reason, if known; `over` means all local ranks exited."""
+    because = f": {why}" if why else ""
+    if worker.lingered and ended_by_us(worker):
+        return "ended by zrun: the script finished but the process did not exit"
+    if failure is None:
+        return ""
+    if failure.kind in {FailureKind.RAISED, FailureKind.EXITED, FailureKind.OOM} and ended_by_us(worker):
+        meanwhile = f"it {failure.noticed}" if failure.noticed else "its cleanup was still running"
+        return f"ended by zrun while {meanwhile}{because}"
+    if failure.exception is None and failure.message:
+        return failure.message
+    if failure.exception is None and failure.signal is not None:
+        return f"killed by {failure.signal}, not by zrun"
+    if worker.error_report is None and worker.exit_code:
+        return f"exited with code {worker.exit_code}, not ended by zrun"
+    own = why.startswith((f"rank {worker.rank}:", "ranks "))
+    return f"exited on its own; the attempt ended because of {why}" if over and why and not own else ""

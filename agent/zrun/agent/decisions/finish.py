@@ -1,0 +1,208 @@
+"""Classifies ranks that end on their own: success, premature exit, or a process that lingers after its script.
+
+Exit code 0 is premature if other ranks still need the rank. Avoiding false alarms matters more than speed here, because
+many scripts let rank 0 write files long after the others have exited.
+"""
+
+import math
+from typing import Final
+
+from zrun.agent.decisions.actions import Collect
+from zrun.agent.decisions.rank import WorkerRecord
+from zrun.agent.decisions.state import NodeState
+from zrun.core.diagnosis.error_codes import LINGERING_MARKER
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.ipc.heartbeat import Flag, Phase
+from zrun.core.strings.formatting import format_ranks
+from zrun.decisions.hang.timeouts import EXIT_S
+from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.wire.order import End, Ending
+from zrun.wire.report import Doing
+
+WINDOW_S: Final = 5.0
+SLACK_S: Final = 0.25
+"""Peers notice an unannounced exit up to this long before the agent does."""
+
+
+def was_needed(left: WorkerRecord, workers: list[WorkerRecord], failures: list[Failure]) -> bool:
+    """Whether `left` exited with code 0 and another rank failed soon afterwards, or later from losing a peer.
+
+    For a prompt failure, root cause analysis decides later whether it was secondary.
+    """
+    at = left.left_unix
+    if at is None or left.signalled_unix is not None or Flag.STOPPED_SAFE in left.flags or _all_steps_done(workers):
+        return False
+    slack = SLACK_S if left.over_unix is None else 0.0
+    return any(
+        failure.rank not in (-1, left.rank)
+        and failure.kind not in {FailureKind.ENDED_BY_US, FailureKind.EARLY, FailureKind.HUNG}
+        and at - slack <= failure.at
+        and (failure.at <= at + WINDOW_S or weigh(failure) is Weight.ECHO)
+        for failure in failures
+    )
+
+
+def _all_steps_done(workers: list[WorkerRecord]) -> bool:
+    return all(s.heartbeat is not None and s.heartbeat.completed == s.heartbeat.total_steps > 0 for s in workers)
+
+
+def premature_at(ended: WorkerRecord, alive: list[WorkerRecord], exit_s: float) -> float:
+    """Return when the exit of `ended` counts as premature, or infinity if no other rank needs it."""
+    assert ended.ended_at is not None
+    waiting = [s.heartbeat.coll_entered_at for s in alive if s.heartbeat is not None and s.heartbeat.in_collective]
+    leaving = all(worker.phase in {Phase.EXIT, Phase.DONE} for worker in alive)
+    alone = Flag.STOPS_AT_STEP not in ended.flags or leaving or _all_steps_done([ended, *alive])
+    if Flag.REPLACED in ended.flags or (not waiting and alone and all(Flag.RECORDER in s.flags for s in alive)):
+        return math.inf  # independent ranks may exit at any time, and one may write files for hours
+    if leaving:
+        return ended.ended_at + exit_s
+    if waiting:
+        return max(ended.ended_at, min(waiting)) + WINDOW_S
+    if Flag.FINISHED not in ended.flags:
+        return ended.ended_at + WINDOW_S  # os._exit(0), or a signal handler that exits 0: the script did not finish
+    # Without a Session, the heartbeat shows the next step as soon as one completes.
+    ahead = Flag.STOPS_AT_STEP not in ended.flags
+    behind = max(ended.heartbeat.completed + ahead, ended.heartbeat.step) if ended.heartbeat is not None else 0
+    further = any(worker.heartbeat is not None and worker.heartbeat.step > behind for worker in alive)
+    return ended.ended_at + (WINDOW_S if further else exit_s)
+
+
+EVIDENCE_S: Final = 4.0
+LEAVING_S: Final = 0.3
+"""Time for a rank to exit with a final error report, once its exception is certain to be uncaught."""
+IDLE_CLEANUP_S: Final = 1.5
+"""Longer than the agent needs to see work in a process."""
+LONGEST_CLEANUP_S: Final = 10.0
+LONGEST_SAVE_S: Final = 300.0
+"""How long the kill after a fault waits for a healthy rank to finish the script's own save."""
+_SILENT_SAVE_S: Final = 10.0
+"""A saving rank may hold the GIL, and so miss heartbeats, for this long."""
+ACTIVE_STATES: Final = frozenset({Doing.STARTING, Doing.RUNNING})
+
+
+def early_exit_deadlines(state: NodeState) -> list[tuple[WorkerRecord, float]]:
+    """List ranks that exited with code 0 before the others, with the time at which that becomes a failure."""
+    record = state.record
+    if state.doing not in ACTIVE_STATES or not record.living or not record.all_seen or state.observing:
+        return []
+    if all(worker.finished_at is not None for worker in record.living):
+        return []  # the others have finished too and are only slow to exit
+    times = [
+        (worker, premature_at(worker, record.living, state.exit_s))
+        for worker in record.workers.values()
+        if worker.ended_at is not None and worker.exit_code == 0 and not worker.early
+    ]
+    return [(worker, at) for worker, at in times if at < math.inf]
+
+
+def unwind_deadlines(state: NodeState) -> list[tuple[WorkerRecord, float]]:
+    """List ranks that are still unwinding an uncaught exception, with the time at which they count as failed."""
+    if state.doing not in (*ACTIVE_STATES, Doing.FAILED, Doing.STOPPING) or state.record.killing:
+        return []
+    return [
+        (worker, worker.leaving_at + LEAVING_S)
+        for worker in state.record.living
+        if worker.error_report is None and worker.leaving_at is not None and worker.fresh_candidate() is not None
+    ]
+
+
+def linger_at(state: NodeState) -> float | None:
+    """Return when to kill processes that outlive their scripts: once none has shown work for the exit timeout."""
+    record = state.record
+    if state.doing not in ACTIVE_STATES or record.killing or not record.living or not record.all_seen:
+        return None
+    if not all(worker.finished or worker.finished_at is not None for worker in record.workers.values()):
+        return None
+    began = max(worker.finished_at or worker.ended_at or 0.0 for worker in record.workers.values())
+    began = max(began, *(worker.worked_at for worker in record.living))
+    return began + state.exit_s + (EVIDENCE_S if record.linger_dump_requested and not record.linger_dump_done else 0.0)
+
+
+def cleanup_deadline(state: NodeState, ending: Ending | None) -> float | None:
+    """Return until when a kill after a fault waits for ranks that complete their files, or None if it does not.
+
+    A rank that raised still has to run its exit handlers and finalizers. It may also be stuck there. A healthy rank may
+    be in the middle of the script's own save, which it cannot finish once it waits for the other ranks.
+    """
+    if ending is None or ending.how != End.KILL or not ending.keep or state.record.killing:
+        return None
+    times = [
+        min(max(worker.raised_at, worker.worked_at) + IDLE_CLEANUP_S, worker.raised_at + LONGEST_CLEANUP_S)
+        for worker in state.record.living
+        if worker.raised_at is not None
+    ]
+    times += [
+        min(beat.beat_at + _SILENT_SAVE_S, (state.record.snapshot_until or state.now) + LONGEST_SAVE_S)
+        for worker in state.record.living
+        if (beat := worker.heartbeat) and Flag.SAVING in beat.flags and not beat.in_collective and not worker.raised_at
+    ]
+    return max((at for at in times if state.now < at), default=None)
+
+
+def all_succeeded(state: NodeState) -> bool:
+    """Whether every local rank has succeeded, so that losing the shim no longer matters."""
+    if state.doing == Doing.FINISHED:
+        return True
+    return state.doing in ACTIVE_STATES and state.record.all_ended and not state.failures(failing=False)
+
+
+def drive_phase(state: NodeState) -> None:
+    """Move to FAILED if a rank has failed, or to RUNNING once all have started."""
+    for worker, at in unwind_deadlines(state):
+        if state.now >= at:  # do not wait for cleanup code, which may be blocked
+            worker.error_report = worker.candidate
+    if state.doing in (*ACTIVE_STATES, Doing.FAILED):
+        _mark_premature_exits(state)
+    if state.doing not in (Doing.SETUP, *ACTIVE_STATES):
+        return
+    for worker in state.record.living if state.observing else []:
+        if (report := worker.error_report) and report.get("exception"):
+            what = f"rank {worker.rank} raised {report['exception']} at {report.get('where') or 'an unknown line'}"
+            state.record.warn(f"{what}; the job ends once its process has exited")
+    for worker, at in early_exit_deadlines(state):
+        worker.early = state.now >= at
+    if state.failures(failing=False):
+        state.record.failed_at = state.now
+        state.transition(Doing.FAILED)
+    elif state.doing == Doing.STARTING and state.record.all_booted:
+        state.transition(Doing.RUNNING)
+
+
+def _mark_premature_exits(state: NodeState) -> None:
+    """After a failure, mark the ranks whose earlier exit with code 0 may have caused it."""
+    workers = list(state.record.workers.values())
+    failures = state.failures(failing=False)
+    for worker in workers if failures else []:
+        worker.early = worker.early or was_needed(worker, workers, failures)
+
+
+def drive_end_of_ranks(state: NodeState) -> None:
+    """After all ranks have exited, kill torchrun and any leftovers, and only then report FINISHED."""
+    record = state.record
+    linger = linger_at(state)
+    if linger is not None and state.now >= linger:
+        _end_lingering(state)
+    elif linger is not None and not record.linger_dump_requested and state.now >= linger - state.exit_s + EXIT_S:
+        record.warn(
+            f"the script has finished, but the process of {format_ranks(worker.rank for worker in record.living)} is "
+            f"idle and has not exited; zrun ends it after {state.exit_s:g} s without work (watchdog.exit sets the wait)"
+        )
+    if state.doing in (*ACTIVE_STATES, Doing.FAILED) and record.all_ended and not record.swept:
+        state.kill("all ranks have ended")
+    if state.doing in ACTIVE_STATES and record.all_ended and record.swept:
+        state.transition(Doing.FINISHED)
+
+
+def _end_lingering(state: NodeState) -> None:
+    record = state.record
+    if not record.linger_dump_requested:
+        record.linger_dump_requested = True
+        state.out.append(Collect(0, "the script finished but the process did not exit"))
+        return
+    for worker in record.living:
+        worker.lingered = True
+        record.warn(
+            f"rank {worker.rank} {LINGERING_MARKER} {state.exit_s:g} s after its script finished, and showed no work; "
+            "killed"
+        )
+    state.kill("the script finished but its processes did not exit")

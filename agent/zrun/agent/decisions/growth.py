@@ -1,0 +1,213 @@
+"""Decides whether a job's use of memory, files or /dev/shm is growing towards a limit."""
+
+from bisect import bisect_left
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final, NamedTuple
+
+from zrun.agent.decisions.trend import Track, Trend
+from zrun.core.diagnosis.growth import Growth, Resource, Role
+
+WARN_SHARE: Final = 1 / 2
+"""The share of its room that growth must have taken for a warning. Until then it may be a cache that fills."""
+WARN_SHARE_IN_WORKERS: Final = 2 / 3
+"""Loader workers get more, because the end of the epoch usually frees what they hold."""
+BLAME_SHARE: Final = 1 / 3
+"""The share that makes it the likely cause once the resource has run out."""
+_NO_ROOM: Final = 0.03
+_NO_GROWTH: Final = 0.01
+"""Both are shares of a limit."""
+_WARN_PARTS: Final = 6
+_BLAME_PARTS: Final = 4
+_WARN_AFTER_S: Final = 8.0
+_WARN_POINTS: Final = 18
+"""With fewer, noise alone may rise from each part to the next."""
+_OVERSHOOT: Final = 3.0
+"""Growth that slows down gets a warning only if it is still expected to take this many times its room."""
+_LEAST_COST: Final = 0.75
+"""The room must shrink by this share of the growth. Otherwise the ranks only map pages that exist anyway."""
+_LEAST_STEPS: Final = 2
+"""Each half of a window must have this many steps. Growth within one step or evaluation usually ends with it."""
+_STEPLESS_S: Final = 5.0
+_DYING_S: Final = 15.0
+"""A failure may be reported this long after the tightest moment: a killed worker is noticed late."""
+
+
+class Holder(NamedTuple):
+    """A rank's own process, its loader workers, or its other children."""
+
+    rank: int
+    role: Role = Role.RANK
+
+
+class Reading(NamedTuple):
+    """One amount and its limit. It has a `holder` if the limit is per process, and `shares` if it is the node's."""
+
+    resource: Resource
+    used: int
+    room: int
+    limit: int
+    limit_name: str
+    holder: Holder | None = None
+    shares: Mapping[Holder, int] = {}
+
+
+class Sample(NamedTuple):
+    """All readings of one moment. `step` is the last completed one, and `pids` has each holder's largest process."""
+
+    at: float
+    step: int
+    readings: Sequence[Reading]
+    pids: Mapping[Holder, int] = {}
+
+
+@dataclass(slots=True)
+class _Watched:
+    latest: Reading
+    track: Track = field(default_factory=Track)
+    shares: dict[Holder, Track] = field(default_factory=dict)
+
+    def add(self, sample: Sample, reading: Reading) -> None:
+        self.latest = reading
+        track = self.track
+        stays = len(track.times) > 2 and all(self.is_stuck_at_limit(point, reading.used) for point in (-2, -1))
+        if stays and reading.room <= _NO_ROOM * reading.limit:
+            track.times[-1] = sample.at  # more points would push the growth that led here into the coarse past
+            return
+        track.add(sample.at, sample.step, reading.used, reading.room)
+        for holder in {*self.shares, *reading.shares}:
+            self.shares.setdefault(holder, Track()).add(sample.at, sample.step, reading.shares.get(holder, 0), 0)
+
+    def is_stuck_at_limit(self, point: int, final: int) -> bool:
+        """Whether all growth was over at this point. A process may then swap, retry or hang long before it fails."""
+        limit = self.latest.limit
+        return self.track.room[point] <= _NO_ROOM * limit and self.track.used[point] >= final - _NO_GROWTH * limit
+
+
+class GrowthDetector:
+    """Watches one attempt on one node.
+
+    Each limit has a track of what counts against it (trend.py). A leak and a cache look alike until the cache is full,
+    so a warning waits until steady growth has taken half of the room that it began with. That leaves about as much
+    time as the growth has lasted. After a failure less is enough, because the error says what ran out.
+
+    The tracks start over at the first step, so that loading the model and the data is no part of a trend.
+    """
+
+    def __init__(self, node: str) -> None:
+        self._node = node
+        self._watched: dict[tuple[Resource, Holder | None], _Watched] = {}
+        self._pids: dict[Holder, int] = {}
+        self._training = False
+        self._warned: set[Resource] = set()
+
+    def add(self, sample: Sample) -> None:
+        if sample.step and not self._training:
+            self._training = True
+            self._watched.clear()
+        self._pids.update(sample.pids)
+        for reading in sample.readings:
+            self._watched.setdefault((reading.resource, reading.holder), _Watched(reading)).add(sample, reading)
+
+    def take_warnings(self, total_steps: int, ends_in_s: float) -> list[Growth]:
+        """Return the growth that will reach its limit before the job ends, once for each resource.
+
+        `total_steps` is 0 if the job's length is unknown, which counts as endless. `ends_in_s` is the time limit.
+        """
+        found = []
+        for (resource, _), watched in self._watched.items():
+            if resource not in self._warned and (growth := self._forecast(watched, total_steps, ends_in_s)):
+                self._warned.add(resource)
+                found.append(growth)
+        return found
+
+    def suspects(self, rank: int, now: float, *, in_step: bool) -> list[Growth]:
+        """Return the growth that can have made this rank fail just now, the nearest to its limit first."""
+        own = [one for (_, holder), one in self._watched.items() if holder is None or holder.rank == rank]
+        found = [growth for watched in own if (growth := self._look_back(watched, now, in_step=in_step))]
+        return sorted(found, key=lambda growth: growth.room / growth.limit)
+
+    def _forecast(self, watched: _Watched, total_steps: int, ends_in_s: float) -> Growth | None:
+        track = watched.track
+        last = len(track.times) - 1
+        least = max(_NO_ROOM * watched.latest.limit, WARN_SHARE * min(track.room))
+        for trend in track.trends(last, _WARN_PARTS, least):
+            room = min(track.room[last], trend.first_room - trend.taken)
+            if trend.to_come < _OVERSHOOT * track.room[last]:
+                return None  # shorter windows show less of the curve
+            is_free = trend.room_per_s < _LEAST_COST * trend.per_s
+            is_brief = trend.lasted_s < _WARN_AFTER_S or trend.last - trend.first < _WARN_POINTS
+            if is_brief or is_free or not _spans_steps(track, trend):
+                continue
+            growth = self._describe(watched, trend, room, _WARN_PARTS)
+            in_workers = growth.role is Role.LOADER
+            if trend.taken < (WARN_SHARE_IN_WORKERS if in_workers else WARN_SHARE) * trend.first_room:
+                continue
+            if in_workers and _was_as_high_before(track, trend):
+                continue
+            if growth.left_s < min(ends_in_s, _training_left_s(track, trend, total_steps)):
+                return growth
+        return None
+
+    def _look_back(self, watched: _Watched, now: float, *, in_step: bool) -> Growth | None:
+        track = watched.track
+        limit = watched.latest.limit
+        recent = range(bisect_left(track.times, now - _DYING_S), len(track.times))
+        if not recent:
+            return None
+        last = min(reversed(recent), key=track.room.__getitem__)
+        room = track.room[last]
+        final = track.used[last]
+        while last and watched.is_stuck_at_limit(last - 1, final):
+            last -= 1
+        for trend in track.trends(last, _BLAME_PARTS, _NO_GROWTH * limit):
+            outside_steps = not in_step and trend.lasted_s >= _STEPLESS_S
+            if trend.taken >= BLAME_SHARE * trend.first_room and (outside_steps or _spans_steps(track, trend)):
+                unseen = trend.per_s * (track.times[last] - track.times[last - 1]) * 2
+                growth = self._describe(watched, trend, room, _BLAME_PARTS)
+                return replace(growth, exhausted=room <= max(_NO_ROOM * limit, unseen))
+        return None
+
+    def _describe(self, watched: _Watched, trend: Trend, room: float, parts: int) -> Growth:
+        reading = watched.latest
+        holders = [reading.holder] if reading.holder is not None else _find_growers(watched.shares, trend, parts)
+        return Growth(
+            resource=reading.resource,
+            node=self._node,
+            ranks=tuple(sorted(holder.rank for holder in holders)),
+            role=holders[0].role if holders else Role.RANK,
+            pid=self._pids.get(holders[0], 0) if holders else 0,
+            per_s=trend.per_s,
+            lasted_s=trend.lasted_s,
+            room=max(0, int(room)),
+            limit=reading.limit,
+            limit_name=reading.limit_name,
+        )
+
+
+def _find_growers(shares: Mapping[Holder, Track], trend: Trend, parts: int) -> list[Holder]:
+    """Return the holder that has grown the most, and those like it. Return none if they explain too little."""
+    rises = {holder: track.rise(trend.began, trend.ended, parts) for holder, track in shares.items()}
+    if sum(rises.values()) < BLAME_SHARE * trend.taken:
+        return []
+    first = max(rises, key=rises.__getitem__)
+    alike = [holder for holder, rise in rises.items() if holder.role is first.role and rise >= rises[first] / 2]
+    return sorted(alike, key=rises.__getitem__, reverse=True)
+
+
+def _spans_steps(track: Track, trend: Trend) -> bool:
+    middle = track.steps[bisect_left(track.times, trend.began + trend.lasted_s / 2)]
+    return track.steps[trend.first] + _LEAST_STEPS <= middle <= track.steps[trend.last] - _LEAST_STEPS
+
+
+def _was_as_high_before(track: Track, trend: Trend) -> bool:
+    """Whether an earlier epoch came about as far, and then started over."""
+    earlier = max(track.used[: trend.first], default=0)
+    return earlier >= track.used[trend.last] - trend.taken / 5
+
+
+def _training_left_s(track: Track, trend: Trend, total_steps: int) -> float:
+    step = track.steps[trend.last]
+    if total_steps < step:
+        return float("inf")
+    return (total_steps - step) * trend.lasted_s / (step - track.steps[trend.first])

@@ -1,0 +1,310 @@
+"""The state machine that makes every decision about one job on one node.
+
+`handle(event, now)` returns actions, and `deadline()` returns the next timeout. Like the rest of this package it is
+pure: it uses no clock, file, process or log. It is level-triggered: after each event it examines the whole state and
+does what is due, so lost or duplicated orders are harmless. Restart budgets and root causes belong to the coordinator.
+"""
+
+from dataclasses import asdict
+from typing import Final, assert_never
+
+from zrun.agent.decisions import abort, background, exit_summary, fault_snapshot, finish, snapshots, start, stop
+from zrun.agent.decisions import events as e
+from zrun.agent.decisions.actions import Collect, EnsureShim, LogSpareFailure, NodeAction, Release, SignalRanks
+from zrun.agent.decisions.state import NodeState
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.ipc.heartbeat import Flag
+from zrun.core.ipc.heartbeat_reader import HeartbeatState
+from zrun.wire.order import End, Ending, JobOrder
+from zrun.wire.report import Doing
+
+MAX_SHIM_DEATHS: Final = 3
+"""Per attempt. After that, only a new attempt starts a shim, so the coordinator's backoff applies."""
+COLLECT_LIMIT_S: Final = 4.0
+COLLECT_BEFORE_KILL_S: Final = 0.8
+"""Time left for diagnostics after a kill is ordered. The cause is known by then, so recovery has priority."""
+
+
+class NodeMachine:
+    """The state machine of one job, for one incarnation of the agent."""
+
+    def __init__(self, job: str, node: str, limits: e.SpecChanged, *, has_gpus: bool = False) -> None:
+        self.state = NodeState(job, node, **asdict(limits))
+        self.state.has_gpus = has_gpus
+        self._shim_deaths = 0
+
+    def handle(self, event: e.NodeEvent, now: float) -> list[NodeAction]:
+        """Apply an event and return the actions to execute. `now` is monotonic time, as in the heartbeats."""
+        state = self.state
+        state.now = max(state.now, now)
+        state.out = []
+        self._apply(event)
+        self._drive()
+        out, state.out = state.out, []
+        return out
+
+    def deadline(self) -> float | None:
+        """Return when TimeUp is due. Each value must use the same expression as the check that it triggers."""
+        state, record = self.state, self.state.record
+        due = [at for _, at in (*finish.early_exit_deadlines(state), *finish.unwind_deadlines(state))]
+        if state.collecting:
+            due.append(state.collect_until)
+        elif record.ending is not None and not record.killing and state.doing == Doing.STOPPING:
+            due.append(record.ending_until if record.termed_at is None else record.kill_at)
+        if record.setup_until is not None and state.doing == Doing.SETUP:
+            due.append(record.setup_until)
+        if record.lost_launch is not None:
+            due.append(record.lost_until)
+        waits = (
+            finish.linger_at(state),
+            finish.cleanup_deadline(state, stop.wanted_ending(state)),
+            fault_snapshot.snapshot_deadline(state),
+            abort.abort_deadline(state),
+        )
+        due += [at for at in waits if at is not None]
+        return min(due) if due else None
+
+    def _drive(self) -> None:
+        state = self.state
+        self._drive_collect()
+        start.drive_lost(state)
+        finish.drive_phase(state)
+        finish.drive_end_of_ranks(state)
+        ending = stop.wanted_ending(state)
+        fault_snapshot.drive_snapshot(state, ending)
+        abort.drive_abort(state, ending)
+        if ending is not None and ending.how == End.KILL and state.collecting and not state.collect_shortened:
+            state.collect_shortened = True
+            state.collect_until = min(state.collect_until, state.now + COLLECT_BEFORE_KILL_S)
+        busy = state.collecting or fault_snapshot.is_pending(state) or abort.abort_deadline(state) is not None
+        busy = busy or finish.cleanup_deadline(state, ending) is not None
+        if ending is not None and (not busy or state.leave or state.record.cut_off):
+            stop.drive_ending(state, ending)
+        stop.drive_save(state)
+        exit_summary.drive_last_lines(state)
+        background.drive_recorder(state)
+        background.drive_standbys(state)
+        self._drive_begin()
+
+    # -- events ----------------------------------------------------------------------------------------------------
+
+    def _apply(self, event: e.NodeEvent) -> None:
+        state = self.state
+        match event:
+            case e.OrderReceived(order):
+                self._order_received(order)
+            case e.PreviousAgentFound():
+                self._request_cleanup("cleaning up after a previous agent")
+            case e.ShimReady(left, removed):
+                state.shim_ready, state.shim_requested = True, False
+                state.record_cleanup(left, removed)
+                if state.record.killing:  # the new shim has killed what its predecessor left
+                    self._cleanup_finished()
+            case e.ShimLost():
+                self._shim_lost(event)
+            case e.AgentStalled(stood_s, unix):
+                self._agent_stalled(stood_s, unix)
+            case e.SetupEnded(failure):
+                state.record.setup_running, state.record.setup_until = False, None
+                state.setup = failure is not None
+                state.record.node_failure = failure if state.doing == Doing.SETUP else None
+            case e.SpecChanged(setup, setup_s, exit_s, standby_bytes):
+                state.setup, state.setup_s, state.exit_s = setup, setup_s, exit_s
+                state.standby_bytes = standby_bytes
+            case e.HostMemoryChanged():
+                state.host_memory = event
+            case e.GpusReady(attempt):
+                state.record.gpus_ready |= attempt == state.record.attempt
+            case e.SharedDirChecked(attempt, problem):
+                if attempt == state.record.attempt:
+                    state.record.folder_shared, state.record.node_failure = problem is None, problem
+            case e.LaunchRefused(failure):
+                self._launch_refused(failure)
+            case e.Launched(ranks, port):
+                state.record.port = port
+                background.reset_after_launch(state)
+                for rank in ranks:
+                    state.record.worker(rank)
+            case e.RankSeen(rank, pid):
+                state.record.worker(rank).pid = pid
+            case e.RankExited():
+                state.record.rank_exited(event, state.now)
+            case e.HeartbeatsRead(heartbeats):
+                self._heartbeats_read(heartbeats)
+            case e.RankEventRead(rank, note):
+                state.record.apply_rank_event(rank, note, state.now)
+            case e.Signalled(ranks, unix):
+                self._signalled(ranks, unix)
+            case e.TorchrunExited():
+                start.torchrun_exited(state, event)
+            case e.CollectEnded():
+                self._collect_ended(event)
+            case e.CleanupFinished(left, removed):
+                state.record_cleanup(left, removed)
+                self._cleanup_finished()
+            case e.StuckProcessExited(left, removed):
+                state.record_cleanup(left, removed)
+            case e.PreemptRequested():
+                state.term_seen = True
+            case e.GracefulShutdown(within_s, why):
+                if not state.has_peers:  # multi-node stops need the coordinator
+                    state.alone = Ending(End.SAVE, within_s, why, signalled=True)
+            case e.ImmediateShutdown(why):
+                state.leave = why
+            case e.Partitioned(why, unix):
+                stop.cut_off(state, why, unix)
+            case e.NoticeRead(text):
+                state.record.record_notice(text)
+            case e.StandbyReady() | e.StandbyLost():
+                background.handle_standby_event(state, event)
+            case e.SnapshotPersisted(result):
+                state.persisted = result
+            case e.TimeUp():
+                pass
+            case _:
+                assert_never(event)
+
+    def _launch_refused(self, failure: Failure) -> None:
+        state, record = self.state, self.state.record
+        state.shim_requested = record.torchrun = False
+        if state.doing == Doing.IDLE:  # a spare node only loses its standbys; no attempt has failed
+            state.out.append(LogSpareFailure(failure.message or "the shim cannot be started"))
+        else:
+            record.node_failure = failure
+        if record.killing and not state.shim_ready:  # without a shim, nothing can be killed
+            state.record_cleanup([failure.message or "the shim cannot be started"], [])
+            self._cleanup_finished()
+
+    def _order_received(self, order: JobOrder) -> None:
+        self.state.order = order
+        if order.run is None:
+            self.state.seen = max(self.state.seen, order.attempt)
+        elif order.run.attempt == self.state.record.attempt and order.run != self.state.record.plan:
+            start.plan_changed(self.state, order.run)
+
+    def _shim_lost(self, event: e.ShimLost) -> None:
+        """End the attempt and start another shim to clean up its processes."""
+        state = self.state
+        orphans = [worker.rank for worker in state.record.living] if state.shim_ready else []
+        state.shim_ready = state.shim_requested = False
+        self._shim_deaths += 1
+        background.forget(state)
+        snapshots.forget_snapshots(state)
+        if state.doing == Doing.IDLE:
+            return
+        if not finish.all_succeeded(state):
+            if state.doing in (Doing.SETUP, *finish.ACTIVE_STATES):
+                self._signalled([worker.rank for worker in state.record.living], event.unix)
+                cause = f" (keeper.log: {event.last_lines[-1]})" if event.last_lines else ""
+                state.record.node_failure = Failure(
+                    rank=-1,
+                    node=state.node,
+                    kind=FailureKind.NODE,
+                    at=event.unix,
+                    code=ErrorCode.SHIM_DIED.value,
+                    message=f"the shim on {state.node} died{cause}",
+                    last_lines=list(event.last_lines),
+                )
+            stop.begin_ending(state, Ending(End.KILL, 0.0, "the shim died"))
+        if self._shim_deaths < MAX_SHIM_DEATHS:
+            if orphans:  # not killed yet, because the cleanup reads which shared memory they have mapped
+                state.out.append(SignalRanks(orphans, "STOP", "without a shim, their further output would be lost"))
+            self._request_cleanup("cleaning up after a shim that died")
+        else:
+            state.record_cleanup(["the shim keeps crashing, so the job's processes could not be cleaned up"], [])
+            self._cleanup_finished()
+
+    def _request_cleanup(self, why: str) -> None:
+        """Start a shim to clean up. The node is not idle until then, because job processes may still be alive."""
+        state = self.state
+        if state.doing == Doing.IDLE:
+            state.transition(Doing.STOPPING)
+        state.record.killing = state.shim_requested = True
+        state.out.append(EnsureShim(why))
+
+    def _agent_stalled(self, stood_s: float, unix: float) -> None:
+        """Record a node failure. Any later rank errors and exits are consequences of it."""
+        state, record = self.state, self.state.record
+        self._signalled([worker.rank for worker in record.workers.values() if worker.alive], unix)
+        if state.doing in (Doing.SETUP, *finish.ACTIVE_STATES):
+            record.torchrun = False
+            record.node_failure = Failure(
+                rank=-1,
+                node=state.node,
+                kind=FailureKind.NODE,
+                at=unix,
+                message=f"the agent on {state.node} was unresponsive for {stood_s:g} s, so its shim killed the workers",
+            )
+
+    def _heartbeats_read(self, heartbeats: dict[int, HeartbeatState]) -> None:
+        state, record = self.state, self.state.record
+        for rank, heartbeat in heartbeats.items():
+            worker = record.worker(rank)
+            worker.record_heartbeat(heartbeat)
+            if Flag.FINISHED in heartbeat.flags and worker.finished_at is None:
+                worker.finished_at = state.now
+            if Flag.TERM_SEEN in heartbeat.flags and worker.signalled_unix is None and record.termed_at is None:
+                state.term_seen = True
+
+    def _signalled(self, ranks: list[int], unix: float) -> None:
+        for rank in ranks:
+            worker = self.state.record.worker(rank)
+            worker.signalled_unix = unix if worker.signalled_unix is None else worker.signalled_unix
+
+    def _collect_ended(self, event: e.CollectEnded) -> None:
+        state = self.state
+        incident = event.incident
+        for rank, worker in state.record.workers.items():
+            worker.where = event.places.get(rank, worker.where)
+            worker.loader_where = event.loader_places.get(rank)
+            worker.in_save = rank in event.saving
+        if incident == 0:
+            state.record.linger_dump_done = True
+        elif incident == state.collecting:
+            state.collected, state.collecting = incident, 0
+
+    def _cleanup_finished(self) -> None:
+        state, record = self.state, self.state.record
+        record.killing, record.torchrun, record.swept = False, False, True
+        snapshots.track_snapshots(state)
+        for worker in record.workers.values():
+            if worker.alive:  # the shim never saw this rank start, or missed its exit
+                worker.ended_at = state.now
+                worker.signalled_unix = worker.signalled_unix or 0.0
+                worker.ended_unix = max(worker.ended_unix, worker.signalled_unix)
+        if state.doing == Doing.STOPPING:
+            state.transition(Doing.IDLE)
+        elif record.relaunching and state.doing == Doing.STARTING:
+            start.reset_for_relaunch(state)
+
+    # -- due actions -----------------------------------------------------------------------------------------------
+
+    def _drive_collect(self) -> None:
+        state = self.state
+        if state.collecting and state.now >= state.collect_until:
+            self._collect_ended(e.CollectEnded(state.collecting))
+        wanted = state.order.collect if state.order else 0
+        if wanted > max(state.collected, state.collecting):
+            state.collecting, state.collect_shortened = wanted, False
+            state.collect_until = state.now + COLLECT_LIMIT_S
+            state.out.append(Collect(wanted, f"evidence for incident {wanted}"))
+
+    def _drive_begin(self) -> None:
+        state, order = self.state, self.state.order
+        if state.doing == Doing.IDLE and order is not None and not state.leave:
+            if order.release:
+                if not state.released:
+                    state.released = True
+                    snapshots.drive_disposal(state, order)
+                    state.out.append(Release(order.why or "the job is over"))
+            elif order.run is not None:
+                if order.run.attempt > state.seen:
+                    self._shim_deaths = 0
+                    start.begin(state, order.run)
+            elif order.persist:
+                snapshots.drive_persist(state, order)
+            elif order.ending is None and self._shim_deaths < MAX_SHIM_DEATHS:
+                background.drive_spare(state, order)
+        if state.doing in (Doing.SETUP, Doing.STARTING) and state.shim_ready:
+            start.drive_start(state)

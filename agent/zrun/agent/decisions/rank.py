@@ -1,0 +1,363 @@
+"""Records what is known about a rank, and combines its exit status, error report and heartbeat into a Failure.
+
+The first cause wins: an error reported before zrun signalled the rank remains its failure, whatever killed it later.
+"""
+
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+
+from zrun.agent.decisions.exhaustion import Shortages, blame_growth
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.ipc.events import RankEvent, RankEventKind
+from zrun.core.ipc.heartbeat import Flag, Phase
+from zrun.core.ipc.heartbeat_reader import HeartbeatState
+from zrun.core.strings.text import shorten_strings
+
+STILL_S: Final = 0.75
+"""A rank without a heartbeat for this long is unresponsive. Its watcher thread beats over ten times as often."""
+_MAX_CLEANUP_COLLECTIVES: Final = 30
+"""After this many collectives, an except clause is considered to be training, not cleaning up."""
+
+
+@dataclass(frozen=True, slots=True)
+class PostMortem:
+    """Facts gathered just after a rank's process exited."""
+
+    peak_rss_bytes: int = 0
+    memory_limit_bytes: int = 0
+    """The cgroup limit; 0 if unlimited."""
+    full_disks: tuple[str, ...] = ()
+    """Descriptions of full file systems."""
+    stack: str = ""
+    """The stack that faulthandler wrote on the fatal signal."""
+    where: str | None = None
+    """The line of user code in that stack."""
+    held_bytes: dict[str, int] | None = None
+    shortages: Shortages = field(default_factory=Shortages)
+
+
+NOTHING_FOUND: Final = PostMortem()
+
+
+@dataclass(slots=True)
+class WorkerRecord:
+    """One rank in one attempt. Times ending in `_at` are monotonic; `_unix` times are for display and ordering."""
+
+    rank: int
+    pid: int = 0
+    heartbeat: HeartbeatState | None = None
+    error_report: RankEvent | None = None
+    """The final error report."""
+    candidate: RankEvent | None = None
+    """An exception seen in flight; may still be handled by the script."""
+    leaving_at: float | None = None
+    """When the candidate was first reported as certain to be uncaught."""
+    catching: bool = False
+    """Whether the candidate is in an except clause, from which the script may continue."""
+    collectives_at_error: int | None = None
+    """Collectives completed when the candidate was first seen; None until the next heartbeat is read."""
+    caught: RankEvent | None = None
+    """The report of an exception that was later handled."""
+    thread: RankEvent | None = None
+    """The exception that ended a background thread."""
+    groups: set[int] = field(default_factory=set)
+    """The process groups it is a member of."""
+    whole_groups: set[int] = field(default_factory=set)
+    """Those that include every rank of the attempt."""
+    stages: set[int] = field(default_factory=set)
+    """The pipeline stages that it runs."""
+    bound: list[int] = field(default_factory=list)
+    """The inodes of the newest sockets that its Python code has bound."""
+    summary_written: bool = False
+    """Whether the exit summary has been appended to the rank's log."""
+    ended_at: float | None = None
+    ended_unix: float = 0.0
+    exit_code: int | None = None
+    signal: str | None = None
+    last_lines: list[str] = field(default_factory=list)
+    oom: bool = False
+    """Whether the kernel's OOM killer killed the rank."""
+    after: PostMortem = NOTHING_FOUND
+    notice: str = ""
+    """The scheduler's eviction notice, if any."""
+    signalled_unix: float | None = None
+    """When zrun first sent a terminating signal. Anything later is a consequence."""
+    where: str | None = None
+    """The line of user code in the latest stack, if one was taken."""
+    loader_where: str | None = None
+    """The line of a busy worker of the loader that the rank was then waiting for."""
+    in_save: bool = False
+    """Whether the latest stack showed a thread in the middle of a save."""
+    early: bool = False
+    """Whether the rank exited with code 0 while others needed it."""
+    over_unix: float | None = None
+    """When its script ended with code 0; its process may take a while longer."""
+    lingered: bool = False
+    """Whether the process was killed while idle, or crashed in teardown, after its script had succeeded."""
+    restored_unix: float | None = None
+    """When it had its state and could begin its first step."""
+    restore_s: float | None = None
+    finished_at: float | None = None
+    raised_at: float | None = None
+    """When its final error report arrived."""
+    stopped_at: int | None = None
+    can_snapshot: bool = False
+    """Whether the rank can take a snapshot on request."""
+    snapshot_bytes: int = 0
+    """The size of the snapshot in progress."""
+    snapshot_reply: RankEvent | None = None
+    """The reply to the snapshot request: a step or a problem."""
+    measured: dict[str, Any] = field(default_factory=dict)
+    """Measurements of the first steps; empty until reported."""
+
+    @property
+    def alive(self) -> bool:
+        return self.ended_at is None
+
+    @property
+    def booted(self) -> bool:
+        return self.heartbeat is not None and self.heartbeat.pid != 0
+
+    @property
+    def fatal_error(self) -> RankEvent | None:
+        """The report of the exception that is terminating the rank."""
+        return self.error_report or (None if self.catching else self.fresh_candidate())
+
+    def record_restore(self, note: RankEvent) -> None:
+        """Record when a loop was ready for its first step. A script's own resume may be reported only at that step."""
+        if "seconds" in note and self.restore_s is None:
+            self.restored_unix, self.restore_s = note.get("at"), note["seconds"]
+        elif note.get("total_steps") and self.restored_unix is None:
+            self.restored_unix = note.get("at")
+
+    def is_responsive(self, now: float) -> bool:
+        """Whether the watcher thread has run recently. If not, the rank cannot respond to requests."""
+        return self.alive and self.heartbeat is not None and self.heartbeat.beat_at >= now - STILL_S
+
+    @property
+    def flags(self) -> Flag:
+        return self.heartbeat.flags if self.heartbeat else Flag(0)
+
+    @property
+    def worked_at(self) -> float:
+        """When the process last showed work after its script had ended, or 0."""
+        return self.heartbeat.worked_at if self.heartbeat else 0.0
+
+    @property
+    def phase(self) -> Phase:
+        return self.heartbeat.phase if self.heartbeat else Phase.BOOT
+
+    @property
+    def finished(self) -> bool:
+        """Whether the script succeeded, even if its process then had to be killed."""
+        return self.lingered or (self.ended_at is not None and self.exit_code == 0 and not self.early)
+
+    @property
+    def left_unix(self) -> float | None:
+        """When the rank finished with code 0, or None if it has not."""
+        if self.ended_at is not None and self.exit_code != 0:
+            return None
+        return self.over_unix if self.ended_at is None else min(self.ended_unix, self.over_unix or self.ended_unix)
+
+    def fresh_candidate(self) -> RankEvent | None:
+        """Return the exception in flight, unless the rank has since made progress, even inside its except clause."""
+        done = self.heartbeat.coll_done if self.heartbeat is not None else 0
+        if (
+            self.catching
+            and self.collectives_at_error is not None
+            and done - self.collectives_at_error > _MAX_CLEANUP_COLLECTIVES
+        ):
+            return None
+        return self.if_current_step(self.candidate)
+
+    def record_heartbeat(self, heartbeat: HeartbeatState) -> None:
+        self.heartbeat = heartbeat
+        if self.candidate is not None and self.collectives_at_error is None:
+            self.collectives_at_error = heartbeat.coll_done
+
+    def if_current_step(self, event: RankEvent | None) -> RankEvent | None:
+        """Return the event unless the rank has since begun a later step."""
+        reached = int((event or {}).get("reached") or (event or {}).get("step") or 0)
+        if event is None or (self.heartbeat is not None and self.heartbeat.step > reached):
+            return None
+        return event
+
+    def record_error(self, event: RankEvent, now: float) -> None:
+        """Record an error report. The first final one wins; updates about the same exception keep its timers."""
+        if event.get("final"):
+            if self.error_report is None or not self.error_report.get("final"):
+                self.error_report, self.raised_at = event, now
+            return
+        if self.candidate is None or self.candidate.get("at") != event.get("at"):
+            self.leaving_at, self.catching, self.collectives_at_error = None, False, None
+        self.candidate = event
+
+    def record_snapshot_event(self, event: RankEvent) -> None:
+        kind = event["kind"]
+        if kind == RankEventKind.HELD:
+            self.snapshot_reply = event
+        elif kind == RankEventKind.HOLDING:
+            self.snapshot_bytes = int(event.get("bytes") or 0)
+        else:
+            self.can_snapshot = True
+
+    def handled(self) -> None:
+        """The exception in flight was caught."""
+        self.caught, self.candidate, self.leaving_at, self.catching = self.candidate, None, None, False
+
+
+OOM_NAMES: Final = ("OutOfMemoryError", "MemoryError")
+LONGEST_LINE: Final = 4_000
+"""Length limit for each of a failure's last lines. The log has the full text."""
+
+
+def failure_of(worker: WorkerRecord, node: str, *, job_failing: bool, why: str) -> Failure | None:
+    """Return the rank's failure, or None if it is healthy or succeeded.
+
+    With `job_failing`, an exception that is still in flight counts as a failure.
+    """
+    if Flag.HANDED_OVER in worker.flags:
+        return None  # the state is saved, and a handler may end its rank in any way, also before the peers expect it
+    in_flight = (
+        worker.fresh_candidate() if (job_failing or not worker.alive) and not _killed_in_handler(worker) else None
+    )
+    report = worker.error_report or in_flight or _thread_error(worker)
+    if report is not None and _precedes_signal(worker, float(report.get("at") or 0.0)) and not worker.lingered:
+        return _build_failure(worker, node, _classify_report(report, worker), float(report["at"]), report, None)
+    if worker.early:
+        at = worker.left_unix or worker.over_unix or worker.ended_unix
+        return _build_failure(
+            worker, node, FailureKind.EARLY, at, {}, "exited with code 0 before the other ranks finished"
+        )
+    if worker.lingered and worker.in_save and ended_by_us(worker):
+        what = "its last save had stalled and is incomplete: zrun ended the process"
+        return _build_failure(worker, node, FailureKind.HUNG, worker.ended_unix, {"code": ErrorCode.SAVE_CUT_OFF}, what)
+    if worker.alive or worker.lingered:
+        return None
+    kind, message = _classify_exit(worker, why)
+    return None if kind is None else _build_failure(worker, node, kind, worker.ended_unix, {}, message)
+
+
+def _killed_in_handler(worker: WorkerRecord) -> bool:
+    """Whether an external signal, unrelated to the exception being handled, killed the rank."""
+    return worker.catching and not ended_by_us(worker) and worker.signal not in {None, "SIGABRT"}
+
+
+def _thread_error(worker: WorkerRecord) -> RankEvent | None:
+    """Return a background thread's exception if the process then failed by itself, not by an external signal."""
+    gave_up = not worker.alive and not ended_by_us(worker) and (worker.exit_code or worker.signal == "SIGABRT")
+    event = worker.if_current_step(worker.thread) if gave_up else None
+    return None if event is None else {**event, "exit_code": None}
+
+
+def _describe_context(worker: WorkerRecord, report: RankEvent) -> str | None:
+    """Describe an exception that may explain a stall: one being handled, already caught, or raised in a thread."""
+    if report:
+        return (
+            _describe_exception("was still handling", report)
+            if worker.catching and report is worker.candidate
+            else None
+        )
+    if (event := worker.if_current_step(worker.thread)) is not None:
+        return _describe_exception(f"had lost its thread {event.get('thread') or '(unnamed)'} to", event)
+    if _killed_in_handler(worker) and (handled := worker.fresh_candidate()) is not None:
+        return _describe_exception("was still handling", handled)
+    event = worker.if_current_step(worker.caught)
+    return None if event is None else _describe_exception("had caught", event)
+
+
+def _describe_exception(how: str, event: RankEvent) -> str:
+    what = ": ".join(str(event[key]) for key in ("exception", "message") if event.get(key)) or "an exit"
+    return f"{how} {what}" + (f" ({event['where']})" if event.get("where") else "")
+
+
+def _precedes_signal(worker: WorkerRecord, at: float) -> bool:
+    return worker.signalled_unix is None or at <= worker.signalled_unix
+
+
+def ended_by_us(worker: WorkerRecord) -> bool:
+    """Whether the process exited after zrun signalled it, in which case its exit status is not a cause."""
+    return (
+        worker.signalled_unix is not None and worker.ended_at is not None and worker.ended_unix >= worker.signalled_unix
+    )
+
+
+def _classify_report(report: RankEvent, worker: WorkerRecord) -> FailureKind:
+    name = str(report.get("exception") or "")
+    if name.endswith(OOM_NAMES) or worker.oom or report.get("oom"):
+        return FailureKind.OOM
+    return FailureKind.RAISED if name else FailureKind.EXITED
+
+
+def _classify_exit(worker: WorkerRecord, why: str) -> tuple[FailureKind | None, str | None]:
+    if worker.exit_code == 0:
+        return None, None
+    if ended_by_us(worker):
+        how = worker.signal or ("" if worker.exit_code is None else f"code {worker.exit_code}")
+        return FailureKind.ENDED_BY_US, "ended by zrun" + (f" ({how})" if how else "") + (f": {why}" if why else "")
+    if worker.oom:
+        whom = "" if worker.signal else "a child process was "
+        return FailureKind.OOM, f"{whom}killed by the kernel: out of memory"
+    if worker.signal is not None and worker.notice:
+        return FailureKind.PREEMPTED, worker.notice
+    if worker.signal is not None:
+        return FailureKind.SIGNALED, f"killed by {worker.signal}, not by zrun"
+    if worker.exit_code is None:
+        return FailureKind.EXITED, "exited with an unknown status"
+    return FailureKind.EXITED, None
+
+
+def _build_failure(
+    worker: WorkerRecord, node: str, kind: FailureKind, at: float, report: RankEvent, message: str | None
+) -> Failure:
+    heartbeat = worker.heartbeat
+    inside = (
+        f"{heartbeat.coll_op} #{heartbeat.coll_seq}"
+        if heartbeat and (heartbeat.in_collective or heartbeat.device_stalled)
+        else None
+    )
+    batch = str(heartbeat.batch) if heartbeat is not None and heartbeat.batch is not None else None
+    phase = None if heartbeat is None else (heartbeat.phase_name or heartbeat.phase.label)
+    code, signal = worker.exit_code, worker.signal
+    if ended_by_us(worker):
+        code = signal = None
+    if kind is FailureKind.EARLY:
+        code, signal = 0, None  # even if the process had not exited yet
+    if code is None and signal is None and report:
+        code = report.get("exit_code") or (1 if report.get("exception") else None)
+    noticed = _describe_context(worker, report)
+    failure = Failure(
+        rank=worker.rank,
+        node=node,
+        kind=kind,
+        at=at,
+        exit_code=code,
+        signal=signal,
+        exception=report.get("exception"),
+        message=report.get("message") or message,
+        where=(worker.where if noticed else None) or report.get("where") or worker.where,
+        traceback=report.get("traceback") or worker.after.stack or None,
+        step=report.get("step") or (heartbeat.step if heartbeat and heartbeat.step else None),
+        batch=report.get("batch") or batch,
+        phase=report.get("phase") or phase,
+        collective=report.get("collective") or inside,
+        pid=worker.pid or None,
+        noticed=noticed,
+        last_lines=shorten_strings(worker.last_lines[-50:], LONGEST_LINE),
+        peak_rss_bytes=worker.after.peak_rss_bytes or None,
+        memory_limit_bytes=worker.after.memory_limit_bytes or None,
+        held_bytes=worker.after.held_bytes,
+        full_disks=list(report.get("full_disks") or worker.after.full_disks),
+        code=str(report.get("code") or ""),
+        failed_ranks=list(report.get("failed_ranks") or []),
+        changed_keys=list(report.get("changed_keys") or []),
+        device_step=report.get("device_step"),
+        completed_step=(heartbeat.completed or None) if heartbeat and heartbeat.phase is not Phase.STEP else None,
+        sample=report.get("sample"),
+        failed_read=report.get("failed_read"),
+        boundary=report.get("boundary"),
+    )
+    failure = blame_growth(failure, report.get("shortages") or worker.after.shortages)
+    # Allocation is synchronous, so the batch of an out-of-memory error is exact and worth showing.
+    return failure if failure.batch_is_suspect or failure.code == ErrorCode.DEVICE_OOM else replace(failure, batch=None)

@@ -1,0 +1,156 @@
+"""Decides how an attempt starts on this node: setup, checks, launch and relaunch.
+
+Node rank 0 hosts the rendezvous store and picks its port. Other nodes launch once they know the port and have verified
+that checkpoint.dir is shared, and relaunch if the port changes.
+"""
+
+from typing import Final
+
+from zrun.agent.decisions import events as e
+from zrun.agent.decisions.actions import AwaitGpuMemory, CheckSharedDir, EndSetup, EnsureShim, StartSetup, StartTorchrun
+from zrun.agent.decisions.state import AttemptRecord, NodeState
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.wire.order import LaunchPlan
+from zrun.wire.report import Doing
+
+LAUNCHES: Final = 3
+NEW_PORT_S: Final = 5.0
+"""How long to wait for a new port after a store error, since another program may have taken the old one."""
+STORE_ERRORS: Final = (
+    "DistNetworkError",
+    "DistStoreError",
+    "TCPStore",
+    "client socket",
+    "ping failed",
+    "Connection re",
+    "Broken pipe",
+)
+
+
+def begin(state: NodeState, plan: LaunchPlan) -> None:
+    state.seen = plan.attempt
+    state.record = AttemptRecord(plan=plan, attempt=plan.attempt)
+    state.term_seen, state.removed = False, []
+    state.save_taken = state.order.save if state.order else 0  # these requests were for earlier attempts
+    state.transition(Doing.SETUP if state.setup and not plan.skip_setup else Doing.STARTING)
+    if not state.shim_ready and not state.shim_requested:
+        state.shim_requested = True
+        state.out.append(EnsureShim(f"starting attempt {plan.attempt}"))
+
+
+def plan_changed(state: NodeState, plan: LaunchPlan) -> None:
+    """Update the current attempt's store and peer addresses, and relaunch if the store's port has changed."""
+    record = state.record
+    before, record.plan = record.plan, plan
+    moved = before is not None and plan.node_rank > 0 and before.master_port != plan.master_port
+    if moved and record.launches and state.doing == Doing.STARTING:
+        record.relaunching, record.lost_launch = True, None
+        state.kill(f"the store of attempt {record.attempt} moved to port {plan.master_port}")
+
+
+def reset_for_relaunch(state: NodeState) -> None:
+    """Reset the record for a relaunch, after the processes that used the old port are gone."""
+    record = state.record
+    state.record = AttemptRecord(
+        plan=record.plan,
+        attempt=record.attempt,
+        warnings=record.warnings,
+        launches=record.launches,
+        relaunching=True,
+        dir_check_requested=record.dir_check_requested,
+        folder_shared=record.folder_shared,
+    )
+
+
+def drive_lost(state: NodeState) -> None:
+    """Fail a launch that could not reach the store, if no new port has arrived in time."""
+    record = state.record
+    if record.lost_launch is not None and state.now >= record.lost_until:
+        record.node_failure, record.lost_launch = record.lost_launch, None
+
+
+def drive_start(state: NodeState) -> None:
+    """Advance setup and launch. Called in SETUP and STARTING once the shim is ready."""
+    record = state.record
+    if state.doing == Doing.SETUP and not state.setup:
+        state.transition(Doing.STARTING)
+    elif state.doing == Doing.SETUP and not record.setup_running:
+        record.setup_running = True
+        record.setup_until = None if state.setup_s is None else state.now + state.setup_s
+        state.out.append(StartSetup("setup has not run on this node yet"))
+    elif record.setup_until is not None and state.now >= record.setup_until:
+        record.setup_until = None
+        state.out.append(EndSetup(f"did not finish within {state.setup_s:g} s (watchdog.setup)"))
+    if state.doing == Doing.STARTING and not record.killing:
+        _drive_torchrun(state)
+
+
+def _drive_torchrun(state: NodeState) -> None:
+    record, plan = state.record, plan_of(state)
+    if state.host_memory.freeing:
+        return
+    if state.has_gpus and not record.gpus_ready and not record.launches:
+        if not record.gpus_awaited:
+            record.gpus_awaited = True
+            state.out.append(AwaitGpuMemory(plan))
+        return
+    if (record.launches and not record.relaunching) or (plan.node_rank and not plan.master_port):
+        return
+    if plan.nnodes > 1 and not record.folder_shared:
+        if not record.dir_check_requested:
+            record.dir_check_requested = True
+            state.out.append(CheckSharedDir(plan, f"all nodes of attempt {record.attempt} must share checkpoint.dir"))
+        return
+    where = f", its store is at {plan.master_addr}:{plan.master_port}" if plan.node_rank else ""
+    record.launches, record.torchrun, record.relaunching = record.launches + 1, True, False
+    state.out.append(StartTorchrun(plan, record.launches, f"attempt {record.attempt}{where}"))
+
+
+def torchrun_exited(state: NodeState, event: e.TorchrunExited) -> None:
+    record = state.record
+    record.torchrun = False
+    if record.killing or state.doing not in (Doing.STARTING, Doing.RUNNING):
+        return
+    nobody = not any(worker.pid for worker in record.workers.values())
+    if not nobody and not record.living:
+        return
+    if nobody and event.address_in_use and record.launches < LAUNCHES:
+        record.launches += 1
+        record.torchrun = True
+        why = f"the port was in use: launch {record.launches} of {LAUNCHES}"
+        state.out.append(StartTorchrun(plan_of(state), record.launches, why))
+        return
+    what = "torchrun exited before starting any rank" if nobody else "torchrun exited while its ranks were running"
+    what += f" ({event.signal or f'code {event.exit_code}'})"
+    if nobody and event.address_in_use:
+        what = f"the rendezvous port was in use in all {LAUNCHES} launches"
+    kind = FailureKind.LAUNCH if nobody else FailureKind.SIGNALED if event.signal else FailureKind.EXITED
+    plan = plan_of(state)
+    lost_store = nobody and plan.node_rank > 0 and _has_store_error(event.last_lines)
+    if lost_store:
+        kind, what = FailureKind.EXITED, f"{what}: its TCPStore at {plan.master_addr}:{plan.master_port} failed"
+    failure = Failure(
+        rank=-1,
+        node=state.node,
+        code=ErrorCode.STORE_LOST if lost_store else "",
+        kind=kind,
+        at=event.unix,
+        exit_code=event.exit_code,
+        signal=event.signal,
+        message=what,
+        last_lines=event.last_lines,
+    )
+    if lost_store:
+        record.lost_launch, record.lost_until = failure, state.now + NEW_PORT_S
+    else:
+        record.node_failure = failure
+
+
+def _has_store_error(lines: list[str]) -> bool:
+    return any(word in line for line in lines for word in STORE_ERRORS)
+
+
+def plan_of(state: NodeState) -> LaunchPlan:
+    assert state.record.plan is not None
+    return state.record.plan

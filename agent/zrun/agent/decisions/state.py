@@ -1,0 +1,410 @@
+"""The state of the node state machine: the job's NodeState, its legal transitions and the current AttemptRecord."""
+
+import math
+from dataclasses import dataclass, field
+from typing import Any, Final, cast
+
+from zrun.agent.decisions.actions import KillAll, LogTransition, NodeAction
+from zrun.agent.decisions.events import HostMemoryChanged, RankExited
+from zrun.agent.decisions.rank import WorkerRecord, failure_of
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.ipc.events import RankEvent, RankEventKind
+from zrun.core.ipc.first_steps import FIELDS
+from zrun.core.ipc.heartbeat import Flag, StopKind
+from zrun.decisions.job.recovery.appends import MAX_FILES
+from zrun.decisions.stop_step import StopProposal
+from zrun.wire.metrics import BadLoss, is_news, parse_bad_loss
+from zrun.wire.order import Ending, JobOrder, LaunchPlan
+from zrun.wire.report import CheckpointInfo, CommonAnswer, Doing, MemoryCopy, Persisted, ScriptSave
+from zrun.wire.risks import ResumeRisk, parse_risk, should_add
+
+MAX_CHECKPOINTS: Final = 8
+MAX_PRUNED: Final = 64
+_CRASH_SIGNALS: Final = frozenset({"SIGABRT", "SIGSEGV", "SIGBUS"})
+MAX_WARNINGS: Final = 20
+
+
+@dataclass(slots=True)
+class AttemptRecord:
+    """The plan, ranks and progress of one attempt on this node. Times are monotonic."""
+
+    attempt: int = 0
+    plan: LaunchPlan | None = None
+    workers: dict[int, WorkerRecord] = field(default_factory=dict)
+    """One entry per local rank, created at launch."""
+    setup_running: bool = False
+    setup_until: float | None = None
+    """The setup deadline; None if there is none or it has already fired."""
+    dir_check_requested: bool = False
+    folder_shared: bool = False
+    """Whether checkpoint.dir was verified to be shared. Single-node attempts skip the check."""
+    gpus_awaited: bool = False
+    gpus_ready: bool = False
+    launches: int = 0
+    torchrun: bool = False
+    """Whether torchrun was requested and is not known to have exited."""
+    port: int = 0
+    """The store's port, if this node hosts it for other nodes."""
+    relaunching: bool = False
+    """Whether a relaunch is waiting for the processes that use an outdated port to be killed."""
+    lost_launch: Failure | None = None
+    """A launch that could not reach the store. It becomes a failure at `lost_until` unless the port changes."""
+    lost_until: float = 0.0
+    node_failure: Failure | None = None
+    """A failure of the node, launch or setup rather than of a rank."""
+    cut_off: str = ""
+    """The reason, if this node stopped the attempt because of a partition."""
+    notice: str = ""
+    """The scheduler's eviction notice, if any."""
+    failed_at: float | None = None
+    ending: Ending | None = None
+    ending_since: float = 0.0
+    ending_until: float = 0.0
+    termed_at: float | None = None
+    kill_at: float = 0.0
+    killing: bool = False
+    swept: bool = False
+    linger_dump_requested: bool = False
+    linger_dump_done: bool = False
+    ask: StopProposal | None = None
+    recorder_requested: bool = False
+    sequence: int = 0
+    saving: bool = False
+    common: CommonAnswer | None = None
+    """This node's latest reply in the negotiation of a common step."""
+    common_taken: int = 0
+    """The sequence number of the proposal that is in the control blocks."""
+    saved_at: int | None = None
+    resumed_step: int | None = None
+    resumed_from: str | None = None
+    resumed_tier: str = ""
+    resume_verified: bool | None = None
+    resume_agreed: set[str] = field(default_factory=set)
+    skipped: list[dict[str, str]] = field(default_factory=list)
+    total_steps: int = 0
+    checkpoints: list[CheckpointInfo] = field(default_factory=list)
+    pruned: list[int] = field(default_factory=list)
+    disposable: list[int] = field(default_factory=list)
+    script_save: ScriptSave | None = None
+    save_failures: list[dict[str, Any]] = field(default_factory=list)
+    resume_risks: list[ResumeRisk] = field(default_factory=list)
+    bad_losses: list[BadLoss] = field(default_factory=list)
+    appended: dict[str, int | None] = field(default_factory=dict)
+    """The size of each data file when a rank first opened it for appending; None if a rank had emptied it."""
+    warnings: list[str] = field(default_factory=list)
+    abort_until: float | None = None
+    """Set once the ranks were asked to abort their communicators."""
+    collective_limit_s: float = 0.0
+    collective_timeout_s: float = 0.0
+    running_since: float | None = None
+    snapshot_until: float | None = None
+    """The deadline for ranks to start the snapshot requested after a fault."""
+
+    def worker(self, rank: int) -> WorkerRecord:
+        return self.workers.setdefault(rank, WorkerRecord(rank))
+
+    @property
+    def living(self) -> list[WorkerRecord]:
+        """Ranks with a process."""
+        return [worker for worker in self.workers.values() if worker.alive and worker.pid]
+
+    @property
+    def all_seen(self) -> bool:
+        return bool(self.workers) and all(worker.pid or not worker.alive for worker in self.workers.values())
+
+    @property
+    def all_booted(self) -> bool:
+        return bool(self.workers) and all(worker.booted for worker in self.workers.values())
+
+    @property
+    def all_ended(self) -> bool:
+        """Whether all ranks have exited, including when torchrun exited before starting them all."""
+        if not self.launches or self.living or self.relaunching or self.lost_launch is not None:
+            return False
+        return not self.torchrun or (bool(self.workers) and all(not s.alive for s in self.workers.values()))
+
+    @property
+    def stopped_at(self) -> int | None:
+        """The common step at which every rank obeyed a stop request."""
+        steps = {worker.stopped_at for worker in self.workers.values()}
+        return steps.pop() if len(steps) == 1 else None
+
+    def next_sequence(self) -> int:
+        self.sequence += 1
+        return self.sequence
+
+    def warn(self, text: str) -> None:
+        if text not in self.warnings:
+            self.warnings = [*self.warnings, text][-MAX_WARNINGS:]
+
+    def rank_exited(self, event: RankExited, now: float) -> None:
+        worker = self.worker(event.rank)
+        if not worker.alive or worker.pid != event.pid:
+            return  # belongs to an earlier launch
+        worker.ended_at, worker.ended_unix = now, event.unix
+        worker.exit_code, worker.signal, worker.oom = event.exit_code, event.signal, event.oom
+        if event.exit_code is None and event.signal is None and Flag.FINISHED in worker.flags:
+            worker.exit_code = 0  # the sandbox hides exit statuses, but the rank itself reported success
+        worker.last_lines, worker.notice = event.last_lines, self.notice
+        worker.after, worker.where = event.after, event.after.where or worker.where
+        done = Flag.FINISHED | Flag.THREADS_JOINED in worker.flags
+        if event.signal in _CRASH_SIGNALS and done and worker.signalled_unix is None:
+            # C++ libraries may abort during interpreter teardown, when the script's work is already done.
+            worker.lingered = True
+            self.warn(f"rank {event.rank}: {event.signal} during interpreter teardown, after the script had succeeded")
+
+    def record_notice(self, text: str) -> None:
+        """Record an eviction notice. It applies to ranks killed by an external signal before or after it."""
+        self.notice = text
+        for worker in self.workers.values():
+            worker.notice = text
+
+    def apply_rank_event(self, rank: int, note: RankEvent, now: float) -> None:
+        """Apply a rank event. Unknown kinds are ignored for forward compatibility."""
+        worker = self.worker(rank)
+        match note.get("kind"):
+            case RankEventKind.ERROR_REPORT:
+                worker.record_error(note, now)
+            case RankEventKind.LEAVING if worker.candidate is not None and worker.leaving_at is None:
+                worker.leaving_at, worker.catching = now, False
+            case RankEventKind.CAUGHT:
+                worker.leaving_at, worker.catching = None, True
+            case RankEventKind.HANDLED:
+                worker.handled()
+            case RankEventKind.THREAD_ENDED:
+                worker.thread = note
+            case RankEventKind.SESSION:
+                self._take_session(note)
+                worker.record_restore(note)
+            case RankEventKind.WEIGHTS_CHECKED:
+                self.resume_verified = bool(note.get("equal")) and self.resume_verified is not False
+            case RankEventKind.STATE_CHECKED:
+                self.resume_agreed.add(str(note.get("part")))
+            case RankEventKind.CHECKPOINT:
+                self._take_checkpoint(note)
+            case RankEventKind.SCRIPT_SAVED:
+                step, next_s = int(note.get("step") or 0), float(note.get("seconds") or 0.0)
+                resumable = bool(note.get("resumable", True))
+                self.script_save = ScriptSave(step, str(note.get("path")), bool(note.get("obeys")), next_s, resumable)
+                self._end_save(step)
+            case RankEventKind.PRUNED:
+                self._take_pruned(note)
+            case RankEventKind.DISPOSABLE:
+                self.disposable = [int(step) for step in note.get("pruned") or []]
+            case RankEventKind.SAVE_FAILED:
+                details = {key: note.get(key) for key in ("step", "error", "path", "disk_full")}
+                self.save_failures = [*self.save_failures, {**details, "rank": rank}][-MAX_WARNINGS:]
+                self._end_save(int(note.get("step") or 0), saved=False)
+            case RankEventKind.FINISHED if not note.get("exit_code"):
+                worker.over_unix = float(note["at"])
+                if worker.candidate is not None:
+                    worker.handled()  # the script finished before the watcher saw the exception handled
+            case RankEventKind.HOLDS | RankEventKind.HOLDING | RankEventKind.HELD:
+                worker.record_snapshot_event(note)
+            case RankEventKind.STOPPED_AT:
+                worker.stopped_at = int(cast("int", note["step"]))
+            case RankEventKind.GROUP:
+                worker.groups.add(code := int(note.get("code") or 0))
+                (worker.whole_groups.add if note.get("whole") else worker.whole_groups.discard)(code)
+                self._take_timeout(float(note.get("timeout_s") or 0.0))
+                self.collective_limit_s = max(self.collective_limit_s, float(note.get("limit_s") or 0.0))
+            case RankEventKind.PIPELINE_STAGE:
+                worker.stages.add(int(note.get("index") or 0))
+            case RankEventKind.BOUND:
+                worker.bound = [*worker.bound, int(note.get("inode") or 0)][-MAX_FILES:]
+            case RankEventKind.APPENDS:
+                self._take_append(note)
+            case RankEventKind.MEASURED:
+                worker.measured = {name: note.get(name) for name in FIELDS}
+            case RankEventKind.RESUME_RISK if should_add(risk := parse_risk(note), self.resume_risks):
+                self.resume_risks = [*self.resume_risks, risk]
+            case RankEventKind.BAD_LOSS:
+                self._take_bad_loss(parse_bad_loss(rank, note))
+            case RankEventKind.WARNING:
+                self.warn(f"rank {rank}: {note.get('message')}")
+
+    def _take_bad_loss(self, loss: BadLoss) -> None:
+        if is_news(loss, self.bad_losses[-1] if self.bad_losses else None):
+            self.bad_losses = [*self.bad_losses[:1], loss]
+
+    def _take_append(self, note: RankEvent) -> None:
+        path = str(note.get("path"))
+        if note.get("emptied"):
+            self.appended[path] = None
+        elif len(self.appended) < MAX_FILES:
+            self.appended.setdefault(path, int(note.get("size") or 0))
+
+    def _take_timeout(self, seconds: float) -> None:
+        """Record a process group's timeout, keeping the shortest."""
+        if seconds > 0.0:
+            self.collective_timeout_s = min(seconds, self.collective_timeout_s or seconds)
+
+    def _take_session(self, note: RankEvent) -> None:
+        if self.resumed_step is None:
+            self.resumed_step = int(note.get("resumed_step") or 0)
+            self.resumed_from, self.resumed_tier = note.get("checkpoint"), str(note.get("tier") or "")
+            self.skipped = [
+                {"path": str(s.get("path")), "reason": str(s.get("reason"))} for s in note.get("skipped") or []
+            ]
+        self.total_steps = int(note.get("total_steps") or self.total_steps)
+
+    def _take_pruned(self, note: RankEvent) -> None:
+        gone = [int(old) for old in note.get("pruned") or []]
+        self.pruned = [*(old for old in self.pruned if old not in gone), *gone][-MAX_PRUNED:]
+        self.checkpoints = [info for info in self.checkpoints if info.step not in gone]
+
+    def _take_checkpoint(self, note: RankEvent) -> None:
+        step = int(cast("int", note["step"]))
+        saved = CheckpointInfo(
+            step=step,
+            batch=str(note.get("batch") or ""),
+            path=str(note.get("path") or ""),
+            bytes=int(note.get("bytes") or 0),
+            seconds=float(note.get("seconds") or 0.0),
+            blocked_s=float(note.get("blocked_s") or 0.0),
+        )
+        self._take_pruned(note)
+        self.pruned = [old for old in self.pruned if old != step]
+        self.checkpoints = [*(info for info in self.checkpoints if info.step != step), saved][-MAX_CHECKPOINTS:]
+        self._end_save(step)
+
+    def _end_save(self, step: int, *, saved: bool = True) -> None:
+        """A requested save may be made after a later step, and may fail. The next request must be served anyway."""
+        ask = self.ask
+        if ask is not None and ask.kind == StopKind.SAVE and ask.confirmed and ask.step <= step:
+            self.saved_at, self.saving = step if saved else self.saved_at, False
+
+
+MIN_SETTLE_S: Final = 0.15
+"""How long to wait after a failure: a rank's death is often seen after its peers' secondary errors."""
+KILLED_SETTLE_S: Final = 0.05
+SETTLE_S: Final = 1.0
+MAX_REMOVED: Final = 64
+
+TRANSITIONS: Final[dict[Doing, frozenset[Doing]]] = {
+    Doing.IDLE: frozenset({Doing.SETUP, Doing.STARTING, Doing.STOPPING}),
+    Doing.SETUP: frozenset({Doing.STARTING, Doing.FAILED, Doing.STOPPING}),
+    Doing.STARTING: frozenset({Doing.RUNNING, Doing.FAILED, Doing.FINISHED, Doing.STOPPING}),
+    Doing.RUNNING: frozenset({Doing.FAILED, Doing.FINISHED, Doing.STOPPING}),
+    Doing.FAILED: frozenset({Doing.STOPPING}),
+    Doing.FINISHED: frozenset({Doing.STOPPING}),
+    Doing.STOPPING: frozenset({Doing.IDLE}),
+}
+
+
+class IllegalMoveError(Exception):
+    """A bug in the node state machine. The message lists the recent transitions."""
+
+
+class NodeState:
+    """The state of one job, for one incarnation of the agent. `now` is the time of the event being handled."""
+
+    def __init__(
+        self, job: str, node: str, *, setup: bool, exit_s: float, setup_s: float | None, standby_bytes: int
+    ) -> None:
+        self.job, self.node = job, node
+        self.has_gpus = False
+        self.setup = setup
+        """Whether this node must still run the job's setup commands."""
+        self.exit_s, self.setup_s = exit_s, setup_s
+        self.standby_bytes = standby_bytes
+        """The memory limit per standby; 0 disables standbys."""
+        self.standbys_requested = False
+        self.spare_requested = False
+        """Whether standbys were requested for this node as a spare."""
+        self.standby_tries = 0
+        self.host_memory = HostMemoryChanged()
+        self.now = 0.0
+        self.doing = Doing.IDLE
+        self.seen = 0
+        self.record = AttemptRecord()
+        self.order: JobOrder | None = None
+        self.shim_ready = False
+        self.shim_requested = False
+        self.collecting = 0
+        self.collect_until = 0.0
+        self.collect_shortened = False
+        """Whether the diagnostics deadline was shortened because a kill is pending."""
+        self.collected = 0
+        self.save_taken = 0
+        self.snapshot: MemoryCopy | None = None
+        """The newest one that a local rank has taken in any attempt."""
+        self.persist_taken = 0
+        self.persisted: Persisted | None = None
+        self.term_seen = False
+        self.left_behind: list[str] = []
+        """What the last cleanup could not kill or remove."""
+        self.removed: list[str] = []
+        """Leftover resources removed since the latest attempt began."""
+        self.leave = ""
+        self.alone: Ending | None = None
+        """How to stop when the node shuts down without a coordinator."""
+        self.released = False
+        self.out: list[NodeAction] = []
+        self._history: list[str] = []
+
+    def transition(self, to: Doing) -> None:
+        self._history = [*self._history[-40:], f"{self.now:.3f} {self.doing} -> {to} (attempt {self.record.attempt})"]
+        if to not in TRANSITIONS[self.doing]:
+            raise IllegalMoveError("\n".join(self._history))
+        self.out.append(LogTransition(self.doing, to, self.record.attempt))
+        self.doing = to
+
+    def kill(self, why: str) -> None:
+        """Request that all of the job's processes be killed, unless that is pending. Answered by CleanupFinished."""
+        if not self.record.killing:
+            self.record.killing = True
+            self.out.append(KillAll(why))
+
+    def record_cleanup(self, left: list[str], removed: list[str]) -> None:
+        """Record the result of the shim's cleanup."""
+        self.left_behind = left
+        self.removed = [*self.removed, *removed][-MAX_REMOVED:]
+
+    def failures(self, *, failing: bool | None = None) -> list[Failure]:
+        """Return the attempt's failures in time order.
+
+        `failing` selects whether exceptions still in flight count; by default they do once any rank has failed.
+        """
+        record = self.record
+        job_failing = record.failed_at is not None if failing is None else failing
+        why = record.ending.why if record.ending else ""
+        found = [failure_of(s, self.node, job_failing=job_failing, why=why) for s in record.workers.values()]
+        if self.observing and not record.node_failure and all(f is None or record.workers[f.rank].alive for f in found):
+            return []
+        every = [record.node_failure, *found] if record.node_failure else found
+        return sorted((f for f in every if f is not None), key=lambda f: f.at)
+
+    @property
+    def observing(self) -> bool:
+        """The job has no exit timeout, so as under torchrun it fails only when a process has exited with an error."""
+        return self.exit_s == math.inf
+
+    @property
+    def has_peers(self) -> bool:
+        """Whether a multi-node attempt is active."""
+        plan = self.record.plan
+        return plan is not None and plan.nnodes > 1 and self.doing != Doing.IDLE
+
+    @property
+    def settled(self) -> bool:
+        """Whether the failures are ready for root cause analysis.
+
+        False just after a failure, while an exception is still unwinding, and during the checkpoint.dir check.
+        """
+        record = self.record
+        if (
+            record.dir_check_requested
+            and not record.folder_shared
+            and record.node_failure is None
+            and not record.killing
+        ):
+            return False
+        if record.failed_at is None or self.now >= record.failed_at + SETTLE_S:
+            return True
+        first = self.failures()[:1]
+        if first and first[0].kind == FailureKind.SIGNALED:  # a kill is conclusive, whatever peers report later
+            return self.now >= record.failed_at + KILLED_SETTLE_S
+        if self.now < record.failed_at + MIN_SETTLE_S:
+            return False
+        return not any(worker.error_report is None and worker.fresh_candidate() for worker in record.living)

@@ -1,0 +1,156 @@
+"""Decides how an attempt stops on this node: save at a common step, then SIGTERM, then SIGKILL.
+
+A script that zrun does not save for gets the signal that zrun got, in place of SIGTERM. For the others, the ranks give
+it to the script's handler after the save (watch/rank/sigterm.py), and then have the rest of the time to end.
+Stopping never relies on the ranks agreeing among themselves. Requested diagnostics are collected first.
+"""
+
+from typing import Final
+
+from zrun.agent.decisions.actions import SignalRanks, WriteControlBlocks
+from zrun.agent.decisions.rank import WorkerRecord
+from zrun.agent.decisions.state import NodeState
+from zrun.agent.decisions.stop_step import drive_common, write_request
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.ipc.heartbeat import Flag, StopKind
+from zrun.decisions.stop_step import RankPosition, StopProposal, advance_proposal, propose
+from zrun.wire.order import End, Ending
+from zrun.wire.report import Doing
+
+IDLE_TERM_S: Final = 5.0
+"""Time from SIGTERM to SIGKILL if the order specifies none."""
+LAST_GRACE_S: Final = 1.0
+_LEFT_WAITING_S: Final = 30.0
+"""As long as torchrun gives ranks after a signal."""
+_OBEYS: Final = Flag.STOPS_AT_STEP | Flag.HANDED_OVER
+SAVE_WAIT_S: Final = 60.0
+"""How long a rank waits at the save step for confirmation that all ranks have seen the request."""
+
+
+def wanted_ending(state: NodeState) -> Ending | None:
+    """Return how the local processes should be stopped, or None if they should keep running."""
+    order, record = state.order, state.record
+    if state.doing == Doing.IDLE:
+        return None
+    if state.leave:
+        return Ending(End.KILL, 0.0, state.leave)
+    if record.cut_off:
+        return Ending(End.KILL, 0.0, record.cut_off)
+    if state.alone is not None and state.doing != Doing.FINISHED and (order is None or order.ending is None):
+        return state.alone
+    if order is None:
+        return record.ending
+    if order.release:
+        return Ending(End.KILL, 0.0, "the job is over")
+    if order.ending is not None and order.attempt == record.attempt:
+        return order.ending
+    ordered = order.run.attempt if order.run is not None else order.attempt
+    if ordered > record.attempt:
+        return Ending(End.KILL, 0.0, f"replaced by attempt {ordered}")
+    if order.run is None and order.ending is None and record.ending is None:
+        return Ending(End.TERM, IDLE_TERM_S, order.why or "the coordinator requested a stop")
+    return record.ending
+
+
+def cut_off(state: NodeState, why: str, unix: float) -> None:
+    """Fence a partitioned node: kill its workers now, because the job may continue elsewhere."""
+    record = state.record
+    if state.doing in (Doing.IDLE, Doing.FINISHED) or record.cut_off:
+        return
+    record.cut_off, record.lost_launch = why, None
+    if state.doing != Doing.STOPPING and record.failed_at is None:
+        record.node_failure = Failure(rank=-1, node=state.node, kind=FailureKind.NODE, at=unix, message=why)
+
+
+def begin_ending(state: NodeState, ending: Ending) -> None:
+    record = state.record
+    if record.ending is None or record.ending.how != ending.how:
+        record.ending_since = state.now
+    record.ending = ending
+    record.ending_until = record.ending_since + ending.within_s
+    if state.doing != Doing.STOPPING:
+        state.transition(Doing.STOPPING)
+
+
+def drive_ending(state: NodeState, ending: Ending) -> None:
+    record = state.record
+    if record.ending != ending or state.doing != Doing.STOPPING:
+        begin_ending(state, ending)
+    if record.killing:
+        return
+    living = record.living
+    if ending.how == End.KILL or not living or _handlers_are_done(state):
+        state.kill(ending.why)
+    elif record.termed_at is not None:
+        record.kill_at = min(record.kill_at, max(record.ending_until, record.termed_at + LAST_GRACE_S))
+        if state.now >= record.kill_at:
+            state.kill(f"{ending.why} (alive {state.now - record.termed_at:.1f} s after TERM)")
+    elif ending.how == End.SAVE and _can_stop_together(state, living) and state.now < record.ending_until:
+        stop = drive_common if state.has_peers else drive_stop
+        stop(state, StopKind.STOP, max(0.0, record.ending_until - state.now), ending.why)
+    elif state.now >= record.ending_since + ending.hold_s or state.failures(failing=False):
+        _term(state, living, ending)
+
+
+def _can_stop_together(state: NodeState, workers: list[WorkerRecord]) -> bool:
+    """Whether a common step is reachable or reached: every rank handles stop requests and none has failed."""
+    return all(worker.flags & _OBEYS for worker in workers) and not state.failures(failing=False)
+
+
+def _handlers_are_done(state: NodeState) -> bool:
+    """Whether ranks that have their signal are out of time, or only wait for others that the handler has ended."""
+    record = state.record
+    if not all(Flag.HANDED_OVER in worker.flags for worker in record.workers.values()):
+        return False
+    waiting = (
+        beat and (beat.in_collective or beat.device_stalled) and state.now >= beat.coll_entered_at + _LEFT_WAITING_S
+        for beat in (worker.heartbeat for worker in record.living)
+    )
+    return state.now >= record.ending_until or (len(record.living) < len(record.workers) and all(waiting))
+
+
+def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
+    record = state.record
+    rest = max(record.ending_until - state.now, LAST_GRACE_S)
+    record.termed_at, record.kill_at = state.now, state.now + rest
+    # A rank treats SIGTERM as a preemption unless its control block shows that zrun sent it.
+    record.ask = StopProposal(StopKind.END, record.next_sequence(), 0)
+    state.out.append(WriteControlBlocks(record.ask, rest, ending.why))
+    saves = all(Flag.STOPS_AT_STEP in worker.flags or worker.stopped_at is not None for worker in living)
+    state.out.append(SignalRanks([worker.rank for worker in living], "TERM" if saves else ending.signal, ending.why))
+
+
+def drive_stop(state: NodeState, kind: StopKind, within_s: float, why: str) -> None:
+    """Advance the single-node protocol of zrun.decisions.stop_step."""
+    record = state.record
+    places = [
+        RankPosition(worker.heartbeat.step, worker.heartbeat.ack_seq)
+        for worker in record.workers.values()
+        if worker.alive and worker.heartbeat is not None and Flag.STOPPED_SAFE not in worker.flags
+    ]
+    if not places:
+        return
+    before = record.ask
+    if before is None or before.kind != kind:
+        record.ask = propose(places, kind, record.next_sequence())
+    else:
+        record.ask = advance_proposal(before, places)
+    if record.ask != before:
+        record.sequence = record.ask.sequence
+        write_request(state, record.ask, within_s, why)
+
+
+def drive_save(state: NodeState) -> None:
+    """Carry out requested saves one at a time, ending with the latest request."""
+    record, wanted = state.record, state.order.save if state.order else 0
+    if state.doing != Doing.RUNNING or not _can_stop_together(state, list(record.workers.values())):
+        return
+    if state.has_peers:
+        if wanted_ending(state) is None:  # otherwise the common step is for a stop that awaits diagnostics
+            drive_common(state, StopKind.SAVE, SAVE_WAIT_S, "a save was requested")
+        return
+    if wanted > state.save_taken and not record.saving:
+        state.save_taken = wanted
+        record.saving, record.ask = True, None
+    if record.saving:
+        drive_stop(state, StopKind.SAVE, SAVE_WAIT_S, "a save was requested")

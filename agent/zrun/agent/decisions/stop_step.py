@@ -1,0 +1,69 @@
+"""The node's side of choosing a step at which the ranks of several nodes stop or save.
+
+The node reports the earliest feasible step, the coordinator picks one (decisions/job/common_step.py), and the node
+writes it to its ranks' control blocks.
+"""
+
+import signal
+from dataclasses import replace
+from typing import Final
+
+from zrun.agent.decisions.actions import WriteControlBlocks
+from zrun.agent.decisions.rank import WorkerRecord
+from zrun.agent.decisions.state import NodeState
+from zrun.core.ipc.heartbeat import Flag, StopKind
+from zrun.decisions.stop_step import MAX_MARGIN, RankPosition, StopProposal, advance_proposal
+from zrun.wire.report import CommonAnswer
+
+TRIP_S: Final = 0.3
+"""Estimated round trip from a rank's heartbeat through the coordinator to all control blocks."""
+
+
+def write_request(state: NodeState, ask: StopProposal, within_s: float, why: str) -> None:
+    """Write `ask` to the control blocks, with the signal that the stop stands for."""
+    if (ending := state.record.ending) is not None and ending.signalled:
+        ask = replace(ask, signal=getattr(signal, f"SIG{ending.signal}", 0))
+    state.out.append(WriteControlBlocks(ask, within_s, why))
+
+
+def drive_common(state: NodeState, kind: StopKind, within_s: float, why: str) -> None:
+    """Write any new proposal to the control blocks and reply to it if no reply was sent yet."""
+    record = state.record
+    wanted = state.order.common if state.order is not None else None
+    workers = [s for s in record.workers.values() if s.alive and s.heartbeat and Flag.STOPPED_SAFE not in s.flags]
+    if wanted is None or not workers:
+        return
+    answered = record.common is not None and record.common.sequence >= wanted.sequence
+    if not wanted.step:
+        if not answered:
+            record.common = CommonAnswer(wanted.sequence, _soonest(workers, wanted.raised), agreed=False)
+        return
+    before = record.ask
+    if record.common_taken != wanted.sequence or before is None or before.kind != kind:
+        record.common_taken = wanted.sequence
+        record.ask = StopProposal(kind, record.next_sequence(), wanted.step)
+    elif wanted.confirmed and not before.confirmed:
+        record.ask = replace(before, confirmed=True)
+    if record.ask is not None and record.ask != before:
+        write_request(state, record.ask, within_s, why)
+    if not answered and record.ask is not None:
+        _answer(state, record.ask, workers, wanted.sequence, wanted.raised)
+
+
+def _answer(state: NodeState, ask: StopProposal, workers: list[WorkerRecord], sequence: int, raised: int) -> None:
+    """Accept once every rank has acknowledged the step, or propose a later one if a rank has passed it."""
+    after = advance_proposal(
+        ask, [RankPosition(s.heartbeat.step, s.heartbeat.ack_seq) for s in workers if s.heartbeat is not None]
+    )
+    if after.confirmed:
+        state.record.common = CommonAnswer(sequence, ask.step, agreed=True)
+    elif after != ask:
+        state.record.common = CommonAnswer(sequence, _soonest(workers, raised + 1), agreed=False)
+
+
+def _soonest(workers: list[WorkerRecord], raised: int) -> int:
+    """Return the earliest step that no rank will reach before the request does."""
+    heartbeats = [worker.heartbeat for worker in workers if worker.heartbeat is not None]
+    pace = max(min((heartbeat.step_s for heartbeat in heartbeats if heartbeat.step_s > 0), default=TRIP_S), 1e-4)
+    ahead = min(int(TRIP_S * 2 ** min(raised, 10) / pace), MAX_MARGIN)
+    return max(heartbeat.step for heartbeat in heartbeats) + 1 + ahead

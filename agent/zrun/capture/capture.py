@@ -1,0 +1,537 @@
+"""Connects the parts of this package to one rank's hooks and to its Training."""
+
+import gc
+import sys
+import threading
+import time
+import uuid
+import weakref
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from enum import Enum, auto
+from types import FrameType
+from typing import Any, Final, NoReturn
+
+import torch.distributed as dist
+
+from zrun.capture import refusal
+from zrun.capture.refusal import RefusalError
+from zrun.capture.resuming import choice, exits
+from zrun.capture.resuming.changed_files import ChangedFiles
+from zrun.capture.resuming.files import PrologueWatch
+from zrun.capture.resuming.reentry import Reentry
+from zrun.capture.saving import plan
+from zrun.capture.saving.components import Components, find_routes, follow
+from zrun.capture.saving.logs import Logs
+from zrun.capture.saving.loop_state import LoopState
+from zrun.capture.saving.plan import Plan
+from zrun.capture.saving.repeated_steps import RepeatedSteps
+from zrun.capture.saving.saver import LoopSaver
+from zrun.capture.script import finding
+from zrun.capture.script.finding import LoopKey
+from zrun.capture.script.nest import Nest
+from zrun.capture.script.passes import Passes
+from zrun.capture.script.tracer import Feeders, Tracer
+from zrun.core import env
+from zrun.core.diagnosis.error_codes import NOT_RESTORABLE
+from zrun.core.errors import CheckpointError
+from zrun.core.hooks import dynamo
+from zrun.core.hooks.patches import acquire
+from zrun.core.ipc.heartbeat import Flag
+from zrun.restart.script_saves.tracker import Tracker
+from zrun.state.audit.exemptions import Exemptions
+from zrun.state.components import ddp_buckets
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
+from zrun.state.resume.state_sequence import StateSequence, Use
+from zrun.state.saves.state_saver import DiskPolicy
+from zrun.state.tensors.reader import FrozenMissingError
+from zrun.watch.guard import Guard, summarize
+from zrun.watch.objects.shards import is_sharded
+from zrun.watch.rank import consensus, sigterm
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.optimizers import optimizer_steps_of
+from zrun.watch.steps.training import Source, training_of
+
+_SESSION: Final = "zrun.state.session.session"
+_MAX_SEARCHED_STEPS: Final = 100
+_NOT_CAPTURED: Final = "zrun does not save this loop"
+
+
+class _Stage(Enum):
+    """Where a Capture is. It only moves down this list, except that a resume that finds no state searches."""
+
+    REENTERING = auto()
+    SEARCHING = auto()
+    """For the nest, at each step."""
+    FOUND = auto()
+    """Until the first safe point."""
+    SAVING = auto()
+    LEFT = auto()
+    """The script has left the nest. Its states stay valid unless it trains on."""
+    OFF = auto()
+
+
+class Capture:
+    """The source of safe points for one rank's plain loop. The optimizer hooks go on counting its steps.
+
+    While the job is healthy, a refusal or an error only switches the saving off. It holds the script's models only
+    while the script is inside the nest, because the script may need their memory afterwards.
+    """
+
+    def __init__(self, rank: RankContext, tracker: Tracker, logs: Logs, files: ChangedFiles, facts: plan.Start) -> None:
+        self.rank = rank
+        self.tracker = tracker
+        self.logs = logs
+        self.files = files
+        self.passes = Passes(rank)
+        self.reentry: Reentry | None = None
+        self._start = facts
+        self._training = training_of(rank)
+        self._guard = Guard.calling(self._fail)
+        self._tracer = Tracer(self._arrived, self._raised)
+        self._steps = RepeatedSteps(rank)
+        self._stage = _Stage.SEARCHING
+        self._plan: Plan | None = None
+        self._nest: Nest | None = None
+        self._state: LoopState | None = None
+        self._saver: LoopSaver | None = None
+        self._prologue: PrologueWatch | None = None
+        self._components: Components | None = None
+        self._saved: Mapping[str, Any] = {}
+        self._restored: Progress | None = None
+        self._around_backward: set[LoopKey] = set()
+        self._wrappers: weakref.WeakSet[Any] = weakref.WeakSet()
+        """The script's DistributedDataParallel objects."""
+        self._steps_before = 0
+        self._knows_of_debugger = False
+        self._give_up_at: float | None = None
+        if facts.plan is not None and facts.nest is not None:
+            self._stage = _Stage.REENTERING
+            self._plan = facts.plan
+            self._use_nest(facts.nest)
+            self.reentry = Reentry(self, facts.plan, facts.nest, self._loop_state)
+
+    def install(self) -> None:
+        """Raises RefusalError if a hook is off."""
+        patches = acquire("loop-capture")
+        of_loaders = acquire("loop-passes")
+        if patches is None or of_loaders is None:
+            raise RefusalError("a hook that it needs is off")
+        patches.around("autograd.backward", self._backward)
+        patches.around("optim.Optimizer.__init__", self._create_optimizer)
+        patches.around("nn.parallel.DistributedDataParallel.__init__", self._create_wrapper)
+        self.passes.install(of_loaders)
+        self.rank.step_listeners.append(self._step_counted)
+        self._training.update_listeners.append(self._before_update)
+        self.rank.pollers.append(self._poll)
+        gc.callbacks.append(self._collecting)
+
+    @property
+    def _sequence(self) -> StateSequence:
+        return self.rank.part(StateSequence)
+
+    @property
+    def _loop_state(self) -> LoopState:
+        assert self._state is not None
+        return self._state
+
+    @property
+    def _loops(self) -> Nest:
+        assert self._nest is not None
+        return self._nest
+
+    def _use_nest(self, found: Nest) -> None:
+        self._nest = found
+        self._state = LoopState(found, self.passes, self.logs, self._start.environment)
+
+    # The hooks
+
+    def _create_wrapper(self, original: Callable[..., None], wrapper: Any, /, *args: Any, **kwargs: Any) -> None:
+        original(wrapper, *args, **kwargs)
+        self._wrappers.add(wrapper)
+
+    def _create_optimizer(self, original: Callable[..., None], optimizer: Any, /, *args: Any, **kwargs: Any) -> None:
+        if self._stage is _Stage.SAVING and self._training.in_training_thread():
+            self._check_still_inside()
+            if self._stage is _Stage.SAVING:
+                line = self._loops.own.frames(sys._getframe())[-1].f_lineno  # noqa: SLF001 - documented
+                self._refuse_while_healthy(RefusalError(f"line {line} creates another optimizer during the training"))
+        original(optimizer, *args, **kwargs)
+
+    def _backward(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if self._stage is not _Stage.OFF and self._training.in_training_thread():
+            with self._guard:
+                self._before_backward(args[0] if args else kwargs.get("tensors"))
+        return original(*args, **kwargs)
+
+    def _before_backward(self, roots: Any) -> None:
+        if self._tracer.was_displaced:
+            raise RuntimeError("another trace function has replaced zrun's")
+        if self._stage is _Stage.SEARCHING and self._is_plain_loop():
+            self._around_backward |= finding.keys_of(finding.loops_around(sys._getframe()))  # noqa: SLF001 - documented
+            for wrapper in self._wrappers:
+                ddp_buckets.record_early(wrapper)
+        self._steps.backward(self._training.step + 1, roots)
+
+    def _before_update(self, _optimizer: object) -> None:
+        if self._stage is not _Stage.REENTERING or self.reentry is None or self._plan is None:
+            return
+        if self.reentry.has_begun or self._training.step >= self._plan.steps_before:
+            self.refuse(RefusalError("the script trains before it has come to the saved pass of its loop"))
+
+    def _step_counted(self, step: int) -> None:
+        if self._stage in {_Stage.OFF, _Stage.REENTERING} or self._training.has_stopped:
+            return
+        try:
+            self._steps.step_done(step)
+        except RefusalError as differs:
+            self.refuse(differs)
+        except Exception as error:
+            self._fail(error)
+        is_traced = True
+        with self._guard:
+            is_traced = self._trace_if_due(sys._getframe())  # noqa: SLF001 - documented
+        if not is_traced:
+            self._end_step()
+
+    def _trace_if_due(self, innermost: FrameType) -> bool:
+        """Return whether the step ends elsewhere than here."""
+        if self._stage is _Stage.SEARCHING:
+            self._search(innermost)
+        if self._stage in {_Stage.SEARCHING, _Stage.OFF}:
+            return True
+        if self._stage is _Stage.LEFT or not self._is_inside(innermost):
+            raise RefusalError(f"the script trains outside the loop at {self._loops.levels[0].place} too")
+        if self._prologue is not None:
+            self._prologue.report()
+        is_due = self._saver is None or self._saver.is_due()
+        if self._tracer.is_armed or not is_due:
+            return self._tracer.is_armed
+        frame = self._loops.step_frame(innermost)
+        if sys.gettrace() is not None and not self._knows_of_debugger:
+            self._knows_of_debugger = True
+            self.rank.warn(f"{_NOT_CAPTURED} while a debugger or another trace function is set")
+        if not self.on_all_ranks(frame is not None and sys.gettrace() is None) or frame is None:
+            return False
+        self._tracer.arm(frame, self._loops.levels[-1].loop)
+        return True
+
+    def _arrived(self, frame: FrameType | None, feeders: Feeders | None) -> None:
+        with self._guard:
+            can_save = frame is not None and feeders is not None and self._loop_state.reach(frame, feeders)
+            if self._saver is not None:
+                self._saver.arrive(can_save=can_save)
+            elif self.on_all_ranks(can_save) and frame is not None:
+                self._adopt(frame)
+            elif self._training.step > self._steps_before + _MAX_SEARCHED_STEPS:
+                raise RefusalError(f"the loop at {self._loops.levels[-1].place} always ends after one step")
+        self._end_step()
+
+    def _raised(self) -> None:
+        """The other ranks may be anywhere, so this one must not wait for them, nor they for it."""
+        consensus.disconnect()
+        self._leave(failed=True)
+
+    def _end_step(self) -> None:
+        try:
+            if self._stage is _Stage.SAVING:
+                self._training.end_step()
+        finally:
+            if self._saver is not None:
+                if self._loop_state.was_taken:
+                    self.files.state_taken()
+                self._saver.depart()
+            elif self._state is not None:
+                self._state.leave()
+
+    def on_all_ranks(self, own: bool) -> bool:
+        return not self._sequence.open().on_any_rank(not own)
+
+    # Finding the loop
+
+    def _is_plain_loop(self) -> bool:
+        is_followed_otherwise = self._training.savers or self._training.saves_for_framework or _SESSION in sys.modules
+        return self._training.source is Source.OPTIMIZERS and not is_followed_otherwise
+
+    def _search(self, innermost: FrameType) -> None:
+        if not self._is_plain_loop():
+            self._switch_off()
+            return
+        self._check_ranks_step_together()
+        found = None
+        outcome: Any = None
+        try:
+            found = finding.find_nest(innermost, self._around_backward, lambda *at: bool(self.passes.read_at(*at)))
+            outcome = None if found is None else [level.place for level in found[0].levels]
+        except RefusalError as error:
+            outcome = error.reason
+        self._around_backward.clear()
+        outcomes = [one for one, _ in self._sequence.open().distinct(outcome)]
+        if reasons := [one for one in outcomes if isinstance(one, str)]:
+            raise RefusalError(reasons[0])
+        if len(outcomes) > 1:
+            raise RefusalError("the ranks train in different loops")
+        if found is None:
+            self._steps_before += 1
+            if self._steps_before > _MAX_SEARCHED_STEPS:
+                raise RefusalError("no loop in the script's source encloses the optimizer's step")
+            return
+        self._use_nest(found[0])
+        found[0].bind(found[1], self._left)
+        self.logs.set_up_ended()
+        self._stage = _Stage.FOUND
+
+    def _check_ranks_step_together(self) -> None:
+        """The ranks meet after certain steps. That would hang a job in which one of them may take fewer."""
+        size = self.rank.world_size
+        if size == 1:
+            return
+        wrappers = [one for one in self._wrappers if dist.get_world_size(one.process_group) == size]
+        if any(one._join_config.enable for one in wrappers):  # noqa: SLF001 - it has no public name
+            raise RefusalError("the ranks may take different numbers of steps under Join")
+        trained = (one for group in optimizer_steps_of(self.rank).optimized() for one in group)
+        if not wrappers and not any(is_sharded(one) and one.device_mesh.size() == size for one in trained):
+            raise RefusalError("neither DDP nor fully_shard makes all ranks step together")
+
+    def _adopt(self, frame: FrameType) -> None:
+        """Begin to save, at the first safe point."""
+        loops = self._loops
+        ranks = self._sequence.open()
+        scopes = loops.scopes(frame, only_live=True)
+        all_routes = [routes for routes, _ in ranks.distinct(find_routes(loops.own, scopes))]
+        models, optimizers = all_routes[0]
+        models = [route for route in models if all(route in other[0] for other in all_routes)]
+        if not optimizers or any(other[1] != optimizers for other in all_routes):
+            raise RefusalError("the variables do not lead to the same optimizers on every rank")
+        components = self._attach(
+            *([follow(loops.own, scopes, route) for route in one] for one in (models, optimizers))
+        )
+        reached = {id(one) for one in components.held().values()}
+        if not all(
+            id(one) in reached or "param_groups" not in vars(one) for one in optimizer_steps_of(self.rank).stepping()
+        ):
+            self._loop_state.refusal = RefusalError("no variable leads to the optimizer")
+
+        self._plan = Plan(
+            training=ranks.broadcast_from_rank_zero(uuid.uuid4().hex),
+            python=plan.python_version(),
+            ranks=self.rank.world_size,
+            arguments=plan.digest_arguments(self._start.arguments),
+            models=models,
+            optimizers=optimizers,
+            steps_before=self._steps_before,
+            **plan.describe_nest(loops),
+        )
+        self._loop_state.read_checkpoint = self.tracker.resumption.has_resumed()
+        saver = self._take_baseline()
+        self._sequence.continue_after(self._training.step)
+        self._sequence.saver.adopt({"training": self._plan.training}, components.strategy, self.rank.rank)
+        self._sequence.saver.save_initial(None)
+        saver.on_first_state = self._record_plan
+        saver.start(components, self._plan.training)
+        self.files.begin(self._plan.training)
+        self._stage = _Stage.SAVING
+
+    def _attach(self, models: list[Any], optimizers: list[Any]) -> Components:
+        """Raises RefusalError on every rank if any cannot."""
+        problem = None
+        try:
+            self._components = Components(self.rank, models, optimizers, self._state)
+        except CheckpointError as error:
+            problem = str(error)
+        finally:
+            ddp_buckets.forget_early()
+        if problems := self._sequence.open().problems(problem):
+            raise RefusalError(next(iter(problems.values())))
+        assert self._components is not None
+        self._loop_state.held = self._components.held
+        self._sequence.saver.attach(self._components)
+        return self._components
+
+    def _take_baseline(self) -> LoopSaver:
+        saver = LoopSaver(self.rank, self.tracker, self._loop_state, self._steps, self._guard)
+        self._saver = saver
+        self._prologue = PrologueWatch(self.tracker, self._loops)
+        self._loop_state.try_to_take()
+        self._loop_state.leave()
+        saver.agree_on_refusal()
+        return saver
+
+    def _record_plan(self) -> None:
+        if self._plan is not None and env.get("LOCAL_RANK", "0") == "0":
+            self.tracker.ledger.append(plan.PLANNED, plan=self._plan.to_entry())
+
+    # Resuming, for the Reentry
+
+    def choose_state(self, planned: Plan) -> Mapping[str, Any] | None:
+        try:
+            planned.check_ranks(self.rank.world_size)
+        except RefusalError as changed:
+            self.refuse(changed)
+        ranks = self._sequence.open()
+        newest = self._sequence.newest
+        values = newest.run_state if newest is not None else {}
+        state = values if values.get("training") == planned.training else None
+        own = choice.weigh_own_checkpoint(self.tracker, state) if self.rank.rank == 0 else None
+        reason, needs_restart = ranks.broadcast_from_rank_zero(own)
+        if reason is None:
+            self._saved = values
+            return values
+        declined = RefusalError(reason, lasting=False)
+        if needs_restart:
+            self.refuse(declined)
+        refusal.record(declined)
+        if self.rank.rank == 0:
+            self.rank.say(f"the loop does not resume from zrun's state, because {reason}")
+        self._stage = _Stage.SEARCHING
+        return None
+
+    def load(self, models: list[Any], optimizers: list[Any]) -> Components:
+        assert self._plan is not None
+        components = self._attach(models, optimizers)
+        saver = self._sequence.saver
+        try:
+            restored = saver.restore({"training": self._plan.training}, None, components.strategy, self.rank.rank)
+        except CheckpointError as error:
+            if error.code in NOT_RESTORABLE and not isinstance(error, FrozenMissingError):
+                raise RefusalError(f"the models or optimizers are not as they were saved ({error})") from None
+            raise
+        if restored is None or restored.run_state["step"] != self._saved["step"]:
+            raise CheckpointError(
+                f"zrun's state of step {self._saved['step']} turned out to be unusable",
+                hint="the next attempt resumes from the one before it",
+            )
+        self._restored = restored
+        self.tracker.resumed_elsewhere()
+        return components
+
+    def resumed(self, frame: FrameType, feeders: Feeders) -> None:
+        assert self._plan is not None
+        assert self._components is not None
+        step = self._saved["step"]
+        self._loops.bind(frame, self._left)
+        self._loop_state.reach(frame, feeders)
+        saver = self._take_baseline()
+        self._sequence.values = dict(self._saved)
+        self._sequence.continue_after(step)
+        self._sequence.saver.save_initial(self._restored)
+        saver.start(self._components, self._plan.training)
+        self.files.begin(self._plan.training)
+        self.files.resume(step, self.refuse, Exemptions().covers)
+        with self.tracker.paused():
+            self._record_plan()
+            self._steps.expect_after(step, self._saved["attempt"])
+        self._stage = _Stage.SAVING
+        self._training.begin_step(step + 1)
+        if self.rank.rank == 0:
+            self.rank.say(f"resuming the loop at {self._loops.levels[-1].place} from zrun's state of step {step}")
+
+    def refuse(self, declined: RefusalError) -> NoReturn:
+        exits.refuse_resume(self.rank, declined)
+
+    # Ending
+
+    def _poll(self, at_boundary: bool) -> None:
+        if self._stage is not _Stage.SAVING or self._saver is None:
+            return
+        if at_boundary:
+            if self._training.in_training_thread():
+                self._check_still_inside()
+            return
+        innermost = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented
+        if self._training.stops.requested():
+            self._give_up_at = self._give_up_at or self._training.stops.halfway()
+            is_overdue = time.time() > self._give_up_at and not (
+                self._saver.is_saving or self._saver.has_saved_for_stop
+            )
+            # The agent then sends its signal, as for a script that zrun does not save.
+            if not self._training.has_stopped and (is_overdue or not self._is_inside(innermost)):
+                self.rank.lower_flag(Flag.STOPS_AT_STEP)
+
+    @dynamo.skipped
+    def _collecting(self, phase: str, _details: object) -> None:
+        """A script that calls gc.collect() after its loop may count on its models being freed."""
+        if phase == "start" and self._stage is _Stage.SAVING:
+            caller = sys._getframe().f_back  # noqa: SLF001 - documented
+            if caller is not None and "collect" in caller.f_code.co_names and self._training.in_training_thread():
+                self._check_still_inside()
+
+    def _is_inside(self, innermost: FrameType | None) -> bool:
+        """A trace hides the nest's marker. Another thread may see one begin or end between the two looks."""
+        return self._tracer.is_armed or self._loops.is_running(innermost) or self._tracer.is_armed
+
+    def _check_still_inside(self) -> None:
+        if not self._is_inside(sys._getframe()):  # noqa: SLF001 - documented
+            self._left()
+
+    def _left(self) -> None:
+        """The script has left the nest. If another thread was the last to hold its frame, a poller notices that."""
+        if self._training.in_training_thread():
+            self._leave(failed=isinstance(sys.exc_info()[1], Exception))
+
+    def _leave(self, *, failed: bool) -> None:
+        if self._stage in {_Stage.FOUND, _Stage.SAVING}:
+            self._stage = _Stage.LEFT
+            self._release(failed=failed)
+
+    def script_ended(self, error: BaseException | None) -> None:
+        if self.rank.child:
+            return
+        if self._stage is _Stage.REENTERING and self.reentry is not None:
+            exits.end_before_resume(self.rank, error, has_begun=self.reentry.has_begun)
+        if (declined := self.files.explain(error)) is not None:
+            self.refuse(declined)
+        self._leave(failed=isinstance(error, Exception))
+        gc.callbacks.remove(self._collecting)
+
+    def _release(self, *, failed: bool) -> None:
+        """Let go of the script's objects. This starts no collective."""
+        self._tracer.disarm()
+        self.passes.is_on = False
+        if self._prologue is not None:
+            self._prologue.end()
+        ddp_buckets.forget_early()
+        saver = self._saver
+        self._saver = None
+        if self._components is None:
+            return
+        sequence = self._sequence
+        if saver is not None:
+            self._training.remove_saver(saver)
+        with suppress(Exception):  # another rank may be gone
+            if failed:
+                sequence.saver.leave()
+            else:
+                sequence.saver.finish()
+                if self.rank.rank == 0 and not (self._training.stops.requested() or sigterm.handed_over(self.rank)):
+                    sequence.cache.training_ended(framework_saved=False)
+        sequence.saver.attach(TrainState())
+        sequence.saver.policy = DiskPolicy()
+        sequence.use = Use.TAKEN  # the job's states are the loop's
+        self._loop_state.held = dict
+        self._loop_state.leave()
+        self._components = None
+
+    def _switch_off(self) -> None:
+        self._stage = _Stage.OFF
+        self.files.end()
+        self._release(failed=False)
+
+    def _refuse_while_healthy(self, declined: RefusalError) -> None:
+        self._switch_off()
+        refusal.record(declined)
+        consensus.disconnect()  # a rank that has not refused must not wait for this one
+        refusal.report(self.rank, _NOT_CAPTURED, declined)
+
+    def _fail(self, error: Exception) -> None:
+        """Other errors than refusals leave the earlier states valid."""
+        if self._stage is _Stage.OFF:
+            return
+        if isinstance(error, RefusalError):
+            self._refuse_while_healthy(error)
+            return
+        consensus.disconnect()
+        self._switch_off()
+        if not consensus.is_lost_peer(error):
+            self.rank.warn(f"{_NOT_CAPTURED} from now on, because of an error ({summarize(error)})")

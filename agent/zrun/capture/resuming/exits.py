@@ -1,0 +1,86 @@
+"""Ends an attempt in the middle of a resume.
+
+The script's objects may be half restored then, and its `finally` blocks might save them over a good checkpoint. So the
+rank reports the error and exits, without unwinding the script.
+"""
+
+import os
+import sys
+import traceback
+from contextlib import suppress
+from typing import Final, NoReturn
+
+from zrun.capture import refusal
+from zrun.capture.refusal import RefusalError
+from zrun.core.diagnosis.device_errors import device_error_code
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.core.errors import CheckpointError
+from zrun.core.ipc.heartbeat import Flag
+from zrun.watch.errors import report
+from zrun.watch.guard import summarize
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.sigterm import EndedByAgent
+from zrun.watch.steps.training import training_of
+
+_LASTING: Final = (FileNotFoundError, FileExistsError, IsADirectoryError, NotADirectoryError)
+
+
+def refuse_resume(rank: RankContext, declined: RefusalError) -> NoReturn:
+    """End the attempt, so that the next one leaves the resume to the script."""
+    if _is_interrupted(rank):  # the script's signal handler may be the cause
+        _exit(rank, EndedByAgent())
+    refusal.record(declined)
+    error: BaseException = CheckpointError(
+        f"zrun does not resume the loop: {declined.reason}", code=ErrorCode.LOOP_REFUSED
+    )
+    try:
+        refusal.report(rank, "zrun does not resume this loop", declined)
+    except ResumeRiskError as strict:
+        error = strict
+    _exit(rank, error)
+
+
+def fail_resume(rank: RankContext, error: BaseException) -> NoReturn:
+    """End the attempt after an error. It is a refusal unless a fault, which may not recur, has caused it."""
+    if isinstance(error, RefusalError):
+        refuse_resume(rank, error)
+    is_of_storage = isinstance(error, OSError) and not isinstance(error, _LASTING)
+    is_fault = is_of_storage or isinstance(error, (CheckpointError, ResumeRiskError, MemoryError, KeyboardInterrupt))
+    if is_fault or _is_lost_peer(error) or device_error_code(str(error)) is not None or _is_interrupted(rank):
+        _exit(rank, error)
+    traceback.print_exception(error)
+    what = summarize(error) if isinstance(error, Exception) else type(error).__name__
+    refuse_resume(rank, RefusalError(f"the way back to the saved pass has raised {what}"))
+
+
+def end_before_resume(rank: RankContext, error: BaseException | None, *, has_begun: bool) -> None:
+    """The script has ended, and has not come to the saved pass. An error of its set-up is its own."""
+    has_succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
+    if has_begun and error is not None and not has_succeeded:
+        fail_resume(rank, error)
+    if has_succeeded and not _is_interrupted(rank):
+        refuse_resume(rank, RefusalError("the script has ended before it came to the loop"))
+
+
+def _is_interrupted(rank: RankContext) -> bool:
+    return training_of(rank).stops.requested() or rank.has_flag(Flag.TERM_SEEN)
+
+
+def _is_lost_peer(error: BaseException) -> bool:
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    module = str(frames[-1].f_globals.get("__name__")) if frames else ""
+    in_exchange = module.startswith(
+        ("zrun.watch.rank.tree", "zrun.watch.rank.consensus", "torch.distributed", "torch.nn.parallel")
+    )
+    return in_exchange and isinstance(error, RuntimeError)
+
+
+def _exit(rank: RankContext, error: BaseException) -> NoReturn:
+    code = report.exit_code_of(error) or 1
+    with suppress(Exception):
+        if report.is_failure(error):
+            report.send_final(rank, error, sys.stdout.flush)
+    if report.is_failure(error) and getattr(error, "code", None) is not ErrorCode.LOOP_REFUSED:
+        traceback.print_exception(error)
+    os._exit(code)

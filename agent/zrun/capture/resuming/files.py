@@ -1,0 +1,100 @@
+"""Keeps the prologue, which a resume runs again, from changing the script's files."""
+
+import os
+import sys
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NoReturn
+
+from zrun.capture.refusal import RefusalError
+from zrun.capture.saving.logs import is_the_scripts, open_files, path_of
+from zrun.capture.script.nest import Nest
+from zrun.core.strings.formatting import format_list
+from zrun.formats.script_saves.file_types import Kind
+from zrun.restart import script_logs
+from zrun.restart.script_saves.tracker import Tracker
+
+
+class PrologueWatch:
+    """Finds out while the job is healthy that PrologueFiles would refuse a resume.
+
+    That is only a warning, because the prologue of another epoch may write nothing.
+    """
+
+    def __init__(self, tracker: Tracker, nest: Nest) -> None:
+        self._tracker = tracker
+        self._nest = nest
+        self._written: Path | None = None
+        tracker.change_listeners.append(self._before_change)
+
+    def _before_change(self, path: Path, _kind: Kind | None) -> None:
+        if is_the_scripts(str(path)) and self._nest.is_in_prologue(sys._getframe()):  # noqa: SLF001 - documented
+            self._written = path
+
+    def report(self) -> None:
+        """Call after a step. A temporary file is gone by then."""
+        path = self._written
+        self._written = None
+        if path is not None and path.exists():
+            self.end()
+            what = f"the start of an epoch has written {path}"
+            self._tracker.rank.warn(f"{what}, so zrun would refuse a resume in this epoch; write it at the epoch's end")
+
+    def end(self) -> None:
+        if self._before_change in self._tracker.change_listeners:
+            self._tracker.change_listeners.remove(self._before_change)
+
+
+class PrologueFiles:
+    """From `begin` to `end`, the script repeats code with the weights and variables of a later moment.
+
+    What it adds to its logs is dropped. If it is about to replace or delete a file, or to write a checkpoint, the
+    resume is refused before that happens.
+    """
+
+    def __init__(self, tracker: Tracker, refuse: Callable[[RefusalError], NoReturn]) -> None:
+        self._tracker = tracker
+        self._refuse = refuse
+        self._created: set[Path] = set()
+        self._muted: list[tuple[Any, int]] = []
+        """Each file, with a copy of its real descriptor."""
+        self._thread = threading.get_ident()
+
+    def begin(self) -> None:
+        self._tracker.change_listeners.append(self._before_change)
+        script_logs.listeners.append(self._mute)
+        for buffer in open_files():
+            self._mute(buffer)
+
+    def end(self) -> None:
+        self._tracker.change_listeners.remove(self._before_change)
+        script_logs.listeners.remove(self._mute)
+        for buffer, real in self._muted:
+            if not buffer.closed:
+                buffer.flush()
+                os.dup2(real, buffer.fileno(), inheritable=False)
+            os.close(real)
+        self._muted.clear()
+        if written := sorted(str(path) for path in self._created if path.is_file()):
+            what = f"the start of the epoch has run again with later weights, and has written {format_list(written, 3)}"
+            self._tracker.rank.warn(what)
+
+    def _mute(self, buffer: Any) -> None:
+        path = path_of(buffer)
+        if path is None or threading.get_ident() != self._thread or Path(os.path.realpath(path)) in self._created:
+            return
+        buffer.flush()
+        self._muted.append((buffer, os.dup(buffer.fileno())))
+        nowhere = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(nowhere, buffer.fileno(), inheritable=False)
+        os.close(nowhere)
+
+    def _before_change(self, path: Path, kind: Kind | None) -> None:
+        if path in self._created or not is_the_scripts(str(path)) or threading.get_ident() != self._thread:
+            return
+        if path.is_file() or (path.is_dir() and any(one not in self._created for one in path.iterdir())):
+            self._refuse(RefusalError(f"the start of the epoch runs again, and would replace or delete {path}"))
+        if kind is Kind.STATE:
+            self._refuse(RefusalError(f"the start of the epoch runs again, and would save later weights as {path}"))
+        self._created.add(path)

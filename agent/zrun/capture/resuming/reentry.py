@@ -1,0 +1,446 @@
+"""Leads a restarted script back to the saved pass of each loop, and restores the state on the way."""
+
+import ast
+import importlib
+import re
+import sys
+from collections.abc import Iterable, Mapping, Sequence, Sized
+from contextlib import suppress
+from types import FrameType
+from typing import Any, Final, NoReturn, Protocol
+
+from zrun.capture.refusal import RefusalError
+from zrun.capture.resuming.changed_files import ChangedFiles
+from zrun.capture.resuming.files import PrologueFiles
+from zrun.capture.saving import surroundings
+from zrun.capture.saving.components import Components, Loaded, follow, names_by_id
+from zrun.capture.saving.logs import Logs
+from zrun.capture.saving.loop_state import (
+    Facts,
+    LoopState,
+    Mark,
+    digest_of_item,
+    digest_sources,
+    mark_of,
+    scope_of_loaders,
+)
+from zrun.capture.saving.plan import Plan
+from zrun.capture.script import frames, headers, passes
+from zrun.capture.script.frames import Scope
+from zrun.capture.script.nest import Nest
+from zrun.capture.script.passes import Pass, Passes
+from zrun.capture.script.tracer import Feeders, trace_feeders
+from zrun.capture.variables.atoms import MISSING
+from zrun.capture.variables.comparison import Comparison
+from zrun.capture.variables.graph import Graph, Node
+from zrun.capture.variables.restoring import Restorer
+from zrun.capture.variables.views import Kind, Viewer
+from zrun.core.strings.formatting import format_list
+from zrun.restart import sources
+from zrun.restart.script_saves.tracker import Tracker
+from zrun.state.attributes.attribute_values import find_class
+from zrun.state.audit.exemptions import Exemptions
+from zrun.state.components import rng
+from zrun.watch.rank.context import RankContext
+
+_SPARE_PASSES: Final = 1000
+_PASSES_PER_STEP: Final = 256
+"""A loop that skips more than these allow will never come to its saved pass."""
+_SETTINGS_CLASSES: Final = ("Namespace", "Config", "Arguments", "Args", "Dataset")
+_SETTINGS_NAMES: Final = re.compile(r"[._](args|cfg|conf|config|hparams|options|settings|defaults|data|dataset)[.\[]")
+
+
+class Host(Protocol):
+    """What a Reentry needs from the Capture. The methods other than `refuse` are collective."""
+
+    rank: RankContext
+    tracker: Tracker
+    passes: Passes
+    logs: Logs
+    files: ChangedFiles
+
+    def choose_state(self, plan: Plan) -> Mapping[str, Any] | None:
+        """Return the values of the state to resume from, or None if the script is to run on without one."""
+
+    def on_all_ranks(self, own: bool) -> bool: ...
+
+    def load(self, models: list[Any], optimizers: list[Any]) -> Components: ...
+
+    def resumed(self, frame: FrameType, feeders: Feeders) -> None: ...
+
+    def refuse(self, refusal: RefusalError) -> NoReturn: ...
+
+
+class Reentry:
+    """The edited loops call its hooks with their level and frame. See rewriting.py.
+
+    It deals with one level at a time, from the outermost. The state is loaded at the first `enter` at which the models
+    exist, and the variables are put back before each inner header is evaluated, and once more at the end.
+    """
+
+    def __init__(self, host: Host, plan: Plan, nest: Nest, state: LoopState) -> None:
+        self.is_over = False
+        self.graph = Graph()
+        self.changed: set[str] = set()
+        self.was_edited = False
+        self._host = host
+        self._plan = plan
+        self._nest = nest
+        self._state = state
+        self._files = PrologueFiles(host.tracker, host.refuse)
+        self._frames: list[int] = []
+        """The id of the frame of each level that has been entered."""
+        self._level = 0
+        self._saved: Mapping[str, Any] = {}
+        self._facts: Facts | None = None
+        self._components: Components | None = None
+        self._loaded: Loaded | None = None
+        self._generators: dict[str, Any] = {}
+        self._edited: list[str] = []
+        self._has_put = False
+        self._has_own_checkpoint = False
+        self._layers: list[Any] = []
+        """See `headers.layers_of`."""
+        self._all_layers: list[tuple[int, Any]] = []
+        """Each with its level."""
+        self._skipped = 0
+        self._feeders: Feeders | None = None
+        self._feeding: list[Pass] = []
+        self._risks = 0
+
+    @property
+    def has_begun(self) -> bool:
+        return bool(self._frames)
+
+    @property
+    def _is_innermost(self) -> bool:
+        return self._level == len(self._nest.levels) - 1
+
+    def _is_current(self, level: int, frame: FrameType) -> bool:
+        """Whether the call comes from the loop that is skipping. Raises RefusalError if one has run past its pass."""
+        if self.is_over or self._frames[level : level + 1] != [id(frame)]:
+            return False
+        if level < self._level:
+            place = self._nest.levels[self._level].place
+            raise RefusalError(f"the start of the epoch runs again, and does not lead to the loop at {place}")
+        return True
+
+    # The hooks
+
+    def enter(self, level: int, frame: FrameType) -> None:
+        is_next = not self.is_over and level == self._level == len(self._frames)
+        if not is_next or not self._nest.is_entered_at(level, self._nest.own.frames(frame)):
+            return
+        if not level and not self._choose():
+            return
+        self._frames.append(id(frame))
+        self._skipped = 0
+        if self._facts is None:
+            self._load(frame, is_last_chance=level > 0 or self._is_innermost)
+        if level or isinstance(self._nest.levels[level].loop, ast.While):
+            self._put(frame)
+
+    def over(self, level: int, frame: FrameType, iterable: Iterable[Any]) -> Iterable[Any]:
+        """Return what the loop is to iterate over."""
+        if not self._is_current(level, frame):
+            return iterable
+        if not level:  # its header has seen what it saw in the first attempt
+            iterable = self._including_saved_pass(iterable)
+            self._put(frame)
+        self._layers = headers.layers_of(iterable)
+        self._all_layers += [(level, layer) for layer in self._layers]
+        if (hidden := headers.hidden_position(self._layers)) is not None:
+            raise RefusalError(f"the loop at {self._place} uses {hidden}, whose position cannot be seen")
+        if self._is_innermost:
+            self._host.passes.before_read = self._before_read
+            self._trace(frame)
+        return iterable
+
+    def awaits(self, level: int, frame: FrameType) -> bool:
+        return self._is_current(level, frame)
+
+    def skips(self, level: int, frame: FrameType) -> bool:
+        if not self._is_current(level, frame):
+            return False
+        if self._feeders is not None:
+            sys.settrace(None)
+        if isinstance(self._nest.levels[level].loop, ast.For) and not self._is_saved_pass(frame):
+            self._skip(frame)
+            return True
+        if self._is_innermost:
+            self._finish(frame)
+        else:
+            self._put(frame)
+        self._level += 1
+        return False
+
+    def leave(self, level: int, frame: FrameType) -> None:
+        if not self._is_current(level, frame):
+            return
+        if not level and self._has_own_checkpoint:
+            raise RefusalError("the script has loaded a checkpoint of its own that is newer", lasting=False)
+        raise RefusalError(f"the loop at {self._place} has ended before it came to the saved pass")
+
+    # Loading
+
+    @property
+    def _place(self) -> str:
+        return self._nest.levels[self._level].place
+
+    def _choose(self) -> bool:
+        self._host.files.set_up_ended()
+        with self._host.tracker.paused():
+            self._has_own_checkpoint = self._host.tracker.resumption.has_resumed()
+        saved = self._host.choose_state(self._plan)
+        self.is_over = saved is None
+        self._saved = saved or {}
+        return not self.is_over
+
+    def _load(self, frame: FrameType, *, is_last_chance: bool) -> None:
+        own = self._nest.own
+        scopes = self._nest.scopes(frame, only_live=False)
+        routes = [*self._plan.models, *self._plan.optimizers]
+        found = [follow(own, scopes, route) for route in routes]
+        lacking = [route for route, one in zip(routes, found, strict=True) if one is MISSING or one is None]
+        if lacking and is_last_chance:
+            raise RefusalError(f"{'.'.join(map(str, lacking[0]))} does not exist before the loop at {self._place}")
+        if not self._host.on_all_ranks(not lacking):
+            return
+        count = len(self._plan.models)
+        self._components = self._host.load(found[:count], found[count:])
+        self._generators = rng.capture()
+        self._loaded = self._components.remember()
+        if not self._state.loaded:
+            raise RefusalError("the state has no variables")
+        self.graph, facts = Graph.from_state_dict(self._state.loaded["graph"])
+        self.graph.exempt(Exemptions().covers)
+        self._facts = Facts(**facts)
+        self.changed = set(self._facts.changed)
+        for name in self.graph.modules:  # the loop may have imported it
+            with suppress(ImportError):
+                importlib.import_module(name)
+        now = digest_sources(self._state.history)
+        self._edited = [file for file, digest in self._facts.sources.items() if now.get(file) != digest]
+        self.was_edited = bool(self._edited)
+        self._risks = self._host.rank.count_risks()
+        self._files.begin()
+
+    # Finding the saved pass
+
+    def _mark(self) -> Mark:
+        mark: Mark = self._saved["position"]["outermost"][0] if self._facts is None else self._facts.marks[self._level]
+        return mark
+
+    def _including_saved_pass(self, iterable: Iterable[Any]) -> Iterable[Any]:
+        """A script that has loaded a newer checkpoint of its own begins its range after the saved pass."""
+        integers, _ = self._mark()
+        if not self._has_own_checkpoint or type(iterable) is not range or len(integers) != 1:
+            return iterable
+        is_later = iterable.step == 1 and integers[0] < iterable.start
+        return range(integers[0], iterable.stop) if is_later else iterable
+
+    def _trace(self, frame: FrameType) -> None:
+        if sys.gettrace() is not None:
+            raise RefusalError("a debugger or another trace function is active", lasting=False)
+        self._feeders = trace_feeders(frame)
+
+    def _skip(self, frame: FrameType) -> None:
+        self._skipped += 1
+        self._host.rank.progressed()
+        if self._skipped > _SPARE_PASSES + _PASSES_PER_STEP * self._saved["step"]:
+            raise RefusalError(f"the loop at {self._place} does not come to its saved pass")
+        if self._is_innermost:
+            self._trace(frame)
+
+    def _before_read(self, iterator: Any, found: Pass) -> None:
+        """Have each pass from which the header reads continue a saved one, in the same order."""
+        assert self._facts is not None
+        if found in self._feeding or len(self._feeding) >= len(self._facts.feeding):
+            return
+        number = self._facts.feeding[len(self._feeding)]
+        try:
+            self._host.passes.restore(number, self._pass_state(number), iterator, found.loader, serves=True)
+        except RefusalError as refusal:  # the script's generators must not see it
+            self._host.refuse(refusal)
+        restored = passes.pass_of(iterator)
+        assert restored is not None
+        self._feeding.append(restored)
+
+    def _pass_state(self, number: int) -> Mapping[str, Any]:
+        assert self._state.loaded is not None
+        state: Mapping[str, Any] = self._state.loaded["passes"][number]
+        return state
+
+    def _is_saved_pass(self, frame: FrameType) -> bool:
+        integers, digest = mark_of(self._nest.levels[self._level], frame)
+        saved_integers, saved_digest = self._mark()
+        is_counted = headers.is_counted(self._layers)
+        feeding = self._facts.feeding if self._facts is not None and self._is_innermost else []
+        is_in_place = len(self._feeding) == len(feeding) and all(one.is_in_place for one in self._feeding)
+        has_counters = self._facts is None or self._feeders is None or self._feeders.counters() == self._facts.counters
+        is_there: bool
+        if is_counted:
+            is_there = integers == saved_integers
+        elif feeding:
+            is_there = is_in_place
+        else:
+            is_there = digest == saved_digest and has_counters
+        if is_there and not (digest == saved_digest and is_in_place and has_counters):
+            raise RefusalError(f"the loop at {self._place} does not give the same items again")
+        if is_there and not (is_counted or feeding):
+            self._check_unique()
+        return is_there
+
+    def _check_unique(self) -> None:
+        """An item that comes twice would stop the skipping too early. A generator's variables tell its items apart.
+
+        No state is taken in a loop's first pass, so if that matches, the items are alike.
+        """
+        source = self._layers[-1]
+        if self._skipped and self._feeders is not None and self._feeders.scopes():
+            return
+        is_plain = all(type(layer).__module__.startswith("tqdm") for layer in self._layers[:-1])
+        is_sequence = type(source).__module__ in {"builtins", "collections", "torch", "numpy"} and isinstance(
+            source, Sized
+        )
+        if is_plain and is_sequence:
+            digests = [digest_of_item(item) for item in source]
+            if digests.count(digests[self._skipped]) == 1:
+                return
+        raise RefusalError(f"nothing tells the passes of the loop at {self._place} apart; use enumerate()")
+
+    # Restoring
+
+    def _scopes(self, frame: FrameType) -> list[Scope]:
+        scopes = [*self._nest.scopes(frame, only_live=False), *scope_of_loaders(self._feeding)]
+        classes = (find_class(*name) for name in self.graph.classes.values())
+        scopes += [frames.scope_of_class(kind) for kind in classes if kind is not None]
+        return scopes + (self._feeders.scopes() if self._feeders is not None else [])
+
+    def _put(self, frame: FrameType, *, final: bool = False) -> Restorer | None:
+        if self._components is None:
+            return None
+        held = self._components.held()
+        restorer = Restorer(self, Viewer(self._nest.own, names_by_id(held)), held, final=final)
+        restorer.restore(self._scopes(frame))
+        if not self._has_put:
+            self._has_put = True
+            self._check_set_up(frame, restorer.overridden)
+        return restorer
+
+    def _check_set_up(self, frame: FrameType, overridden: Sequence[tuple[Node, str]]) -> None:
+        """Name the settings that the set-up has given other values than before, and that now have the saved ones."""
+        assert self._facts is not None
+        late = {f"{one.name}.{name}" for one in self._nest.scopes(frame, only_live=False) for name in one.late}
+        paths = [path for holder, path in overridden if _is_setting(holder, path) and path not in late]
+        if (header := self._nest.headers.get(0)) is not None:
+            read_checkpoint = self._facts.read_checkpoint or self._host.tracker.resumption.has_resumed()
+            for path in [*paths, *(self.changed if read_checkpoint else ())]:
+                name = path.replace("[", ".").rstrip("]").rpartition(".")[2]
+                if name in header.variables or name in header.attributes:
+                    place = self._nest.levels[0].place
+                    raise RefusalError(f"the set-up has changed {path}, which the loop at {place} uses", lasting=False)
+        hint = "To leave one to the script, name it in checkpoint.transient"
+        if paths and self._host.rank.rank == 0:
+            names = format_list(paths, 8)
+            self._host.rank.warn(f"the resume gives {names} their saved values, and not those of the set-up. {hint}")
+        if (self._edited or sources.was_edited()) and self._host.rank.rank == 0:
+            files = format_list(self._edited, 3) if self._edited else "a file of settings"
+            what = "the resume gives all variables and optimizer settings their saved values"
+            self._host.rank.warn(f"{files} was edited, but {what}. {hint}")
+
+    def _finish(self, frame: FrameType) -> None:
+        assert self._facts is not None
+        assert self._components is not None
+        assert self._loaded is not None
+        assert self._state.loaded is not None
+        host = self._host
+        host.passes.before_read = None
+        host.passes.end_serving()
+        self._put(frame)
+        restorer = self._put(frame, final=True)
+        assert restorer is not None
+        self._check_layers(restorer)
+        idle = self._state.loaded["idle"]
+        loaders = {name: restorer.value_of(int(name)) for name in idle["named"]}
+        host.passes.restore_idle(idle, {name: one for name, one in loaders.items() if one is not MISSING})
+        self._put(frame, final=True)  # reading batches again may have changed values
+        self._components.undo_prologue(self._loaded)
+        rng.apply(self._generators)
+        self._compare(frame)
+        self._files.end()
+
+        history = self._state.history
+        history.changed = set(self.changed)
+        history.large.changed = set(self._facts.changed_large)
+        self._state.read_checkpoint = self._facts.read_checkpoint
+        host.on_all_ranks(True)
+        host.files.put_back(self._facts.logs)
+        host.logs.set_up_ended()
+        host.logs.put_back(self._facts.logs)
+        feeders = self._feeders or Feeders(frame)
+        generators = self._generators
+        self._forget()
+        host.resumed(frame, feeders)
+        rng.apply(generators)
+
+    def _check_layers(self, restorer: Restorer) -> None:
+        """The loops go on with what their headers have given them, even if a variable has got something else."""
+        for level, layer in self._all_layers:
+            if (path := restorer.misplaced.get(id(layer))) is not None:
+                raise RefusalError(f"{path} has other items than before, because the start of the epoch runs again")
+            if level < self._level and headers.keeps_state(layer, is_saved=restorer.has_paired(layer)):
+                place = self._nest.levels[level].place
+                raise RefusalError(f"the loop at {place} has an iterator with state; assign that to a variable first")
+
+    def _compare(self, frame: FrameType) -> None:
+        assert self._facts is not None
+        assert self._components is not None
+        held = names_by_id(self._components.held())
+        comparison = Comparison(self.graph, self._nest.own, held, was_edited=self.was_edited)
+        if differences := comparison.compare(self._scopes(frame)):
+            raise RefusalError(format_list(differences, 3))
+        now = self._state.describe_surroundings()
+        if (name := surroundings.first_difference(self._facts.surroundings, now)) is not None:
+            raise RefusalError(f"{name} is not as it was")
+        if self._host.rank.count_risks() > self._risks:
+            raise RefusalError("the workers of a DataLoader could not be restored")
+
+    def _forget(self) -> None:
+        """Let go of the saved copies and of the script's objects."""
+        self.is_over = True
+        self.graph = Graph()
+        self._state.loaded = None
+        self._components = None
+        self._loaded = None
+        self._feeders = None
+        self._feeding = []
+        self._layers = []
+        self._all_layers = []
+
+    # For the Restorer
+
+    def is_reading(self, value: Any, name: str) -> bool:
+        return self._state.history.clocks.clock_of(value, object, name) is not None
+
+    def restore_pass(self, number: int, iterator: Any, loader: Any) -> Any:
+        found = None if iterator is MISSING else passes.pass_of(iterator)
+        if found is not None and found.restored == number:
+            return iterator
+        given = None if iterator is MISSING else iterator
+        return self._host.passes.restore(number, self._pass_state(number), given, loader, serves=False)
+
+    def refuse(self, refusal: RefusalError) -> NoReturn:
+        self._host.refuse(refusal)
+
+
+def _is_setting(holder: Node, path: str) -> bool:
+    """Whether it is a variable, or looks like a part of a configuration or of the data.
+
+    Other values often change in the first step only, which the surveys cannot tell from an edit.
+    """
+    is_variable = holder["kind"] == Kind.SCOPE or (path.count(".") == 1 and "[" not in path)
+    is_near = holder["path"].count(".") == 1 and "[" not in holder["path"]
+    name_of_class = holder["shape"][1] if holder["kind"] in {Kind.OBJECT, Kind.DICT} else ""
+    is_in_settings = name_of_class.endswith(_SETTINGS_CLASSES) or (is_near and name_of_class == "dict")
+    return is_variable or is_in_settings or bool(_SETTINGS_NAMES.search(path))

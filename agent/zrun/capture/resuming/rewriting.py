@@ -1,0 +1,95 @@
+"""Edits the loops of a nest so that a restarted script can skip to a saved pass. Line numbers stay as they are.
+
+try:
+    HOOKS.enter(level)
+    for target in HOOKS.over(level, iterable):
+        if HOOKS.skips(level):
+            continue
+        ...
+    else:
+        HOOKS.leave(level)
+        ...
+finally:
+    HOOKS.leave(level)
+
+A `while` loop gets `while HOOKS.awaits(level) or test`, because the saved pass may have made its own test false.
+"""
+
+import ast
+import gc
+from collections.abc import Mapping
+from types import CodeType, FunctionType
+from typing import Final
+
+from zrun.capture.script import syntax
+from zrun.capture.script.syntax import Source
+
+HOOKS: Final = "__zrun_loops__"
+"""The name in `builtins` of the object that the edited loops call."""
+_TEMPLATE: Final = """
+try:
+    {hooks}.enter({level})
+finally:
+    {hooks}.leave({level})
+{hooks}.over({level})
+{hooks}.awaits({level}) or None
+if {hooks}.skips({level}):
+    continue
+{hooks}.leave({level})
+"""
+
+
+class _Editor(ast.NodeTransformer):
+    def __init__(self, levels: Mapping[int, int]) -> None:
+        self._levels = levels
+
+    def visit_For(self, node: ast.For) -> ast.AST:
+        return self._edit(node)
+
+    def visit_While(self, node: ast.While) -> ast.AST:
+        return self._edit(node)
+
+    def _edit(self, loop: syntax.Loop) -> ast.AST:
+        self.generic_visit(loop)
+        if loop.lineno not in self._levels:
+            return loop
+        template = ast.parse(_TEMPLATE.format(hooks=HOOKS, level=self._levels[loop.lineno]))
+        for node in ast.walk(template):
+            ast.copy_location(node, syntax.header_of(loop))
+        guard, over, awaits, skip, leave = template.body
+        assert isinstance(guard, ast.Try)
+        assert isinstance(over, ast.Expr)
+        assert isinstance(over.value, ast.Call)
+        if isinstance(loop, ast.For):
+            over.value.args.append(loop.iter)
+            loop.iter = over.value
+        else:
+            assert isinstance(awaits, ast.Expr)
+            assert isinstance(awaits.value, ast.BoolOp)
+            awaits.value.values[1] = loop.test
+            loop.test = awaits.value
+        loop.body.insert(0, skip)
+        if loop.orelse:
+            loop.orelse.insert(0, ast.copy_location(leave, loop.orelse[0]))
+        guard.body.append(loop)
+        return guard
+
+
+def rewrite(source: Source, levels: Mapping[int, int]) -> CodeType:
+    """Compile a file with some loops edited. `levels` has the level of each by its first line."""
+    tree = _Editor(levels).visit(ast.parse(source.text, source.file))
+    code = compile(tree, source.file, "exec", dont_inherit=True)
+    source.add_rewritten(code)
+    return code
+
+
+def replace_functions(source: Source, levels: Mapping[int, int]) -> None:
+    """Give the functions of a module that has been imported their edited code."""
+    edited = {(code.co_name, code.co_firstlineno): code for code in syntax.codes_in(rewrite(source, levels))}
+    for function in gc.get_objects():
+        if type(function) is not FunctionType or function.__code__.co_filename != source.file:
+            continue
+        code = function.__code__
+        scope = source.scope_of(code)
+        if isinstance(scope, syntax.FUNCTIONS) and any(scope.lineno < one <= syntax.last_line(scope) for one in levels):
+            function.__code__ = edited[code.co_name, code.co_firstlineno]

@@ -1,0 +1,189 @@
+"""Joins the script's models and optimizers to a TrainState, which knows about devices, shards and DDP's buckets.
+
+The set is fixed at the first safe point. A module that appears later, such as an average, is an ordinary object of the
+graph. A restart finds each member by its route, before it has read the graph.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from zrun.capture.refusal import RefusalError
+from zrun.capture.saving.plan import Route
+from zrun.capture.script.frames import Scope
+from zrun.capture.script.own_code import OwnCode
+from zrun.capture.variables import atoms, bulk
+from zrun.capture.variables.atoms import MISSING
+from zrun.capture.variables.views import UnseenError, Viewer
+from zrun.restart.models.checksums import pack_checksums
+from zrun.restart.models.nested_optimizers import with_nested
+from zrun.state.components import rng
+from zrun.state.components.optimizer import tensors_in
+from zrun.state.components.train_state import TrainState
+from zrun.state.data.walker import CONTAINERS, Found, Walker
+from zrun.watch.objects import digests
+from zrun.watch.objects.shards import inner_tensors, local_of
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.parallelism import strategy_of
+
+
+class _Search(Walker):
+    """Finds modules and optimizers. The context of what it yields is its route."""
+
+    def __init__(self, own: OwnCode) -> None:
+        super().__init__()
+        self._viewer = Viewer(own, {})
+
+    def routes(self, scopes: list[Scope], *, late: bool) -> Iterator[tuple[Route, Any]]:
+        for scope in scopes:
+            names = {f"{scope.name}.{name}": name for name in scope.variables if (name in scope.late) == late}
+            for found in self.walk((path, scope.variables[name]) for path, name in names.items()):
+                if issubclass(type(found.value), (nn.Module, Optimizer)) and id(found.value) not in self.paths:
+                    root, *rest = [found, *found.holders()][::-1]
+                    yield [scope.name, names[root.path], *(_step_of(one.key) for one in rest)], found.value
+
+    def items(self, _found: Found) -> None:
+        return None
+
+    def members(self, found: Found) -> Mapping[str, Any] | None:
+        value = found.value
+        is_data = issubclass(type(value), CONTAINERS) and bulk.is_large(value)
+        if is_data or atoms.encode(value) is not MISSING:
+            return None
+        with suppress(UnseenError):  # the survey reports it
+            view = self._viewer.view(value)
+            return view.members | {str(position): item for position, item in enumerate(view.items)}
+        return None
+
+
+def _step_of(key: str) -> str | int:
+    return int(key) if key.isdigit() else key
+
+
+def find_routes(own: OwnCode, scopes: list[Scope]) -> tuple[list[Route], list[Route]]:
+    """Return the routes to the outermost models with parameters, and to the outermost optimizers."""
+    search = _Search(own)
+    early = list(search.routes(scopes, late=False))
+    found = early + list(search.routes(scopes, late=True))
+    optimizers = [(route, one) for route, one in found if isinstance(one, Optimizer) and "param_groups" in vars(one)]
+    nested = {id(inner) for _, one in optimizers for inner in with_nested({"": one}).values() if inner is not one}
+    trained = {id(one) for _, optimizer in optimizers for one in tensors_in(optimizer.param_groups)}
+
+    # A module that only the loops' variables reach may be replaced, so it is left to the graph unless it is trained.
+    lasting = {id(one) for _, one in early}
+    modules = [
+        (route, one)
+        for route, one in found
+        if isinstance(one, nn.Module) and any(id(one) in lasting or id(part) in trained for part in one.parameters())
+    ]
+    inner = {id(child) for _, one in modules for child in one.children()}
+    models = [route for route, one in modules if id(one) not in inner]
+    return models, [route for route, one in optimizers if id(one) not in nested]
+
+
+def follow(own: OwnCode, scopes: list[Scope], route: Route) -> Any:
+    """Return the value at the end of a route, or MISSING."""
+    viewer = Viewer(own, {})
+    value = next((scope for scope in scopes if scope.name == route[0]), MISSING)
+    for step in route[1:]:
+        if value is MISSING or atoms.encode(value) is not MISSING:
+            return MISSING
+        view = viewer.view(value)
+        value = (
+            dict(enumerate(view.items)).get(step, MISSING)
+            if type(step) is int
+            else view.members.get(str(step), MISSING)
+        )
+    return value
+
+
+class Loaded(NamedTuple):
+    """What a restore has put into the Components."""
+
+    checksums: dict[str, str]
+    buffers: dict[str, torch.Tensor]
+
+
+class Components(TrainState):
+    """The TrainState of a loop. `variables` is its only extra."""
+
+    def __init__(self, rank: RankContext, models: list[nn.Module], optimizers: list[Optimizer], variables: Any) -> None:
+        in_models = {id(parameter) for model in models for parameter in model.parameters()}
+        trained = (one for optimizer in optimizers for group in optimizer.param_groups for one in group["params"])
+        if loose := [one for one in trained if id(one) not in in_models]:
+            holder = nn.Module()
+            holder._parameters.update({f"p{number}": one for number, one in enumerate(loose)})  # noqa: SLF001 - they need not be Parameters
+            models = [*models, holder]
+        self.strategy = strategy_of(models, optimizers)
+        if self.strategy not in {"single", "ddp", "fsdp", "zero1", "own"}:
+            raise RefusalError(f"the model is trained by {self.strategy}")
+        streams = rng.RngState(rank.settings.seed, rank.rank)
+        super().__init__(_alone_or_all(models), _alone_or_all(optimizers), extras={"loop": variables}, streams=streams)
+        if obstacles := self.obstacles():
+            raise RefusalError(obstacles[0])
+
+    def find_fault_copy_obstacle(self) -> str:
+        return "a loop's variables are captured only for a snapshot"
+
+    def held(self) -> dict[str, Any]:
+        """Return the modules, optimizers, tensors and storages that it saves, by names that a restart has too."""
+        found: dict[str, Any] = {}
+        for component, index in self._named().items():
+            found |= {f"module {component}/{name}": one for name, one in (index.modules | index.wrappers).items()}
+        found |= {f"optimizer {name}": one for name, one in with_nested(self.optimizers).items()}
+        for name, tensor in self._tensors(buffers=True).items():
+            found[name] = tensor
+            if digests.is_dense(local := local_of(tensor)):
+                found[f"storage {name}"] = local.untyped_storage()
+        first_names = {id(one): name for name, one in reversed(found.items())}
+        return {name: one for name, one in found.items() if first_names[id(one)] == name}
+
+    def _tensors(self, *, buffers: bool) -> dict[str, torch.Tensor]:
+        found: dict[str, torch.Tensor] = {**self.parameters(), **(self._buffers() if buffers else {})}
+        for name, optimizer in with_nested(self.optimizers).items():
+            for number, parameter in enumerate(one for group in optimizer.param_groups for one in group["params"]):
+                entry = optimizer.state.get(parameter)
+                for key, value in entry.items() if isinstance(entry, Mapping) else ():
+                    found |= {f"{name}/{number}/{key}/{at}": one for at, one in enumerate(tensors_in(value))}
+        return found
+
+    def _buffers(self) -> dict[str, torch.Tensor]:
+        indexes = self.indexes().items()
+        return {f"{component}/{name}": one for component, index in indexes for name, one in index.buffers.items()}
+
+    def remember(self) -> Loaded:
+        """Call after a restore, and before the prologue."""
+        self._named()
+        return Loaded(self._checksums(), {name: one.detach().clone() for name, one in self._buffers().items()})
+
+    def undo_prologue(self, loaded: Loaded) -> None:
+        """Put the buffers back, which a forward pass may change. Raises RefusalError if anything else has changed."""
+        self._named()
+        now = self._checksums()
+        buffers = self._buffers()
+        changed = [name for name in loaded.checksums | now if now.get(name) != loaded.checksums.get(name)]
+        changed += [
+            name for name, one in loaded.buffers.items() if name not in buffers or buffers[name].shape != one.shape
+        ]
+        if changed:
+            raise RefusalError("the start of the epoch changes the weights or the optimizer, and would do so twice")
+        for name, saved in loaded.buffers.items():
+            buffers[name].detach().copy_(saved)
+
+    def _checksums(self) -> dict[str, str]:
+        named = self._tensors(buffers=False).items()
+        tensors = {key: local_of(inner) for name, one in named for key, inner in inner_tensors(name, one).items()}
+        return dict(zip(tensors, pack_checksums([one.detach() for one in tensors.values()]), strict=True))
+
+
+def names_by_id(held: Mapping[str, Any]) -> dict[int, str]:
+    return {id(one): name for name, one in held.items()}
+
+
+def _alone_or_all(objects: list[Any]) -> Any:
+    """A single model keeps the names that `zrun export` knows."""
+    return objects[0] if len(objects) == 1 else objects

@@ -1,0 +1,229 @@
+"""The extra of the TrainState that holds everything else: the graph, the loaders' passes and the loops' positions."""
+
+import ast
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from types import FrameType
+from typing import Any
+from zlib import crc32
+
+from zrun.capture.refusal import RefusalError
+from zrun.capture.saving import surroundings
+from zrun.capture.saving.components import names_by_id
+from zrun.capture.saving.logs import Logs
+from zrun.capture.script import passes, syntax
+from zrun.capture.script.frames import Scope
+from zrun.capture.script.nest import Level, Nest
+from zrun.capture.script.passes import Pass, Passes
+from zrun.capture.script.tracer import Feeders
+from zrun.capture.variables import atoms
+from zrun.capture.variables.graph import CONTENT
+from zrun.capture.variables.libraries import LibraryGlobals
+from zrun.capture.variables.survey import MODEL, History, Survey, Watched
+from zrun.watch.objects import digests
+
+Mark = list[Any]
+"""What tells one pass of a `for` loop from the others: the integers among its targets, and a digest of all of them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Facts:
+    """What a state holds besides the graph and the passes. The fields are stored."""
+
+    marks: list[Mark]
+    """One for each level."""
+    counters: list[Any]
+    """See Feeders."""
+    feeding: list[int]
+    """The passes from which the step loop's header reads."""
+    changed: list[str]
+    changed_large: list[str]
+    """See History."""
+    surroundings: dict[str, Any]
+    logs: dict[str, int]
+    sources: dict[str, int]
+    """A digest of each of the script's files."""
+    read_checkpoint: bool
+    """The set-up has loaded one of the script's own checkpoints."""
+
+
+def mark_of(level: Level, frame: FrameType) -> Mark:
+    values = level.targets(frame)
+    return [[value for value in values if type(value) is int], digest_of_item(values)]
+
+
+def digest_of_item(item: Any) -> int:
+    total = 0
+    for leaf in digests.leaves(item):
+        if (atom := atoms.encode(leaf)) is not atoms.MISSING:
+            total = digests.sampled_digest(repr(atom), total)
+        elif digests.is_dense(leaf) and leaf.numel():
+            total = digests.sampled_digest(digests.sample_of(leaf).cpu(), total)
+        else:
+            total = digests.sampled_digest(leaf, total)
+    return total
+
+
+def scope_of_loaders(feeding: Sequence[Pass]) -> list[Scope]:
+    """No variable need refer to the loaders in the header."""
+    loaders = {f"loader{number}": one.loader for number, one in enumerate(feeding)}
+    return [Scope("(loaders)", loaders, lambda _: None)] if loaders else []
+
+
+def digest_sources(history: History) -> dict[str, int]:
+    return {file: crc32(text.encode(errors="replace")) for file, text in history.own.texts().items()}
+
+
+class LoopState:
+    """Between `reach` and `leave`, the script is at the top of the step loop, and the state can be taken.
+
+    It is taken only when the TrainState asks for it, so that the account for snapshots pays. A refusal is kept in
+    `refusal`, because the TrainState's callers turn every error into a failed snapshot.
+    """
+
+    def __init__(self, nest: Nest, followed: Passes, logs: Logs, inherited: Mapping[str, str]) -> None:
+        self.history = History.of(nest.own)
+        self.held: Callable[[], Mapping[str, Any]] = dict
+        """See Components."""
+        self.read_checkpoint = False
+        self.refusal: RefusalError | None = None
+        self.loaded: dict[str, Any] | None = None
+        self.marks: list[Mark] = []
+        self._nest = nest
+        self._libraries = LibraryGlobals(nest.own)
+        self._passes = followed
+        self._logs = logs
+        self._inherited = inherited
+        self._place: tuple[FrameType, Feeders] | None = None
+        self._taken: dict[str, Any] | None = None
+        self._is_fed = False
+        """The step loop's header reads from a DataLoader."""
+        self._first_surroundings: dict[str, Any] = {}
+        self._previous: tuple[list[Mark], Mapping[Watched, Any]] = [], {}
+
+    @property
+    def was_taken(self) -> bool:
+        return self._taken is not None
+
+    def reach(self, frame: FrameType, feeders: Feeders) -> bool:
+        """Return whether the state can be taken here. It cannot after a prefetcher has read past the last batch."""
+        is_fed = bool(self._feeding(frame))
+        if self._is_fed and not is_fed:
+            return False
+        self._is_fed = is_fed
+        self._place = frame, feeders
+        stack = self._nest.own.frames(frame)
+        self.marks = [mark_of(level, stack[level.depth]) for level in self._nest.levels]
+        return True
+
+    def leave(self) -> None:
+        self._place = None
+        self._taken = None
+
+    def _feeding(self, frame: FrameType) -> list[Pass]:
+        loop = self._nest.levels[-1].loop
+        return self._passes.read_at(frame.f_code, syntax.header_lines(loop)) if isinstance(loop, ast.For) else []
+
+    def try_to_take(self) -> None:
+        """Take the state now, or set `refusal`. The first one is only a baseline, and must not be saved."""
+        with suppress(RefusalError):
+            self.state_dict()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Raises RefusalError. It is empty elsewhere than at the top of the loop, where it is only measured."""
+        if self._place is not None and self._taken is None:
+            try:
+                self._taken = self._take(*self._place)
+            except RefusalError as refusal:
+                self.refusal = RefusalError(refusal.reason)  # without the traceback, which holds the script's objects
+                raise
+        return self._taken or {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.loaded = state
+
+    def _take(self, frame: FrameType, feeders: Feeders) -> dict[str, Any]:
+        if self._passes.problem is not None:
+            raise RefusalError(self._passes.problem)
+        surroundings.check_threads(self._nest.own)
+        around = self._check_surroundings()
+        feeding = self._feeding(frame)
+        held = names_by_id(self.held())
+        inner = [header for number, header in self._nest.headers.items() if number]
+        survey = Survey(self.history, held, {name for one in inner for name in one.variables | one.attributes})
+        scopes = [*self._nest.scopes(frame, only_live=True), *scope_of_loaders(feeding), *feeders.scopes()]
+        graph = survey.run(scopes)
+        self._check_headers(survey.watched)
+        self._check_reached(survey, held)
+        self._libraries.check(survey.values)
+
+        under_way = list(feeding)
+        for node, iterator in survey.passes:
+            found = passes.pass_of(iterator)
+            assert found is not None
+            if found not in under_way:
+                under_way.append(found)
+            node["content"] = under_way.index(found)
+        facts = Facts(
+            marks=self.marks,
+            counters=feeders.counters(),
+            feeding=list(range(len(feeding))),
+            changed=sorted(self.history.changed),
+            changed_large=sorted(self.history.large.changed),
+            surroundings=around,
+            logs=self._logs.sizes(),
+            sources=digest_sources(self.history),
+            read_checkpoint=self.read_checkpoint,
+        )
+        loaders = {str(index): loader for index, loader in survey.loaders.items()}
+        return {
+            "graph": graph.state_dict(asdict(facts)),
+            "passes": [self._passes.state_of(one) for one in under_way],
+            "idle": self._passes.state_of_idle(loaders, under_way),
+        }
+
+    def describe_surroundings(self) -> dict[str, Any]:
+        return surroundings.describe(self._nest.own, self._inherited)
+
+    def _check_surroundings(self) -> dict[str, Any]:
+        now = self.describe_surroundings()
+        if not self.history.has_baseline:
+            self._first_surroundings = now
+        if (name := surroundings.first_difference(self._first_surroundings, now)) is not None:
+            raise RefusalError(f"training changes {name}")
+        return now
+
+    def _check_headers(self, now: Mapping[Watched, Any]) -> None:
+        """Refuse an inner loop whose header names a value that may have changed since that loop began.
+
+        Surveys are too rare to tell when a value has changed. So any change counts, unless it is of a variable that
+        only the outer loops can assign.
+        """
+        marks, before = self._previous
+        self._previous = self.marks, now
+        changed = [place for place, one in now.items() if before and before.get(place) != one]
+        for number, header in self._nest.headers.items():
+            where = self._nest.levels[number].place
+            models = [place.path for place, one in now.items() if one is MODEL and place.name in header.used]
+            if number and models:
+                raise RefusalError(f"the header of the loop at {where} uses {models[0]}, whose weights change")
+            is_same_run = marks[:number] == self.marks[:number]
+            for place in changed if number else ():
+                is_named = place.name in (header.variables if place.is_variable else header.attributes)
+                is_of_outer_loop = place.is_late and place.name not in header.shared and not is_same_run
+                if is_named and not is_of_outer_loop:
+                    raise RefusalError(f"training changes {place.path}, on which the loop at {where} may depend")
+
+    def _check_reached(self, survey: Survey, held: Mapping[int, str]) -> None:
+        nodes = survey.graph.nodes
+        optimizers = {name for name in held.values() if name.startswith("optimizer ")}
+        if not optimizers & {node.get("held") for node in nodes}:
+            raise RefusalError("no variable leads to the optimizer any more")
+        for index, loader in survey.loaders.items():
+            dataset = nodes[index]["members"].get("dataset")
+            if type(dataset) is list and loader.persistent_workers:
+                inside = f"{nodes[dataset[0]]['path']}."
+                assigned = (path for path in self.history.changed if not path.endswith(CONTENT))
+                if changed := [path for path in assigned if path.startswith(inside)]:
+                    raise RefusalError(f"training changes {min(changed)}, of which persistent workers have old copies")

@@ -1,0 +1,127 @@
+"""What a restart must know before the script runs: the loops to edit, and the conditions of a resume.
+
+It is a ledger entry, because the states themselves can be read only once the script has set its ranks up.
+"""
+
+import ast
+import hashlib
+import sys
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.capture.refusal import REFUSED, RefusalError
+from zrun.capture.script import syntax
+from zrun.capture.script.nest import Level, Nest
+from zrun.capture.script.own_code import OwnCode
+from zrun.formats.script_saves.ledger import Entry
+
+PLANNED: Final = "loop"
+"""A ledger event: this attempt has taken a state of the loop."""
+FORMAT: Final = 1
+"""Of a plan, and of the states that belong to it."""
+Route = list[str | int]
+"""A scope's name, and then the attribute names and item positions that lead from it to an object."""
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The fields are stored."""
+
+    training: str
+    """Its states have this id."""
+    python: str
+    ranks: int
+    arguments: str
+    """A digest, because they may hold secrets."""
+    package: str
+    levels: list[list[Any]]
+    """For each loop: the depth of its frame, its module, its file, its first line and its statement's name."""
+    calls: list[list[Any]]
+    """For each outer frame: its file, the line and the statement's name."""
+    models: list[Route]
+    optimizers: list[Route]
+    steps_before: int
+    """The steps that the script takes before the loop."""
+    format: int = FORMAT
+
+    def to_entry(self) -> dict[str, Any]:
+        return asdict(self)
+
+    def check_ranks(self, ranks: int) -> None:
+        """Raise RefusalError if the states are those of another number of ranks."""
+        if self.ranks != ranks:
+            raise RefusalError(f"the number of ranks has changed from {self.ranks} to {ranks}", lasting=False)
+
+    def find_nest(self, ranks: int | None, arguments: list[str] | None) -> Nest:
+        """Return the loops in today's source. Raises RefusalError if this attempt cannot continue the states.
+
+        None stands for what is checked elsewhere.
+        """
+        if self.python != python_version():
+            raise RefusalError(f"it was saved by Python {self.python}", lasting=False)
+        if ranks is not None:
+            self.check_ranks(ranks)
+        if arguments is not None and self.arguments != digest_arguments(arguments):
+            raise RefusalError("the script's arguments have changed", lasting=False)
+        levels = []
+        for depth, module, file, line, name in self.levels:
+            source, loop = _find(file, line, name)
+            assert isinstance(loop, (ast.For, ast.While))
+            levels.append(Level(depth, module, source, loop))
+        return Nest(OwnCode(self.package), levels, [_find(*call) for call in self.calls])
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """What is known before the script runs. It has a plan and its nest if the loops have been edited."""
+
+    arguments: list[str]
+    environment: Mapping[str, str]
+    plan: Plan | None = None
+    nest: Nest | None = None
+
+
+def describe_nest(nest: Nest) -> dict[str, Any]:
+    """Return the fields of a Plan that stand for the nest."""
+    return {
+        "package": nest.own.package,
+        "levels": [
+            [level.depth, level.module, level.source.file, level.loop.lineno, level.source.name_of(level.loop)]
+            for level in nest.levels
+        ],
+        "calls": [[source.file, call.lineno, source.name_of(call)] for source, call in nest.calls],
+    }
+
+
+def python_version() -> str:
+    return f"{sys.version_info.major}.{sys.version_info.minor}"
+
+
+def digest_arguments(arguments: list[str]) -> str:
+    return hashlib.sha256(repr(arguments).encode()).hexdigest()[:16]
+
+
+def read_plan(entry: Entry) -> Plan:
+    """Raises RefusalError for the entry of a newer release."""
+    if entry["plan"].get("format") != FORMAT:
+        raise RefusalError("it was saved by another release of zrun", lasting=False)
+    return Plan(**entry["plan"])
+
+
+def newest_entry(entries: Iterable[Entry]) -> Entry | None:
+    """Return the entry that decides what a restart does: a plan, a refusal or none. They are ordered by attempt."""
+    relevant = [entry for entry in entries if entry["event"] in {PLANNED, REFUSED}]
+    lasting = (entry for entry in relevant if entry.get("lasting"))
+    # Within one attempt, a plan follows a refusal of the earlier states.
+    newest = max(relevant, key=lambda entry: (entry["attempt"], entry["event"] == PLANNED), default=None)
+    return next(lasting, newest)
+
+
+def _find(file: str, line: int, name: str) -> tuple[syntax.Source, ast.stmt]:
+    source = syntax.source_of(file) if Path(file).exists() else None
+    statement = None if source is None else source.find(name)
+    if source is None or statement is None:
+        raise RefusalError(f"the statement that was at {syntax.describe_line(file, line)} was edited", lasting=False)
+    return source, statement

@@ -1,0 +1,63 @@
+"""State of the process that no variable holds. It is compared, and never restored."""
+
+import sys
+import threading
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+from zlib import crc32
+
+import torch
+
+from zrun.capture.refusal import RefusalError
+from zrun.capture.script import frames, syntax
+from zrun.capture.script.own_code import OwnCode
+from zrun.core import env
+from zrun.core.ipc.rank_secrets import hide_in_state
+
+_STARTERS: Final = ("threading", "concurrent.")
+_SECRET: Final = "secret"  # noqa: S105 - no value
+"""In place of the digest of a variable that holds a declared secret, whose value may change."""
+_SETTINGS: Final[dict[str, Callable[[], Any]]] = {
+    "torch's gradient mode": torch.is_grad_enabled,
+    "torch's default dtype": torch.get_default_dtype,
+    "torch's deterministic mode": torch.are_deterministic_algorithms_enabled,
+    "torch's float32 precision": torch.get_float32_matmul_precision,
+    "torch's autocast on the CPU": lambda: torch.is_autocast_enabled("cpu"),
+    "torch's autocast on CUDA": lambda: torch.is_autocast_enabled("cuda"),
+    "cuDNN's modes": lambda: (torch.backends.cudnn.benchmark, torch.backends.cudnn.deterministic),
+}
+
+
+def describe(own: OwnCode, inherited: Mapping[str, str]) -> dict[str, Any]:
+    """Return torch's global settings, and digests of the environment variables that the script names and has set."""
+    found: dict[str, Any] = {name: _read(read) for name, read in _SETTINGS.items()}
+    now = env.snapshot()
+    changed = {name for name, _ in now.items() ^ inherited.items() if not name.startswith("MASTER_")}
+    texts = own.texts().values()
+    for name in sorted(changed):
+        if any(f'"{name}"' in text or f"'{name}'" in text for text in texts):
+            holds_secret = hide_in_state(now.get(name, "")) != now.get(name, "")
+            found[f"the environment variable {name}"] = _SECRET if holds_secret else crc32(repr(now.get(name)).encode())
+    return found
+
+
+def _read(read: Callable[[], Any]) -> str:
+    try:
+        return str(read())
+    except RuntimeError:  # the precision has no single value once it was set through the newer API
+        return ""
+
+
+def first_difference(before: Mapping[str, Any], now: Mapping[str, Any]) -> str | None:
+    differing = (name for name in {**before, **now} if before.get(name) != now.get(name))
+    return next((name for name in differing if now.get(name) != _SECRET), None)
+
+
+def check_threads(own: OwnCode) -> None:
+    """Raise RefusalError if another thread runs the script's code, because its variables cannot be saved."""
+    for thread, innermost in sys._current_frames().items():  # noqa: SLF001 - documented
+        # A library's thread may only be calling back, as for a log line.
+        stack = [frame for frame in frames.callers(innermost) if not frames.module_of(frame).startswith(_STARTERS)]
+        if thread != threading.get_ident() and stack and own.has(frames.module_of(stack[-1])):
+            place = syntax.describe_line(stack[-1].f_code.co_filename, stack[-1].f_code.co_firstlineno)
+            raise RefusalError(f"another thread runs {place}")

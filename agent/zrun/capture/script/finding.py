@@ -1,0 +1,117 @@
+"""Finds the nest around an optimizer's step, and refuses one that a restart could not enter again."""
+
+import ast
+import sys
+from collections.abc import Callable, Collection, Iterable
+from types import CodeType, FrameType
+from typing import Final
+
+from zrun.capture.refusal import RefusalError
+from zrun.capture.script import frames, pending, syntax
+from zrun.capture.script.nest import Level, Nest
+from zrun.capture.script.own_code import OwnCode
+from zrun.watch.process.own_modules import is_user_module
+
+_NEVER_OWN: Final = frozenset({"zrun", "torch", *sys.stdlib_module_names})
+_REPEATING: Final = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp, ast.Lambda)
+LoopKey = tuple[int, syntax.Loop]
+"""A loop, with the id of the frame that runs it."""
+
+
+def loops_around(innermost: FrameType) -> list[tuple[FrameType, syntax.Loop]]:
+    """Return the loops on the stack, the outermost first. Those of torch, zrun and Python itself do not count."""
+    found: list[tuple[FrameType, syntax.Loop]] = []
+    for frame in frames.callers(innermost):
+        module = frames.module_of(frame)
+        is_foreign = module.partition(".")[0] in _NEVER_OWN and not is_user_module(module)
+        if is_foreign or frame.f_code.co_filename.startswith("<"):
+            continue
+        scope = syntax.source_of(frame.f_code.co_filename).scope_of(frame.f_code)
+        if scope is not None:
+            found[:0] = [(frame, loop) for loop in syntax.loops_at(scope, frame.f_lineno)]
+    return found
+
+
+def find_nest(
+    innermost: FrameType, around_backward: Collection[LoopKey], reads_loader: Callable[[CodeType, range], bool]
+) -> tuple[Nest, FrameType] | None:
+    """Return the nest around an optimizer's step and the step loop's frame, or None if it is in no loop.
+
+    The step loop is the outermost one whose header `reads_loader`, or else the innermost one that is also
+    `around_backward`. Raises RefusalError if the nest could not be entered again.
+    """
+    around = loops_around(innermost)
+    if around_backward:
+        around = [(frame, loop) for frame, loop in around if (id(frame), loop) in around_backward]
+    if not around:
+        return None
+    reading = (one for one in around if reads_loader(one[0].f_code, syntax.header_lines(one[1])))
+    step_frame, step_loop = next(reading, around[-1])
+    own = OwnCode(frames.module_of(step_frame).partition(".")[0])
+    stack = own.frames(step_frame)
+
+    levels = []
+    for frame, loop in around[: around.index((step_frame, step_loop)) + 1]:
+        source = syntax.source_of(frame.f_code.co_filename)
+        if frame in stack:
+            levels.append(Level(stack.index(frame), frames.module_of(frame), source, loop))
+        elif levels:
+            raise RefusalError(f"the loop at {syntax.describe_line(source.file, loop.lineno)} belongs to a library")
+    if not levels:
+        raise RefusalError(f"the training loop in {step_frame.f_code.co_filename} is not part of a module")
+    nest = Nest(own, levels, [_current_call(frame) for frame in stack[:-1]])
+    _check(nest, stack)
+    return nest, step_frame
+
+
+def _current_call(frame: FrameType) -> tuple[syntax.Source, ast.stmt]:
+    source = syntax.source_of(frame.f_code.co_filename)
+    place = syntax.describe_line(source.file, frame.f_lineno)
+    scope = source.scope_of(frame.f_code)
+    if scope is None:
+        raise RefusalError(f"{place} calls the training loop from code that is not a plain function of that file")
+    call = syntax.statements_at(scope, frame.f_lineno)[-1]
+    repeating = (node for node in ast.walk(call) if isinstance(node, _REPEATING))
+    calls_inside = (one for node in repeating for one in ast.walk(node) if isinstance(one, ast.Call))
+    if sys.version_info >= (3, 12) and any(one.lineno == frame.f_lineno for one in calls_inside):
+        raise RefusalError(f"{place} may call the training loop from a comprehension")  # it has no frame of its own
+    return source, call
+
+
+def _check(nest: Nest, stack: list[FrameType]) -> None:
+    if frames.module_of(stack[0]) != "__main__":
+        raise RefusalError(f"the loop at {nest.levels[0].place} does not run in the script's main thread")
+    for frame in stack:
+        is_import = frame.f_code.co_name == "<module>" and frame is not stack[0]
+        if is_import or frames.is_generator_frame(frame):
+            place = syntax.describe_line(frame.f_code.co_filename, frame.f_lineno)
+            raise RefusalError(f"{place} trains {'during an import' if is_import else 'inside a generator'}")
+    pending.check(nest, stack)
+    for number, level in enumerate(nest.levels):
+        if problem := _find_obstacle(nest, number):
+            raise RefusalError(f"the loop at {level.place} {problem}")
+
+
+def _find_obstacle(nest: Nest, number: int) -> str | None:
+    loop = nest.levels[number].loop
+    if loop.body[0].lineno in syntax.header_lines(loop):
+        return "has its body on the line of its header"
+    if not isinstance(loop, ast.For):
+        return None
+    header = nest.headers[number]
+    assigned = syntax.stored_names(loop.body)
+    targets = syntax.stored_names([loop.target])
+    if number + 1 < len(nest.levels) and (reused := targets & assigned):
+        return f"assigns its own variable {min(reused)} again"
+    stored = (node for node in ast.walk(loop) if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store))
+    changed = (header.variables & (assigned | targets)) | (header.attributes & {node.attr for node in stored})
+    if number and changed:
+        return f"changes {min(changed)}, on which its header depends"
+    is_outer = number + 1 < len(nest.levels)
+    if is_outer and header.generators and header.calls.isdisjoint({"enumerate", "zip"}):
+        return f"draws from {min(header.generators)}(); assign that to a variable, and use enumerate()"
+    return header.obstacle(is_outermost=not number)
+
+
+def keys_of(loops: Iterable[tuple[FrameType, syntax.Loop]]) -> set[LoopKey]:
+    return {(id(frame), loop) for frame, loop in loops}

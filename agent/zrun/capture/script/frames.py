@@ -1,0 +1,143 @@
+"""Reads and writes the variables of a frame that is running or suspended."""
+
+import ast
+import ctypes
+import functools
+import inspect
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from types import CodeType, FrameType, FunctionType
+from typing import Any, Final
+
+from zrun.capture.refusal import RefusalError
+from zrun.capture.script import liveness, syntax
+from zrun.worker import script
+
+PYTHONS: Final = ((3, 11), (3, 12), (3, 13), (3, 14))
+"""On 3.10, a trace function cannot read a frame's variables without keeping them alive."""
+_CONSTANTS: Final = frozenset({type(None), bool, int, float, str})
+_COPIES_VARIABLES: Final = sys.version_info < (3, 13)
+"""`f_locals` is a copy that the frame keeps, and that `locals()` returns too."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Scope:
+    """The variables of a frame, a module or a class at one moment. The script's state is all that scopes reach."""
+
+    name: str
+    variables: Mapping[str, Any]
+    assign: Callable[[dict[str, Any]], object]
+    late: frozenset[str] = frozenset()
+    """The variables that the loops assign, and that may so refer to other objects than after the set-up."""
+    position: int | None = None
+    """Of a suspended generator."""
+
+
+def data_of_class(kind: type) -> dict[str, Any]:
+    """Return the attributes of a class other than its methods and properties."""
+    members = vars(kind).items()
+    data = {name: one for name, one in members if not is_special(name) and not hasattr(type(one), "__get__")}
+    data.pop("_abc_impl", None)
+    return data
+
+
+def scope_of_class(kind: type) -> Scope:
+    """Return the data of a class, and those of its methods that were assigned to it or may have state of their own."""
+    variables = data_of_class(kind)
+    for name, member in vars(kind).items():
+        method: Any = member.fget if type(member) is property else member
+        method = method.__func__ if type(method) in {staticmethod, classmethod} else method
+        is_assigned = type(method) is FunctionType and method.__qualname__ != f"{kind.__qualname__}.{name}"
+        is_generated = is_special(name) and is_assigned  # as by dataclass
+        is_watched = (is_assigned and not is_generated) or _may_have_state(method)
+        if name not in variables and not name.startswith("__annotat") and is_watched:
+            variables[f"{name}[method]"] = method
+    return Scope(f"{kind.__module__}.{kind.__qualname__}", variables, functools.partial(_assign_to_class, kind))
+
+
+def _may_have_state(method: Any) -> bool:
+    if type(method) is not FunctionType:
+        is_python_descriptor = type(getattr(type(method), "__get__", None)) is FunctionType
+        return is_python_descriptor or hasattr(type(method), "cache_info")
+    defaults = (*(method.__defaults__ or ()), *(method.__kwdefaults__ or {}).values())
+    has_objects = any(type(one) not in _CONSTANTS for one in defaults)
+    return has_objects or bool(vars(method)) or not {"__class__"}.issuperset(method.__code__.co_freevars)
+
+
+def _assign_to_class(kind: type, changes: dict[str, Any]) -> None:
+    for name, value in changes.items():
+        if not name.endswith("]"):
+            setattr(kind, name, value)
+
+
+def check_python() -> None:
+    """Raise RefusalError unless this interpreter's frames and traces are known to work."""
+    if sys.implementation.name != "cpython" or sys.version_info[:2] not in PYTHONS:
+        oldest, newest = (".".join(map(str, version)) for version in (PYTHONS[0], PYTHONS[-1]))
+        found = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
+        raise RefusalError(f"it needs CPython {oldest} to {newest}, and the ranks run {found}")
+
+
+def callers(frame: FrameType | None) -> Iterator[FrameType]:
+    """Yield a frame and those below it on the stack, down to the script's first."""
+    while frame is not None and frame.f_globals is not vars(script):
+        yield frame
+        frame = frame.f_back
+
+
+def module_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", ""))
+
+
+def is_generator_frame(frame: FrameType) -> bool:
+    return bool(frame.f_code.co_flags & (inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR))
+
+
+def variables_of(frame: FrameType) -> dict[str, Any]:
+    """Return all variables of a frame, without Python's own."""
+    return {name: value for name, value in _exchange(frame, {}).items() if not is_special(name)}
+
+
+def live_variables_of(frame: FrameType, top_of: syntax.Loop | None = None) -> dict[str, Any]:
+    """Return those that the frame may still read. See `liveness.live_at`."""
+    line = frame.f_lineno if top_of is None else top_of.lineno
+    live = liveness.live_at(frame.f_code, frame.f_code.co_filename, line, top_of)
+    return {name: value for name, value in variables_of(frame).items() if live is None or name in live}
+
+
+def assign(frame: FrameType, changes: dict[str, Any]) -> None:
+    _exchange(frame, changes)
+
+
+def is_special(name: str) -> bool:
+    return name.startswith("__") and name.endswith("__")
+
+
+def _exchange(frame: FrameType, changes: dict[str, Any]) -> dict[str, Any]:
+    is_copy = _COPIES_VARIABLES and bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)
+    if is_copy and (line := _line_that_keeps_locals(frame.f_code, frame.f_code.co_filename)):
+        place = syntax.describe_line(frame.f_code.co_filename, line)
+        raise RefusalError(f"{place} keeps the result of locals(), which reading the variables would change")
+    variables = frame.f_locals
+    variables.update(changes)
+    found = dict(variables)
+    if is_copy:
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+        variables.clear()  # it would keep this step's tensors alive
+    return found
+
+
+@functools.cache
+def _line_that_keeps_locals(code: CodeType, file: str) -> int:
+    if {"locals", "vars"}.isdisjoint(code.co_names):
+        return 0
+    for node in ast.walk(syntax.source_of(file).scope_of(code) or ast.Pass()):
+        kept: list[ast.expr] = []
+        if isinstance(node, ast.Assign):
+            kept = [node.value]
+        elif isinstance(node, ast.Call):
+            kept = [*node.args, *(keyword.value for keyword in node.keywords if keyword.arg)]
+        if calls := list(filter(liveness.is_call_of_locals, kept)):
+            return calls[0].lineno
+    return 0

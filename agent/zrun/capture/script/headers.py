@@ -1,0 +1,199 @@
+"""Judges the header of a `for` loop. A resume evaluates it again, with the variables of a later moment."""
+
+import ast
+import gc
+import itertools
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from types import CodeType, GeneratorType
+from typing import Any, Final
+
+from zrun.capture.script import liveness, syntax
+from zrun.capture.script.syntax import Source
+
+_DISPLAY: Final = frozenset({"desc", "description", "postfix", "initial", "total", "disable"})
+"""Arguments of progress bars."""
+_CALL_DEPTH: Final = 2
+DRAWS: Final = re.compile(r"rand(om|int|range|perm|n)?|shuffle|permutation|choices?|sample|integers|multinomial")
+_GLOBAL_SHUFFLE: Final = re.compile(r"((np|numpy)\.)?random\.(shuffle|permutation)|torch\.randperm")
+_COUNTING: Final = (range, enumerate, itertools.count, type(iter(range(0))))
+_PASSING_ON: Final = (zip, map, enumerate, itertools.islice)
+_WITH_HIDDEN_STATE: Final = frozenset({"chain", "cycle", "repeat", "tee", "takewhile", "dropwhile"})
+
+
+@dataclass(frozen=True, slots=True)
+class Header:
+    """The names on which a header's value may depend."""
+
+    variables: frozenset[str]
+    attributes: frozenset[str]
+    """Also constant keys."""
+    calls: frozenset[str]
+    used: frozenset[str]
+    """The variables and attributes that are called, passed to a call, or whose method is called."""
+    generators: frozenset[str]
+    """Those of the calls that are the script's own generator functions."""
+    shuffling: frozenset[str]
+    """Those of the generators that draw from a global random generator, and do not seed it."""
+    shared: frozenset[str]
+    """The variables that some function of the file assigns from outside their scope."""
+
+    def obstacle(self, *, is_outermost: bool) -> str | None:
+        """Return why it would give other items in a resume. The outermost one sees the same set-up both times."""
+        if hidden := self.calls & _WITH_HIDDEN_STATE:
+            return f"uses {min(hidden)}(), whose position cannot be seen"
+        if not is_outermost and (draws := set(filter(DRAWS.fullmatch, self.calls))):
+            return f"draws random numbers with {min(draws)}(); assign them to a variable first"
+        if not is_outermost and self.shuffling:
+            return f"draws random numbers in {min(self.shuffling)}(); assign them to a variable first"
+        return None
+
+
+def read_header(source: Source, loop: ast.For, texts: Mapping[str, str], *, is_outermost: bool) -> Header:
+    """Collect the names in a header, and in the functions that it may call. `texts` has the script's files.
+
+    The outermost loop's first value does not count: its passes are found by their values.
+    """
+    nodes = list(_relevant(loop.iter, skips_start=is_outermost))
+    variables = {node.id for node in nodes if isinstance(node, ast.Name)}
+    calls = {name_of_call(node) for node in nodes if isinstance(node, ast.Call)}
+    direct = {name_of_call(call) for call in (loop.iter, *getattr(loop.iter, "args", ())) if isinstance(call, ast.Call)}
+    is_consumed = not direct.isdisjoint({"list", "sorted", "tuple"})
+    generators = [one for one in find_functions(direct, texts) if yields(one) and not is_consumed]
+    followed: set[str] = set()
+    for _ in range(_CALL_DEPTH):
+        names = variables | {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+        names |= {"__len__"} if "len" in names else set()
+        for function in find_functions(names - followed, texts):
+            inside = _evaluated_once(function)
+            arguments = {node.arg for node in ast.walk(function.args) if isinstance(node, ast.arg)}
+            own = syntax.stored_names(function.body) | arguments
+            variables |= {node.id for node in inside if isinstance(node, ast.Name)} - own
+            nodes += inside
+        followed |= names
+    attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    keys = (node.slice for node in nodes if isinstance(node, ast.Subscript))
+    attributes |= {str(key.value) for key in keys if isinstance(key, ast.Constant)}
+    calls |= set(filter(DRAWS.fullmatch, (name_of_call(node) for node in nodes if isinstance(node, ast.Call))))
+    used = frozenset(name for node in nodes if isinstance(node, ast.Call) for name in _used_by(node))
+    return Header(
+        variables=frozenset(variables),
+        attributes=frozenset(attributes),
+        calls=frozenset(calls),
+        used=used,
+        generators=frozenset(one.name for one in generators),
+        shuffling=frozenset(one.name for one in generators if _shuffles(one)),
+        shared=source.shared,
+    )
+
+
+def _shuffles(function: ast.FunctionDef) -> bool:
+    """Only its own statements count, because a branch or loop may draw nothing."""
+    if "seed" in ast.unparse(function):
+        return False
+    simple = (statement for statement in function.body if isinstance(statement, (ast.Assign, ast.Expr)))
+    calls = (node for statement in simple for node in ast.walk(statement) if isinstance(node, ast.Call))
+    return any(_GLOBAL_SHUFFLE.fullmatch(ast.unparse(call.func)) and not call.keywords for call in calls)
+
+
+def _used_by(call: ast.Call) -> set[str]:
+    parts = [call.func, getattr(call.func, "value", None), *call.args, *(keyword.value for keyword in call.keywords)]
+    return {getattr(part, "id", "") or getattr(part, "attr", "") for part in parts} - {"self"}
+
+
+def find_functions(names: set[str], texts: Mapping[str, str]) -> Iterator[ast.FunctionDef]:
+    for file, text in texts.items():
+        if any(f"def {name}(" in text for name in names):
+            functions = (node for node in ast.walk(syntax.source_of(file).tree) if isinstance(node, ast.FunctionDef))
+            yield from (function for function in functions if function.name in names)
+
+
+def _evaluated_once(function: ast.FunctionDef) -> list[ast.AST]:
+    """A generator's variables are restored, but not the iterators of its own loops."""
+    if not yields(function):
+        return list(ast.walk(function))
+    return [node for loop in ast.walk(function) if isinstance(loop, ast.For) for node in ast.walk(loop.iter)]
+
+
+def _relevant(node: ast.AST, *, skips_start: bool) -> Iterator[ast.AST]:
+    if isinstance(node, ast.keyword) and node.arg in _DISPLAY:
+        return
+    yield node
+    children = list(ast.iter_child_nodes(node))
+    if skips_start and isinstance(node, ast.Call) and name_of_call(node) in {"range", "trange"} and node.args[1:]:
+        children.remove(node.args[0])
+    for child in children:
+        yield from _relevant(child, skips_start=skips_start)
+
+
+def name_of_call(call: ast.Call) -> str:
+    return ast.unparse(call.func).rpartition(".")[2]
+
+
+def yields(statement: ast.stmt) -> bool:
+    return any(isinstance(node, (ast.Yield, ast.YieldFrom)) for node in ast.walk(statement))
+
+
+def layers_of(iterable: Any) -> list[Any]:
+    """Return an iterable and those that it draws from, as far as they are built in or progress bars."""
+    layers = [iterable]
+    for layer in layers:  # grows during the iteration
+        if type(layer).__module__.startswith("tqdm"):
+            layers.append(layer.iterable)
+        elif type(layer) is GeneratorType and layer.__qualname__.startswith("tqdm") and layer.gi_frame is not None:
+            layers.append(layer.gi_frame.f_locals["self"])
+        elif type(layer) in _PASSING_ON:
+            held = [one for part in gc.get_referents(layer) for one in (part if type(part) is tuple else (part,))]
+            layers += [one for one in held if hasattr(type(one), "__next__")]
+    return layers
+
+
+def is_counted(layers: list[Any]) -> bool:
+    """Whether each item contains a number that no other has."""
+    for layer in layers:
+        if type(layer) is map:
+            return False
+        if type(layer) in _COUNTING:
+            return True
+    return False
+
+
+def keeps_state(layer: Any, *, is_saved: bool) -> bool:
+    """Whether a layer of an outer loop's header has state that a resume would lose. Only a step loop's is traced."""
+    kind = type(layer)
+    if kind.__module__.partition(".")[0] in {"torch", "tqdm"}:
+        return False
+    if kind is GeneratorType:
+        return not is_saved and not layer.__qualname__.startswith("tqdm") and _carries_variables(layer.gi_code)
+    if hasattr(getattr(kind, "__next__", None), "__code__"):
+        return not is_saved
+    code = getattr(getattr(kind, "__iter__", None), "__code__", None)
+    return code is not None and _carries_variables(code)
+
+
+def _carries_variables(code: CodeType) -> bool:
+    """Whether a generator computes a value between its items, and keeps it for later without yielding it."""
+    function = syntax.source_of(code.co_filename).scope_of(code)
+    if not isinstance(function, ast.FunctionDef):
+        return code.co_name != "<genexpr>"
+    later = list(itertools.dropwhile(lambda statement: not yields(statement), function.body))
+    nodes = [node for statement in later for node in ast.walk(statement)]
+    counters = syntax.stored_names(node.target for node in nodes if isinstance(node, ast.For))
+    computed = syntax.stored_names(later) - counters
+    for node in nodes:
+        if isinstance(node, (ast.Yield, ast.YieldFrom)):
+            live = liveness.live_at(code, code.co_filename, node.lineno)
+            if (computed if live is None else computed & live) - liveness.reads(node):
+                return True
+    return False
+
+
+def hidden_position(layers: list[Any]) -> str | None:
+    """Return the name of a layer whose position follows neither from the items nor from the feeders."""
+    for layer in layers:
+        kind = type(layer)
+        is_known = kind is itertools.count or (kind is itertools.islice and is_counted(layers))
+        if kind.__module__ == "itertools" and not is_known:
+            return f"itertools.{kind.__name__}"
+    return None

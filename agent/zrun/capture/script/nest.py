@@ -1,0 +1,153 @@
+"""The loops around the training step, and the script's scopes while it is inside them."""
+
+import ast
+import functools
+import sys
+import weakref
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from types import CodeType, FrameType, ModuleType
+from typing import Any
+
+from zrun.capture.refusal import RefusalError
+from zrun.capture.script import frames, syntax
+from zrun.capture.script.frames import Scope
+from zrun.capture.script.headers import Header, read_header
+from zrun.capture.script.own_code import OwnCode
+
+
+@dataclass(frozen=True, slots=True)
+class Level:
+    """One loop of the nest. `depth` is the index of its frame among the script's frames."""
+
+    depth: int
+    module: str
+    source: syntax.Source
+    loop: syntax.Loop
+
+    @property
+    def place(self) -> str:
+        return syntax.describe_line(self.source.file, self.loop.lineno)
+
+    def targets(self, frame: FrameType) -> list[Any]:
+        """Return the values that the header has assigned for the current pass."""
+        if not isinstance(self.loop, ast.For):
+            return []
+        return _values_of(self.loop.target, {**frame.f_globals, **frames.variables_of(frame)})
+
+
+class Nest:
+    """The loops around the step, the outermost first, and the calls that lead from the script's start to them.
+
+    It holds no frame, because that would keep the script's objects alive.
+    """
+
+    def __init__(self, own: OwnCode, levels: list[Level], calls: list[tuple[syntax.Source, ast.stmt]]) -> None:
+        self.own = own
+        self.levels = levels
+        self.calls = calls
+        """The current statement of each of the script's frames, except the last."""
+        self._step_code: CodeType | None = None
+        self._marker: Callable[[], object] = lambda: None
+
+    @functools.cached_property
+    def headers(self) -> dict[int, Header]:
+        """Those of the `for` loops, by level. Ask once the script has imported its modules."""
+        texts = self.own.texts()
+        return {
+            number: read_header(level.source, level.loop, texts, is_outermost=not number)
+            for number, level in enumerate(self.levels)
+            if isinstance(level.loop, ast.For)
+        }
+
+    def is_entered_at(self, number: int, stack: list[FrameType]) -> bool:
+        """Whether the script's frames, which end in the loop of that level, have come there by the known calls."""
+        depth = self.levels[number].depth
+        return len(stack) == depth + 1 and all(
+            frame.f_code.co_filename == source.file and call.lineno <= frame.f_lineno <= syntax.last_line(call)
+            for frame, (source, call) in zip(stack[:depth], self.calls, strict=False)
+        )
+
+    # While the script trains
+
+    def bind(self, step_frame: FrameType, on_return: Callable[[], object]) -> None:
+        """Remember the frame that runs the outermost loop, and call `on_return` when that is gone."""
+        self._step_code = step_frame.f_code
+        marker = _Marker()
+        self._marker = weakref.ref(marker)
+        weakref.finalize(marker, on_return).atexit = False
+        self.own.frames(step_frame)[self.levels[0].depth].f_trace = marker
+
+    def is_running(self, innermost: FrameType | None) -> bool:
+        """Whether the stack is still inside the same run of the outermost loop."""
+        marker = self._marker()
+        level = self.levels[0]
+        return marker is not None and any(
+            frame.f_trace is marker and _is_inside(level.loop, frame.f_lineno) for frame in frames.callers(innermost)
+        )
+
+    def is_in_prologue(self, innermost: FrameType) -> bool:
+        """Whether the stack is inside the outermost loop, but above the step loop or a call that leads to it."""
+        statements = [*(call for _, call in self.calls), self.levels[-1].loop]
+        for frame, statement in zip(self.own.frames(innermost), statements, strict=False):
+            if not statement.lineno <= frame.f_lineno <= syntax.last_line(statement):
+                return frame.f_lineno < statement.lineno and self.is_running(innermost)
+        return False
+
+    def step_frame(self, innermost: FrameType) -> FrameType | None:
+        """Return the frame of the step loop, if the stack is inside that."""
+        frame = next((one for one in frames.callers(innermost) if one.f_code is self._step_code), None)
+        if frame is None or not _is_inside(self.levels[-1].loop, frame.f_lineno):
+            return None
+        return frame if self.is_entered_at(len(self.levels) - 1, self.own.frames(frame)) else None
+
+    # Scopes
+
+    def scopes(self, innermost: FrameType, *, only_live: bool) -> list[Scope]:
+        """Return the scopes of the script's frames and modules. `only_live` is for the top of the step loop."""
+        found: list[Scope] = []
+        for depth, frame in enumerate(self.own.frames(innermost)):
+            if only_live:
+                variables = frames.live_variables_of(frame, self.levels[-1].loop if frame is innermost else None)
+            else:
+                variables = frames.variables_of(frame)
+            name = frames.module_of(frame) if frame.f_code.co_name == "<module>" else frame.f_code.co_name
+            while name in sys.modules.keys() - {"__main__"} or any(name == one.name for one in found):
+                name += "()"
+            late = frozenset(variables) if depth > self.levels[0].depth else self._assigned(depth)
+            found.append(Scope(name, variables, partial(frames.assign, frame), late))
+        for name in self.own.modules():
+            members = vars(sys.modules[name])
+            variables = {key: one for key, one in members.items() if not frames.is_special(key)}
+            plain = {key: one for key, one in variables.items() if not isinstance(one, ModuleType)}
+            found.append(Scope(name, plain, members.update))
+        return found
+
+    @functools.cache  # noqa: B019 - a process has one nest
+    def _assigned(self, depth: int) -> frozenset[str]:
+        return frozenset(syntax.stored_names(level.loop for level in self.levels if level.depth == depth))
+
+
+class _Marker:
+    """Sits in a frame's `f_trace`, where it identifies the frame and dies with it. As a trace function it is idle."""
+
+    def __call__(self, *_: object) -> None:
+        return None
+
+
+def _is_inside(loop: syntax.Loop, line: int | None) -> bool:
+    """A few instructions have no line."""
+    return line is None or loop.lineno <= line <= syntax.last_line(loop.body[-1])
+
+
+def _values_of(target: ast.expr, variables: Mapping[str, Any]) -> list[Any]:
+    if isinstance(target, ast.Name):
+        return [variables.get(target.id)]
+    if isinstance(target, ast.Attribute):
+        return [getattr(_values_of(target.value, variables)[0], target.attr, None)]
+    if isinstance(target, ast.Starred):
+        return _values_of(target.value, variables)
+    if isinstance(target, (ast.Tuple, ast.List)):
+        return [value for part in target.elts for value in _values_of(part, variables)]
+    raise RefusalError(f"the loop in line {target.lineno} assigns {ast.unparse(target)}")

@@ -1,0 +1,57 @@
+"""Tells the script's code from that of its libraries."""
+
+import functools
+import re
+import sys
+from pathlib import Path
+from types import FrameType, ModuleType
+
+from zrun.capture.script import frames, syntax
+from zrun.watch.process.own_modules import file_of, is_user_module
+
+
+class OwnCode:
+    """The script's code: the user's modules, and the installed package that has the step loop, if one has."""
+
+    def __init__(self, package: str) -> None:
+        self.package = package
+        self._known: dict[str, bool] = {}
+
+    def has(self, module: str) -> bool:
+        if module not in self._known:
+            is_in_package = module.partition(".")[0] == self.package and file_of(module) is not None
+            self._known[module] = is_in_package or is_user_module(module)
+        return self._known[module]
+
+    def modules(self) -> list[str]:
+        """Return the names of the imported modules, other than the script itself."""
+        main = sys.modules["__main__"]
+        plain = (name for name, one in list(sys.modules.items()) if type(one) is ModuleType and one is not main)
+        return sorted(filter(self.has, plain))
+
+    def texts(self) -> dict[str, str]:
+        """Return the text of each file, as it was when first asked for."""
+        files = (file_of(name) for name in ("__main__", *self.modules()))
+        return {file: _read(file) for file in files if file is not None and file.endswith(".py")}
+
+    @functools.cached_property
+    def words(self) -> frozenset[str]:
+        """All that occur in the files. Ask once the script has imported its modules."""
+        return frozenset(word for text in self.texts().values() for word in re.findall(r"\w+", text))
+
+    def may_iterate_over(self, name: str) -> bool:
+        """Whether the order of a set with this name may matter. It does not if the script only fills and asks it."""
+        files = [file for file, text in self.texts().items() if name in text]
+        return not name.isidentifier() or any(syntax.source_of(file).may_iterate_over(name) for file in files)
+
+    def frames(self, innermost: FrameType) -> list[FrameType]:
+        """Return the script's frames on the stack, the outermost first."""
+        return [frame for frame in frames.callers(innermost) if self.has(frames.module_of(frame))][::-1]
+
+
+@functools.cache
+def _read(file: str) -> str:
+    try:
+        return Path(file).read_text(errors="replace")
+    except OSError:
+        return ""

@@ -1,0 +1,343 @@
+"""Follows each pass over a DataLoader, so that a resume can continue it in the middle.
+
+An EpochReader does the work. It skips the earlier batches without loading them, and loads the last few again. A loop's
+header may wrap the loader in `enumerate`, tqdm or a prefetcher, which must count the skipped batches too. So a restored
+pass first *serves* as many batches as had been read, with one batch standing in for all that were skipped.
+"""
+
+# ruff: noqa: SLF001 - torch's loader has no public names for its iterators
+
+import sys
+import threading
+import weakref
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Mapping
+from itertools import islice
+from types import CodeType, ModuleType
+from typing import Any, Final
+
+from torch.utils.data import IterableDataset
+
+from zrun.capture.refusal import RefusalError
+from zrun.capture.script import frames
+from zrun.core.hooks.patches import Patches
+from zrun.state.audit.exemptions import Exemptions
+from zrun.state.components import rng
+from zrun.state.data.seeding import GlobalStates, current_states
+from zrun.state.data.walker import Walker, dict_of, set_attribute
+from zrun.state.loaders.epoch_order import RewoundOrder
+from zrun.state.loaders.loader_workers import OtherLoaders
+from zrun.state.loaders.reading import EpochReader
+from zrun.watch.guard import Guard
+from zrun.watch.objects import digests
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps import reads
+from zrun.watch.steps.reads import ReadListener
+from zrun.watch.steps.training import Source, training_of
+
+_ATTRIBUTE: Final = "_zrun_pass"
+"""Of torch's iterator. A table would keep a loader with persistent workers alive, because that refers to its key."""
+_CALLER_DEPTH: Final = 16
+_SETTINGS_DEPTH: Final = 3
+
+
+class _NoOtherLoaders(OtherLoaders):
+    def state_dict(self, training: Collection[Any]) -> dict[str, Any]:  # noqa: ARG002 - Passes saves them once
+        return {"named": {}, "unknown": []}
+
+
+class _Reader(EpochReader):
+    _order_class = RewoundOrder
+
+    def __init__(self, guard: Guard, loader: Any) -> None:
+        super().__init__(guard, loader, _NoOtherLoaders())
+        self._name = type(loader.dataset).__name__
+
+    def _report_difference(self) -> None:
+        raise RefusalError(f"the DataLoader of {self._name} does not give the same batches again")
+
+
+class Pass:
+    """One pass over a loader, from `iter(loader)` on."""
+
+    def __init__(self, reader: EpochReader, loader: Any) -> None:
+        self.loader = loader
+        self.reader: EpochReader | None = reader
+        """None once it has ended."""
+        self.first_read: dict[str, Any] | GlobalStates | None = None
+        """The generators before its first batch. Without workers, that is when the sampler shuffles."""
+        self.counters = _counters_of(loader)
+        """As they were before it began."""
+        self.premises: dict[str, Any] | None = None
+        """As they were after the first batch. See `_premises_of`."""
+        self.callers: list[tuple[CodeType, int]] = []
+        """The lines on the stack at its latest read."""
+        self.restored: int | None = None
+        """Which of the saved passes it continues."""
+        self.successor: Any = None
+        """The iterator that does the reading, if a resume has had to create another."""
+        self.unserved = 0
+        self.recent: deque[Any] = deque()
+        """The last batches to serve. The first of them also stands in for earlier ones."""
+
+    @property
+    def has_ended(self) -> bool:
+        return self.reader is None
+
+    @property
+    def is_in_place(self) -> bool:
+        return not self.unserved
+
+    def is_read_at(self, code: CodeType, lines: range) -> bool:
+        return any(one is code and line in lines for one, line in self.callers)
+
+    def serve(self) -> Any:
+        """Return the next batch of those that had been read, or the last again."""
+        self.unserved = max(0, self.unserved - 1)
+        return self.recent.popleft() if len(self.recent) > max(1, self.unserved) else self.recent[0]
+
+    def end_serving(self) -> None:
+        self.recent.clear()
+
+
+def pass_of(iterator: Any) -> Pass | None:
+    found: Pass | None = vars(iterator).get(_ATTRIBUTE)
+    return found
+
+
+def _premises_of(loader: Any) -> dict[str, Any]:
+    """Return what a pass takes from its loader at its beginning. A resume begins it again, with later values."""
+    name = type(loader.dataset).__name__
+    premises: dict[str, Any] = {}
+    premises[f"the sampler of {name}, which has drawn this epoch's order already"] = _contents_of_sampler(loader)
+    if loader.num_workers:
+        exemptions = Exemptions()
+        for path, value in _settings_of(loader.dataset, name):
+            if not exemptions.covers(path):
+                premises[f"{path} during an epoch, while the loader's workers have old copies"] = repr(value)
+    return premises
+
+
+def _settings_of(owner: Any, path: str, depth: int = _SETTINGS_DEPTH) -> Iterator[tuple[str, Any]]:
+    """Yield the numbers and words among the attributes of an object, and of the objects that it holds."""
+    for name, value in list(dict_of(owner).items()):
+        if name.startswith("_") or isinstance(value, (type, ModuleType)):
+            continue
+        if type(value) in digests.SCALARS:
+            yield f"{path}.{name}", value
+        elif depth > 1:
+            yield from _settings_of(value, f"{path}.{name}", depth - 1)
+
+
+def _samplers_of(loader: Any) -> list[Any]:
+    samplers = [loader.sampler, loader.batch_sampler]
+    for sampler in samplers:  # grows during the iteration
+        inner = (dict_of(sampler).get(name) for name in ("sampler", "batch_sampler"))
+        samplers += [one for one in inner if all(one is not known for known in samplers)]
+    return samplers
+
+
+def _counters_of(loader: Any) -> list[dict[str, int]]:
+    """Return the integers of a loader's stream. Many count their epochs in `__iter__`, and shuffle by that."""
+    streams = [loader.dataset] if isinstance(loader.dataset, IterableDataset) else []
+    return [{name: value for name, value in dict_of(stream).items() if type(value) is int} for stream in streams]
+
+
+def _rewind(loader: Any, counters: list[dict[str, int]]) -> None:
+    """Set the integers of a loader's stream, or those of its samplers, which releases up to 0.4.0 saved here."""
+    sources = [loader.dataset] if isinstance(loader.dataset, IterableDataset) else _samplers_of(loader)
+    for source, saved in zip(sources, counters, strict=False):
+        for name in saved.keys() & dict_of(source).keys():
+            set_attribute(source, name, saved[name])
+
+
+def _contents_of_sampler(loader: Any) -> list[Any]:
+    """Return fingerprints of its weights and lists."""
+    samplers = _samplers_of(loader)
+    values = (one for sampler in samplers for one in dict_of(sampler).values() if one is not loader.dataset)
+    walker = Walker()
+    return [
+        walker.fingerprint(one, nesting=1)
+        for one in values
+        if type(one) is list or digests.is_array(one) or (digests.is_dense(one) and one.is_cpu)
+    ]
+
+
+class Passes:
+    """The hooks on DataLoader, and the passes that are under way."""
+
+    def __init__(self, rank: RankContext) -> None:
+        self.is_on = True
+        self.problem: str | None = None
+        """Why the passes cannot be saved."""
+        self.before_read: Callable[[Any, Pass], None] | None = None
+        """Set during a resume. Called with the iterator."""
+        self._rank = rank
+        self._guard = Guard.calling(self._fail)
+        self._all: weakref.WeakValueDictionary[int, Pass] = weakref.WeakValueDictionary()
+        """In the order of their beginnings."""
+        self._count = 0
+        self._is_restoring = False
+        self._others = OtherLoaders()
+        self._thread = threading.main_thread().ident
+
+    def install(self, patches: Patches) -> None:
+        patches.around("DataLoader.__iter__", self._begin)
+        reads.listen(patches, self._rank, ReadListener(self._guard, serve=self._read))
+
+    def _fail(self, error: Exception) -> None:
+        self.problem = f"a DataLoader could not be followed ({type(error).__name__}: {error})"
+
+    # The hooks
+
+    def _begin(self, original: Callable[[Any], Any], loader: Any) -> Any:
+        found = None
+        is_plain_loop = training_of(self._rank).source is Source.OPTIMIZERS and not self._rank.child
+        if self.is_on and is_plain_loop and not (self._is_restoring or self._guard.disabled):
+            with self._guard:
+                reader = _Reader(self._guard, loader)
+                reader.begin_epoch()
+                found = Pass(reader, loader)
+        iterator = original(loader)
+        if found is not None:
+            self._count += 1
+            self._all[self._count] = found
+        if hasattr(iterator, "__dict__") and not self._is_restoring:
+            vars(iterator)[_ATTRIBUTE] = found
+        return iterator
+
+    def _read(self, original: Callable[[Any], Any], iterator: Any) -> Any:
+        found = None if self._is_restoring else pass_of(iterator)
+        if found is None:
+            return original(iterator)
+        if self.before_read is not None:
+            self.before_read(iterator, found)
+            found = pass_of(iterator) or found
+        if found.recent:
+            self._note_read(found)
+            return found.serve()
+        source = iterator if found.successor is None else found.successor
+        if found.reader is None or not self.is_on:
+            return original(source)
+        self._note_read(found)
+        try:
+            batch = found.reader.read(lambda: original(source))
+        except StopIteration:
+            found.reader = None
+            found.loader = None  # with persistent workers, it refers to the iterator
+            raise
+        if found.premises is None:
+            with self._guard:
+                found.premises = _premises_of(found.loader)
+        return batch
+
+    def _note_read(self, found: Pass) -> None:
+        if threading.get_ident() != self._thread:
+            self.problem = f"another thread reads the DataLoader of {type(found.loader.dataset).__name__}"
+        stack = islice(frames.callers(sys._getframe(2)), _CALLER_DEPTH)
+        found.callers = [(frame.f_code, frame.f_lineno) for frame in stack]
+        if found.first_read is None:
+            found.first_read = current_states()
+
+    # Saving
+
+    def read_at(self, code: CodeType, lines: range) -> list[Pass]:
+        """Return the passes under way whose latest read came from these lines, in the order of their beginnings."""
+        return [one for one in self._all.values() if not one.has_ended and one.is_read_at(code, lines)]
+
+    def state_of(self, found: Pass) -> dict[str, Any]:
+        assert found.reader is not None
+        loader = found.loader
+        if loader.num_workers > 1 and not getattr(loader, "in_order", True):
+            raise RefusalError(f"the DataLoader of {type(loader.dataset).__name__} has in_order=False")
+        if found.premises is not None:
+            for what, value in _premises_of(loader).items():
+                if value != found.premises.get(what):
+                    raise RefusalError(f"training changes {what}")
+        if isinstance(found.first_read, GlobalStates):
+            found.first_read = rng.capture(devices=False, states=found.first_read)
+        return {"reader": found.reader.state_dict(), "first_read": found.first_read, "counters": found.counters}
+
+    def state_of_idle(self, loaders: Mapping[str, Any], busy: Collection[Pass]) -> dict[str, Any]:
+        """Return the state of the persistent workers of the loaders that are between two passes."""
+        reading = [one.loader for one in busy]
+        idle = {name: one for name, one in loaders.items() if not any(one is other for other in reading)}
+        self._others.find = lambda _: idle
+        try:
+            state = self._others.state_dict(reading)
+        finally:
+            self._others.find = lambda _: {}
+        if state["unknown"]:
+            raise RefusalError(f"no variable leads to the DataLoader of {state['unknown'][0]}, whose workers persist")
+        return state
+
+    # Restoring
+
+    def restore_idle(self, state: Mapping[str, Any], loaders: Mapping[str, Any]) -> None:
+        self._is_restoring = True
+        try:
+            OtherLoaders(lambda _: loaders).restore(state)
+        finally:
+            self._is_restoring = False
+
+    def restore(self, number: int, state: Mapping[str, Any], iterator: Any, loader: Any, *, serves: bool) -> Any:
+        """Continue a saved pass. Return `iterator`, which then reads from that, or a new one if it is None."""
+        if iterator is not None and not loader.persistent_workers and hasattr(iterator, "_shutdown_workers"):
+            iterator._shutdown_workers()
+        _rewind(loader, state.get("counters", []))
+        reader = _Reader(self._guard, loader)
+        found = Pass(reader, loader)
+        self._is_restoring = True
+        try:
+            reader.load_state_dict(state["reader"])
+            reader.prepare(0)
+            reader.begin_epoch()
+            replay = _Replay(loader, state["first_read"], is_reread=state["reader"]["batches"] <= _Replay.RECORDED)
+            reader.replay(replay, by_index=True)
+            successor = iter(loader) if replay.iterator is None else replay.iterator
+        finally:
+            self._is_restoring = False
+        found.first_read = state["first_read"]
+        found.premises = _premises_of(loader) if reader.batches else None
+        found.restored = number
+        if serves:
+            found.unserved = reader.batches
+            found.recent = replay.recent
+        if iterator is None:
+            iterator = successor
+        elif iterator is not successor:
+            found.successor = successor
+        self._count += 1
+        self._all[self._count] = found
+        vars(iterator)[_ATTRIBUTE] = found
+        return iterator
+
+    def end_serving(self) -> None:
+        for found in self._all.values():
+            found.end_serving()
+
+
+class _Replay(Iterator[Any]):
+    """Begins a pass at its first read, when the EpochReader has prepared the skipping, and keeps the last batches.
+
+    The reader applies the generators for the last `RECORDED` reads. If the first read `is_reread`, those of the start
+    of the pass must still be applied before it.
+    """
+
+    RECORDED: Final = 2
+
+    def __init__(self, loader: Any, first_read: dict[str, Any] | None, *, is_reread: bool) -> None:
+        self.iterator: Any = None
+        self.recent: deque[Any] = deque(maxlen=self.RECORDED + 1)
+        self._loader = loader
+        self._first_read = first_read
+        if is_reread:  # nothing is skipped
+            self.iterator = iter(loader)
+
+    def __next__(self) -> Any:
+        if self.iterator is None:
+            self.iterator = iter(self._loader)
+            if self._first_read is not None:
+                rng.apply(self._first_read)
+        self.recent.append(next(self.iterator))
+        return self.recent[-1]

@@ -1,0 +1,81 @@
+"""Refuses a nest for which the interpreter holds values that are in no variable, and so cannot be saved.
+
+Those are the first parts of an expression that calls the step loop, and the managers of `with` statements. Inside the
+outermost loop, a resume would compute them again, from the weights and variables of a later moment.
+"""
+
+import ast
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
+from types import FrameType
+from typing import Any, Final
+
+from zrun.capture.refusal import RefusalError
+from zrun.capture.script import headers, syntax
+from zrun.capture.script.nest import Nest
+
+_CLOCK: Final = re.compile(r"time|perf_counter|monotonic|\bnow\b|\bEvent\b")
+
+
+def check(nest: Nest, stack: list[FrameType]) -> None:
+    """Raises RefusalError."""
+    outermost = nest.levels[0]
+    places = [*nest.calls, (nest.levels[-1].source, nest.levels[-1].loop)]
+    for depth in range(outermost.depth, len(stack)):
+        source, statement = places[depth]
+        scope = outermost.loop if depth == outermost.depth else source.scope_of(stack[depth].f_code)
+        assert scope is not None
+        if depth < len(nest.calls) and (held := _held_value(stack[depth], source, scope, statement)):
+            place = syntax.describe_line(source.file, statement.lineno)
+            raise RefusalError(f"{place} holds {held} while it trains; assign that to a variable first")
+        for around in syntax.statements_at(scope, statement.lineno):
+            items = around.items if isinstance(around, ast.With) else []
+            if any(_computes_state(item, nest.own.texts()) for item in items):
+                place = syntax.describe_line(source.file, around.lineno)
+                raise RefusalError(f"the context manager at {place} keeps values that are in no variable")
+
+
+def _held_value(frame: FrameType, source: syntax.Source, scope: ast.AST, statement: ast.stmt) -> str | None:
+    """Name a value that the statement has computed before its current call, and that may have changed since."""
+    positions: Iterable[tuple[Any, ...]] = getattr(frame.f_code, "co_positions", tuple)()
+    line, _, column, _ = next(islice(positions, frame.f_lasti // 2, None), (None,) * 4)
+    root = statement.value if isinstance(statement, (ast.Assign, ast.AugAssign)) else statement
+    earlier = (one for one in ast.walk(scope) if isinstance(one, (ast.Assign, ast.AugAssign)))
+    assigned = syntax.stored_names(one for one in earlier if one.lineno < statement.lineno) | source.shared
+    for node in _operands(root):
+        if (syntax.last_line(node), node.end_col_offset or 0) > (line or 0, column or 0):
+            continue
+        if isinstance(node, ast.Call):
+            return "the result of another call"
+        if not isinstance(node, ast.Name) or node.id in assigned:
+            return ast.unparse(node)
+    return None
+
+
+def _operands(node: ast.AST) -> Iterator[ast.expr]:
+    """Yield the calls and the values that are read. What is called, such as `history.append`, is no operand."""
+    if isinstance(node, (ast.Call, ast.Name, ast.Attribute, ast.Subscript)):
+        yield node
+    for child in ast.iter_child_nodes(node):
+        if isinstance(node, ast.Call) and child is node.func:
+            yield from (one for one in ast.walk(child) if isinstance(one, ast.Call))
+        else:
+            yield from _operands(child)
+
+
+def _computes_state(item: ast.withitem, texts: Mapping[str, str]) -> bool:
+    """Whether it makes one of the script's own managers, which computes a value other than a time when entered."""
+    if not isinstance(item.context_expr, ast.Call):
+        return False
+    name = headers.name_of_call(item.context_expr)
+    entering: list[ast.AST] = []
+    for function in filter(headers.yields, headers.find_functions({name}, texts)):
+        first = min(one.lineno for one in ast.walk(function) if isinstance(one, (ast.Yield, ast.YieldFrom)))
+        entering += [one for one in ast.walk(function) if isinstance(one, ast.stmt) and one.lineno < first]
+    for file in (file for file, text in texts.items() if f"class {name}" in text and item.optional_vars is None):
+        kinds = (one for one in ast.walk(syntax.source_of(file).tree) if isinstance(one, ast.ClassDef))
+        methods = (one for kind in kinds if kind.name == name for one in kind.body if isinstance(one, ast.FunctionDef))
+        entering += [one for method in methods if method.name in {"__init__", "__enter__"} for one in ast.walk(method)]
+    values = (one.value for one in entering if isinstance(one, (ast.Assign, ast.AnnAssign)) and one.value is not None)
+    return any(not isinstance(one, (ast.Name, ast.Constant)) and not _CLOCK.search(ast.unparse(one)) for one in values)

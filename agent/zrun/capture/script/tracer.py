@@ -1,0 +1,168 @@
+"""Follows a frame from somewhere in a loop's body to the top of its next pass. Nothing is traced at any other time."""
+
+import dis
+import os
+import sys
+from collections.abc import Callable
+from functools import partial
+from types import FrameType
+from typing import Any, Final
+
+from zrun.capture.script import frames, syntax
+from zrun.capture.script.frames import Scope
+from zrun.core.hooks import dynamo
+
+_TRANSPARENT: Final = frozenset({"zrun", "torch", "tqdm", "rich"})
+"""Packages whose iterators only pass items on, or are followed elsewhere."""
+_RETURNS: Final = frozenset(code for name, code in dis.opmap.items() if name in {"RETURN_VALUE", "RETURN_CONST"})
+
+
+class Feeders:
+    """Collects the generators and iterator objects that a loop's header draws its next item from.
+
+    No variable need refer to them, so they can be found only while they run. Call `on_call` from a trace function.
+    """
+
+    def __init__(self, loop_frame: FrameType) -> None:
+        self._chain = {loop_frame}
+        self._generators: list[FrameType] = []
+        self._objects: list[Any] = []
+
+    @dynamo.skipped
+    def on_call(self, frame: FrameType) -> None:
+        if frame.f_back in self._chain and frame not in self._chain:
+            self._add(frame)
+
+    @dynamo.hidden
+    def _add(self, frame: FrameType) -> None:
+        code = frame.f_code
+        is_generator = frames.is_generator_frame(frame)
+        if not is_generator and code.co_name != "__next__":
+            return
+        self._chain.add(frame)
+        if frames.module_of(frame).partition(".")[0] in _TRANSPARENT or code.co_name == "<genexpr>":
+            return
+        if is_generator:
+            self._generators.append(frame)
+        elif code.co_argcount:
+            self._objects.append(frame.f_locals[code.co_varnames[0]])
+
+    def scopes(self) -> list[Scope]:
+        """Return the variables of the generators that are suspended, and the objects."""
+        suspended = [frame for frame in self._generators if frame.f_code.co_code[frame.f_lasti] not in _RETURNS]
+        found = []
+        for number, frame in enumerate(suspended):
+            variables = frames.live_variables_of(frame)
+            name = f"{frame.f_code.co_name}(generator {number})"
+            assign = partial(frames.assign, frame)
+            found.append(Scope(name, variables, assign, frozenset(variables), frame.f_lasti))
+        if self._objects:
+            objects = {f"iterator{number}": one for number, one in enumerate(self._objects)}
+            found.append(Scope("(header)", objects, lambda _: None, frozenset(objects)))
+        return found
+
+    def counters(self) -> list[Any]:
+        """Return the integers and places that tell how far the generators have come, also those that are not live."""
+        found: list[Any] = []
+        for frame in self._generators:
+            if frame.f_code.co_code[frame.f_lasti] not in _RETURNS:
+                numbers = [[name, one] for name, one in frames.variables_of(frame).items() if type(one) is int]
+                found.append([frame.f_lasti, sorted(numbers)])
+        return found
+
+
+class Tracer:
+    """Runs one line trace at a time, and tells `arrived` where it has ended.
+
+    `arrived` gets the frame and its feeders at the top of the body, or None twice if the loop has ended. What it raises
+    is raised in the frame. If an exception may be what has ended the loop, `failed` is called in its place.
+    """
+
+    def __init__(
+        self, arrived: Callable[[FrameType | None, Feeders | None], None], failed: Callable[[], object]
+    ) -> None:
+        self._arrived = arrived
+        self._failed = failed
+        self._has_raised = False
+        self._frame: FrameType | None = None
+        self._displaced: Any = None
+        """The frame's previous `f_trace`."""
+        self._header = range(0)
+        self._lines = range(0)
+        self._feeders: Feeders | None = None
+        """Set once the loop has turned."""
+        self._pid = os.getpid()
+        self._global = self._on_call
+        self._local = self._on_event
+
+    @property
+    def is_armed(self) -> bool:
+        return self._frame is not None
+
+    @property
+    def was_displaced(self) -> bool:
+        """Whether a debugger has taken over since `arm`."""
+        return self.is_armed and sys.gettrace() is not self._global
+
+    def arm(self, frame: FrameType, loop: syntax.Loop) -> None:
+        """Begin the trace. No other trace function may be set."""
+        self._frame = frame
+        self._has_raised = False
+        self._header = syntax.header_lines(loop)
+        self._lines = range(loop.lineno, syntax.last_line(loop.body[-1]) + 1)
+        self._displaced = frame.f_trace
+        frame.f_trace = self._local
+        sys.settrace(self._global)
+
+    def disarm(self) -> None:
+        """End the trace without a call of `arrived`. Call it in the traced thread."""
+        if sys.gettrace() is self._global:
+            sys.settrace(None)
+        if self._frame is not None and self._frame.f_trace is self._local:
+            self._frame.f_trace = self._displaced
+        self._frame = None
+        self._displaced = None
+        self._feeders = None
+
+    @dynamo.skipped
+    def _on_call(self, frame: FrameType, _event: str, _argument: object) -> None:
+        if os.getpid() != self._pid:  # a loader worker that was forked meanwhile
+            sys.settrace(None)
+        elif self._feeders is not None:
+            self._feeders.on_call(frame)
+
+    @dynamo.skipped
+    def _on_event(self, frame: FrameType, event: str, argument: Any) -> None:
+        if event == "exception":
+            self._has_raised |= not issubclass(argument[0], StopIteration)
+        elif event == "return" or (event == "line" and frame.f_lineno not in self._lines):
+            self._end(None)
+        elif event == "line" and frame.f_lineno in self._header:
+            self._feeders = self._feeders or Feeders(frame)
+        elif event == "line" and self._feeders is not None:
+            self._end(frame)
+
+    @dynamo.hidden
+    def _end(self, frame: FrameType | None) -> None:
+        feeders = None if frame is None else self._feeders
+        self.disarm()
+        if frame is None and self._has_raised:
+            self._failed()
+        else:
+            self._arrived(frame, feeders)
+
+
+def trace_feeders(loop_frame: FrameType) -> Feeders:
+    """Collect the feeders of a loop that is about to turn. The caller ends that with `sys.settrace(None)`."""
+    feeders = Feeders(loop_frame)
+    pid = os.getpid()
+
+    @dynamo.skipped
+    def on_call(frame: FrameType, _event: str, _argument: object) -> None:
+        if os.getpid() == pid:
+            feeders.on_call(frame)
+        else:
+            sys.settrace(None)
+
+    sys.settrace(on_call)
+    return feeders

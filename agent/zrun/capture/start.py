@@ -1,0 +1,184 @@
+"""Decides before the script runs whether this attempt resumes its loop, and edits the loops if it does.
+
+This module must not import torch.
+"""
+
+import builtins
+import json
+import sys
+from collections.abc import Iterable
+from dataclasses import replace
+from functools import partial
+from types import CodeType, ModuleType, TracebackType
+from typing import TYPE_CHECKING, Any, Final
+
+from zrun.capture import refusal
+from zrun.capture.refusal import REFUSED, RefusalError
+from zrun.capture.resuming import exits, rewriting
+from zrun.capture.resuming.changed_files import ChangedFiles
+from zrun.capture.saving import plan
+from zrun.capture.saving.logs import Logs
+from zrun.capture.script import frames
+from zrun.capture.script.nest import Nest
+from zrun.core import env
+from zrun.core.hooks import patches
+from zrun.formats.script_saves.ledger import Entry
+from zrun.restart.script_saves import hooks, restart_args
+from zrun.restart.script_saves.tracker import Tracker
+from zrun.watch.guard import Guard, summarize
+from zrun.watch.process.import_hooks import when_imported
+from zrun.watch.rank.context import RankContext
+from zrun.worker import script
+
+if TYPE_CHECKING:
+    from zrun.capture.capture import Capture
+
+_NEEDED_HOOKS: Final = ("steps", "log-flushing", "checkpoint-tracking", "loader-workers", "batch-seeding")
+
+
+class Loops:
+    """Surrounds the script, and is what its edited loops call. See rewriting.py."""
+
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+        self._capture: Capture | None = None
+
+    def prepare(self, arguments: list[str]) -> None:
+        """Call before `restart.args` are added."""
+        rank = self._rank
+        is_wanted = not rank.settings.observe and rank.settings.resume != "never" and env.get(env.CHECKPOINT_DIR)
+        if not is_wanted:
+            return
+        try:
+            frames.check_python()
+            tracker = _require_hooks()
+        except RefusalError as declined:
+            refusal.report(rank, "zrun does not save this loop", declined)
+            return
+        with Guard("checkpoint.capture_loop", rank.warn), tracker.paused():
+            self._prepare(tracker, plan.Start(list(arguments), env.snapshot()))
+
+    def _prepare(self, tracker: Tracker, start: plan.Start) -> None:
+        rank = self._rank
+        entry = self._agreed_entry(tracker)
+        logs = Logs(tracker)
+        files = ChangedFiles(tracker)
+        if entry is not None and rank.settings.committed is not None:
+            # zrun's checkpoints are the loop's, and must not keep the script from being given its own.
+            rank.settings = replace(rank.settings, committed=None)
+            tracker.handover.set_aside_unfinished()
+        if entry is not None and entry["event"] == REFUSED and entry["lasting"]:
+            return
+        if entry is not None and entry["event"] == plan.PLANNED:
+            logs.preserve(tracker.entries, entry["attempt"])
+            start = self._edit_loops(start, entry)
+            tracker.handover.is_withheld = start.plan is not None
+            if start.plan is not None:
+                files.protect(start.plan.training, entry["attempt"])
+        when_imported("torch", partial(self._install, tracker, logs, files, start))
+
+    def _agreed_entry(self, tracker: Tracker) -> Entry | None:
+        """Nodes may see different ledgers. A refusal on any of them counts."""
+        entry = plan.newest_entry(tracker.entries)
+        if self._rank.attempt < 2 or int(env.get("GROUP_WORLD_SIZE") or 1) == 1:
+            return entry
+        found: list[Entry] = []
+        for event in (REFUSED, plan.PLANNED):
+            own = [json.dumps(entry)] if entry is not None and entry["event"] == event else []
+            found += map(json.loads, restart_args.of_any_rank(self._rank, own, event))
+        return plan.newest_entry(found)
+
+    def _edit_loops(self, start: plan.Start, entry: Entry) -> plan.Start:
+        # A command may yet add ranks. Their launcher words their arguments, so rank 0 answers for those.
+        is_added = bool(env.get(env.ADDED_RANK))
+        is_command = json.loads(env.get(env.COMMAND) or "{}").get("variables") is not None
+        ranks = None if is_added or (is_command and self._rank.world_size == 1) else self._rank.world_size
+        try:
+            planned = plan.read_plan(entry)
+            nest = planned.find_nest(ranks, None if is_added else start.arguments)
+        except RefusalError as declined:
+            refusal.record(declined)
+            refusal.report(self._rank, "zrun does not resume this loop", declined)
+            return start
+        setattr(builtins, rewriting.HOOKS, self)
+        for module in {level.module for level in nest.levels}:
+            if module == "__main__":
+                script.code_editors.append(partial(_edit_script, nest))
+            else:
+                when_imported(module, partial(_edit_module, nest, module))
+        return replace(start, plan=planned, nest=nest)
+
+    def _install(
+        self, tracker: Tracker, logs: Logs, files: ChangedFiles, start: plan.Start, _torch: ModuleType
+    ) -> None:
+        if self._rank.child:
+            return
+        try:
+            from zrun.capture.capture import Capture
+
+            capture = Capture(self._rank, tracker, logs, files, start)
+            capture.install()
+            self._capture = capture
+        except Exception as error:
+            declined = error if isinstance(error, RefusalError) else RefusalError(summarize(error))
+            if start.plan is not None:
+                exits.refuse_resume(self._rank, declined)
+            refusal.report(self._rank, "zrun does not save this loop", declined)
+
+    def __enter__(self) -> None:
+        return None
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
+        if self._capture is not None:
+            self._capture.script_ended(error)
+
+    # For the edited loops
+
+    def enter(self, level: int) -> None:
+        self._call("enter", level)
+
+    def over(self, level: int, iterable: Iterable[Any]) -> Iterable[Any]:
+        replacement = self._call("over", level, iterable)
+        return iterable if replacement is None else replacement
+
+    def awaits(self, level: int) -> bool:
+        return bool(self._call("awaits", level))
+
+    def skips(self, level: int) -> bool:
+        return bool(self._call("skips", level))
+
+    def leave(self, level: int) -> None:
+        self._call("leave", level)
+
+    def _call(self, name: str, level: int, *more: Any) -> Any:
+        reentry = None if self._capture is None or self._rank.child else self._capture.reentry
+        if reentry is None or reentry.is_over:
+            return None
+        caller = sys._getframe(2)  # noqa: SLF001 - documented
+        in_flight = sys.exc_info()[1] if name == "leave" else None
+        try:
+            return getattr(reentry, name)(level, caller, *more)
+        except BaseException as error:
+            exits.fail_resume(self._rank, in_flight or error)
+
+
+def _require_hooks() -> Tracker:
+    """Return the tracker of the script's files. Raises RefusalError."""
+    tracker = hooks.current()
+    if tracker is None or not all(map(patches.is_on, _NEEDED_HOOKS)):
+        raise RefusalError("a hook that it needs is off")
+    return tracker
+
+
+def _levels_in(nest: Nest, module: str) -> dict[int, int]:
+    return {level.loop.lineno: number for number, level in enumerate(nest.levels) if level.module == module}
+
+
+def _edit_script(nest: Nest, code: CodeType) -> CodeType:
+    source = next(level.source for level in nest.levels if level.module == "__main__")
+    return code if source.scope_of(code) is None else rewriting.rewrite(source, _levels_in(nest, "__main__"))
+
+
+def _edit_module(nest: Nest, name: str, _module: ModuleType) -> None:
+    source = next(level.source for level in nest.levels if level.module == name)
+    rewriting.replace_functions(source, _levels_in(nest, name))

@@ -1,0 +1,153 @@
+"""The first check of a resume: the live objects must equal the saved graph, down to which of them are the same one.
+
+It needs no deterministic kernels, and names the variable.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from zrun.capture.script import passes
+from zrun.capture.script.frames import Scope
+from zrun.capture.script.own_code import OwnCode
+from zrun.capture.variables import atoms, bulk, graph, parts
+from zrun.capture.variables.atoms import MISSING
+from zrun.capture.variables.graph import Graph, Node
+from zrun.capture.variables.views import DIGESTED, Kind, UnseenError, View, Viewer
+
+
+class Comparison:
+    """Walks the graph and the live objects side by side. `held` is as for a Viewer."""
+
+    def __init__(self, saved: Graph, own: OwnCode, held: Mapping[int, str], *, was_edited: bool) -> None:
+        self.differences: list[str] = []
+        self._graph = saved
+        self._own = own
+        self._viewer = Viewer(own, held)
+        self._held = held
+        self._was_edited = was_edited
+        self._values: dict[int, Any] = {}
+        self._nodes: dict[int, int] = {}
+        self._addresses: dict[int, int] = {}
+        """Of each live value with memory, by its id."""
+        self._waiting: list[int] = []
+
+    def compare(self, scopes: list[Scope]) -> list[str]:
+        """Return a sentence for each difference."""
+        live = {scope.name: scope for scope in scopes}
+        for name, index in self._graph.scopes.items():
+            self._match([index], live.get(name, MISSING), name)
+        for index in self._waiting:  # grows during the iteration
+            node = self._graph.nodes[index]
+            try:
+                problem = self._compare(node, self._values[index])
+            except (UnseenError, bulk.NotDataError):
+                problem = "is something else now"
+            if problem:
+                self.differences.append(f"{node['path']} {problem}")
+        if not self.differences:
+            self._compare_sharing()
+        return self.differences
+
+    def _match(self, reference: Any, value: Any, path: str) -> None:
+        if graph.is_left(reference):
+            return
+        if value is MISSING:
+            self.differences.append(f"{path} does not exist after the set-up, and cannot be made")
+        elif not graph.is_node(reference):
+            is_equal = graph.is_clock(reference) or reference is value or atoms.is_same(reference, atoms.encode(value))
+            if not is_equal:
+                self.differences.append(f"{path} could not be restored")
+        elif reference[0] not in self._values and self._is_free(reference[0], value):
+            self._values[reference[0]] = value
+            self._nodes[id(value)] = reference[0]
+            self._waiting.append(reference[0])
+        elif self._values.get(reference[0], MISSING) is not value and not self._is_like(reference[0], value):
+            self.differences.append(f"{path} is not the object that it was")
+
+    def _is_free(self, index: int, value: Any) -> bool:
+        return id(value) not in self._nodes or self._has_no_identity(index)
+
+    def _has_no_identity(self, index: int) -> bool:
+        return self._graph.nodes[index]["kind"] in {Kind.TEXT, Kind.CLOSED}
+
+    def _is_like(self, index: int, value: Any) -> bool:
+        return self._has_no_identity(index) and not self._compare(self._graph.nodes[index], value)
+
+    def _compare(self, node: Node, value: Any) -> str | None:
+        if node["kind"] == Kind.UNCHANGED:
+            is_equal = atoms.name_of(type(value)) == node["shape"] and bulk.digest(value) == node["content"]
+            return None if is_equal else "differs from the saved one, which was too large to copy"
+        view = None if atoms.encode(value) is not MISSING else self._viewer.view(value)
+        if view is None or (view.kind, view.shape) != (node["kind"], node.get("shape")):
+            return "is not what it was, and cannot be made"
+        if view.kind is Kind.OBJECT and node.get("held") != self._held.get(id(value)):
+            return "is not the model or optimizer that it was"
+        if not self._has_content(node, value, view):
+            return "has another content, order or position"
+        return self._compare_children(node, view)
+
+    def _has_content(self, node: Node, value: Any, view: View) -> bool:
+        content: Any = node.get("content")
+        if view.data is not None:
+            self._addresses[id(value)] = view.data.data_ptr()
+            saved = self._graph.bytes_of(node)
+            return (
+                bulk.digest(view.data) == content["digest"]
+                if saved is None
+                else torch.equal(view.data.cpu(), saved.cpu())
+            )
+        if view.kind is Kind.TEXT:
+            return bool(content == (value.hex() if isinstance(value, bytes) else value))
+        if view.kind is Kind.TABLE:
+            return bool(content == bulk.digest(bulk.rows_of(value)))
+        if view.kind is Kind.PASS:
+            found = passes.pass_of(value)
+            return found is not None and found.restored == content and found.is_in_place
+        if view.kind is Kind.LOG or (view.kind is Kind.FUNCTION and self._was_edited):
+            return True
+        if view.kind is Kind.SET and not self._own.may_iterate_over(node["path"].rpartition(".")[2]):
+            return sorted(map(repr, view.content)) == sorted(map(repr, content))
+        return atoms.is_same(view.content, content)
+
+    def _compare_children(self, node: Node, view: View) -> str | None:
+        members = node.get("members", {})
+        has_dead_variables = view.kind in {Kind.SCOPE, Kind.GENERATOR}
+        if not has_dead_variables and (added := view.members.keys() - members.keys()):
+            return f"has {min(added)}, which it did not have"
+        for name, reference in members.items():
+            self._match(reference, view.members.get(name, MISSING), graph.child_path(node, name, is_member=True))
+
+        keys = node.get("keys")
+        items = node.get("items", [])
+        if keys is not None and view.keys is not None and len(keys) != len(view.keys):
+            kept = [
+                pair for pair in zip(keys, items, strict=True) if not graph.is_left(pair[1]) or pair[0] in view.keys
+            ]
+            keys = [key for key, _ in kept]
+            items = [item for _, item in kept]
+        if len(items) != len(view.items):
+            return "holds something that cannot be made"
+        for position, (reference, item) in enumerate(zip(items, view.items, strict=True)):
+            label = position
+            if keys is not None and view.keys is not None:
+                self._match(keys[position], view.keys[position], f"a key of {node['path']}")
+                label = position if graph.is_node(keys[position]) else keys[position]
+            self._match(reference, item, graph.child_path(node, label, is_member=False))
+        return None
+
+    def _compare_sharing(self) -> None:
+        """Values may be parts of others without a reference in the graph."""
+        for index, value in self._values.items():
+            node = self._graph.nodes[index]
+            if node["kind"] in DIGESTED:
+                saved = {part for part, _ in node.get("parts", ()) if part in self._values}
+                moved = saved ^ {part for part, _ in parts.find(value, self._nodes)}
+                paths = [self._graph.nodes[part]["path"] for part in sorted(moved)]
+                self.differences += [f"{path} does not share what it did with {node['path']}" for path in paths]
+            elif "within" in node and node["within"][0] in self._values:
+                owner, offset = node["within"]
+                if self._addresses[id(value)] != self._addresses[id(self._values[owner])] + offset:
+                    other = self._graph.nodes[owner]["path"]
+                    self.differences.append(f"{node['path']} no longer shares its memory with {other}")

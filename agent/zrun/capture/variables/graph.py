@@ -1,0 +1,96 @@
+"""The stored form of the script's variables: numbered nodes, and the tensors that have their larger contents.
+
+A node has the fields of a View, without those that are empty, and a `path` for messages. Where a View has a value, a
+node has a *reference*:
+
+    an atom                         see atoms.py
+    [index]                         another node
+    {"clock": [name, seconds]}      a reading of a clock, as its distance from the moment of the save
+    {"left": true}                  the restarted script keeps its own value
+
+The content of a node with memory is {"hex": text}, {"tensor": name} or, if training has not changed it, {"digest":
+text}. If that memory lies inside another node's, `within` has that node and the offset. A node that has only a digest
+lists the nodes that are its `parts` (parts.py). A module or optimizer of the TrainState has its name there in `held`.
+"""
+
+import json
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import torch
+
+from zrun.core.ipc.rank_secrets import declared_secrets, hide_in_state, reveal_in_state
+from zrun.core.strings.text import map_leaves
+from zrun.restart.models.byte_view import view_of
+
+Node = dict[str, Any]
+LEFT: Final = {"left": True}
+CLOCK: Final = "clock"
+CONTENT: Final = " (content)"
+"""After a path, it stands for what a list or some memory holds."""
+_BLOCK: Final = 1 << 14
+"""The text is padded to a multiple of this, so that the layout of snapshots rarely changes."""
+
+
+@dataclass(slots=True)
+class Graph:
+    nodes: list[Node] = field(default_factory=list)
+    scopes: dict[str, int] = field(default_factory=dict)
+    """The node of each scope."""
+    classes: dict[str, list[str]] = field(default_factory=dict)
+    """For each scope that is a class, its module and name."""
+    modules: list[str] = field(default_factory=list)
+    """The scopes that are modules."""
+    tensors: dict[str, torch.Tensor] = field(default_factory=dict)
+
+    def state_dict(self, facts: dict[str, Any]) -> dict[str, Any]:
+        """Return it as tensors, with `facts` that are JSON. As values, every rank's nodes would pass through rank 0."""
+        parts = {"nodes": self.nodes, "scopes": self.scopes, "classes": self.classes, "modules": self.modules}
+        parts["facts"] = facts
+        stored = map_leaves(parts, str, hide_in_state) if declared_secrets() else parts
+        text = bytearray(json.dumps(stored, separators=(",", ":")).encode())
+        text += b" " * (-len(text) % _BLOCK)
+        return {f"text-{len(text)}": torch.frombuffer(text, dtype=torch.uint8), "memory": self.tensors}
+
+    @classmethod
+    def from_state_dict(cls, state: dict[str, Any]) -> "tuple[Graph, dict[str, Any]]":
+        """Invert `state_dict`."""
+        (text,) = (tensor.cpu().contiguous() for name, tensor in state.items() if name.startswith("text-"))
+        parts = map_leaves(json.loads(bytes(view_of(text))), str, reveal_in_state)
+        facts = parts.pop("facts")
+        return cls(**parts, tensors=state["memory"]), facts
+
+    def exempt(self, covers: Callable[[str], bool]) -> None:
+        """Leave the values at these paths to the script, although they were saved."""
+        for node in self.nodes:
+            for name in node.get("members", ()):
+                if covers(child_path(node, name, is_member=True)):
+                    node["members"][name] = LEFT
+            for position, key in enumerate(node.get("keys", ())):
+                if type(key) is str and covers(child_path(node, key, is_member=False)):
+                    node["items"][position] = LEFT
+
+    def bytes_of(self, node: Node) -> torch.Tensor | None:
+        """Return a node's saved memory, or None if it has only a digest."""
+        content = node["content"]
+        if "hex" in content:
+            return torch.tensor(list(bytes.fromhex(content["hex"])), dtype=torch.uint8, device="cpu")
+        return self.tensors[content["tensor"]] if "tensor" in content else None
+
+
+def is_node(reference: Any) -> bool:
+    return type(reference) is list
+
+
+def is_left(reference: Any) -> bool:
+    return type(reference) is dict and "left" in reference
+
+
+def is_clock(reference: Any) -> bool:
+    return type(reference) is dict and CLOCK in reference
+
+
+def child_path(node: Node, key: Any, *, is_member: bool) -> str:
+    """Return the path of an attribute, or of the item with this encoded key."""
+    return f"{node['path']}.{key}" if is_member else f"{node['path']}[{key}]"

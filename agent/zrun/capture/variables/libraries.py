@@ -1,0 +1,139 @@
+"""Notices when training changes the globals of a library. They are not saved, so the loop is then refused.
+
+It watches the packages that the script's source names: the numbers, flags, words, arrays and random generators in their
+modules and classes, a few levels deep. Something that only appears, such as an entry of a registry, is no change.
+
+Python, torch and the services of views.py keep statistics in their globals. There it watches only the plain values that
+the script itself names, such as a counter that it keeps in `builtins`.
+"""
+
+import functools
+import itertools
+import re
+import sys
+import threading
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from types import FunctionType, ModuleType
+from typing import Any, Final
+
+import torch
+
+from zrun.capture.refusal import RefusalError
+from zrun.capture.script import frames
+from zrun.capture.script.own_code import OwnCode
+from zrun.capture.variables import views
+from zrun.state.audit.exemptions import Exemptions
+from zrun.state.data.walker import CONTAINERS, FUNCTIONS, Found, Walker, dict_of, is_generator, items_of
+from zrun.watch.objects import digests
+from zrun.watch.objects.digests import SCALARS
+
+_BOOKKEEPING: Final = re.compile(r"cache|warn|logg|registry|initiali[sz]ed", re.IGNORECASE)
+_NUMBERS: Final = frozenset({bool, int, float})
+_LOOKED_AT_ITEMS: Final = 64
+_NO_DATA: Final = (type, ModuleType, threading.Thread, *FUNCTIONS)
+
+
+class _Scan(Walker):
+    """One look at some globals. It leaves out the objects that are `saved`."""
+
+    max_items = 8
+    max_depth = 3
+
+    def __init__(self, saved: Iterable[Any]) -> None:
+        super().__init__()
+        self.entries: dict[str, Any] = {}
+        """What is compared, by path."""
+        of_numpy = dict_of(sys.modules.get("numpy.random.mtrand")).get("_rand")  # the TrainState has it
+        self._saved = {id(one) for value in (*saved, of_numpy) for one in (value, dict_of(value))}
+
+    def run(self, roots: Iterable[tuple[str, Any]]) -> None:
+        for found in self.walk(self._watched(roots).items()):
+            value = found.value
+            if type(value) in SCALARS:
+                self.entries[found.path] = repr(value)
+            elif isinstance(value, CONTAINERS) and id(value) not in self.paths:
+                self._add_container(found.path, value)
+            elif _is_numerical(value):
+                self.entries[found.path] = self.fingerprint(value)
+
+    def _add_container(self, path: str, container: Any) -> None:
+        items = items_of(container, _LOOKED_AT_ITEMS)
+        numbers = [item for _, item in items if type(item) in _NUMBERS]
+        is_history = bool(numbers) or any(_is_numerical(item) for _, item in items[:1])
+        self.entries[path] = repr([len(container), numbers]) if is_history else ""
+        if isinstance(container, dict) and len(container) <= _LOOKED_AT_ITEMS:
+            self.entries |= {f"{path}[{key}]": item for key, item in items if type(key) is type(item) is str}
+
+    def _watched(self, pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
+        data = ((key, one) for key, one in pairs if _is_data(one) and id(one) not in self._saved)
+        return {key: one for key, one in data if type(key) is not str or not _BOOKKEEPING.search(key)}
+
+    def items(self, found: Found) -> list[tuple[Any, Any]] | None:
+        items = super().items(found)
+        return items and list(self._watched(items).items())
+
+    def members(self, found: Found) -> Mapping[str, Any] | None:
+        members = super().members(found)
+        return members and self._watched(members.items())
+
+    def of_tensor(self, tensor: torch.Tensor) -> Any:
+        return super().of_tensor(tensor) if tensor.is_cpu else (tensor.shape, digests.version_of(tensor))
+
+    def of_object(self, value: Any, budget: int, nesting: int) -> Any:
+        return repr(value) if type(value) is itertools.count else super().of_object(value, budget, nesting)
+
+
+class LibraryGlobals:
+    """Compares each value with what it was when first seen."""
+
+    def __init__(self, own: OwnCode) -> None:
+        self._own = own
+        self._first: dict[str, Any] = {}
+
+    def check(self, saved: Collection[Any]) -> None:
+        """Raise RefusalError if one has changed. `saved` has the objects of the script's own graph."""
+        scan = _Scan(saved)
+        scan.run(self._roots())
+        for path, now in scan.entries.items():
+            if self._first.setdefault(path, now) != now and not Exemptions().covers(path):
+                raise RefusalError(f"training changes {path}, which belongs to a library and is not saved")
+
+    def _roots(self) -> Iterator[tuple[str, Any]]:
+        for name, module in list(sys.modules.items()):
+            package = name.partition(".")[0]
+            if package not in self._own.words or self._own.has(name):
+                continue
+            members = dict(dict_of(module))
+            if views.is_plain_library(name):
+                yield from _data_of_module(name, members)
+            elif name == package:
+                named = self._own.words.intersection(members)
+                yield from ((f"{name}.{key}", members[key]) for key in named if type(members[key]) in SCALARS)
+
+
+def _data_of_module(module: str, members: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    for name, value in members.items():
+        if issubclass(type(value), type) and vars(value).get("__module__") == module:
+            data = frames.data_of_class(value)
+            yield from ((f"{module}.{name}.{key}", one) for key, one in data.items())
+        elif _is_data(value) and not frames.is_special(name):
+            yield f"{module}.{name}", value
+
+
+def _is_data(value: Any) -> bool:
+    kind: type = type(value)
+    return _holds_data(kind)
+
+
+@functools.cache
+def _holds_data(kind: type) -> bool:
+    """None does not, so that a global may be filled later. Nor does a proxy: any look at it may run its code."""
+    bases = [vars(base) for base in kind.__mro__[:-1]]
+    is_proxy = any("__class__" in base or type(base.get("__getattribute__")) is FunctionType for base in bases)
+    return not (kind is type(None) or is_proxy or issubclass(kind, _NO_DATA) or views.is_service(kind))
+
+
+def _is_numerical(value: Any) -> bool:
+    if not _is_data(value):
+        return False
+    return digests.is_dense(value) or digests.is_array(value) or is_generator(value) or type(value) is itertools.count

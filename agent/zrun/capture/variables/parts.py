@@ -1,0 +1,89 @@
+"""Finds the objects of a graph that are also inside data of which it has only a digest, such as one row of a data set.
+
+A resume must give a variable that very row. A copy would not show later changes of the data, nor pass its own on.
+A *route* is the position of a part at each depth, as `_parts_of` lists them.
+"""
+
+import gc
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import islice
+from typing import Any, Final
+
+import torch
+
+from zrun.capture.variables import atoms
+from zrun.state.data.walker import CONTAINERS, attributes_of
+from zrun.watch.objects.digests import SCALARS, is_dense
+
+_BUILT_IN: Final = frozenset({list, tuple, dict})
+_CHUNK: Final = 512
+
+
+def find(data: Any, indexes: Mapping[int, int]) -> list[list[Any]]:
+    """Return the index and the route of each part of `data` that has an index. `indexes` has those by id."""
+    wanted = dict(indexes)
+    found: list[list[Any]] = []
+    rows = iter(_parts_of(data))
+    start = 0
+    while chunk := list(islice(rows, _CHUNK)):
+        if _reaches(chunk, wanted):
+            for position, row in enumerate(chunk, start):
+                _collect(row, [position], wanted, found)
+        start += _CHUNK
+    return found
+
+
+def follow(data: Any, routes: Iterable[Sequence[int]]) -> list[Any]:
+    """Return the part at the end of each route, or MISSING."""
+    rows = _parts_of(data)
+    found = []
+    for first, *rest in routes:
+        part = _at(rows, first)
+        for position in rest:
+            part = _at(_parts_of(part), position)
+        found.append(part)
+    return found
+
+
+def _at(parts: Sequence[Any], position: int) -> Any:
+    return parts[position] if position < len(parts) else atoms.MISSING
+
+
+def _reaches(level: list[Any], wanted: Mapping[int, int]) -> bool:
+    """Look at one depth after the other. For plain rows, that takes hardly any Python code."""
+    while kinds := (all_kinds := set(map(type, level))) - SCALARS:
+        if kinds != all_kinds:
+            level = [one for one in level if type(one) not in SCALARS]
+        if not wanted.keys().isdisjoint(map(id, level)):
+            return True
+        level = gc.get_referents(*level) if kinds <= _BUILT_IN else [part for one in level for part in _parts_of(one)]
+    return False
+
+
+def _collect(value: Any, route: list[int], wanted: dict[int, int], found: list[list[Any]]) -> None:
+    if id(value) in wanted:
+        found.append([wanted.pop(id(value)), route])
+    for position, part in enumerate(_parts_of(value)):
+        if type(part) not in SCALARS:
+            _collect(part, [*route, position], wanted, found)
+
+
+def _parts_of(value: Any) -> Sequence[Any]:
+    """The value has a digest, so it has no cycle. See bulk.py for the types that it may hold."""
+    kind = type(value)
+    if kind in {list, tuple}:
+        return value  # type: ignore[no-any-return]
+    if kind in SCALARS or issubclass(kind, (set, frozenset, torch.UntypedStorage)):
+        return ()
+    if issubclass(kind, CONTAINERS):
+        return list(dict.values(value) if issubclass(kind, dict) else value)
+    if is_dense(value):
+        return [value.untyped_storage()]
+    package = str(kind.__module__).partition(".")[0]
+    if package == "numpy" and kind.__name__ == "ndarray":
+        return value.ravel().tolist() if value.dtype.hasobject else [value.base]
+    if package == "pandas":
+        columns = [column for _, column in value.items()] if kind.__name__ == "DataFrame" else [value]
+        return [cell for column in columns if getattr(column, "dtype", None) == "object" for cell in column.tolist()]
+    is_object = package != "PIL" and atoms.encode(value) is atoms.MISSING
+    return list(attributes_of(value).values()) if is_object else ()

@@ -1,0 +1,382 @@
+"""Walks all that the script's scopes reach, and turns it into a Graph. It refuses what it cannot see into."""
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from enum import Enum
+from typing import Any, Final, NamedTuple
+from zlib import crc32
+
+import torch
+from torch.utils.data import DataLoader
+
+from zrun.capture.refusal import RefusalError
+from zrun.capture.script import frames
+from zrun.capture.script.frames import Scope
+from zrun.capture.script.own_code import OwnCode
+from zrun.capture.variables import atoms, bulk, graph, parts, readings
+from zrun.capture.variables.atoms import MISSING, PLAIN
+from zrun.capture.variables.graph import Graph, Node
+from zrun.capture.variables.views import DIGESTED, Kind, UnseenError, View, Viewer
+from zrun.restart.models.byte_view import view_of
+from zrun.state.attributes.clocks import offset_s
+from zrun.state.audit.exemptions import Exemptions, declared_transient
+from zrun.state.data.walker import CONTAINERS, Found, Walker
+from zrun.watch.objects import digests
+
+MODEL: Final = "(a model)"
+"""What is noted for a watched value that is one."""
+_INLINE_BYTES: Final = 256
+_WATCHED_ITEMS: Final = 16
+_MAX_TENSORS: Final = 16_384
+_MAX_WEIGHT: Final = 4_000_000
+"""Of a container that training changes."""
+_ADDRESS: Final = 1 << 40
+"""A larger key is probably the result of id() or data_ptr()."""
+_MAY_BE_READINGS: Final = frozenset({int, float, datetime})
+
+
+@dataclass(slots=True)
+class History:
+    """What the surveys of one attempt have learned. The first of them is the *baseline*, and saves nothing."""
+
+    own: OwnCode
+    clocks: readings.VariableClocks
+    has_baseline: bool = False
+    large: bulk.Digests = field(default_factory=bulk.Digests)
+    first: dict[str, Any] = field(default_factory=dict)
+    """The atoms at the baseline by path, and digests of what small lists and tensors held."""
+    changed: set[str] = field(default_factory=set)
+    """The paths of those that training has changed, in any attempt."""
+    scopes: set[str] = field(default_factory=set)
+    fixed: dict[str | int, tuple[int, Any]] = field(default_factory=dict)
+    """The values at the baseline that a resume could not make: the id and shape of each, by its path and by its id."""
+
+    @classmethod
+    def of(cls, own: OwnCode) -> "History":
+        return cls(own, readings.VariableClocks(own))
+
+    def note(self, path: str, atom: Any) -> None:
+        if not self.has_baseline:
+            self.first[path] = atom
+        elif not atoms.is_same(self.first.get(path, MISSING), atom):
+            self.changed.add(path)
+
+
+class _Block(NamedTuple):
+    """The addresses of a node's memory on the host."""
+
+    start: int
+    end: int
+    node: int
+
+
+class Watched(NamedTuple):
+    """A place whose name a loop's header mentions."""
+
+    path: str
+    name: str
+    is_variable: bool
+    is_late: bool
+
+
+class Survey(Walker):
+    """One walk. Call `run` once.
+
+    A value gets its index when its holder is described, and its node when the walk reaches it. The variables that the
+    loops assign come last, so that a value's path is one that the set-up has too, if there is such a path.
+    """
+
+    max_depth = 256
+
+    def __init__(self, history: History, held: Mapping[int, str], names: Collection[str]) -> None:
+        super().__init__()
+        self.graph = Graph()
+        self.passes: list[tuple[Node, Any]] = []
+        """The nodes of loaders' iterators, with those. The caller gives them their content."""
+        self.loaders: dict[int, Any] = {}
+        """By node."""
+        self.watched: dict[Watched, Any] = {}
+        """The fingerprint of each value that has one of the `names`."""
+        self.values: list[Any] = []
+        """By node."""
+        self._names = names
+        self._history = history
+        self._held = held
+        self._viewer = Viewer(history.own, held)
+        self._exemptions = Exemptions()
+        self._signal_flags = readings.names_in_signal_handlers(history.own)
+        self._indexes: dict[int, int] = {}
+        self._classes: dict[type, None] = {}
+        self._inside: dict[int, tuple[list[tuple[Any, Any]], dict[str, Any]]] = {}
+        """The items and attributes to follow, from the description of a value until the walk enters it."""
+        self._memory: list[_Block] = []
+        self._is_late = False
+
+    def run(self, scopes: list[Scope]) -> Graph:
+        """Describe the scopes. Raises RefusalError."""
+        history = self._history
+        early: list[tuple[str, Any]] = []
+        late: list[tuple[str, Any]] = []
+        for scope in scopes:
+            is_new = history.has_baseline and scope.name not in history.scopes
+            for name, value in self._add_scope(scope).items():
+                (late if is_new or name in scope.late else early).append((f"{scope.name}.{name}", value))
+        self._follow(early)
+        self._is_late = True
+        self._follow(late)
+        self._follow_classes()
+        self.graph.modules = [name for name in history.own.modules() if name in self.graph.scopes]
+        if history.has_baseline:
+            self._link_parts()
+            self._link_memory()
+        else:
+            history.has_baseline = True
+            history.scopes = set(self.graph.scopes)
+        return self.graph
+
+    def _link_parts(self) -> None:
+        for node, value in zip(self.graph.nodes, self.values, strict=True):
+            if node["kind"] in DIGESTED and (found := parts.find(value, self._indexes)):
+                node["parts"] = found
+
+    def _link_memory(self) -> None:
+        """An array and a tensor may use the same memory without referring to each other. The array then owns it."""
+        nodes = self.graph.nodes
+        blocks = sorted(self._memory, key=lambda one: (one.start, -one.end, nodes[one.node]["kind"] == Kind.STORAGE))
+        owner = _Block(0, 0, 0)
+        for block in blocks:
+            if block.start < owner.end:
+                nodes[block.node]["within"] = [owner.node, block.start - owner.start]
+            else:
+                owner = block
+
+    # Walking
+
+    def _follow(self, roots: list[tuple[str, Any]]) -> None:
+        for found in self.walk(roots):
+            index = self._indexes[id(found.value)]
+            if not self.graph.nodes[index]:
+                self._add(found, index)
+        if not self.is_complete:
+            raise RefusalError(f"there are too many objects to save, such as those in {next(reversed(self.cut))}")
+
+    def _follow_classes(self) -> None:
+        done = 0
+        while done < len(self._classes):  # their attributes may lead to further ones
+            kind = list(self._classes)[done]
+            done += 1
+            scope = frames.scope_of_class(kind)
+            if scope.variables and scope.name not in self.graph.scopes:
+                self.graph.classes[scope.name] = atoms.name_of(kind)
+                self._follow([(f"{scope.name}.{name}", one) for name, one in self._add_scope(scope).items()])
+
+    def items(self, found: Found) -> list[tuple[Any, Any]] | None:
+        """The walk asks for the length of what has items, so only containers do."""
+        inside = self._inside.get(id(found.value))
+        return inside[0] if inside is not None and inside[0] else None
+
+    def members(self, found: Found) -> Mapping[str, Any] | None:
+        inside = self._inside.pop(id(found.value), None)
+        return None if inside is None else inside[1]
+
+    def of_object(self, value: Any, *_: Any) -> str | None:
+        """A header depends on other objects than models through their attributes, which are watched by name."""
+        return MODEL if id(value) in self._held and isinstance(value, torch.nn.Module) else None
+
+    # Nodes
+
+    def _reference(self, value: Any) -> Any:
+        if (atom := atoms.encode(value)) is not MISSING:
+            if isinstance(value, type):
+                self._note_class(value)
+            return atom
+        if id(value) not in self._indexes:
+            self._indexes[id(value)] = len(self.values)
+            self.values.append(value)
+            self.graph.nodes.append({})
+        return [self._indexes[id(value)]]
+
+    def _note_class(self, kind: type) -> None:
+        for base in kind.__mro__:
+            if base not in self._classes and self._history.own.has(str(base.__module__)) and not issubclass(base, Enum):
+                self._classes[base] = None
+
+    def _add_scope(self, scope: Scope) -> dict[str, Any]:
+        (index,) = self._reference(scope)
+        self.graph.scopes[scope.name] = index
+        self._add(Found(scope.name, scope, self.budget), index)
+        return self._inside.pop(id(scope))[1]
+
+    def _add(self, found: Found, index: int) -> None:
+        value = found.value
+        node = self.graph.nodes[index]
+        node["path"] = found.path
+        if (digest := self._digest_if_unchanged(found)) is not None:
+            node |= {"kind": Kind.UNCHANGED, "shape": atoms.name_of(type(value)), "content": digest}
+            return
+        try:
+            view = self._viewer.view(value)
+        except UnseenError as error:
+            raise RefusalError(f"{found.path} is {error}") from None
+        node["kind"] = view.kind
+        if view.shape is not None:
+            node["shape"] = view.shape
+        if (content := self._content(found, view)) is not None:
+            node["content"] = content
+        if view.kind is Kind.OBJECT:
+            self._note_object(node, index, value)
+        elif view.kind is Kind.PASS:
+            self.passes.append((node, value))
+        self._check_can_be_made(found, view)
+        self._link(found, node, view)
+        if view.kind is Kind.LIST:
+            atomic = [None if graph.is_node(item) else item for item in node.get("items", ())]
+            self._history.note(found.path + graph.CONTENT, bulk.digest(atomic))
+
+    def _note_object(self, node: Node, index: int, value: Any) -> None:
+        self._note_class(type(value))
+        if id(value) in self._held:
+            node["held"] = self._held[id(value)]
+        if issubclass(type(value), DataLoader):
+            self.loaders[index] = value
+
+    def _link(self, found: Found, node: Node, view: View) -> None:
+        """Give a node its references, and have the walk follow those that are nodes."""
+        items: list[tuple[Any, Any]] = []
+        members: dict[str, Any] = {}
+        if view.keys is not None:
+            node["keys"] = [self._reference(key) for key in view.keys]
+            node["items"] = []
+            for position, (key, item) in enumerate(zip(view.keys, view.items, strict=True)):
+                if type(key) is int and key >= _ADDRESS:
+                    raise RefusalError(f"{found.path} has keys that look like addresses, which differ in a restart")
+                reference = self._named(node, key, item, None) if type(key) is str else self._reference(item)
+                node["items"].append(reference)
+                items += [(key if view.kind is Kind.DICT else position, item)] if graph.is_node(reference) else []
+                items += [(f"key {position}", key)] if graph.is_node(node["keys"][position]) else []
+        elif view.items and PLAIN.issuperset(map(type, view.items)):
+            node["items"] = list(view.items)
+        elif view.items:
+            node["items"] = [self._reference(item) for item in view.items]
+            numbered = zip(enumerate(view.items), node["items"], strict=True)
+            items = [pair for pair, reference in numbered if graph.is_node(reference)]
+        if view.members:
+            node["members"] = {name: self._named(node, name, one, found.value) for name, one in view.members.items()}
+            members = {name: one for name, one in view.members.items() if graph.is_node(node["members"][name])}
+        if view.kind not in {Kind.LIST, Kind.TUPLE, Kind.DICT}:
+            members |= {f"({key})": item for key, item in items}
+            items = []
+        self._inside[id(found.value)] = items, members
+        if view.kind in {Kind.TENSOR, Kind.HELD, Kind.SHARDED, Kind.ARRAY_VIEW, Kind.FIXED, Kind.RANDOM}:
+            self._enter_leaf(found)
+
+    def _enter_leaf(self, found: Found) -> None:
+        """The walk does not enter tensors and arrays by itself."""
+        _, members = self._inside.pop(id(found.value))
+        self._follow([(f"{found.path}.{name}", member) for name, member in members.items()])
+
+    def _named(self, node: Node, name: str, value: Any, owner: Any) -> Any:
+        """Return the reference for an attribute of `owner`, or for an item with a name if that is None."""
+        path = graph.child_path(node, name, is_member=owner is not None)
+        kind = type(value)
+        is_variable = type(owner) is Scope
+        is_declared = owner is not None and hasattr(type(owner), "zrun_transient") and name in declared_transient(owner)
+        is_flag = kind is bool and name in self._signal_flags
+        if is_declared or is_flag or self._exemptions.covers(path, type(owner)):
+            return graph.LEFT
+        if kind in _MAY_BE_READINGS and (clock := self._history.clocks.clock_of(value, object, name)) is not None:
+            return {graph.CLOCK: [clock, offset_s(clock, value)]}
+        if name in self._names:
+            place = Watched(path, name, is_variable, is_variable and name in owner.late)
+            self.watched[place] = self.fingerprint(value, _WATCHED_ITEMS, nesting=1)
+        reference = self._reference(value)
+        if not graph.is_node(reference):
+            self._history.note(path, reference)
+        elif path in self._history.first:
+            self._history.changed.add(path)
+        return reference
+
+    def _check_can_be_made(self, found: Found, view: View) -> None:
+        """Refuse now what a resume would be sure to miss."""
+        is_inner_function = view.kind is Kind.FUNCTION and "<" in view.shape[1]
+        if not (is_inner_function or view.kind in {Kind.FIXED, Kind.CACHE, Kind.GENERATOR, Kind.INPUT}):
+            return
+        history = self._history
+        now = id(found.value), view.shape
+        if not history.has_baseline:
+            history.fixed |= {found.path: now, id(found.value): now}
+            return
+        if self._is_late:
+            return
+        what = f"{found.path} is a {type(found.value).__name__} that training has"
+        first = history.fixed.get(found.path)
+        if first is None and id(found.value) not in history.fixed:
+            raise RefusalError(f"{what} created, and that a resume could not create again")
+        if first is not None and first[0] == now[0] and first != now:
+            raise RefusalError(f"{what} changed, and that a resume could not change again")
+
+    # Contents
+
+    def _digest_if_unchanged(self, found: Found) -> str | None:
+        value = found.value
+        is_text = type(value) in {str, bytes}
+        if not is_text and not (issubclass(type(value), CONTAINERS) and bulk.is_large(value)):
+            return None
+        try:
+            digest = self._digest(found.path, value)
+        except bulk.NotDataError:
+            digest = None
+        if digest is None and bulk.weight_of(value) > _MAX_WEIGHT:
+            raise RefusalError(f"{found.path} is too large to save, and training may change it")
+        return digest
+
+    def _digest(self, path: str, value: Any) -> str | None:
+        """What only the loops' variables reach is always saved, because the set-up need not make it."""
+        large = self._history.large
+        if self._history.has_baseline:
+            return None if self._is_late else large.if_unchanged(path, value)
+        if not self._is_late:
+            large.begin(path, value)
+        return ""
+
+    def _content(self, found: Found, view: View) -> Any:
+        if view.kind is Kind.TEXT:
+            return found.value.hex() if isinstance(found.value, bytes) else str(found.value)
+        if view.kind is Kind.TABLE:
+            return self._digest_table(found)
+        if view.data is None:
+            return view.content
+        data = view.data
+        if data.is_cpu and data.numel():
+            start = data.data_ptr()
+            self._memory.append(_Block(start, start + data.numel(), self._indexes[id(found.value)]))
+        is_gradient = ".grad." in found.path
+        is_large = data.numel() > bulk.LARGE_BYTES and not is_gradient
+        if is_large and (digest := self._digest(found.path, data)) is not None:
+            return {"digest": digest}
+        if data.is_cpu and not (is_large or is_gradient):
+            self._history.note(found.path + graph.CONTENT, digests.checksum(data))
+        if data.is_cpu and data.numel() <= _INLINE_BYTES:
+            return {"hex": view_of(data).hex()}
+        return {"tensor": self._keep(found.path, data)}
+
+    def _digest_table(self, found: Found) -> str:
+        try:
+            digest = bulk.digest(bulk.rows_of(found.value))
+        except bulk.NotDataError:
+            raise RefusalError(f"{found.path} holds objects that keep their state in native code") from None
+        if not self._is_late and self._history.first.setdefault(f"{found.path} (rows)", digest) != digest:
+            raise RefusalError(f"{found.path} is a {type(found.value).__name__} that training changes")
+        return digest
+
+    def _keep(self, path: str, data: torch.Tensor) -> str:
+        """Name it by its path and size, so that equal tensors of several ranks are stored once."""
+        tensors = self.graph.tensors
+        if len(tensors) >= _MAX_TENSORS:
+            raise RefusalError(f"there are too many tensors to save, such as {path}")
+        name = f"{crc32(path.encode(errors='replace')):08x}-{data.numel()}"
+        while name in tensors:
+            name += "+"
+        tensors[name] = data
+        return name

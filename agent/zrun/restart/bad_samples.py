@@ -1,0 +1,138 @@
+"""Reports a training sample that raises, and reads another in the place of one that the job has quarantined.
+
+The index is exchanged in the rank, as it leaves the sampler. So batches keep their number and size, workers of any kind
+need no change, and the record of batches names what was really read.
+
+The substitute is another sample of the same batch, which therefore belongs to the same split and the same bucket of
+lengths or shapes. A batch without another sample gets the spare that the quarantine names.
+"""
+
+# ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes
+
+from typing import Any
+
+from zrun.core.batches.bad_samples import BadSample, FailedRead, samples_among
+from zrun.core.hooks.dynamo import Observation
+from zrun.core.hooks.patches import Patches
+from zrun.watch.errors import samples
+from zrun.watch.guard import Guard
+from zrun.watch.pytorch.loader_roles import LoaderRole, LoaderRoles, PassEvidence, has_optimizer, innermost_index
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps import reads
+from zrun.watch.steps.reads import PassRecord, ReadListener
+from zrun.watch.steps.training import training_of
+
+
+class BadSamples:
+    """Follows each pass over a map-style dataset. A Session skips whole batches instead, so it is left alone."""
+
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+        self._training = training_of(rank)
+        self.guard = Guard("replacing bad samples", rank.warn)
+        self._roles = LoaderRoles(rank)
+        self._spares: dict[str, int] = {}
+        """By source, a sample that this process has read."""
+        self._quarantined: dict[str, dict[int, BadSample]] = {}
+        for sample in samples_among(rank.settings.bad_samples):
+            self._quarantined.setdefault(sample.source, {})[sample.index] = sample
+
+    def _is_active(self) -> bool:
+        return not (self._rank.child or self._training.uses_session)
+
+    def create_loader(self, loader: Any, /, *_: Any, **__: Any) -> Observation:
+        _result, error = yield
+        if error is None and self._is_active() and type(loader).__hash__ is not None:
+            self._roles.add_loader(loader)
+
+    # Replacing
+
+    def request(self, batches: Any, record: PassRecord, indices: Any) -> Any:
+        """Return the indices to load in the place of the sampler's."""
+        if record.is_stream or not self._is_active():
+            return indices
+        if (current := record.parts.get(PassEvidence)) is None:
+            current = self._roles.begin_pass(batches)
+            record.parts[PassEvidence] = current
+        if bad := self._quarantined.get(current.source):
+            indices = self._replace(batches, record, indices, bad)
+            record.note_request(batches, indices)
+        return indices
+
+    def _replace(self, batches: Any, record: PassRecord, indices: Any, bad: dict[int, BadSample]) -> Any:
+        current = record.parts[PassEvidence]
+        dataset = batches._dataset
+        numbers = samples.as_numbers(indices)
+        found = [bad.get(innermost_index(dataset, number)) for number in numbers]
+        if not any(found) or self._roles.role_of(record, current) is LoaderRole.EVALUATION:
+            return indices
+        good = [position for position, sample in enumerate(found) if sample is None]
+        replaced = list(numbers)
+        for position, sample in enumerate(found):
+            if sample is None:
+                continue
+            if good:  # the sample before it was read without an error when it raised
+                replaced[position] = numbers[max((one for one in good if one < position), default=good[-1])]
+            else:
+                replaced[position] = _choose_spare(dataset, numbers[position], sample, bad)
+            current.substitutes.add(replaced[position])
+            samples.replaced.add(str(numbers[position]))
+        return replaced if samples.is_batch(indices) else replaced[0]
+
+    # Reporting
+
+    def read(self, batches: Any, record: PassRecord) -> Observation:
+        """Collect the evidence of what the loader is for, and report a sample that raises."""
+        if not self._is_active():
+            return
+        self._roles.before_read(record)
+        _, error = yield
+        current = record.parts.get(PassEvidence)
+        if error is None or isinstance(error, StopIteration) or current is None:
+            self._roles.after_read(batches, record, current, has_batch=error is None)
+        elif isinstance(error, Exception):
+            self._report(batches, record, current, error)
+        if error is None and current is not None and not (current.reads > 1 and current.source in self._spares):
+            read = samples.as_numbers(record.indices)
+            if read and self._roles.role_of(record, current) is not LoaderRole.EVALUATION:
+                self._spares[current.source] = read[0]
+
+    def _report(self, batches: Any, record: PassRecord, current: PassEvidence, error: Exception) -> None:
+        """Attach what is known now, and again if the error is fatal, when the sample may have been found."""
+        role = self._roles.role_of(record, current)
+        if role is LoaderRole.EVALUATION:
+            return
+        dataset = batches._dataset
+        batch = samples.as_numbers(record.indices)
+        may_start_training = self._roles.may_start_training(batches, record, current)
+
+        def attach(raised: BaseException, *, is_fatal: bool = True) -> None:
+            if (index := samples.index_of(raised)) is None:
+                return
+            failed = FailedRead(
+                source=current.source,
+                index=innermost_index(dataset, index),
+                spare=batch[0] if index in batch and index != batch[0] else self._spares.get(current.source),
+                is_training=role is LoaderRole.TRAINING or (is_fatal and may_start_training and has_optimizer()),
+                is_substitute=index in current.substitutes,
+            )
+            samples.attach_read(raised, failed)
+
+        attach(error, is_fatal=False)
+        samples.postpone(error, attach)
+
+
+def _choose_spare(dataset: Any, index: int, sample: BadSample, bad: dict[int, BadSample]) -> int:
+    """Without a usable spare, take a sample far away, because damaged files are often neighbours."""
+    if sample.spare is not None and not hasattr(dataset, "__len__"):
+        return sample.spare
+    length = len(dataset)
+    first = index + length // 2 if sample.spare is None else sample.spare
+    candidates = ((first + offset) % length for offset in range(length))
+    return next((one for one in candidates if innermost_index(dataset, one) not in bad), index)
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    bad_samples = BadSamples(rank)
+    patches.observe("DataLoader.__init__", bad_samples.create_loader, bad_samples.guard)
+    reads.listen(patches, rank, ReadListener(bad_samples.guard, request=bad_samples.request, observe=bad_samples.read))

@@ -1,0 +1,103 @@
+"""Carries torch.compile's caches to spare nodes and requeued jobs, through the run directory.
+
+The caches themselves stay on the local disk, because their many small files and locks are slow on shared storage. Each
+rank of the first node saves torch's portable bundle, which ranks with the same local rank load before they compile.
+torch looks entries up by graph, version and device, so an outdated one is never used.
+"""
+
+import hashlib
+import os
+import threading
+from copy import copy
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from zrun.core import env
+from zrun.core.hooks.patches import Patches
+from zrun.core.host.atomic_files import write_bytes
+from zrun.core.host.private_files import make_folder
+from zrun.core.host.trust import open_own
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+_DIGEST_BYTES = hashlib.sha256().digest_size
+_RECORDED = "_new_cache_artifacts"
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    """Wrap Inductor's entry point. torch 2.6 has no bundles."""
+    run = env.get(env.RUN_DIR)
+    local_rank = env.get("LOCAL_RANK", "0")
+    if not run or not hasattr(torch.compiler, "save_cache_artifacts"):
+        return
+    guard = Guard("the shared compile cache", rank.warn)
+    name = f"torch-{torch.__version__}-{torch.backends.cpu.get_cpu_capability()}-{local_rank}.bin"
+    bundle = Bundle(Path(run, "compile-cache", name), guard)
+    patches.observe("compile_fx", lambda *_, **__: bundle.before_compile(), guard)
+    if str(rank.rank) == local_rank:
+        rank.pollers.append(guard.wrap(bundle.save_if_changed))
+
+
+class Bundle:
+    """The file has a SHA-256 digest, then torch's bytes."""
+
+    def __init__(self, path: Path, guard: Guard) -> None:
+        self._path = path
+        self._guard = guard
+        self._loaded = False
+        self._countdown = 0
+        self._stored_bytes = 0
+
+    def before_compile(self) -> None:
+        self._countdown = 3  # the backward pass is compiled later, possibly after a phase has ended
+        if self._loaded:
+            return
+        self._loaded = True
+        if not self._path.exists():
+            return
+        with os.fdopen(open_own(self._path), "rb") as file:  # torch unpickles the entries
+            digest = file.read(_DIGEST_BYTES)
+            if not _marker(digest).exists():
+                data = file.read()
+                if hashlib.sha256(data).digest() != digest:
+                    return  # the next save replaces it
+                torch.compiler.load_cache_artifacts(data)
+                _marker(digest).touch()
+        self._stored_bytes = self._path.stat().st_size - _DIGEST_BYTES
+
+    def save_if_changed(self, at_boundary: bool) -> None:
+        """`at_boundary`: a step or phase has ended, so the training thread is not compiling."""
+        if not at_boundary or not self._countdown:
+            return
+        self._countdown -= 1
+        saved = None if self._countdown else _serialize()
+        if saved is not None and len(saved[0]) > self._stored_bytes:  # a new attempt has not met every graph yet
+            self._stored_bytes = len(saved[0])
+            threading.Thread(target=self._guard.wrap(self._write), args=saved[:1], name="zrun-compile-cache").start()
+
+    def _write(self, data: bytes) -> None:
+        digest = hashlib.sha256(data).digest()
+        make_folder(self._path.parent)
+        write_bytes(self._path, digest + data)
+        _marker(digest).touch()
+
+
+def _serialize() -> tuple[bytes, Any] | None:
+    """Serialize a copy: after a second plain save, ours or the script's, torch would load only the newest entries."""
+    from torch.compiler._cache import CacheArtifactManager
+
+    recorded = copy(getattr(CacheArtifactManager, _RECORDED, None))
+    if recorded is None:
+        return None
+    with CacheArtifactManager.with_fresh_cache():
+        setattr(CacheArtifactManager, _RECORDED, recorded)
+        return torch.compiler.save_cache_artifacts()
+
+
+def _marker(digest: bytes) -> Path:
+    """Exists if the local cache already has this bundle's entries."""
+    from torch._inductor.runtime.cache_dir_utils import cache_dir
+
+    return Path(cache_dir(), f"zrun-{digest.hex()}")

@@ -1,0 +1,134 @@
+"""Injects faults inside a rank for `zrun drill`, mostly between a step's backward pass and its update.
+
+It is enabled only by ZRUN_DRILL. Faults from outside a rank are in zrun.drill.
+"""
+
+import errno
+import os
+import signal
+import time
+from typing import Any, Final
+
+import torch
+
+from zrun.core.batches.batch_id import BatchId
+from zrun.core.hooks.patches import require
+from zrun.core.hooks.table import BEFORE_STEP
+from zrun.core.ipc.injected_faults import Drill, InjectedFault
+from zrun.restart.drill import kill_points
+from zrun.restart.drill.trace import Trace
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+EXIT_CODE: Final = 7
+SLOW_STEPS: Final = 60
+"""A straggler is reported after 50 steps."""
+_SLOW_AT_LEAST_S: Final = 0.05
+_TOO_MUCH: Final = 1 << 60
+"""More bytes than any address space holds, so the allocation fails at once without using memory."""
+_POISON: Final = "poison"
+_DISK_FULL: Final = "disk-full"
+
+
+def arm(rank: RankContext, text: str) -> None:
+    """Start tracing and schedule this rank's faults. Raises OSError or ValueError if `text` is not a valid drill."""
+    drill = Drill.from_json(text)
+    rank.trace = trace = Trace(drill, rank)
+    hooks = require("drill")
+    hooks.on_step(BEFORE_STEP, Guard("the drill's record of learning rates", rank.warn).wrap(trace.record_update))
+    mine = [fault for fault in drill.faults if fault.rank == rank.rank]
+    if not mine:
+        return
+    rank.faults = faults = FaultInjector(rank, drill, mine)
+    hooks.on_step(BEFORE_STEP, lambda _: faults.before_update(trace.offset))
+    if any(fault.kind == _DISK_FULL for fault in mine):
+        kill_points.listen(faults.saving)
+
+
+class FaultInjector:
+    """Injects the faults of one rank in one attempt of a drill."""
+
+    def __init__(self, rank: RankContext, drill: Drill, mine: list[InjectedFault]) -> None:
+        self._rank = rank
+        self._drill = drill
+        self._waiting = [
+            fault for fault in mine if fault.kind not in (_POISON, _DISK_FULL) and not drill.has_fired(fault.number)
+        ]
+        self._poisons = [fault for fault in mine if fault.kind == _POISON]
+        self._full = [fault for fault in mine if fault.kind == _DISK_FULL and not drill.has_fired(fault.number)]
+        self._begun_at = time.monotonic()
+        self._begun = 0
+        self._step_s = 0.0
+        self._slow_until = 0
+        self._slow_s = 0.0
+        self._save_fails: InjectedFault | None = None
+
+    def before_update(self, offset: int) -> None:
+        """Inject a fault that is due. With several optimizers, only the first call of a step counts."""
+        step = self._step() + offset
+        if step == self._begun:
+            return
+        now = time.monotonic()
+        self._step_s = now - self._begun_at
+        self._begun_at = now
+        self._begun = step
+        if step <= self._slow_until:
+            time.sleep(self._slow_s)
+        for fault in self._waiting:
+            if step >= fault.step and self._claim(fault, step):
+                self._waiting.remove(fault)
+                self._inject(fault, step)
+                return
+
+    def before_read(self, step: int, batch: BatchId) -> None:
+        """Raise ValueError for a poisoned batch, in every attempt."""
+        for fault in self._poisons:
+            if batch.ordinal == fault.step:
+                self._claim(fault, step, batch=str(batch))
+                raise ValueError(f"injected fault: batch {batch} cannot be read")
+
+    def saving(self, point: str) -> None:
+        """Fail the first save requested at or after the scheduled step, in the middle of a file."""
+        if point == "copy" and self._full and self._completed() >= self._full[0].step:
+            self._save_fails = self._full.pop(0)
+        elif point == "write" and self._save_fails is not None:
+            fault = self._save_fails
+            self._save_fails = None
+            if self._claim(fault, self._completed()):
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def _step(self) -> int:
+        """Return the current step. Without a Session, the heartbeat shows 0 during the first one."""
+        return max(1, self._rank.heartbeat.step()) if self._rank.heartbeat is not None else 0
+
+    def _completed(self) -> int:
+        return self._rank.heartbeat.completed() if self._rank.heartbeat is not None else 0
+
+    def _claim(self, fault: InjectedFault, step: int, **where: Any) -> bool:
+        first = self._drill.comes(fault.number, attempt=self._rank.attempt, step=step, rank=self._rank.rank, **where)
+        if first:
+            print(f"zrun: injected fault: {fault.kind} at step {step}", flush=True)
+        return first
+
+    def _inject(self, fault: InjectedFault, step: int) -> None:
+        match fault.kind:
+            case "slow":
+                self._slow_until = step + SLOW_STEPS - 1
+                self._slow_s = max(_SLOW_AT_LEAST_S, self._step_s)
+                time.sleep(self._slow_s)
+            case "kill":
+                os.kill(os.getpid(), signal.SIGKILL)
+            case "stop":
+                os.kill(os.getpid(), signal.SIGSTOP)
+            case "exit":
+                os._exit(EXIT_CODE)
+            case "raise":
+                raise RuntimeError(f"injected fault: {fault.kind} on rank {fault.rank} at step {fault.step}")
+            case "hang":
+                while True:
+                    time.sleep(3600.0)
+            case "spin":
+                while True:
+                    pass
+            case "oom":  # a real error from the job's allocator
+                torch.empty(_TOO_MUCH, dtype=torch.uint8, device="cuda" if torch.cuda.is_available() else "cpu")

@@ -1,0 +1,134 @@
+"""Digests of all the weights in a process, for a drill. They read every value, and wait for the device."""
+
+import gc
+import hashlib
+import time
+import weakref
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Final, NamedTuple
+
+import torch
+
+from zrun.core.ipc.injected_faults import OUTSIDE_MODULES, UNTRAINED
+from zrun.restart.models.checksums import checksums
+from zrun.restart.models.module import index_module
+from zrun.restart.verify import live_objects
+
+_SEARCH_SHARE: Final = 0.1
+"""Of the time, for looking for modules that the script has created since."""
+
+
+class ModelDigest(NamedTuple):
+    digest: str
+    prints: str
+    """Two characters for each tensor, which are enough to tell which one differs."""
+    names: list[str]
+
+
+class _Model(NamedTuple):
+    label: str
+    tensors: dict[str, Any]
+
+
+class AllWeights:
+    """Finds every module of the process, trained or not, and digests its parameters and persistent buffers.
+
+    Two runs know a model by its label: its class without wrappers, after UNTRAINED if no optimizer has any of its
+    parameters. Models with one label are numbered in the order of their digests, because nothing else orders them.
+    """
+
+    def __init__(self) -> None:
+        self.unread: set[str] = set()
+        """The names of the tensors and modules whose values are out of reach."""
+        self._optimizers: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
+        self._models: list[weakref.ref[Any]] = []
+        self._search_at = 0.0
+
+    def add_optimizer(self, optimizer: Any) -> None:
+        if optimizer not in self._optimizers:
+            self._optimizers[optimizer] = None
+            self._search_at = 0.0  # it may belong to a new model
+
+    def take(self, *, search: bool = False) -> dict[str, ModelDigest]:
+        """Return the digests by label. With `search`, look for new modules even if that is not due."""
+        if search or time.monotonic() >= self._search_at:
+            self._search()
+        by_label: dict[str, list[ModelDigest]] = defaultdict(list)
+        for model in self._without_repeats():
+            with self._unread_on_error(model.label):
+                by_label[model.label].append(self._digest(model))
+        return {
+            label if len(alike) == 1 else f"{label} ({number} of {len(alike)})": digest
+            for label, alike in by_label.items()
+            for number, digest in enumerate(sorted(alike), 1)
+        }
+
+    @contextmanager
+    def _unread_on_error(self, name: str) -> Iterator[None]:
+        """One unusual module must not cost the comparison of the others."""
+        try:
+            yield
+        except Exception as error:
+            self.unread.add(f"{name} ({type(error).__name__})")
+
+    def _search(self) -> None:
+        began = time.monotonic()
+        gc.collect()  # or a discarded model would be found in one run only
+        compiled = torch.fx.GraphModule
+        self._models = [weakref.ref(model) for model in live_objects.models() if not isinstance(model, compiled)]
+        self._search_at = began + (time.monotonic() - began) / _SEARCH_SHARE
+
+    def _without_repeats(self) -> Iterator[_Model]:
+        """Yield each tensor once, with the largest model that has it."""
+        optimized = live_objects.optimized(self._optimizers)
+        trained = set(map(id, optimized.values()))
+        models = []
+        for reference in self._models:
+            if (module := reference()) is not None:
+                with self._unread_on_error(type(module).__name__):
+                    models.append(_describe(module, trained))
+        models.sort(key=lambda model: (model.label.startswith(UNTRAINED), -len(model.tensors), model.label))
+        seen: set[int] = set()
+        for label, tensors in (*models, _Model(OUTSIDE_MODULES, optimized)):
+            if new := {name: tensor for name, tensor in tensors.items() if id(tensor) not in seen}:
+                seen.update(map(id, new.values()))
+                yield _Model(label, new)
+
+    def _digest(self, model: _Model) -> ModelDigest:
+        plain: dict[str, torch.Tensor] = {}
+        for name, tensor in model.tensors.items():
+            for path, part in _plain_parts(name, tensor):
+                if part is None:
+                    self.unread.add(f"{model.label}: {path}")
+                else:
+                    plain[path] = part
+        names = sorted(plain)
+        sums = checksums([plain[name] for name in names])
+        digest = hashlib.sha256("".join(sums).encode()).hexdigest()[:16]
+        return ModelDigest(digest, "".join(one[:2] for one in sums), names)
+
+
+def _describe(module: Any, trained: set[int]) -> _Model:
+    index = index_module(module)
+    tensors: dict[str, Any] = {name: one for name, one in index.parameters.items() if id(one) not in index.segments}
+    tensors |= {f"partition {number}": one.tensor for number, one in enumerate(index.partitions)}
+    is_trained = bool(index.adapters) or not trained.isdisjoint(map(id, index.parameters.values()))
+    kind = type(index.modules[""]).__name__
+    return _Model(kind if is_trained else f"{UNTRAINED}{kind}", tensors | index.buffers)
+
+
+def _plain_parts(name: str, tensor: Any) -> Iterator[tuple[str, torch.Tensor | None]]:
+    """Yield the plain tensors that hold this rank's values, and None for one that cannot be read."""
+    tensor = live_objects.local_part(tensor)
+    if torch.nn.parameter.is_lazy(tensor) or tensor.is_meta:
+        return  # it has no values
+    if hasattr(tensor, "__tensor_flatten__"):  # such as a quantized weight
+        for inner in tensor.__tensor_flatten__()[0]:
+            if isinstance(part := getattr(tensor, inner), torch.Tensor):
+                yield from _plain_parts(f"{name}.{inner}", part)
+    elif tensor.layout is torch.strided and not tensor.is_quantized and live_objects.has_storage(tensor):
+        yield name, tensor.data.as_subclass(torch.Tensor)
+    else:
+        yield name, None

@@ -1,0 +1,135 @@
+"""Implements `data.on_bad_loss` for Session, Trainer and Lightning: a bad step on any rank raises on every rank.
+
+A step is bad if its loss is not finite or has spiked, or if its update has left NaN in the weights. That loss would
+look fine, and the step's snapshot would replace the last healthy one. A bad step is neither counted nor saved. The
+coordinator decides what happens next.
+"""
+
+import math
+import weakref
+from collections import defaultdict, deque
+from collections.abc import Iterable, Mapping
+from statistics import median
+from typing import Any, Final
+
+import torch
+
+from zrun.core.errors import BadLossError
+from zrun.formats.metrics.losses import LOSS
+from zrun.restart.verify import digests, live_objects
+from zrun.watch.guard import Guard
+from zrun.watch.rank.consensus import Consensus
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import training_of
+
+_LOOK_BACK: Final = 100
+_ENOUGH: Final = 20
+"""The number of losses required before spikes are detected."""
+_NAN_WEIGHTS: Final = "finite, but the update has made weights nan"
+
+
+class NoLossMonitor:
+    """Stands in for LossMonitor if `data.on_bad_loss` is off."""
+
+    active = False
+
+    def check(self, _: object) -> None: ...
+
+    record = check
+
+
+class LossMonitor:
+    """Gets a step's loss through `record` or `add`, and judges it in `check`. Create it on every rank or on none.
+
+    It learns the weights from the optimizers that step. Checking them makes the host wait, as reading the loss does.
+    """
+
+    active = True
+
+    def __init__(self, context: RankContext, rank: int, world_size: int, *, advice: str = "") -> None:
+        self._context = context
+        self._consensus = Consensus(rank, world_size, lasting=True)  # it must outlive a failure of zrun's saving
+        self._advice = advice or "call run.report(loss=…) in each step"
+        self._factor = context.settings.bad_loss_factor
+        self._before: deque[float] = deque(maxlen=_LOOK_BACK)
+        self._now: float | None = None
+        self._missed = False
+        self._guard = Guard("the check for NaN weights", context.warn)
+        self._began_healthy: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
+        """For each optimizer. A NaN that precedes its first update is in a weight that is not used."""
+        self._updated: weakref.WeakSet[Any] = weakref.WeakSet()
+        training_of(context).update_listeners.append(self._guard.wrap(self._before_update))
+
+    def record(self, metrics: Mapping[str, Any]) -> None:
+        """Take the step's loss from a report."""
+        if LOSS in metrics:
+            self._now = float(metrics[LOSS])
+
+    def add(self, loss: float) -> None:
+        """Add the loss of one micro-batch to the step's."""
+        self._now = loss if self._now is None else self._now + loss
+
+    def start_over(self) -> None:
+        """Forget the losses so far, because another training begins."""
+        self._before.clear()
+        self._now = None
+
+    def check(self, step: int) -> None:
+        """Call on every rank at the end of a step. Raises BadLossError on all ranks if it was bad on any."""
+        problem = self._judge_loss() or self._guard.wrap(self._judge_weights)()
+        heard, flawed = self._consensus.largest([self._now is not None, problem is not None])
+        if flawed:
+            bad = _find_origins(self._consensus.problems(problem))
+            raise BadLossError(f"the loss of step {step} is {next(iter(bad.values()))} on {self._name_ranks(bad)}")
+        if not self._missed and not heard and self._consensus.rank == 0:
+            self._missed = True
+            self._context.warn(f"data.on_bad_loss is set, but no loss was reported; {self._advice}")
+        if self._now is not None:
+            self._before.append(self._now)
+        self._now = None
+
+    def _name_ranks(self, bad: Mapping[int, str]) -> str:
+        if self._consensus.world_size == 1:
+            return f"rank {self._context.rank}"
+        return "every rank" if len(bad) == self._consensus.world_size else f"rank {', '.join(map(str, bad))}"
+
+    def _before_update(self, optimizer: Any) -> None:
+        if optimizer is None:
+            return
+        if optimizer not in self._began_healthy:
+            self._began_healthy[optimizer] = not _has_nan(live_objects.optimized([optimizer]).values())
+        if self._began_healthy[optimizer]:
+            self._updated.add(optimizer)
+
+    def _judge_weights(self) -> str | None:
+        weights = live_objects.optimized(self._updated).values()
+        self._updated.clear()
+        return _NAN_WEIGHTS if _has_nan(weights) else None
+
+    def _judge_loss(self) -> str | None:
+        if self._now is None:
+            return None
+        if not math.isfinite(self._now):
+            return str(self._now)
+        if self._factor is None or len(self._before) < _ENOUGH:
+            return None
+        usual = median(map(abs, self._before))
+        if abs(self._now) <= self._factor * usual:
+            return None
+        return f"{self._now:.6g}, more than {self._factor:g} times the usual {usual:.6g}"
+
+
+def _find_origins(problems: Mapping[int, str]) -> Mapping[int, str]:
+    """Prefer the ranks whose own loss is bad: its gradients make the weights NaN on all the others too."""
+    bad_losses = {rank: problem for rank, problem in problems.items() if problem != _NAN_WEIGHTS}
+    return bad_losses or problems
+
+
+def _has_nan(tensors: Iterable[Any]) -> bool:
+    """Return whether this rank's part of the tensors has a NaN, with one wait for each device and dtype."""
+    groups: dict[object, list[torch.Tensor]] = defaultdict(list)
+    for tensor in tensors:
+        if (local := digests.readable_part(tensor)) is not None:
+            groups[local.device, local.dtype].append(local)
+    norms = (torch._foreach_norm(group) for group in groups.values())  # noqa: SLF001 - no public name in torch 2.6
+    return any(torch.stack(of_group).isnan().any() for of_group in norms)

@@ -1,0 +1,181 @@
+"""Indexes a model's parameters and buffers by names that do not depend on its wrappers.
+
+The prefixes added by DDP, torch.compile, activation checkpointing and engines are removed by inspecting each module, so
+a user's submodule called `module` keeps its name.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Final
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.nn.parameter import is_lazy
+
+from zrun.restart.models.comm_hooks import averages_gradients
+from zrun.watch.objects.engines.adapter import EngineAdapter, Partition, Segment
+from zrun.watch.objects.engines.registry import adapter_of
+from zrun.watch.objects.shards import is_sharded, is_wrapper
+
+_WRAPPED: Final = ("_orig_mod", "_checkpoint_wrapped_module")
+"""Child names that only wrappers use. They are omitted from parameter names."""
+
+
+@dataclass
+class ModuleIndex:
+    """The contents of a model. A tied tensor is listed under its first name; `aliases` has its other names."""
+
+    parameters: dict[str, nn.Parameter] = field(default_factory=dict)
+    buffers: dict[str, torch.Tensor] = field(default_factory=dict)
+    aliases: dict[str, str] = field(default_factory=dict)
+    homes: dict[str, tuple[Mapping[str, torch.Tensor | None], str]] = field(default_factory=dict)
+    """The dict and key that hold each buffer. A module may assign another tensor there."""
+    modules: dict[str, nn.Module] = field(default_factory=dict)
+    """All modules. Where a wrapper and its content share a name, this has the inner module."""
+    wrappers: dict[str, nn.Module] = field(default_factory=dict)
+    """The wrappers that `modules` omits, as `name<Class>`."""
+    non_persistent: dict[str, tuple[Mapping[str, torch.Tensor | None], str]] = field(default_factory=dict)
+    """Like `homes`, for the buffers that state_dict() omits."""
+    extra: dict[str, nn.Module] = field(default_factory=dict)
+    """Modules that override `get_extra_state`, by name."""
+    ddp: dict[str, DistributedDataParallel] = field(default_factory=dict)
+    synced: set[str] = field(default_factory=set)
+    """Parameters that a DDP keeps equal on all ranks."""
+    broadcast: set[str] = field(default_factory=set)
+    """Buffers that a DDP overwrites with rank 0's before each forward."""
+    adapters: dict[str, EngineAdapter] = field(default_factory=dict)
+    replaced: dict[int, dict[str, nn.Parameter | None]] = field(default_factory=dict)
+    """By the id of a module, its attributes from `EngineAdapter.parameters`."""
+
+    @cached_property
+    def partitions(self) -> list[Partition]:
+        return [partition for adapter in self.adapters.values() for partition in adapter.weights()]
+
+    @cached_property
+    def segments(self) -> dict[int, list[tuple[torch.Tensor, Segment]]]:
+        """Where the data of each partitioned parameter is, by its id."""
+        found: dict[int, list[tuple[torch.Tensor, Segment]]] = {}
+        for partition in self.partitions:
+            for segment in partition.segments:
+                found.setdefault(id(segment.parameter), []).append((partition.tensor, segment))
+        return found
+
+    def describe(self, parameter: torch.Tensor) -> tuple[tuple[int, ...], torch.dtype]:
+        """Return the shape and dtype of a whole parameter, even if an engine has partitioned it."""
+        for tensor, segment in self.segments.get(id(parameter), ()):
+            return tuple(segment.shape), tensor.dtype
+        return tuple(parameter.shape), parameter.dtype
+
+    def can_cast(self, tensor: torch.Tensor) -> bool:
+        """Whether a load can change this tensor's dtype. An engine or a subclass keeps the data elsewhere."""
+        return not (is_lazy(tensor) or is_wrapper(tensor) or is_sharded(tensor) or id(tensor) in self.segments)
+
+    @property
+    def device(self) -> torch.device:
+        """The device of the model's first tensor."""
+        tensors = (*self.parameters.values(), *self.buffers.values())
+        return next((tensor.device for tensor in tensors), torch.device("cpu"))
+
+    def put(self, name: str, buffer: torch.Tensor | None) -> None:
+        """Replace or register a buffer. None clears it."""
+        prefix, _, own = name.rpartition(".")
+        module = self.modules[prefix]
+        if own in module._buffers:  # noqa: SLF001 - register_buffer() refuses names that are taken
+            module._buffers[own] = buffer  # noqa: SLF001
+        else:
+            module.register_buffer(own, buffer)
+        self.buffers.pop(name, None)
+        if buffer is not None:
+            self.buffers[name] = buffer
+
+
+def index_module(model: nn.Module) -> ModuleIndex:
+    found = ModuleIndex()
+    seen: dict[int, str] = {}
+    for name, module, ddp in _walk(model, "", None):
+        if (wrapper := found.modules.get(name)) is not None:
+            found.wrappers[f"{name}<{type(wrapper).__name__}>"] = wrapper
+        found.modules[name] = module
+        if isinstance(module, DistributedDataParallel):
+            found.ddp[name] = module
+        if (adapter := adapter_of(module)) is not None:
+            found.adapters[f"{name}<{len(found.adapters)}>" if name in found.adapters else name] = adapter
+            for owner, attribute, parameter in adapter.parameters():
+                found.replaced.setdefault(id(owner), {})[attribute] = parameter
+        _take_parameters(found, seen, name, module, ddp)
+        _take_buffers(found, seen, name, module, ddp)
+        if type(module).get_extra_state is not nn.Module.get_extra_state:
+            found.extra[name] = module
+    return found
+
+
+@dataclass(frozen=True, slots=True)
+class _EnclosingDdp:
+    """The DDP that encloses a module, and its name in the whole model."""
+
+    ddp: DistributedDataParallel
+    name: str
+
+    def keeps(self, name: str) -> bool:
+        if dist.get_world_size(self.ddp.process_group) != dist.get_world_size():
+            return False  # ranks of other groups may hold another tensor of the same name
+        if not averages_gradients(self.ddp):
+            return False  # such a hook may let the ranks' parameters diverge
+        return name.removeprefix(f"{self.name}.") not in self.ddp.parameters_to_ignore
+
+
+def _walk(
+    module: nn.Module, name: str, ddp: _EnclosingDdp | None
+) -> Iterator[tuple[str, nn.Module, _EnclosingDdp | None]]:
+    yield name, module, ddp
+    if isinstance(module, DistributedDataParallel):
+        yield from _walk(module.module, name, _EnclosingDdp(module, name))
+        return
+    adapter = adapter_of(module)
+    for child_name, child in module.named_children():
+        wrapper_only = child_name in _WRAPPED or (adapter is not None and child_name == adapter.wrapped)
+        yield from _walk(child, name if wrapper_only else f"{name}.{child_name}" if name else child_name, ddp)
+
+
+def _take_parameters(
+    found: ModuleIndex, seen: dict[int, str], prefix: str, module: nn.Module, ddp: _EnclosingDdp | None
+) -> None:
+    registered = module._parameters.items()  # noqa: SLF001 - named_parameters() would leave ties out
+    replaced = found.replaced.get(id(module), {})  # first, because FSDP reorders the registered ones
+    for own, parameter in (*replaced.items(), *(item for item in registered if item[0] not in replaced)):
+        if parameter is None:
+            continue
+        name = f"{prefix}.{own}" if prefix else own
+        if id(parameter) in seen:
+            if seen[id(parameter)] != name:
+                found.aliases[name] = seen[id(parameter)]
+            continue
+        seen[id(parameter)] = name
+        found.parameters[name] = parameter
+        if ddp is not None and ddp.keeps(name):
+            found.synced.add(name)
+
+
+def _take_buffers(
+    found: ModuleIndex, seen: dict[int, str], prefix: str, module: nn.Module, ddp: _EnclosingDdp | None
+) -> None:
+    for own, buffer in module._buffers.items():  # noqa: SLF001 - the only way to see which ones persist
+        name = f"{prefix}.{own}" if prefix else own
+        if own in module._non_persistent_buffers_set:  # noqa: SLF001 - as state_dict does
+            found.non_persistent[name] = (module._buffers, own)  # noqa: SLF001 - as above
+            continue
+        if buffer is None:
+            found.homes[name] = (module._buffers, own)  # noqa: SLF001 - as above
+            continue
+        if id(buffer) in seen:
+            if seen[id(buffer)] != name:
+                found.aliases[name] = seen[id(buffer)]
+            continue
+        seen[id(buffer)] = name
+        found.buffers[name] = buffer
+        found.homes[name] = (module._buffers, own)  # noqa: SLF001 - as above
+        if ddp is not None and ddp.ddp.broadcast_buffers and ddp.keeps(name):
+            found.broadcast.add(name)

@@ -1,0 +1,75 @@
+"""Module state that state_dict() omits: `training` and `requires_grad` flags, and non-persistent buffers."""
+
+from collections.abc import Mapping
+
+import torch
+
+from zrun.restart.models.module import ModuleIndex
+from zrun.watch.objects.digests import checksum, is_dense
+from zrun.watch.objects.shards import is_sharded, local_of
+
+
+def training_flags(model: ModuleIndex) -> dict[str, bool]:
+    return {name: module.training for name, module in (model.wrappers | model.modules).items()}
+
+
+def set_training_flags(model: ModuleIndex, flags: Mapping[str, bool]) -> None:
+    for name, module in (model.wrappers | model.modules).items():
+        if name in flags:
+            module.training = flags[name]
+
+
+class NonPersistentBuffers:
+    """Tracks which non-persistent buffers differ from their initial value.
+
+    Constant ones (masks, rotary tables) are left to the script. Contents are compared because version counters miss
+    writes through `.data` and count DDP's broadcasts.
+    """
+
+    def __init__(self, model: ModuleIndex) -> None:
+        self._unchanged = {name: _signature(buffer) for name, buffer in _buffers(model).items()}
+
+    def changed(self, model: ModuleIndex) -> dict[str, torch.Tensor | None]:
+        """The buffers that have changed at any call so far. Synchronizes with the device."""
+        buffers = _buffers(model)
+        self._unchanged = {
+            name: initial for name, initial in self._unchanged.items() if _signature(buffers.get(name)) == initial
+        }
+        return {name: buffer for name, buffer in buffers.items() if name not in self._unchanged}
+
+    def load(self, model: ModuleIndex, saved: Mapping[str, torch.Tensor | None]) -> None:
+        for name, value in saved.items():
+            prefix, _, own = name.rpartition(".")
+            module = model.modules.get(prefix)
+            if module is None or (name not in model.non_persistent and hasattr(module, own)):
+                continue
+            self._unchanged.pop(name, None)
+            current = getattr(module, own, None)
+            if value is not None and current is not None and _can_fill(current, value):
+                current.detach().copy_(value)
+            else:
+                device = model.device if current is None else current.device
+                module.register_buffer(own, None if value is None else value.to(device), persistent=False)
+
+
+def _can_fill(current: torch.Tensor, value: torch.Tensor) -> bool:
+    same = (current.shape, current.dtype) == (value.shape, value.dtype)
+    return same and 0 not in current.stride() and not current.is_inference()
+
+
+def _buffers(model: ModuleIndex) -> dict[str, torch.Tensor | None]:
+    """Those that a checkpoint can hold; the audit watches the others."""
+    found = {name: buffers.get(own) for name, (buffers, own) in model.non_persistent.items()}
+    return {name: buffer for name, buffer in found.items() if is_tracked(buffer)}
+
+
+def is_tracked(buffer: torch.Tensor | None) -> bool:
+    return buffer is None or (is_dense(local_of(buffer)) and buffer.dtype != torch.complex128)
+
+
+def _signature(buffer: torch.Tensor | None) -> object:
+    if buffer is None:
+        return None
+    if is_sharded(buffer):
+        return object()  # always saved: a checkpoint needs the shards of all ranks or of none
+    return buffer.dtype, buffer.shape, checksum(buffer)

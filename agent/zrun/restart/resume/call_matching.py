@@ -1,0 +1,176 @@
+"""Matches a `train()` or `fit()` call to the same call of an earlier attempt. Pure.
+
+A script may train several times (stages, folds), skip what it has finished, and name its output directory after the
+time of day. Resuming another training's checkpoint would be silently wrong, so an ambiguous match is no match.
+"""
+
+import re
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from zrun.core.strings import moments
+from zrun.formats.script_saves.ledger import Entry
+from zrun.restart.resume.settings import SHAPES
+
+_KEYS: Final = (("directory", "site"), ("directory",), ("timeless", "site"), ("site",), ())
+"""From the most specific to the least."""
+_COUNTER: Final = re.compile(r"\d+")
+_VERSION_BEFORE_TIME: Final = re.compile(rf"/v\d+-(?={moments.MASK})")
+"""A tool such as ms-swift numbers the folders that it names after the time."""
+_DAY_S: Final = 86400.0
+_TIME: Final = re.compile(r"\d{6,}|\d{2,4}[-_:.]\d\d[-_:.]\d\d")
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    directory: str
+    site: str
+    """The files and lines of the user's code that lead to the call."""
+    signature: str
+    """A digest of the parameter shapes and main hyperparameters."""
+    requested: str | None = None
+    """The checkpoint that the script asked for."""
+    in_loop: bool = False
+    settings: dict[str, str] = field(default_factory=dict)
+    seed: int | None = None
+    """torch's. It is random unless the script sets it, so only an equal one means something."""
+    lines: str = ""
+    """A digest of the text of those lines of the site. It survives an edit that only moves them."""
+
+    @property
+    def timeless(self) -> str:
+        """The directory without the dates and times in its name."""
+        return _TIME.sub("TIME", self.directory)
+
+
+@dataclass(slots=True)
+class Training:
+    id: str
+    call: Call
+    finished: bool = False
+    checkpoints: list[Entry] = field(default_factory=list)
+    """Oldest first."""
+    settings: dict[str, str] = field(default_factory=dict)
+    """Those of its call and of its optimizers, in the last attempt that began it."""
+    started_from: str | None = None
+    """The checkpoint that the script asked for in the first attempt."""
+
+
+def replay(entries: Sequence[Entry], rank: int) -> list[Training]:
+    """Return the trainings that `rank` led."""
+    found: dict[str, Training] = {}
+    owners: dict[str, Training] = {}
+    completed: dict[str, int] = {}
+    for entry in entries:
+        if entry["event"] == "training" and entry["rank"] == rank:
+            call = Call(**entry["call"])
+            found.setdefault(entry["id"], Training(entry["id"], call, started_from=call.requested)).call = call
+            found[entry["id"]].settings |= call.settings
+        elif (training := found.get(entry.get("id", ""))) is None:
+            continue
+        elif entry["event"] == "settings":
+            training.settings |= entry["settings"]
+        elif entry["event"] == "trained":
+            training.finished = True
+        elif entry["event"] == "rolled-back":
+            training.finished = False
+            training.checkpoints = []
+            completed = {path: index for path, index in completed.items() if owners[path] is not training}
+        elif entry["event"] in {"saving", "saved"}:
+            if owners.get(entry["path"]) is not training:
+                completed.pop(entry["path"], None)
+            training.checkpoints.append(entry)
+            if entry["event"] == "saved":
+                completed[entry["path"]] = len(training.checkpoints) - 1
+            owners[entry["path"]] = training
+    for training in found.values():
+        training.checkpoints = [  # without the entries that a later save to the same path supersedes
+            entry
+            for index, entry in enumerate(training.checkpoints)
+            if owners[entry["path"]] is training and index >= completed.get(entry["path"], 0)
+        ]
+    return list(found.values())
+
+
+def follow_edits(call: Call, earlier: Sequence[Training]) -> Call:
+    """Return `call` with the site that it had in an earlier attempt, if an edit has moved its lines since."""
+    same = [one.call.site for one in earlier if call.lines and one.call.lines == call.lines]
+    return replace(call, site=same[0]) if same else call
+
+
+def match(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> tuple[Training | None, list[Training]]:
+    """Return the training that `call` continues, or else the interrupted ones that it might be.
+
+    `taken` holds the ids of this attempt's earlier calls.
+    """
+    if (trial := _trial_of_search(call, earlier, taken)) is not None:
+        return trial, []
+    for key in _KEYS:
+        found = [t for t in earlier if all(getattr(t.call, n) == getattr(call, n) for n in ("signature", *key))]
+        free = [training for training in found if training.id not in taken]
+        if len(found) == len(free) == 1 and key == _KEYS[0] and _may_be_next_iteration(call, free[0], earlier):
+            return None, free
+        if len(found) == len(free) == 1 and (key == _KEYS[0] or not free[0].finished or _has_moved(call, free[0])):
+            return free[0], []
+        if found:
+            return None, [training for training in free if not training.finished]
+    edited = replaced(call, earlier, taken)
+    same_model = edited is not None and edited.settings.get(SHAPES, "") == call.settings.get(SHAPES)
+    return (edited if same_model and edited and edited.call.timeless == call.timeless else None), []
+
+
+def _trial_of_search(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> Training | None:
+    """Match a call in a search: one line has made several trainings in one directory, and the last was interrupted.
+
+    A restarted script either skips the finished trials, and begins with the interrupted one, or repeats all its calls.
+    The first call shows which, provided that these two trials differ. From then on, the order tells equal ones apart.
+    """
+    trials = [one for one in earlier if (one.call.site, one.call.directory) == (call.site, call.directory)]
+    if len(trials) < 2 or trials[-1].finished or trials[-1].id in taken:
+        return None
+    equal = [one for one in trials if (one.call.signature, one.call.settings) == (call.signature, call.settings)]
+    equal = [one for one in equal if one.call.seed == call.seed] or equal
+    position = sum(one.id in taken for one in trials)
+    has_new_calls = not set(taken) <= {one.id for one in earlier}
+    is_in_order = not has_new_calls and all(one.id in taken for one in trials[:position])
+    may_have_skipped = position == 0 and trials[-1] in equal
+    if is_in_order and trials[position] in equal and not may_have_skipped:
+        return trials[position]
+    return trials[-1] if equal == trials[-1:] else None
+
+
+def is_same_folder(call: Call, before: Call, now: float) -> bool:
+    """Whether the two output folders differ at most in the time of their attempts. `now` is the Unix time."""
+    this = moments.mask_dates(call.directory, now - _DAY_S, now)
+    that = moments.mask_dates(before.directory, 0.0, now)
+    return call.directory == before.directory or _VERSION_BEFORE_TIME.sub("/", this) == _VERSION_BEFORE_TIME.sub(
+        "/", that
+    )
+
+
+def replaced(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> Training | None:
+    """Return the interrupted training whose place `call` takes: outside a loop, a line trains only once.
+
+    A line that has trained before is in a library's loop, as in a search for hyperparameters.
+    """
+    found = [one for one in earlier if one.call.site == call.site]
+    return found[0] if len(found) == 1 and not (call.in_loop or found[0].finished or found[0].id in taken) else None
+
+
+def _has_moved(call: Call, training: Training) -> bool:
+    """Whether a finished training is this call, in a directory that gets a new name at each start.
+
+    Outside a loop, a line trains only once. But a script may count what it has finished, and go on to `fold-2`.
+    """
+    before = training.call
+    renamed = set(call.directory.split("/")) - set(before.directory.split("/"))
+    same_words = _COUNTER.sub("N", call.directory) == _COUNTER.sub("N", before.directory)
+    counted = same_words and not any(map(_TIME.search, renamed))
+    return call.site == before.site and not (call.in_loop or counted)
+
+
+def _may_be_next_iteration(call: Call, training: Training, earlier: Sequence[Training]) -> bool:
+    """A loop that reuses one directory and skips finished folds makes the same call for the next fold."""
+    directories = {other.call.directory for other in earlier if other.call.site == call.site}
+    return call.in_loop and training.finished and len(directories) == 1

@@ -1,0 +1,462 @@
+"""Finds the newest complete checkpoint that a framework wrote for the same training in an earlier attempt.
+
+Saves are recorded in the job's ledger, so nothing is added to the user's directories, other jobs' checkpoints are never
+picked up, and the output directory may change between attempts.
+"""
+
+import ast
+import functools
+import hashlib
+import linecache
+import time
+import traceback
+import uuid
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, replace
+from itertools import islice
+from pathlib import Path
+from types import FrameType
+from typing import Any, Final, NamedTuple, NoReturn
+from weakref import WeakKeyDictionary
+
+import torch
+
+from zrun.core import env
+from zrun.core.compat import StrEnum
+from zrun.core.diagnosis import user_code
+from zrun.core.diagnosis.risks import ANOTHER_TRAINING, ResumeRiskError
+from zrun.core.host.private_files import write_text
+from zrun.core.ipc.heartbeat import Phase
+from zrun.core.run_dir import RunFolder
+from zrun.core.strings.redact import Redactor
+from zrun.formats.script_saves.ledger import Entry
+from zrun.restart import sources
+from zrun.restart.resume import call_matching, chooser, renamed_weights, settings
+from zrun.restart.resume.call_matching import Call
+from zrun.restart.resume.chooser import Candidate, DefectCheck, Lack, Origin, Selection
+from zrun.restart.resume.model_changes import FLAGS, NOT_RESTORED, ModelChanges
+from zrun.restart.script_saves import hooks, staging
+from zrun.restart.script_saves.extra_saves import extra_saves_of
+from zrun.restart.script_saves.tracker import Tracker
+from zrun.restart.verify.results import Risk
+from zrun.restart.verify.verification import verifier_of
+from zrun.watch.errors.phases import in_phase
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import current_rank
+from zrun.watch.rank.sigterm import handed_over
+
+_USER_CODE: Final = user_code.UserCode(
+    ours=tuple(map(user_code.folder, (Path(__file__).parents[2], Path(user_code.__file__).parents[1])))
+)
+_KILLED_WITHIN_S: Final = 60.0
+_taken: WeakKeyDictionary[Tracker, set[str]] = WeakKeyDictionary()
+
+
+def describe(directory: object, model: Any, rates: object, requested: object, arguments: Mapping[str, Any]) -> Call:
+    """Describe the `train()` or `fit()` call that is on the stack."""
+    frames = [frame for frame, _ in traceback.walk_stack(None) if _USER_CODE.has(frame.f_code.co_filename)]
+    site = " ".join(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}" for frame in frames)
+    lazy = torch.nn.parameter.UninitializedParameter
+    shapes = [(name, tuple(p.shape)) for name, p in model.named_parameters() if not isinstance(p, lazy)]
+    signature, size = (hashlib.sha256(repr(one).encode()).hexdigest()[:16] for one in ((shapes, rates), shapes))
+    in_loop = any(map(_in_loop, frames))
+    secrets = Redactor(env.select(current_rank().settings.secrets).values())
+    defining = {name: value for name, value in settings.of_arguments(arguments).items() if not secrets.finds(value)}
+    defining[settings.SHAPES] = size
+    start = str(requested) if requested else None
+    return Call(str(directory), site, signature, start, in_loop, defining, torch.initial_seed(), _digest_lines(frames))
+
+
+def _digest_lines(frames: Iterable[FrameType]) -> str:
+    """Identify lines by their text, and equal ones in a file by their order and number. "" if a source is missing."""
+    described = []
+    for frame in frames:
+        file = frame.f_code.co_filename
+        lines = [line.strip() for line in linecache.getlines(file)]
+        if not 0 < frame.f_lineno <= len(lines):
+            return ""
+        text = lines[frame.f_lineno - 1]
+        described.append((Path(file).name, text, lines[: frame.f_lineno].count(text), lines.count(text)))
+    return hashlib.sha256(repr(described).encode()).hexdigest()[:16]
+
+
+def _in_loop(frame: FrameType) -> bool:
+    """A comprehension among the call's arguments is no loop around it. Python 3.10 has no columns to tell that."""
+    kinds = (ast.For, ast.While, ast.ListComp, ast.DictComp, ast.GeneratorExp)
+    positions: Iterable[tuple[Any, ...]] = getattr(frame.f_code, "co_positions", tuple)()
+    _, line, _, column = next(islice(positions, frame.f_lasti // 2, None), (None,) * 4)
+    end = (line or frame.f_lineno, column or 0)
+    nodes = ast.walk(ast.parse("".join(linecache.getlines(frame.f_code.co_filename))))
+    loops = (one for one in nodes if isinstance(one, kinds))
+    return any((one.lineno, 0) <= end <= (one.end_lineno or 0, one.end_col_offset or 0) for one in loops)
+
+
+class Format(NamedTuple):
+    """A framework's checkpoints."""
+
+    framework: str
+    to_candidate: Callable[[Path], Candidate]
+    find_defect: DefectCheck
+    is_usable: Callable[[Path], bool] = lambda _: False
+    """In spite of a defect, which is then that it lacks the files of some ranks."""
+    lacks: Lack = Lack.NOTHING
+    last_file: str = ""
+    """The file that a save writes last, relative to the checkpoint."""
+
+
+class TrainingMatch(StrEnum):
+    """How a training relates to earlier attempts, and to the one whose state zrun has saved."""
+
+    CONTINUES = "continues"
+    """An earlier attempt began it, and the script asks only for its newest state."""
+    BEGINS = "begins"
+    """It is new, or the script asks for another starting point."""
+    REPEATS = "repeats"
+    """An earlier attempt began it too, but the saved one comes later, and may still be resumed."""
+    PRECEDES = "precedes"
+    """It is new, and the saved one may still be resumed later in this attempt."""
+    ABANDONS = "abandons"
+    """It replaces the saved one, and nothing else is going to report that."""
+
+
+def _is_newest(requested: str | None, training: call_matching.Training) -> bool:
+    """Whether the script has looked for the newest checkpoint itself, which need not be complete."""
+    saved = [entry for entry in training.checkpoints if entry["event"] == "saved"]
+    ahead = [entry for entry in saved if entry.get("after_stop")]  # of the step from which the job has resumed
+    regular = [entry for entry in saved if not entry.get("extra")]  # the script may know only its own file names
+    found = (*ahead, *saved[-1:], *regular[-1:], *training.checkpoints[-1:])
+    newest = {Path(entry["path"]).resolve() for entry in found}
+    return requested is not None and Path(requested).resolve() in newest
+
+
+class FrameworkCheckpoints:
+    """The checkpoints that a framework writes in one `train()` or `fit()` call, and wrote for it in earlier attempts.
+
+    The `leader` is the framework's rank 0. It matches the `call` to an earlier attempt's, records the saves, and
+    proposes a checkpoint to `choose_source`. Without zrun it records nothing and finds nothing.
+    """
+
+    def __init__(self, call: Callable[[], Call], checkpoints: Format, *, leader: bool) -> None:
+        self.continues = False
+        """On the leader: an earlier attempt began this training, and the script asks only for its newest state."""
+        self.omitted: Callable[[], list[str]] = list
+        """Returns the models and buffered tensors that have changed, and that the framework does not save."""
+        self.starting_points: set[Path] = set()
+        """On the leader: the checkpoints that the script has asked for, in the first attempt and in this one."""
+        self._rank = current_rank()
+        self._guard = Guard("automatic resume", self._rank.warn)
+        self._extras = extra_saves_of(self._rank)
+        self._regular: tuple[str, int, list[int] | None] | None = None
+        """The path, the step and the previous stamp of the newest regular save, until it is known to be complete."""
+        self._tracker = hooks.current() if leader and not handed_over(self._rank) else None
+        self.format = checkpoints
+        self.id = uuid.uuid4().hex
+        self._newest: str | None = None
+        self._entries: dict[Path, Entry] = {}
+        """On the leader: this training's checkpoints that nobody has replaced, newest first."""
+        self._settings: Mapping[str, str] = {}
+        """On the leader: those of the interrupted training that this one continues or replaces."""
+        self._chosen: Entry | None = None
+        self._chooses = False
+        self._was_finished = False
+        self._unasked: Path | None = None
+        self._model: ModelChanges | None = None
+        self._model_guard = Guard("tracking of module flags", self._rank.warn)
+        self._verifier = verifier_of(self._rank)
+        self._verifier.use_model(None)  # the previous training may have ended with an exception
+        if self._tracker is not None:
+            with self._guard:
+                self._begin(self._tracker, call())
+
+    @property
+    def paths(self) -> list[Path]:
+        return list(self._entries)
+
+    def _begin(self, tracker: Tracker, call: Call) -> None:
+        taken = _taken.setdefault(tracker, set())
+        self._unasked = _take_mark(RunFolder(Path(env.get(env.RUN_DIR))).unasked)
+        earlier = call_matching.replay(tracker.entries, self._rank.rank)
+        call = call_matching.follow_edits(call, earlier)
+        self._call = call
+        training, possible = call_matching.match(call, earlier, taken)
+        if (before := training or call_matching.replaced(call, earlier, taken)) is not None and not before.finished:
+            self._settings = before.settings
+            if self._unasked and not call_matching.is_same_folder(call, before.call, time.time()):
+                self._refuse(self._unasked, f"the output folder was {before.call.directory}, not {call.directory}")
+        text = "new settings apply to the rest of a resumed training, but have no effect on its optimizer or weights"
+        self._compare(call.settings, text if training else "")
+        if training is not None:
+            self.id = training.id
+            self._was_finished = training.finished
+            # A checkpoint that the script names in every attempt is its starting point. A new one is its choice.
+            self.continues = call.requested in {None, training.call.requested} or _is_newest(call.requested, training)
+            for entry in filter(self._is_unchanged, reversed(training.checkpoints)) if self.continues else ():
+                self._entries.setdefault(Path(entry["path"]), entry)
+        saved = [e for t in ([training] if training else possible) for e in t.checkpoints if e["event"] == "saved"]
+        if saved and call.requested is None:
+            self._newest = saved[-1]["path"]
+        self._record("training", call=asdict(call))
+        taken.add(self.id)
+        self._extras.training = self.id
+        starts = (call.requested, training.started_from if training else None)
+        self.starting_points = {Path(path).resolve() for path in starts if path}
+        sources.writes_to(Path(call.directory))
+
+    def _compare(self, now: Mapping[str, str], warning: str) -> None:
+        """A difference ends a run that continues unasked."""
+        if not (edits := settings.differences(self._settings, now)):
+            return
+        if self._unasked:
+            self._refuse(self._unasked, edits)
+        if warning:
+            self._rank.warn(f"{warning}: {edits}")
+
+    def _refuse(self, mark: Path, edits: str) -> NoReturn:
+        """Fail the run, so that its command starts a new one. The ranks are killed, so none saves untrained state."""
+        write_text(mark, edits)
+        what = f"this is another training than the one that was interrupted: {edits}"
+        hint = "The same command now starts a new run. To continue the old one, add --resume."
+        self._rank.report_risk(ANOTHER_TRAINING, what, hint)
+        time.sleep(_KILLED_WITHIN_S)
+        raise ResumeRiskError(what, hint)  # no coordinator has answered
+
+    def optimizers_built(self, built: Mapping[str, str], *, restored: bool) -> None:
+        """Record the optimizers' settings, and compare them with the earlier ones if those are to be `restored`."""
+        self._compare(built if restored else {}, "new optimizer settings have no effect on a resumed training")
+        self._record("settings", settings=built)
+
+    def match(self, saved_id: str | None) -> TrainingMatch | None:
+        """On the leader: relate this training to the one with `saved_id`. Returns None if it was not identified."""
+        if self._tracker is None or self._guard.disabled:
+            return None
+        taken = _taken[self._tracker]
+        earlier = {one.id: one for one in call_matching.replay(self._tracker.entries, self._rank.rank)}
+        saved = earlier.get(saved_id or "") if saved_id not in taken else None
+        call = self._call
+        if saved is None:
+            return TrainingMatch.CONTINUES if self.continues else TrainingMatch.BEGINS
+        if self.id in earlier:
+            return TrainingMatch.REPEATS
+        if saved.finished:
+            # This may be the next stage, or else the same training after an edit that has hidden that.
+            is_first = taken.isdisjoint(earlier)
+            is_alike = (call.directory, call.signature) == (saved.call.directory, saved.call.signature)
+            return TrainingMatch.ABANDONS if is_first and is_alike and not call.in_loop else TrainingMatch.BEGINS
+        # The same line, outside a loop, cannot be reached again.
+        if call.site != saved.call.site or call.in_loop:
+            return TrainingMatch.PRECEDES
+        return TrainingMatch.BEGINS if self._newest else TrainingMatch.ABANDONS
+
+    def select(self, state: Candidate | None = None) -> Selection:
+        """On the leader: choose among this training's checkpoints, and zrun's own `state` if there is one."""
+        if self._tracker is None:
+            return Selection(None)
+        with self._tracker.paused():
+            candidates = [self._candidate(path) for path in self._entries]
+            return chooser.select(candidates if state is None else [state, *candidates], (), self._inspect)
+
+    def _candidate(self, path: Path) -> Candidate:
+        entry = self._entries[path]
+        step = entry.get("step") or self.format.to_candidate(path).step
+        lossy = any(map(entry.get, ("unsaved", "omitted", "after_stop")))
+        return Candidate(path, step, Origin.JOB, entry["attempt"], lossy=lossy)
+
+    def _inspect(self, candidate: Candidate) -> Candidate:
+        found = chooser.inspected(self.format.find_defect, candidate)
+        if found.defect:
+            with suppress(OSError):
+                return replace(found, lacks=Lack.RANKS) if self.format.is_usable(found.path) else found
+        return replace(found, lacks=self.format.lacks)
+
+    def newest_step(self) -> int:
+        """On the leader: the step of the newest usable checkpoint, or 0 if it lacks a part of the trained state."""
+        chosen = self.select()
+        return 0 if chosen.path is None or self._candidate(chosen.path).lossy else chosen.step
+
+    def is_visible(self, path: str) -> bool:
+        return self._stamp(path) is not None
+
+    def report_omissions(self, path: str) -> None:
+        """Report the objects that had changed by the time of this checkpoint, and that it does not hold."""
+        if omitted := self._entries.get(Path(path), {}).get("omitted"):
+            self._rank.report_risk(
+                NOT_RESTORED,
+                f"the framework's checkpoint lacks objects that change during training: {', '.join(omitted)}",
+                "zrun's own state holds them, but none was left. Set checkpoint.every to a shorter interval.",
+            )
+
+    def roll_back(self) -> None:
+        """On the leader: the job goes back to an earlier step, so this training's checkpoints no longer count."""
+        self._entries = {}
+        self._newest = None
+        self.continues = True
+        self._record("rolled-back")
+
+    def resume_elsewhere(self) -> None:
+        """Note that zrun's own state is restored. Call it in the place of `resume_from`."""
+        self._chooses = True
+
+    def _is_unchanged(self, entry: Entry) -> bool:
+        """A `saving` entry has the stamp from before a save whose end was not recorded."""
+        stamp = self._stamp(entry["path"])
+        if entry["event"] == "saved":
+            return stamp is not None and stamp == entry["stamp"]
+        return stamp not in (None, entry["stamp"])
+
+    def _stamp(self, path: str) -> list[int] | None:
+        try:
+            status = Path(path, self.format.last_file).stat()
+        except OSError:
+            return None
+        return [status.st_size, status.st_mtime_ns]
+
+    def propose(self, state: Candidate | None) -> tuple[Entry | None, str] | None:
+        """On the leader: return the checkpoint to resume from, or None for zrun's `state`, and the reason.
+
+        Returns None on the other ranks, and after an error.
+        """
+        if self._tracker is None:
+            return None
+        return self._guard.wrap(self._propose)(state)
+
+    def _propose(self, state: Candidate | None) -> tuple[Entry | None, str]:
+        chosen = self.select(state)
+        if state is not None and chosen.path == state.path:
+            return None, chosen.reason
+        for skipped in chosen.skipped:
+            self._rank.warn(f"cannot resume from {skipped['path']}: {skipped['reason']}")
+        if chosen.path is None:
+            return None, chosen.reason
+        return self._entries[chosen.path] | {"lacks": str(chosen.lacks), "finished": self._was_finished}, chosen.reason
+
+    def resume_from(self, checkpoint: Entry | None, *, unshared: bool) -> None:
+        """Expect the framework to load the proposed `checkpoint`, and report what it lacks.
+
+        Without one, report that an earlier attempt's is not used. `unshared` gives the reason: not every rank sees it.
+        """
+        self._chooses = True
+        self._chosen = checkpoint
+        if checkpoint is None:
+            may_resume = self._rank.attempt > 1 and self._rank.settings.resume != "never"
+            if may_resume and self._tracker is not None and self._newest is not None:
+                advice = "Not every node sees it. Save to a shared directory, or set a shorter checkpoint.every."
+                self._tracker.not_resumed(self._newest, advice if unshared else "")
+            return
+        path = checkpoint["path"]
+        hooks.expect_resume(path, functools.partial(renamed_weights.reload, Path(path)))
+        if self._tracker is not None:
+            self._rank.say(f"resuming from {path}")
+        if not checkpoint["finished"]:  # or else only if the loop starts, because steps are left
+            self._report_lacks()
+
+    def _report_lacks(self) -> None:
+        if self._chosen and self._chosen["lacks"]:
+            self._rank.report_risk(
+                Risk.INEXACT_RESUME,
+                f"{self.format.framework}'s checkpoint lacks {self._chosen['lacks']}, so the resume is not exact",
+                "zrun's own state holds them, but none was left or it was much older. To keep a newer one on disk, set "
+                "checkpoint.keep.last=1 and a shorter checkpoint.every.",
+            )
+
+    def track_model(self, model: Callable[[], ModelChanges], optimizers: Iterable[Any]) -> None:
+        """Call when the training loop starts. Restores the module flags, and reports tensors that were not saved."""
+        chosen = self._chosen or {}
+        if chosen.get("finished"):
+            self._report_lacks()
+        with self._guard:  # a load overwrites the groups, but not the defaults
+            defaults = settings.of_groups((getattr(one, "defaults", {}) for one in optimizers), "optimizer")
+            self.optimizers_built(defaults, restored=bool(chosen))
+        if chosen.get("flags"):
+            self._model = model()
+            self._model.restore(chosen["flags"])
+        elif self._chooses and self._tracker is not None:
+            self._model = self._model_guard.wrap(model)()
+        if self._rank.heartbeat is not None and (changes := self._model or self._model_guard.wrap(model)()):
+            self._verifier.use_model(changes.model)
+        if chosen.get("unsaved"):
+            self._rank.report_risk(
+                NOT_RESTORED,
+                f"the framework's checkpoint lacks changed buffers or per-rank values: {', '.join(chosen['unsaved'])}",
+                "Add ZrunCallback to the trainer's callbacks, which saves them.",
+            )
+
+    def _changes(self) -> dict[str, Any]:
+        changes = (self._model_guard.wrap(self._model.capture)() if self._model else None) or {}
+        return {
+            "flags": {key: changes[key] for key in FLAGS if key in changes},
+            "after_stop": handed_over(self._rank),  # a signal handler may save in the middle of a step
+            "omitted": self._model_guard.wrap(self.omitted)() or [],
+            "unsaved": [*changes.get("buffers", ()), *changes.get("parameters", ())][:5],
+        }
+
+    @contextmanager
+    def saving(self, locate: Callable[[], str], step: int | None = None, *, lasting: bool = True) -> Iterator[None]:
+        """Record a save before it starts too, because the framework deletes older checkpoints before it returns.
+
+        A `lasting` save is among the framework's other checkpoints, and replaces zrun's extra save once it is complete.
+        """
+        path = self._guard.wrap(locate)() if self._tracker is not None else None
+        if path is None:
+            yield
+            return
+        self._guard.wrap(self._replace_extra)()
+        changes = self._changes() | ({} if step is None else {"step": step})
+        if (staged := staging.current()) is not None:
+            path = str(staged.target)
+            changes["extra"] = True
+        before = self._stamp(path)
+        self._record("saving", path=path, stamp=before, **changes)
+        yield
+        if staged is not None:
+            staged.when_published.append(functools.partial(self._saved, path, before, changes))
+            return
+        self._saved(path, before, changes)
+        if lasting and not changes["after_stop"]:
+            self._regular = (path, step or self.format.to_candidate(Path(path)).step, before)
+            self._guard.wrap(self._replace_extra)()
+
+    def _saved(self, path: str, before: list[int] | None, changes: dict[str, Any]) -> None:
+        if (after := self._stamp(path)) != before or "://" in path:  # else it is asynchronous
+            self._record("saved", path=path, stamp=after, **changes)
+            sources.writes_to(Path(path).parent)
+            newest = {Path(path): {"attempt": self._rank.attempt, **changes}}
+            self._entries = newest | self._entries | newest
+
+    def _replace_extra(self) -> None:
+        """Another rank or thread may still be writing the regular save, so this is tried again later."""
+        if self._regular is None:
+            return
+        path, step, before = self._regular
+        if names := self._extras.superseded_by(path, step):
+            with in_phase(self._rank, Phase.SAVE), self._extras.untracked():
+                found = chooser.inspected(self.format.find_defect, Candidate(Path(path), step))
+                if self._stamp(path) != before and not found.defect:
+                    self._extras.delete(names)
+                    self._regular = None
+
+    def finish(self) -> None:
+        self._guard.wrap(self._replace_extra)()
+        self._extras.training = ""
+        if not handed_over(self._rank):
+            self._record("trained")
+        self._verifier.use_model(None)
+
+    def close(self) -> None:
+        """Let go of the script's objects, because the call is over."""
+        self._model = None
+        self.omitted = list
+
+    def _record(self, event: str, **fields: Any) -> None:
+        if self._tracker is not None and not self._guard.disabled:
+            with self._guard:
+                self._tracker.ledger.append(event, id=self.id, **fields)
+
+
+@functools.cache
+def _take_mark(mark: Path) -> Path | None:
+    """It counts for this attempt only, if it exists."""
+    with suppress(OSError):
+        mark.unlink()
+        return mark
+    return None

@@ -1,0 +1,141 @@
+"""Chooses what a framework's training resumes from, and has all ranks agree on it.
+
+`choose_source` collects the candidates, and `chooser.choose` has the rules. Only ZrunCallback and Resumable choose
+among their sealed checkpoints themselves, because every rank verifies those, and they also work without zrun.
+"""
+
+import functools
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Protocol
+
+import torch.distributed as dist
+
+from zrun.formats.script_saves.ledger import Entry
+from zrun.restart.resume import chooser
+from zrun.restart.resume.chooser import Candidate
+from zrun.restart.resume.framework_checkpoints import Format, FrameworkCheckpoints
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import current_rank
+
+_Gather = Callable[[Any], list[Any]]
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """The framework's step and position in zrun's own state."""
+
+    step: int
+    position: dict[str, Any]
+
+
+class OwnState(Protocol):
+    """zrun's own state of a training, which a later layer keeps. ManagedTraining documents the methods."""
+
+    @property
+    def guard(self) -> Guard: ...
+
+    def offer(self) -> Candidate | None: ...
+
+    def gather(self, value: Any) -> list[Any]: ...
+
+    def accept(self, reason: str) -> Saved: ...
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeSource:
+    """zrun's state or a checkpoint. Without either, the framework does what the script has asked for."""
+
+    state: Saved | None = None
+    """zrun restores its own state, and the framework must load nothing."""
+    checkpoint: str | None = None
+    """The framework loads this checkpoint."""
+    is_of_job: bool = False
+    """An earlier attempt has written the checkpoint. Otherwise it stands in for the one that the script asks for."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Choice:
+    checkpoint: Entry | None
+    reason: str = chooser.NEWEST
+    unshared: bool = False
+    """A checkpoint was passed over, because some rank does not see it."""
+
+
+def choose_source(
+    checkpoints: FrameworkCheckpoints,
+    managed: OwnState | None,
+    world_size: int,
+    *,
+    sealed: bool = False,
+    requested: Callable[[], list[Candidate]] | None = None,
+) -> ResumeSource:
+    """Return zrun's state or the job's newest checkpoint, whichever is better, or else an intact starting point.
+
+    Collective. Call it before the framework loads anything.
+
+    Args:
+        checkpoints: Those that the framework has written for this training.
+        managed: The saver of zrun's own state, if it is on.
+        world_size: The framework's number of ranks.
+        sealed: A callback chooses among the framework's checkpoints, so only zrun's state may be returned.
+        requested: Lists the checkpoint that the script asks for, and then older ones that may stand in for it.
+
+    """
+    rank = current_rank()
+    choice = None
+    if managed is not None and (state := managed.offer()) is not None:
+        with managed.guard:
+            choice = _agree(checkpoints, state, managed.gather)
+        if choice is not None and choice.checkpoint is None:
+            checkpoints.resume_elsewhere()
+            return ResumeSource(state=managed.accept(choice.reason))
+    if sealed:
+        return ResumeSource()
+
+    may_resume = rank.heartbeat is not None and rank.attempt > 1 and rank.settings.resume != "never"
+    if choice is None and may_resume:
+        choice = _agree(checkpoints, None, functools.partial(_gather, world_size=world_size))
+    if choice is None:
+        choice = _Choice(None)
+    checkpoints.resume_from(choice.checkpoint, unshared=choice.unshared)
+    if choice.checkpoint is not None:
+        return ResumeSource(checkpoint=choice.checkpoint["path"], is_of_job=True)
+
+    if requested is not None and rank.heartbeat is not None:
+        with Guard("checkpoint validation", rank.warn):
+            return ResumeSource(checkpoint=_older_if_incomplete(requested(), checkpoints.format))
+    return ResumeSource()
+
+
+def _agree(checkpoints: FrameworkCheckpoints, state: Candidate | None, gather: _Gather) -> _Choice:
+    """Take the leader's choice, unless it is a checkpoint that some rank does not see. Collective."""
+    proposal = next(filter(None, gather(checkpoints.propose(state))), None)
+    if proposal is None:
+        return _Choice(None)
+    checkpoint, reason = proposal
+    if checkpoint is None or all(gather(checkpoints.is_visible(checkpoint["path"]))):
+        return _Choice(checkpoint, reason)
+    return _Choice(None, f"not every rank sees {checkpoint['path']}", unshared=True)
+
+
+def _gather(value: Any, world_size: int) -> list[Any]:
+    """Exchange values through the framework's own process group, which works where zrun's saving does not."""
+    if world_size == 1 or not dist.is_initialized():
+        return [value]
+    values: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(values, value)
+    return values
+
+
+def _older_if_incomplete(candidates: list[Candidate], files: Format) -> str | None:
+    """Return the newest complete candidate, if the first one is incomplete. Each rank looks for itself."""
+    request = [candidate.path for candidate in candidates]
+    chosen = chooser.select(candidates, request, functools.partial(chooser.inspected, files.find_defect))
+    if chosen.path is None or not chosen.skipped:
+        return None
+    if (rank := current_rank()).rank == 0:
+        reasons = "; ".join(f"{Path(skipped['path']).name}: {skipped['reason']}" for skipped in chosen.skipped)
+        rank.warn(f"{reasons}: {files.framework} resumes from {chosen.path.name}")
+    return str(chosen.path)

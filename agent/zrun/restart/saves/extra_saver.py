@@ -1,0 +1,48 @@
+"""The saver that has a framework write its own checkpoint after zrun's, so that the user can go on without zrun."""
+
+from collections.abc import Callable
+
+from zrun.core.ipc.heartbeat import StopKind
+from zrun.restart.saves.save_adapter import SaveAdapter, save_extra
+from zrun.restart.script_saves.announcements import announce
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.saver import Saver, SaveStatus
+from zrun.watch.steps.training import training_of
+
+
+class ExtraSaver(Saver):
+    """Saves only for a request, and only `after` another saver, whose guard and exchanges it shares.
+
+    That one's save counts, so a failure here is only a warning.
+    """
+
+    def __init__(self, rank: RankContext, make_adapter: Callable[[], SaveAdapter], *, after: Saver) -> None:
+        self.step: int | None = None
+        """The framework's number of the completed step, or None if it has saved that step anyway."""
+        self.guard = after.guard
+        self._rank = rank
+        self._make_adapter = make_adapter
+        self._after = after
+
+    def save(self, request: StopKind, *, last: bool) -> SaveStatus:  # noqa: ARG002 - the last step has no request
+        rank = self._rank
+        step = self.step
+        if request is StopKind.NONE or step is None:
+            return SaveStatus.NOT_SAVED
+        adapter = self._make_adapter()
+        if self.on_any_rank(not adapter.enabled):
+            return SaveStatus.NOT_SAVED
+        outcome = save_extra(adapter, step, self.on_any_rank)
+        if outcome.problem:
+            rank.warn(
+                f"zrun saves step {step} itself, but the framework could not write its checkpoint: {outcome.problem}"
+            )
+        if not outcome.path:
+            return SaveStatus.NOT_SAVED
+        if rank.rank == 0:
+            announce(rank, training_of(rank).step, outcome.path)
+            rank.say(f"the framework's own checkpoint of step {step} is {outcome.path}")
+        return SaveStatus.SAVED
+
+    def on_any_rank(self, own: bool) -> bool:
+        return self._after.on_any_rank(own)

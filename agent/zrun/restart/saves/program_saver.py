@@ -1,0 +1,186 @@
+"""The saver for a program of which zrun keeps no state: every save is the program's own."""
+
+import contextlib
+from pathlib import Path
+from typing import Final
+
+import torch.distributed as dist
+
+from zrun.core.host.file_system import free_bytes
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import StopKind
+from zrun.core.ipc.settings import RankSettings
+from zrun.restart.saves.cadence import EverySeconds, EverySteps
+from zrun.restart.saves.save_adapter import (
+    NOT_SAVED,
+    Outcome,
+    SaveAdapter,
+    problem_of,
+    save_extra,
+    save_if_due,
+    supersede,
+)
+from zrun.restart.saves.save_interval import RISK_LIMIT_S
+from zrun.restart.script_saves.announcements import announce
+from zrun.restart.script_saves.extra_saves import extra_saves_of, is_remote
+from zrun.watch.guard import Guard, summarize
+from zrun.watch.rank import consensus
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.saver import Saver, SaveStatus
+from zrun.watch.steps.training import training_of
+
+_FREE_COPIES: Final = 3
+"""A timed save needs room for this many checkpoints, so that the program's next ones still fit."""
+
+
+class ProgramSaver(Saver):
+    """Follows a program's regular saves, and forces one for a request, a retry or the limit on unsaved work.
+
+    No rank decides alone: requests come with a step that all have acknowledged, the timer is rank 0's, and the ranks
+    meet before and after a forced save. After an error in this class a rank leaves these meetings, which ends them for
+    all, and the program goes on saving by its own schedule.
+
+    The ranks do not meet after a regular save. So it counts as complete, and replaces an extra save, only once the
+    next step or the loop has ended.
+    """
+
+    def __init__(self, rank: RankContext, adapter: SaveAdapter) -> None:
+        self.guard: Guard = Guard.calling(self._step_aside)
+        self.timer: EverySteps | EverySeconds = EverySteps(None)
+        self._rank = rank
+        self._adapter = adapter
+        self._training = training_of(rank)
+        self._extras = extra_saves_of(rank)
+        self._ranks: consensus.Consensus
+        """Once it is among the Training's savers."""
+        self._step = 0
+        """The program's number of the completed step."""
+        self._saved: str | Path | None = None
+        """Where the program has saved that step by its own schedule, if it has."""
+        self._newest = ""
+        """The path of the newest save."""
+        self._unannounced = 0
+        """Its step, until it is on disk."""
+        self._regular: tuple[str, int] | None = None
+        """The path and the step of the program's newest regular save, until it has replaced the extra one."""
+        self._has_timed = False
+
+    def open(self) -> None:
+        """Join the Training's savers, if the program can save on every rank. Collective."""
+        rank = self._rank
+        self._training.announces_saves = True
+        if rank.settings.observe:
+            return
+        with self.guard:
+            group_size = dist.get_world_size() if dist.is_initialized() else 1
+            if group_size != rank.world_size:
+                raise ValueError("the default process group does not have all ranks")
+            self._ranks = consensus.Consensus(rank.rank, rank.world_size)
+            if not self._ranks.on_any_rank(not self._adapter.enabled):
+                self.timer = _timer_for(rank.settings, self._ranks)
+                self._training.add_saver(self)
+
+    def close(self, *, failed: bool) -> None:
+        """Report the last save, and leave the Training's savers."""
+        self.guard.wrap(self._announce)()
+        if not failed:
+            self.guard.wrap(self._replace_extra)()
+        self._training.announces_saves = False
+        self._training.remove_saver(self)
+
+    def save_by_schedule(self, step: int) -> None:
+        """Let the program save its `step` if that is due. Call it before the safe point. Its errors are its own."""
+        self.guard.wrap(self._announce)()
+        self.guard.wrap(self._replace_extra)()
+        self._step = step
+        self._saved = save_if_due(self._adapter, step)
+        if self._saved:
+            with self.guard:
+                self._note_save(self._saved)
+                self._regular = (str(self._saved), step)
+
+    def save_requested(self) -> None:
+        if self._rank.rank == 0:
+            self._extras.take_request(self._training.step)
+
+    def save(self, request: StopKind, *, last: bool) -> SaveStatus:  # noqa: ARG002 - the program saves its last step
+        rank = self._rank
+        job_step = self._training.step
+        rank.boundary = job_step
+        is_timed = self.timer.due(job_step)
+        is_retry = job_step == rank.settings.save_at
+        is_requested = request is not StopKind.NONE
+        if not (is_requested or is_timed or is_retry):
+            return SaveStatus.NOT_SAVED
+
+        self.timer.saved()
+        has_saved = self._ranks.on_any_rank(self._saved)
+        if not is_requested:
+            if has_saved or self.on_any_rank(rank.rank == 0 and not self._has_room()):
+                return SaveStatus.NOT_SAVED
+            if is_timed and rank.rank == 0 and not self._has_timed:
+                self._has_timed = True
+                rank.say("asking the program for a timed save; checkpoint.every sets how often")
+
+        outcome = self._await_regular() if has_saved else save_extra(self._adapter, self._step, self.on_any_rank)
+        problems = self._ranks.problems(outcome.problem or None)
+        if not problems:
+            self._note_save(outcome.path)
+            self._replace_extra()
+            return SaveStatus.SAVED
+        self._regular = None  # it may be the one that has failed
+        if rank.rank == 0:
+            error = next(iter(problems.values()))
+            rank.note(RankEventKind.SAVE_FAILED, step=job_step, error=error, path=outcome.path, disk_full=False)
+        return SaveStatus.NOT_SAVED
+
+    def on_any_rank(self, own: bool) -> bool:
+        return self._ranks.on_any_rank(own)
+
+    def _await_regular(self) -> Outcome:
+        self._extras.serves_user()  # so that no later extra save is taken for the user's
+        lacks_path = self._rank.rank == 0 and not self._saved
+        return Outcome(str(self._saved or ""), problem_of(self._adapter.wait) or (NOT_SAVED if lacks_path else ""))
+
+    def _replace_extra(self) -> None:
+        if self._regular is not None and not self._adapter.is_writing():
+            path, step = self._regular
+            self._regular = None
+            if is_remote(path) or Path(path).exists():
+                supersede(self._adapter, path, step)
+
+    def _has_room(self) -> bool:
+        """Return whether the disk has room to spare. Some programs never delete a checkpoint."""
+        newest = Path(self._newest)
+        with contextlib.suppress(OSError):
+            size = sum(one.stat().st_size for one in (newest, *newest.rglob("*"))) if self._newest else 0
+            if 0 <= free_bytes(newest) < _FREE_COPIES * size:
+                self._rank.warn(f"zrun asks for no extra save, because the disk of {newest} is nearly full")
+                return False
+        return True
+
+    def _note_save(self, path: str | Path) -> None:
+        self.timer.saved()
+        self._newest = str(path)
+        self._unannounced = self._training.step
+        self._announce()
+
+    def _announce(self) -> None:
+        if self._unannounced and not self._adapter.is_writing():
+            announce(self._rank, self._unannounced, self._newest)
+            self._unannounced = 0
+
+    def _step_aside(self, error: Exception) -> None:
+        self._training.remove_saver(self)
+        consensus.disconnect()
+        if not consensus.is_lost_peer(error):  # that rank has given its own warning, or its failure ends the attempt
+            self._rank.warn(f"saving on request was disabled after an error ({summarize(error)})")
+
+
+def _timer_for(settings: RankSettings, ranks: consensus.Consensus) -> EverySteps | EverySeconds:
+    steps = settings.save_every_steps
+    is_default = steps == RankSettings().save_every_steps and not settings.save_every_explicit
+    if steps is not None and not is_default:  # the default is for Session
+        return EverySteps(steps)
+    every_s = None if settings.save_every_auto else settings.save_every_s
+    return EverySeconds(every_s or RISK_LIMIT_S, ranks.broadcast_from_rank_zero)

@@ -1,0 +1,224 @@
+"""The protocol by which zrun has a program run its own save. Format, place and resume stay the program's.
+
+Such an extra save must leave the user's checkpoints as they would be under torchrun. A StagedSaves adapter writes it
+under a hidden name, where it meets no other checkpoint and no rotation (staging.py). Any other adapter writes where it
+likes, behind a shield (shield.py). Either way it is recorded, so that later rotations leave it out, and it replaces the
+previous one (extra_saves.py).
+"""
+
+import contextlib
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core.ipc.heartbeat import Phase
+from zrun.restart.script_saves import room
+from zrun.restart.script_saves.extra_saves import extra_saves_of, is_remote
+from zrun.restart.script_saves.shield import Shield
+from zrun.restart.script_saves.staging import Staging
+from zrun.watch.errors.phases import in_phase
+from zrun.watch.rank.context import current_rank
+from zrun.watch.rank.sigterm import EndedByAgent
+
+OnAnyRank = Callable[[bool], bool]
+NOT_SAVED: Final = "the program did not save"
+
+
+class SaveAdapter:
+    """A program's own way to save. Override `save`, and the other two methods if it writes in the background.
+
+    zrun waits only for a save that it needs, and reports a checkpoint only once it is on disk.
+    """
+
+    enabled: bool = True
+    """False if the program's saving is switched off. It is then never forced."""
+
+    def save(self, step: int, *, force: bool) -> str | Path | None:
+        """Save after `step` if that is due or forced, and return where; or else return None. Called on all ranks."""
+        raise NotImplementedError
+
+    def is_writing(self) -> bool:
+        """Whether the newest save is not yet on disk. Must neither block nor be collective."""
+        return False
+
+    def wait(self) -> None:
+        """Return once the newest save is on disk. Called on all ranks."""
+
+
+class StagedSaves(SaveAdapter):
+    """A program that can be told where to write. Its `save` is forced only for a remote place.
+
+    The integration must also keep the paths in `extra_saves_of(rank)` out of the program's rotation.
+    """
+
+    def place(self, step: int) -> Path | None:
+        """Return where the checkpoint of `step` belongs, or None if that is remote."""
+        raise NotImplementedError
+
+    def write(self, step: int, path: Path) -> None:
+        """Write the checkpoint to `path`, and wait for it. Its parent is zrun's to delete. Called on all ranks."""
+        raise NotImplementedError
+
+    def facts(self) -> dict[str, Any]:
+        """Return JSON values to record with the checkpoint. Called on rank 0."""
+        return {}
+
+    def make_newest(self, step: int) -> None:
+        """Point the program's resume at the checkpoint, which is now in its place. Called on rank 0."""
+
+    def published(self) -> None:
+        """Do what follows a save in the program. Called on all ranks."""
+
+    def delete_remote(self, url: str) -> None:
+        """Delete a superseded checkpoint, if that is possible. Called on rank 0."""
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    path: str = ""
+    """Empty if the save has failed on any rank. A user's adapter may also return it only on rank 0."""
+    problem: str = ""
+    """This rank's error."""
+
+
+def problem_of(action: Callable[[], object]) -> str:
+    """Run a part of the program's save, and return its error message, if any."""
+    rank = current_rank()
+    rank.catches_errors = True
+    try:
+        with in_phase(rank, Phase.SAVE):
+            action()
+    except EndedByAgent as ended:
+        ended.__context__ = None  # the save was handling that error, as shutil.move does during its copy
+        raise
+    except (SystemExit, KeyboardInterrupt):
+        raise
+    except BaseException as error:  # torch's CheckpointException is no Exception
+        return f"{type(error).__name__}: {error}"
+    finally:
+        rank.catches_errors = False
+    return ""
+
+
+def save_if_due(adapter: SaveAdapter, step: int) -> str | Path | None:
+    """Let the program save by its own schedule. Its errors are its own."""
+    if isinstance(adapter, StagedSaves):
+        return adapter.save(step, force=False)
+    rank = current_rank()
+    shield = Shield(extra_saves_of(rank), forced=False)
+    try:
+        with shield.watching():
+            return adapter.save(step, force=False)
+    finally:
+        try:
+            shield.release()
+        except OSError as error:
+            rank.warn(f"zrun could not put a checkpoint back after the program's save: {error}")
+
+
+def save_extra(adapter: SaveAdapter, step: int, on_any_rank: OnAnyRank) -> Outcome:
+    """Make the program save `step`, and return once that is on disk. Collective."""
+    rank = current_rank()
+    extras = extra_saves_of(rank)
+    with in_phase(rank, Phase.SAVE), _without_making_room():
+        shield = Shield(extras, forced=True)  # before the meeting, while no rank has begun to write
+        requested = on_any_rank(extras.serves_user())
+        if isinstance(adapter, StagedSaves) and (target := adapter.place(step)) is not None:
+            return _save_staged(adapter, step, Staging(extras, target), on_any_rank, requested=requested)
+        return _save_shielded(adapter, step, shield, on_any_rank, requested=requested)
+
+
+@contextlib.contextmanager
+def _without_making_room() -> Iterator[None]:
+    """On a full disk, zrun's exact state must not give way to an extra save."""
+    holders = [*room.holders]
+    room.holders.clear()
+    try:
+        yield
+    finally:
+        room.holders[:] = holders
+
+
+def _save_staged(
+    adapter: StagedSaves, step: int, staging: Staging, on_any_rank: OnAnyRank, *, requested: bool
+) -> Outcome:
+    rank = current_rank()
+    leads = rank.rank == 0
+
+    def write() -> None:
+        with staging.writing():
+            adapter.write(step, staging.path)
+
+    def publish() -> None:
+        if leads:
+            staging.publish(step, requested=requested, **adapter.facts())
+            adapter.make_newest(step)
+
+    def follow_up() -> None:
+        for action in staging.when_published:
+            action()
+        adapter.published()
+
+    obstacle = staging.obstacle() if leads else ""
+    if on_any_rank(bool(obstacle)):
+        return Outcome(problem=obstacle)
+    for part in (write, publish):
+        if on_any_rank(bool(problem := problem_of(part))):
+            staging.abandon()
+            return Outcome(problem=problem)
+    has_published = leads or staging.publish_own(step, requested=requested)
+    if has_published:
+        staging.clean_up()
+    on_any_rank(has_published)  # only a meeting: all files now have their final names
+    problem = problem_of(follow_up)
+    on_any_rank(has_published)  # another meeting: no rank adds to it any more
+    if has_published:
+        extra_saves_of(rank).record_follow_up(staging.target)
+        supersede(adapter, staging.target)
+    return Outcome(str(staging.target), problem)
+
+
+def _save_shielded(
+    adapter: SaveAdapter, step: int, shield: Shield, on_any_rank: OnAnyRank, *, requested: bool
+) -> Outcome:
+    extras = extra_saves_of(current_rank())
+    leads = extras.rank.rank == 0
+    path = ""
+
+    def write() -> None:
+        nonlocal path
+        with shield.watching():
+            path = str(adapter.save(step, force=True) or "")
+            adapter.wait()
+
+    problem = problem_of(write) or (NOT_SAVED if leads and not path else "")
+    if on_any_rank(bool(problem)):
+        undoing = problem_of(shield.undo)
+        return Outcome(problem=problem or undoing)
+    problem = problem_of(shield.release)
+    # Any other name may be that of the program's only checkpoint, or of the folder with all of them.
+    is_of_step = step in map(int, re.findall(r"\d+", Path(path).name))
+    if is_of_step and (leads or _is_of_rank(path, step)):
+        with contextlib.suppress(OSError):  # it is not a file that this rank can see
+            if is_remote(path) or shield.is_new(Path(path)):
+                extras.record(path, step, requested=requested)
+            supersede(adapter, path)
+    return Outcome(path, problem)
+
+
+def _is_of_rank(path: str, step: int) -> bool:
+    """Whether the name has the rank's number too, as if each rank had its own file."""
+    numbers = [int(digits) for digits in re.findall(r"\d+", Path(path).name)]
+    numbers.remove(step)
+    return current_rank().rank in numbers
+
+
+def supersede(adapter: SaveAdapter, path: str | Path, step: int | None = None) -> None:
+    """Delete the extra saves that the complete checkpoint at `path` makes needless. See `superseded_by`."""
+    rank = current_rank()
+    extras = extra_saves_of(rank)
+    if names := extras.superseded_by(path, step):
+        with in_phase(rank, Phase.SAVE):
+            extras.delete(names, adapter.delete_remote if isinstance(adapter, StagedSaves) else None)

@@ -1,0 +1,101 @@
+"""Flushes the log and metrics files that a script keeps open, so that a killed rank leaves no gap in them.
+
+A resumed job does not repeat the steps whose rows were still buffered. Files are therefore flushed at the end of each
+step and phase, and by the watcher thread while the training thread is blocked.
+
+This wraps `open`. Its audit event names the file but not the object, and finding that would take a scan of the whole
+heap.
+"""
+
+import functools
+import io
+import os
+import stat
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+from zrun.core.hooks import dynamo
+from zrun.core.hooks.patches import Patches
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+listeners: list[Callable[[Any], object]] = []
+"""Called with the binary buffer of each such file, once it is open."""
+_installed: "list[ScriptLogs]" = []
+
+
+class ScriptLogs:
+    """Tracks regular files that are open for writing text or for appending. Binary saves are left alone."""
+
+    def __init__(self) -> None:
+        self._buffers: dict[int, weakref.ref[Any]] = {}
+        self.lock = threading.RLock()
+        """Held during a flush, so that a forked child does not inherit a locked file."""
+
+    def opened(self, file: Any) -> None:
+        text = isinstance(file, io.TextIOWrapper)
+        buffer = file.buffer if text else file
+        if not isinstance(buffer, io.BufferedWriter | io.BufferedRandom) or not (text or "a" in buffer.mode):
+            return
+        if stat.S_ISREG(os.fstat(buffer.fileno()).st_mode):
+            if text:  # the binary buffer is thread-safe and the text layer is not, so the latter must hold nothing
+                file.reconfigure(write_through=True)
+            self._buffers[buffer.fileno()] = weakref.ref(buffer)
+            for listener in listeners:
+                listener(buffer)
+
+    def buffers(self) -> list[Any]:
+        alive = (reference() for reference in list(self._buffers.values()))
+        return [buffer for buffer in alive if buffer is not None and not buffer.closed]
+
+    def poll(self, at_boundary: bool) -> None:
+        if not self._buffers or not self.lock.acquire(blocking=at_boundary):
+            return
+        try:
+            for reference in list(self._buffers.values()):
+                try:
+                    if (buffer := reference()) is not None and not buffer.closed:
+                        buffer.flush()
+                except (OSError, ValueError, RuntimeError):
+                    pass  # closed or in use; after a write error, the script's own flush raises it again
+        finally:
+            self.lock.release()
+
+
+class _Open:
+    """Replaces `open`. Like a built-in function, it does not become a method when a class stores it."""
+
+    def __init__(self, rank: RankContext, logs: ScriptLogs, original: Callable[..., Any]) -> None:
+        self._open = original
+        self._opened = dynamo.hidden(Guard("flushing of log files", rank.warn).wrap(logs.opened))
+        functools.update_wrapper(self, self._open)
+        self.__module__ = "builtins"
+
+    @dynamo.skipped
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        try:
+            file = self._open(*args, **kwargs)
+        except BaseException as error:
+            if error.__traceback__ is not None:
+                error.__traceback__ = error.__traceback__.tb_next  # hide this frame
+            raise
+        self._opened(file)
+        return file
+
+    def __reduce__(self) -> str:
+        return "open"
+
+
+def open_buffers() -> list[Any]:
+    """Return the binary buffers of the files that are open now."""
+    return [buffer for logs in _installed for buffer in logs.buffers()]
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    logs = ScriptLogs()
+    _installed[:] = [logs]
+    patches.replace("open", functools.partial(_Open, rank, logs))
+    os.register_at_fork(before=logs.lock.acquire, after_in_parent=logs.lock.release, after_in_child=logs.lock.release)
+    rank.pollers.append(logs.poll)

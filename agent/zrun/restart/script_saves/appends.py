@@ -1,0 +1,131 @@
+"""Reports the data files that a script appends to, since a restart would append the same rows again.
+
+Logs are not data, and a file that the script has emptied or deleted first holds the rows of one attempt only.
+A file that is open for writing in another way, such as a database, may or may not get its rows twice. If the job takes
+no steps, it is noted in the ledger, and a restart names it in a warning.
+"""
+
+import os
+import re
+import stat
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.injected_faults import Drill
+from zrun.core.strings.formatting import format_list
+from zrun.formats.script_saves.file_types import is_metrics
+from zrun.formats.script_saves.ledger import Entry, Ledger
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import training_of
+
+_NOT_DATA: Final = re.compile(
+    r"\.(log|lock|incomplete|part|tmp)$|/logs?(\.txt)?$|/std(out|err)[^/]*$|tfevents|/\.cache/|^/(dev/(?!shm/)|proc/|sys/)"
+)
+_MAX_REPORTED: Final = 100
+_MAX_REMEMBERED: Final = 10_000
+_POLL_S: Final = 0.2
+
+
+class Appends:
+    """Receives file operations before they are carried out."""
+
+    def __init__(self, rank: RankContext, ledger: Ledger, on_metrics: Callable[[Path, int], None]) -> None:
+        self._rank = rank
+        self._ledger = ledger
+        self._on_metrics = on_metrics
+        self._poll_at = 0.0
+        self._known: set[str] = set()
+        """The names of the files that Python has opened to append to them, or that were found open."""
+        self._own_dirs = _list_own_dirs()
+        self._reported: set[str] = set()
+        self._emptied: set[str] = set()
+
+    def opened(self, name: Any, flags: int) -> None:
+        if is_metrics(str(name)) and not str(name).startswith(self._own_dirs):
+            self._on_metrics(Path(os.path.realpath(os.fsdecode(name))), flags)
+        if flags & os.O_TRUNC:
+            self.emptied(name)
+        elif flags & os.O_APPEND and len(self._reported) < _MAX_REPORTED:
+            path = _absolute(name)
+            self._known.add(Path(path).name)
+            if path and path not in self._reported and not path.startswith(self._own_dirs) and _is_data(path):
+                self._reported.add(path)
+                if (size := _size(path)) is not None:
+                    self._rank.note(RankEventKind.APPENDS, path=path, size=size, emptied=path in self._emptied)
+
+    def emptied(self, name: Any) -> None:
+        if len(self._emptied) < _MAX_REMEMBERED:
+            self._emptied.add(_absolute(name))
+
+    def emptied_paths(self) -> frozenset[str]:
+        return frozenset(self._emptied)
+
+    def poll(self, at_boundary: bool) -> None:
+        """Until the first step, look for files that are open for writing. Native code raises no audit event."""
+        began = time.monotonic()
+        rank = self._rank
+        if (
+            at_boundary
+            or began < self._poll_at
+            or training_of(rank).uses_session
+            or training_of(rank).step
+            or len(self._known) > _MAX_REPORTED
+        ):
+            return
+        with suppress(OSError):  # no descriptor is left for the listing
+            for link in Path("/proc/self/fd").iterdir():
+                with suppress(OSError):  # it was closed
+                    if int(link.name) > 2 and link.lstat().st_mode & stat.S_IWUSR and link.is_file():
+                        self._found_open(link.readlink())
+        self._poll_at = time.monotonic() + max(_POLL_S, 200 * (time.monotonic() - began))
+
+    def _found_open(self, path: Path) -> None:
+        if path.name not in self._known and str(path) not in self._emptied and not _NOT_DATA.search(str(path)):
+            self._known.add(path.name)
+            if not str(path).startswith(("/dev/", *self._own_dirs)) and path.exists():
+                self._ledger.append("open", path=str(path))
+
+    def warn_of_rerun(self, earlier: list[Entry]) -> None:
+        if self._rank.rank == 0 and not any(entry["event"] in ("stepped", "session") for entry in earlier):
+            paths = {Path(entry["path"]) for entry in earlier if entry["event"] == "open"}
+            if names := sorted(path.name for path in paths if path.exists()):
+                listed = format_list(names, 3)
+                self._rank.warn(
+                    f"the script runs again from its first line, so it may write the same rows to {listed} again"
+                )
+
+
+def _list_own_dirs() -> tuple[str, ...]:
+    """Return the prefixes of the files that zrun itself writes."""
+    places = list(env.select((env.RUN_DIR, env.SPOOL_DIR, env.ATTEMPT_DIR, env.SHM_DIR)).values())
+    if drill := env.get(env.DRILL):
+        with suppress(ValueError, KeyError, TypeError):  # the bootstrap reports a malformed value
+            places.append(str(Drill.from_json(drill).traces))
+    return tuple(f"{name}/" for place in places for name in (place, os.path.realpath(place)))
+
+
+def _absolute(name: Any) -> str:
+    """Return "" for a descriptor. Links are not resolved, because a script may open its file once per row."""
+    return "" if isinstance(name, int) else os.path.abspath(os.fsdecode(name))  # noqa: PTH100
+
+
+def _is_data(path: str) -> bool:
+    frame: Any = sys._getframe()  # noqa: SLF001 - documented, and inspect.stack() would read source files
+    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] not in ("logging", "loguru"):
+        frame = frame.f_back
+    return frame is None and not _NOT_DATA.search(path)
+
+
+def _size(path: str) -> int | None:
+    """Return None unless the file is a regular one or does not exist yet."""
+    try:
+        status = os.stat(path)  # noqa: PTH116
+    except (OSError, ValueError):
+        return 0
+    return status.st_size if stat.S_ISREG(status.st_mode) else None

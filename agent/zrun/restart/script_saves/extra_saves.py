@@ -1,0 +1,295 @@
+"""Keeps track of the extra saves: the checkpoints that a program has written only because zrun asked for them."""
+
+import glob
+import hashlib
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext, suppress
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.ipc.heartbeat import StopKind
+from zrun.core.run_dir import OWN_SAVE_REQUEST
+from zrun.formats.script_saves.ledger import Entry, Ledger
+from zrun.restart.script_saves.inventory import WHOLE, Inventory, describe_difference, take_inventory
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import training_of
+
+_SAVED: Final = "extra-save"
+_SCRATCH: Final = "scratch-folder"
+"""These two are ledger events."""
+_STARTED_AT: Final = time.time()
+
+
+class ExtraSaves:
+    """One rank's view of the job's extra saves, in all attempts.
+
+    Each is entered in the ledger with a stamp: the name, size and time of its largest file. A path is an extra save
+    only while that stamp fits. So one that the program overwrites, or that the user renames or copies, is theirs from
+    then on, and a deletion needs no entry. Nothing is added to the user's folders for longer than a save takes.
+
+    The entry also lists every file. zrun deletes an extra save only while it is exactly that list. One to which someone
+    has added files stays, and still counts for no rotation of the program.
+
+    A series is the saves of one training. It keeps all that the user has requested, and the newest of the others.
+    No method is collective.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self.rank = rank
+        self.training = ""
+        """Names the series, if the training is known. Otherwise each folder is one."""
+        self.untracked: Callable[[], AbstractContextManager[None]] = nullcontext
+        """Keeps zrun's own file operations from being taken for the script's."""
+        self.deleted: set[Path] = set()
+        """By this process."""
+        self._entries: list[Entry] = []
+        self._spared: set[str] = set()
+        """The paths of which this process has said that they stay."""
+        self._request_step = -1
+        self._from_user = False
+        self._unserved = False
+        folder = env.get(env.ATTEMPT_DIR)
+        self.ledger = Ledger(Path(folder).parent, rank.attempt, rank.rank, rank.warn) if folder else None
+
+    def take_over(self, earlier: list[Entry]) -> None:
+        """Learn the extra saves of the earlier attempts, and delete their hidden folders. Call before the script."""
+        self._entries = [entry for entry in earlier if entry["event"] == _SAVED]
+        if leads_node():
+            for path in {entry["path"] for entry in earlier if entry["event"] == _SCRATCH}:
+                shutil.rmtree(path, ignore_errors=True)
+
+    def __contains__(self, path: str | Path) -> bool:
+        if not self._entries:
+            return False
+        name = name_of(path)
+        return any(entry["path"] == name and _is_unchanged(entry) for entry in self._entries)
+
+    def find_reason_to_keep(self, path: str | Path) -> str:
+        """Return "" only if `path` is an extra save that holds exactly what the program has written for zrun."""
+        name = name_of(path)
+        inventories = [_inventory_of(entry) for entry in self._entries if entry["path"] == name]
+        known = [one for one in inventories if one is not None]
+        if not known:
+            return "zrun has no list of the files that it had saved there"
+        try:
+            now = take_inventory(name)
+        except OSError as error:
+            return f"its files cannot be checked: {error}"
+        return "" if now in known else f"it is not as zrun had it saved: {describe_difference(known[-1], now)}"
+
+    def in_folder(self, folder: Path) -> Iterator[Path]:
+        paths = {Path(entry["path"]) for entry in self._entries}
+        return (path for path in paths if path.parent == folder and path in self)
+
+    def facts_of(self, path: str | Path) -> dict[str, Any] | None:
+        """Return what was recorded with the newest extra save at `path`, even if that is gone."""
+        name = name_of(path)
+        return next((entry["facts"] for entry in reversed(self._entries) if entry["path"] == name), None)
+
+    # Who has asked
+
+    def take_request(self, step: int) -> bool:
+        """Call on rank 0 for a request to save the job's `step`. Returns whether it is the user's."""
+        if step != self._request_step:
+            self._request_step = step
+            self._from_user = not _take_supervisors_mark()
+            self._unserved = self._from_user
+        return self._from_user
+
+    def serves_user(self) -> bool:
+        """Return, once, whether the save of this step is for the user's request, which may have had to wait."""
+        is_new = self._request_step == training_of(self.rank).step
+        order = self.rank.stop_request()
+        is_for_stop = order is not None and order.kind is StopKind.STOP
+        unserved = self._unserved
+        self._unserved = False
+        return unserved and (is_new or not is_for_stop)
+
+    # Saving and deleting
+
+    def record(self, path: str | Path, step: int, *, requested: bool, files: Path | None = None, **facts: Any) -> None:
+        """Enter an extra save. `files` is where it is now, if it has yet to be renamed to `path`. Raises OSError."""
+        name = name_of(path)
+        entry = {
+            "path": name,
+            "step": step,
+            "series": self._series_of(name),
+            "requested": requested,
+            "stamp": None if is_remote(name) else _stamp_of(files or Path(name)),
+            "facts": facts,
+            "files": None,
+        }
+        with suppress(OSError):  # it is then never deleted
+            entry["files"] = take_inventory(files or name)
+        self._spared.discard(name)
+        self._enter(entry)
+
+    def record_follow_up(self, path: Path) -> None:
+        """Add what the program's callbacks and zrun's seal have written into the save that was just recorded."""
+        name = name_of(path)
+        entry = next(entry for entry in reversed(self._entries) if entry["path"] == name)
+        with suppress(OSError), self.untracked():
+            if (files := take_inventory(name)) != entry["files"]:
+                self._enter(entry | {"files": files, "stamp": _stamp_of(Path(name))})
+
+    def _enter(self, entry: Entry) -> None:
+        self._entries.append(entry)
+        if self.ledger is not None:
+            self.ledger.append(_SAVED, **entry)
+
+    def recognize(self, path: Path, step: int) -> None:
+        """Know of an extra save that another rank has recorded, and will delete."""
+        entry = {"path": name_of(path), "step": step, "series": None, "requested": False, "stamp": None, "facts": {}}
+        self._entries.append(entry)
+
+    def superseded_by(self, path: str | Path, step: int | None = None) -> list[str]:
+        """Return the extra saves that are needless once the checkpoint at `path` is complete.
+
+        Pass its `step` if the program has saved by its own schedule. It may be repeating steps after a restart.
+        """
+        newer = name_of(path)
+        series = self._series_of(newer)
+        found = []
+        for name, entry in {entry["path"]: entry for entry in self._entries}.items():
+            is_older = step is None or entry["step"] <= step
+            is_spare = entry["series"] == series and is_older and not entry["requested"]
+            if is_spare and name not in self._spared and not Path(newer).is_relative_to(name) and _is_unchanged(entry):
+                found.append(name)
+        return found
+
+    def delete(self, names: list[str], delete_remote: Callable[[str], object] | None = None) -> None:
+        """Delete those that nobody has changed, and say which went and which stay. A failure is a warning.
+
+        Each vanishes at once, so that a kill leaves no part of it under its name.
+        """
+        for name in names:
+            try:
+                with self.untracked():
+                    if is_remote(name) and _is_empty_prefix(name):
+                        continue  # an earlier attempt has deleted it
+                    if reason := self.find_reason_to_keep(name):
+                        self._spare(name, reason)
+                        continue
+                    if not is_remote(name):
+                        self._delete_local(Path(name))
+                    elif not self._delete_remote(name, delete_remote):
+                        continue
+                self.rank.say(f"deleted {name}: it was saved at zrun's request, and a newer checkpoint is complete")
+            except FileNotFoundError:
+                continue  # the program or another rank was first
+            except OSError as error:
+                self.rank.warn(f"zrun could not delete {name}, which it had the program save: {error}")
+
+    def _spare(self, name: str, reason: str) -> None:
+        self._spared.add(name)
+        if os.path.lexists(name) or is_remote(name):
+            self.rank.say(f"{name} is outdated but not deleted, because {reason}")
+
+    def _delete_remote(self, url: str, delete: Callable[[str], object] | None) -> bool:
+        """Return whether it is gone. Not every program can delete there."""
+        if delete is not None:
+            delete(url)
+        self._entries[:] = [entry for entry in self._entries if entry["path"] != url]
+        return _is_empty_prefix(url)
+
+    def _delete_local(self, path: Path) -> None:
+        self.discard(path)
+        self.deleted.add(path)
+        for companion in path.parent.glob(f".{glob.escape(path.name)}.zrun-*"):  # ZrunCallback's seal and rank files
+            companion.unlink(missing_ok=True)
+
+    def discard(self, path: Path) -> None:
+        """Delete a file or a directory in such a way that it vanishes at once. Raises OSError."""
+        if path.is_symlink() or not path.is_dir():
+            path.unlink()
+            return
+        trash = self.scratch_in(path.parent, f"deleted-{self.rank.rank}")
+        self.note_scratch(trash)
+        path.rename(trash)
+        shutil.rmtree(trash)
+
+    def _series_of(self, name: str) -> str:
+        return self.training or name.rpartition("/")[0]
+
+    # Hidden folders
+
+    def scratch_in(self, folder: Path, purpose: str) -> Path:
+        """Return a hidden name that is the same on all ranks of this attempt, and that no other job uses."""
+        owner = f"{env.get(env.JOB)} {self.rank.attempt}"
+        return folder / f".zrun-{purpose}-{hashlib.sha256(owner.encode()).hexdigest()[:12]}"
+
+    def note_scratch(self, folder: Path) -> None:
+        """Have the next attempt delete this folder, in case a kill leaves it behind."""
+        if self.ledger is not None:
+            self.ledger.append(_SCRATCH, path=str(folder))
+
+
+def extra_saves_of(rank: RankContext) -> ExtraSaves:
+    return rank.part(ExtraSaves)
+
+
+def leads_node() -> bool:
+    return env.get("LOCAL_RANK") in {"", "0"}
+
+
+def is_remote(path: str | Path) -> bool:
+    return "://" in str(path)
+
+
+def name_of(path: str | Path) -> str:
+    """Return the one spelling of a path. Its last part is not resolved: a link is not the checkpoint that it names."""
+    if is_remote(path):
+        return str(path)
+    absolute = Path(path).absolute()
+    return str(Path(os.path.realpath(absolute.parent), absolute.name))
+
+
+def _take_supervisors_mark() -> bool:
+    """A mark from before this process is of a request that was never served."""
+    mark = Path(env.get(env.RUN_DIR), OWN_SAVE_REQUEST)
+    with suppress(OSError):
+        made_at = mark.stat().st_mtime
+        mark.unlink()
+        return made_at >= _STARTED_AT
+    return False
+
+
+def files_of(checkpoint: Path) -> list[Path]:
+    if checkpoint.is_dir() and not checkpoint.is_symlink():
+        return [path for path in checkpoint.rglob("*") if not path.is_dir()]
+    return [checkpoint]
+
+
+def _stamp_of(checkpoint: Path) -> list[Any]:
+    statuses = {path: path.lstat() for path in files_of(checkpoint)}
+    if not statuses:
+        raise FileNotFoundError(f"{checkpoint} is empty")
+    largest = max(statuses, key=lambda path: statuses[path].st_size)
+    return [str(largest.relative_to(checkpoint)), statuses[largest].st_size, statuses[largest].st_mtime_ns]
+
+
+def _inventory_of(entry: Entry) -> Inventory | None:
+    """Releases up to 0.4.0 have recorded only the stamp, which describes all of a save only if that is one file."""
+    stamp = entry["stamp"]
+    return entry.get("files") or ({WHOLE: stamp[1:]} if stamp and stamp[0] == WHOLE else None)
+
+
+def _is_empty_prefix(url: str) -> bool:
+    with suppress(OSError):
+        return not take_inventory(url)
+    return False
+
+
+def _is_unchanged(entry: Entry) -> bool:
+    if entry["stamp"] is None:
+        return is_remote(entry["path"]) or os.path.lexists(entry["path"])
+    inside, size, modified_ns = entry["stamp"]
+    try:
+        status = Path(entry["path"], inside).lstat()
+    except OSError:
+        return False
+    return bool(status.st_size == size and status.st_mtime_ns == modified_ns)

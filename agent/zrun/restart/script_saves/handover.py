@@ -1,0 +1,190 @@
+"""Hands a restarted script its own checkpoint, through `restart.args` or its resume option."""
+
+import re
+import shlex
+import sys
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.risks import CAPTURE_ADVICE, ResumeRiskError
+from zrun.core.errors import ZrunError
+from zrun.core.host.file_system import is_network
+from zrun.core.ipc.heartbeat import Flag
+from zrun.formats.script_saves import file_types, history, saves
+from zrun.formats.script_saves.ledger import Entry, Ledger
+from zrun.restart.script_saves import latest, resume_names
+from zrun.restart.script_saves.latest import Checkpoint
+from zrun.restart.script_saves.option_tries import Outcome, Try, next_try
+from zrun.watch.rank.context import RankContext
+
+_NOT_THE_SCRIPTS_FAULT: Final = re.compile(
+    r"gloo|nccl|^Dist\w+Error|connection|timed out|cuda error|terminated with signal", re.IGNORECASE
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Option:
+    """The script's own resume option."""
+
+    name: str
+    is_set: bool
+    """The user or a default has turned it on, so zrun leaves it alone."""
+
+
+class Handover:
+    """Every rank decides for itself, from the ledger of the earlier attempts and from the files.
+
+    The ranks agree because they see the same. So with several nodes, zrun acts on its own only if they share the run
+    directory and the checkpoint. Frameworks and Session choose their checkpoints elsewhere.
+    """
+
+    def __init__(self, rank: RankContext, ledger: Ledger, entries: list[Entry], preserved: Path) -> None:
+        self.passed: Checkpoint | None = None
+        """The checkpoint that zrun has told the script to resume from."""
+        self._rank = rank
+        self._ledger = ledger
+        self._entries = entries
+        self._preserved = preserved
+        self.is_withheld = False
+        """zrun is going to restore the script's loop, so its set-up must run as in the first attempt."""
+        self.option: Option | None = None
+        self.suggestion = ""
+        """What `restart.args` might be, if the script's options tell."""
+        self._filled = ""
+        self._try = Try(0, last=True)
+        self._count = 0
+
+    def for_worker(self) -> dict[str, Any]:
+        """Return what the script's command line has led to, for `adopt` in a process that the script starts."""
+        return {name: getattr(self, name) for name in ("passed", "option", "suggestion", "_filled", "_try", "_count")}
+
+    def adopt(self, inherited: dict[str, Any]) -> None:
+        vars(self).update(inherited)
+
+    @cached_property
+    def _saves(self) -> list[saves.Save]:
+        return saves.replay(self._entries)
+
+    @cached_property
+    def newest(self) -> Checkpoint | None:
+        return latest.newest_complete(self._saves)
+
+    def is_shared(self, attempt: int, path: Path | None = None) -> bool:
+        """Return whether all nodes see the same ledger of that attempt, and the same `path`."""
+        if int(env.get("GROUP_WORLD_SIZE") or 1) == 1:
+            return True
+        folder = next(parent for parent in (path or self._preserved).parents if parent.exists())
+        beside_run = folder.stat().st_dev == self._ledger.node_dir.stat().st_dev
+        return history.sees_all_ranks(self._entries, attempt) and (beside_run or is_network(folder))
+
+    def _is_left_to_others(self) -> bool:
+        return self._rank.settings.committed is not None or self._uses_framework()
+
+    def _uses_framework(self) -> bool:
+        """Whether an earlier attempt trained with Trainer or Lightning, which zrun resumes without an option."""
+        return any(one["event"] == "training" for one in self._entries)
+
+    def set_aside_unfinished(self) -> None:
+        """Call before the script starts, which may take the newest name for the newest complete checkpoint."""
+        if self._is_left_to_others() or not self._saves:
+            return
+        save = self._saves[-1]
+        lacking = saves.missing(save, self._saves)
+        cut = [path.name for path in save.state_files if path.exists() and not file_types.is_complete(path)]
+        if not (lacking or cut) or not self.is_shared(save.id.attempt, min(save.created, default=None)):
+            return
+        if moved := latest.set_aside(save, self._preserved):
+            defect = f"lacks {lacking}" if lacking else f"has an incomplete {cut[0]}"
+            self._rank.warn(
+                f"the save after step {save.id.step} was cut off and {defect}. It is now in {moved[0].parent}"
+            )
+
+    def describe_restart(self) -> str | None:
+        """Say how a restart will make the script load its checkpoint, or return None if zrun knows no way."""
+        settings = self._rank.settings
+        if self.option is not None and self.option.is_set:
+            return f"a restart leaves that to the script's {self.option.name}, which is set"
+        if settings.resume == "never":
+            return None
+        if settings.restart_args:
+            return f"a restart adds {shlex.join(settings.restart_args)}"
+        return None if self.option is None else f"a restart sets the script's {self.option.name}"
+
+    # The script's resume option
+
+    def checkpoint_for_option(self) -> Checkpoint | None:
+        return None if self._is_left_to_others() or self.is_withheld else self.newest
+
+    def choose(self, count: int) -> int:
+        """Return which of `count` candidate values this attempt passes."""
+        attempts = {one["attempt"]: one["cause"] for one in self._entries if one["event"] == "option"}
+        causes = attempts | {self._rank.attempt: env.get(env.RESTART_CAUSE)}
+        events = {(one["attempt"], one["event"]) for one in self._entries}
+
+        def outcome(attempt: int) -> Outcome:
+            if (attempt, "option-failed") in events:
+                return Outcome.REFUSED
+            if (attempt, "stepped") in events:
+                return Outcome.TRAINED
+            return Outcome.DIED if causes.get(attempt + 1, "").endswith(("crash", "hang")) else Outcome.STOPPED
+
+        self._try = next_try(map(outcome, attempts), count)
+        self._count = count
+        return self._try.value
+
+    def filled(self, arguments: str, checkpoint: Checkpoint) -> None:
+        if self._rank.rank == 0 and arguments != self._filled:
+            self._rank.say(f"restarting with {arguments}, the script's own resume option")
+            self._ledger.append("option", cause=env.get(env.RESTART_CAUSE))
+        self.passed = checkpoint
+        self._filled = arguments
+
+    def refusal(self, error: BaseException | None, *, has_read: bool) -> ZrunError | None:
+        """The script has ended before its first step. Return the error to report if the option may be the cause."""
+        request = self._rank.stop_request()
+        heartbeat = self._rank.heartbeat
+        asked = request is not None or (heartbeat is not None and heartbeat.has_flag(Flag.TERM_SEEN))
+        stopped = isinstance(error, KeyboardInterrupt) or (asked and isinstance(error, SystemExit | None))
+        succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
+        text = "it ended without reading the checkpoint" if succeeded else f"{type(error).__name__}: {error}"
+        if not self._filled or stopped or (succeeded and has_read) or isinstance(error, ResumeRiskError):
+            return None
+        return None if _NOT_THE_SCRIPTS_FAULT.search(text) else self._refuse(ZrunError, text)
+
+    @property
+    def has_another_value(self) -> bool:
+        """Whether zrun has filled in the option, and a restart could try another value."""
+        return bool(self._filled) and self._count > 1 and not self._try.last
+
+    def refusal_of_ignored(self) -> ZrunError | None:
+        """The script trains without its checkpoint. Return the error to raise if another value may make it load."""
+        if not self.has_another_value:
+            return None
+        return self._refuse(ResumeRiskError, "it began training without reading the checkpoint")
+
+    def _refuse(self, kind: type[ZrunError], how: str) -> ZrunError:
+        error = kind(f"the script did not resume with {self._filled}: {how}", self.advice if self._try.last else "")
+        error.code = ErrorCode.OPTION_EXHAUSTED if self._try.last else ErrorCode.OPTION_REFUSED
+        self._ledger.append("option-failed")
+        self._filled = ""
+        return error
+
+    @property
+    def advice(self) -> str:
+        if self._rank.settings.resume == "never":
+            return "zrun passes the script no checkpoint, because checkpoint.resume is never."
+        if self._rank.settings.restart_args:
+            return "Check that restart.args makes the script load its checkpoint."
+        if self._uses_framework():
+            return (
+                "zrun resumes Trainer and Lightning by itself, but could not use this checkpoint. "
+                "If the script trains several times, give each training its own output directory or logger name."
+            )
+        setting = "--restart-args=" if self._rank.settings.torchrun_form else "restart.args: "
+        example = shlex.quote(self.suggestion or resume_names.guess_arguments(sys.argv[1:]))
+        advice = f"Tell zrun how the script resumes, for example with {setting}{example}."
+        return advice if self._rank.settings.capture_loop else f"{advice} {CAPTURE_ADVICE}"

@@ -1,0 +1,156 @@
+"""Finds the newest complete checkpoint that the script saved in an earlier attempt, and moves a cut-off one aside."""
+
+import contextlib
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import reduce
+from operator import or_
+from pathlib import Path
+from typing import Final
+
+from zrun.formats.script_saves import file_types
+from zrun.formats.script_saves.file_types import Holds
+from zrun.formats.script_saves.saves import OCCASIONAL, Save, missing, pattern
+from zrun.restart.script_saves import backups
+
+_NEWEST: Final = 8
+_CHECKED_FILES: Final = 8
+"""Of a save that the script has finished. Every rank may be looking, and a save may have thousands of shards."""
+_FULL_SHARE: Final = 0.6
+"""A save that is smaller than this share of another one is taken for an export without the optimizer's state."""
+_WEIGHTS: Final = re.compile(r"model|weights", re.IGNORECASE)
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """The ways in which a script may want to be told about one save."""
+
+    attempt: int
+    step: int
+    """The number of completed steps, as zrun counts them."""
+    path: str
+    """The directory if the save has one to itself and filled it with several files, otherwise the main file."""
+    folder: str
+    file: str | None
+    """The one file that has all the state, if there is such a file."""
+    number: int | None
+    """The number in its name, if it is clear which one that is."""
+
+    def fill(self, word: str) -> str:
+        """Replace the placeholders of `restart.args`."""
+        values = {
+            "checkpoint": self.path,
+            "dir": self.folder,
+            "step": self.step if self.number is None else self.number,
+        }
+        return PLACEHOLDER.sub(lambda match: str(values[match[1]]), word)
+
+
+PLACEHOLDER: Final = re.compile(r"\{(checkpoint|dir|step)\}")
+
+
+def _is_complete(save: Save, saves: Sequence[Save]) -> bool:
+    files = save.state_files[:_CHECKED_FILES] if save.finished else save.state_files
+    return missing(save, saves) is None and all(map(file_types.is_complete, files))
+
+
+def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
+    """Prefer saves that hold the most of the training, and take the best model only if there is no other."""
+    usable = [save for save in reversed(saves) if save.state_files and not save.damaged]
+    most = max(filter(None, map(_contents, usable)), key=lambda holds: (holds & Holds.WEIGHTS, holds), default=None)
+    usable = [save for save in usable if most is None or _contents(save) in (None, most)]
+    usable = [save for save in usable if not OCCASIONAL.search(save.state_files[0].name)] or usable
+    complete = [save for save in usable[:_NEWEST] if _is_complete(save, saves)]
+    sizes = [_size(save) for save in complete]
+    full = (save for save, size in zip(complete, sizes, strict=True) if size >= _FULL_SHARE * max(sizes))
+    return next((_describe(save, saves) for save in full), None)
+
+
+def holds_less(save: Save, other: Save) -> bool:
+    """Whether `newest_complete` would prefer the older save `other`, as far as that shows without reading files."""
+    if not other.files.keys().isdisjoint(save.state_files):
+        return False  # it has replaced the other one
+    ours = _contents(save)
+    theirs = _contents(other)
+    if ours is not None and theirs is not None and ours != theirs:
+        return (ours & Holds.WEIGHTS, ours) < (theirs & Holds.WEIGHTS, theirs)
+    return bool(OCCASIONAL.search(save.state_files[0].name)) and not OCCASIONAL.search(other.state_files[0].name)
+
+
+def _contents(save: Save) -> Holds | None:
+    """None unless zrun has seen all of it."""
+    files = save.state_files
+    return reduce(or_, (save.holds[path] for path in files)) if save.holds.keys() >= set(files) else None
+
+
+def _size(save: Save) -> float:
+    """Copies of one file count once."""
+    files = save.state_files
+    sizes = [path.stat().st_size for path in files[:_CHECKED_FILES]]
+    return sum(set(sizes)) if len(files) <= 3 else sum(sizes) * len(files) / len(sizes)
+
+
+def _describe(save: Save, saves: Sequence[Save]) -> Checkpoint:
+    files = save.state_files
+    tags = [path for path in save.files if path.name == "latest"]  # DeepSpeed is given the directory above its files
+    folder = Path(os.path.commonpath([path.parent for path in (*files, *tags)]))
+    file = _main_file(save)
+    made = any(folder in other.folders for other in saves) or file_types.is_named_checkpoint(folder)
+    shared = any(path.is_relative_to(folder) for other in saves if other is not save for path in other.state_files)
+    own = bool(tags) or (made and not shared)
+    whole = own and (file is None or (len(list(folder.iterdir())) > 1 and not file_types.is_named_checkpoint(file)))
+    first = file or next((path for path in files if _WEIGHTS.search(path.name)), files[0])
+    return Checkpoint(
+        attempt=save.id.attempt,
+        step=save.id.step,
+        path=str(folder if whole else first),
+        folder=str(folder),
+        file=str(file) if file else None,
+        number=_number([folder.name, first.stem] if own else [first.stem], save.id.step),
+    )
+
+
+def _main_file(save: Save) -> Path | None:
+    """Return a file that holds all that the save has of the training, unless each rank has written its own."""
+    files = save.state_files
+    holds = save.holds if any(one & Holds.WEIGHTS for one in save.holds.values()) else {}
+    everything = reduce(or_, (holds.get(path, 0) for path in files))
+    whole = [path for path in files if holds.get(path, everything) == everything and path.suffix != ".distcp"]
+    if not whole or len(set(map(pattern, whole))) < len(whole):
+        return None
+    return max(whole, key=lambda one: (file_types.is_named_checkpoint(one), bool(_WEIGHTS.search(one.name))))
+
+
+def _number(names: list[str], step: int) -> int | None:
+    """Scripts count from 0 or 1, or count epochs or batches."""
+    numbers = [[int(digits) for digits in re.findall(r"\d+", name)] for name in names]
+    near = [number for of_name in numbers for number in of_name if abs(number - step) <= 1]
+    first = next(filter(None, numbers), [])
+    return near[0] if near else first[0] if len(first) == 1 else None
+
+
+def set_aside(save: Save, preserved: Path) -> list[Path]:
+    """Move what an unfinished save created out of the script's sight, and return where it went. Nothing is deleted.
+
+    Several ranks may call this at once. Files that the save overwrote stay, since nothing older would replace them.
+    """
+    folders = [folder for folder in save.folders if re.search(r"\d", folder.name) and _holds_only(folder, save)]
+    loose = [path for path in save.files if path in save.created and not any(map(path.is_relative_to, folders))]
+    moved = []
+    for path in [*(one for one in folders if one.parent not in folders), *loose]:
+        name = Path(f"attempt-{save.id.attempt}", f"unfinished-step-{save.id.step}", path.name)
+        for target in (preserved / name, path.parent / backups.FALLBACK / preserved.parent.name / name):
+            if target.exists() or not path.exists():
+                break
+            with contextlib.suppress(OSError):  # another file system, or another rank was first
+                target.parent.mkdir(parents=True, exist_ok=True)
+                moved.append(path.rename(target))
+                break
+    return moved
+
+
+def _holds_only(folder: Path, save: Save) -> bool:
+    """Whether the directory is this save's, and not one that it happened to create, such as that of a log."""
+    return any(path.is_relative_to(folder) for path in save.files) or (folder.is_dir() and not any(folder.iterdir()))

@@ -1,0 +1,76 @@
+"""Shows the agent that this rank is in the middle of a save, so that another rank's failure does not cut it off."""
+
+import threading
+import time
+from pathlib import Path
+from typing import Final
+
+from zrun.core.ipc.heartbeat import Flag, Phase
+from zrun.watch.rank.context import RankContext
+
+_QUIET_S: Final = 10.0
+"""A save that has neither opened a file nor written anything for this long is over, or stuck."""
+_LAST_FILE_S: Final = 0.5
+"""Time for the rename that often follows the last file."""
+_MAX_FILES: Final = 256
+"""A rank that writes more files between two steps is storing results, which are not worth waiting for."""
+_SAMPLE_S: Final = 1.0
+_PROGRESS_BYTES: Final = 1 << 20
+
+
+class OpenSave:
+    """Raises the flag SAVING at a save's first file, and lowers it as soon as the save seems to be over.
+
+    Scripts do not announce the end of a save. It is over when training continues, when the rank has written as many
+    files as last time, or when the thread has stopped writing. That is read from /proc, never from the files.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+        self._files = self._files_before = 0
+        self._counters: Path | None = None
+        """The I/O counters of the thread that saves. None while the flag is down."""
+        self._active_at = self._sampled_at = 0.0
+        self._bytes = 0
+
+    def file_opened(self) -> None:
+        self._files += 1
+        if self._files > _MAX_FILES:
+            self._close()
+            return
+        self._active_at = time.monotonic()
+        self._counters = Path(f"/proc/self/task/{threading.get_native_id()}/io")
+        self._rank.raise_flag(Flag.SAVING)
+
+    def training_continues(self) -> None:
+        if self._files:
+            self._files_before = self._files
+            self._files = 0
+            self._close()
+
+    def poll(self, at_boundary: bool) -> None:
+        if (counters := self._counters) is None:
+            return
+        now = time.monotonic()
+        if not at_boundary and now - self._sampled_at >= _SAMPLE_S:
+            self._sampled_at = now
+            written = _bytes_written(counters)
+            if written - self._bytes >= _PROGRESS_BYTES:
+                self._active_at = now
+            self._bytes = written
+        if at_boundary and self._rank.phase()[0] is Phase.SAVE:
+            self._active_at = now
+        has_all_files = 0 < self._files_before <= self._files and self._rank.phase()[0] is not Phase.SAVE
+        if now - self._active_at > (_LAST_FILE_S + _SAMPLE_S if has_all_files else _QUIET_S):
+            self._close()
+
+    def _close(self) -> None:
+        self._counters = None
+        self._rank.lower_flag(Flag.SAVING)
+
+
+def _bytes_written(counters: Path) -> int:
+    try:
+        return int(dict(line.split(": ") for line in counters.read_text().splitlines())["wchar"])
+    except (OSError, KeyError, ValueError):  # some sandboxes have no such file
+        return 0

@@ -1,0 +1,70 @@
+"""Appends `restart.args` to the script's arguments once an earlier attempt has saved a checkpoint."""
+
+import json
+import shlex
+from datetime import timedelta
+from typing import Final
+
+from zrun.core import env
+from zrun.restart.script_saves import hooks, latest
+from zrun.watch.rank.context import RankContext
+
+_WAIT: Final = timedelta(days=1)
+"""The watchdog's setup limit applies first."""
+
+
+def extra_arguments(rank: RankContext) -> list[str]:
+    """Return the arguments to append, which are the same on every rank."""
+    settings = rank.settings
+    if not settings.restart_args or env.get(env.RESTART_ARGS_DECIDED):
+        return []
+    if settings.resume == "never" and rank.rank == 0:
+        rank.warn("restart.args are not applied, because checkpoint.resume is never; remove one of the two")
+    if settings.resume == "never" or rank.attempt < 2:
+        return []
+    env.put(env.RESTART_ARGS_DECIDED, "1")
+    if (tracker := hooks.current()) is not None and tracker.handover.is_withheld:
+        return []
+    arguments = _on_this_node(rank)
+    if int(env.get("GROUP_WORLD_SIZE") or 1) > 1:
+        arguments = of_any_rank(rank, arguments, "restart-args")
+    if rank.rank == 0 and arguments:
+        rank.say(f"restarting with {shlex.join(arguments)}")
+    elif rank.rank == 0:
+        rank.warn("restart.args are not applied: zrun has not seen this job save a complete checkpoint")
+    return arguments
+
+
+def _on_this_node(rank: RankContext) -> list[str]:
+    words = list(rank.settings.restart_args)
+    tracker = hooks.current()
+    names_checkpoint = any(map(latest.PLACEHOLDER.search, words))
+    if rank.settings.committed is not None and not names_checkpoint:
+        return words
+    if tracker is not None:
+        with tracker.guard, tracker.paused():
+            if not names_checkpoint:
+                return words if tracker.can_resume() else []
+            if (checkpoint := tracker.handover.newest) is not None:
+                tracker.handover.passed = checkpoint
+                return [checkpoint.fill(word) for word in words]
+    return []
+
+
+def of_any_rank(rank: RankContext, arguments: list[str], topic: str) -> list[str]:
+    """Return the words of one rank that has any, preferably rank 0. All ranks call this before the script runs.
+
+    They agree through the rendezvous store, because nodes may see different file systems.
+    """
+    from torch._C._distributed_c10d import TCPStore
+
+    store = TCPStore(env.get("MASTER_ADDR"), int(env.get("MASTER_PORT")), is_master=False, timeout=_WAIT)
+    key = f"zrun/{topic}/words"
+    if arguments and rank.rank == 0:
+        store.set(key, json.dumps(arguments))
+    elif arguments:
+        store.compare_set(key, "", json.dumps(arguments))
+    if store.add(f"zrun/{topic}/ranks", 1) == rank.world_size:
+        store.set(f"zrun/{topic}/done", "1")
+    store.wait([f"zrun/{topic}/done"])
+    return list(json.loads(store.get(key))) if store.check([key]) else []

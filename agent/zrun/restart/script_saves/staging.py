@@ -1,0 +1,120 @@
+"""Has an extra save written in a hidden folder beside its place, and renames it once it is complete."""
+
+import os
+import secrets
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from zrun.core.host.atomic_files import fsync_folder
+from zrun.restart.script_saves.extra_saves import ExtraSaves, files_of, leads_node, name_of
+
+
+class Staging:
+    """One extra save on its way to `target`. Every rank has one, with the same names.
+
+    The program writes to `path`, which lacks the target's suffix, so that a search for `*.ckpt` does not find it.
+    Once all ranks have written, rank 0 calls `publish`. The others then call `publish_own`, which has an effect only
+    on a node that does not share the folder with rank 0.
+    """
+
+    def __init__(self, extras: ExtraSaves, target: Path) -> None:
+        self._extras = extras
+        self.target = target.absolute()
+        self._real_target = Path(name_of(target))
+        self.folder = extras.scratch_in(self._real_target.parent, "unfinished")
+        self.path = self.folder / target.stem
+        self.when_published: list[Callable[[], object]] = []
+        """For the hooks around the program's save, whose work needs the files under their final name."""
+
+    def obstacle(self) -> str:
+        if os.path.lexists(self.target) and self._extras.find_reason_to_keep(self.target):
+            return f"{self.target} exists already, and zrun overwrites no checkpoint"
+        return ""
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        if leads_node():
+            self._extras.note_scratch(self.folder)
+        _current[:] = [self]
+        try:
+            yield
+        finally:
+            _current.clear()
+
+    def publish(self, step: int, *, requested: bool, **facts: Any) -> None:
+        """Raises OSError."""
+        if not os.path.lexists(self.path):
+            raise FileNotFoundError(f"the program has written nothing to {self.path}")
+        with self._extras.untracked():
+            if self.target in self._extras:  # an earlier attempt has reached this step too
+                if obstacle := self.obstacle():
+                    raise FileExistsError(obstacle)
+                self._extras.discard(self.target)
+                self._extras.rank.say(f"replacing {self.target}, which an earlier attempt saved at zrun's request")
+            elif self.target.is_dir():
+                self._take_in_strays()
+            _sync(self.path)
+            self._extras.record(self.target, step, requested=requested, files=self.path, **facts)
+            self.path.rename(self.target)
+            fsync_folder(self.target.parent)
+
+    def _take_in_strays(self) -> None:
+        """A subclass of the program may have put files of its own at the checkpoint's usual place."""
+        for stray in list(self.target.iterdir()):
+            stray.rename(self.path / stray.name)
+
+    def publish_own(self, step: int, *, requested: bool) -> bool:
+        """Return whether this rank had anything to rename. It only tries, because NFS may show outdated names."""
+        try:
+            with self._extras.untracked():
+                self.path.rename(self.target)
+                _sync(self.target)
+                self._extras.record(self.target, step, requested=requested)
+        except OSError:
+            self._extras.recognize(self.target, step)
+            return False
+        return True
+
+    def abandon(self) -> None:
+        """Call on every rank after a failure.
+
+        A directory that has appeared at the target must not pass for a checkpoint. Nothing proves who has written it.
+        """
+        if self._extras.rank.rank == 0 and self.target.is_dir() and self.target not in self._extras:
+            with suppress(OSError), self._extras.untracked():
+                aside = self.target.rename(self.target.with_name(f"unusable-{self.target.name}.{secrets.token_hex(3)}"))
+                self._extras.rank.say(f"{self.target} appeared during a save that failed; renamed to {aside.name}")
+        self.clean_up()
+
+    def clean_up(self) -> None:
+        with self._extras.untracked():
+            shutil.rmtree(self.folder, ignore_errors=True)
+
+    def final_name(self, path: Path) -> Path:
+        """Return the real path that a file will have once the save is published."""
+        return self._real_target / path.relative_to(self.path) if path.is_relative_to(self.path) else path
+
+
+_current: list[Staging] = []
+
+
+def current() -> Staging | None:
+    """Return the extra save that the program is writing, if any."""
+    return _current[0] if _current else None
+
+
+def final_name(path: Path) -> Path:
+    return _current[0].final_name(path) if _current else path
+
+
+def _sync(checkpoint: Path) -> None:
+    """An older checkpoint is about to be deleted, so this one must survive a loss of power."""
+    files = [path for path in files_of(checkpoint) if path.is_file()]
+    for path in files:
+        with path.open("rb") as file:
+            os.fsync(file.fileno())
+    for folder in {path.parent for path in files}:
+        fsync_folder(folder)

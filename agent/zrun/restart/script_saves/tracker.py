@@ -1,0 +1,314 @@
+"""Protects the checkpoints that a script writes itself from a restart that does not resume from them.
+
+Until an attempt has read a checkpoint of an earlier attempt, those files are preserved before they are overwritten or
+deleted. Earlier metrics files are preserved in any case. Scripts that use Session are not tracked.
+
+resumption.py decides whether the attempt has resumed. The tracker also tells the verifier when the script saves.
+"""
+
+import os
+import re
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.formats.script_saves import file_types, history
+from zrun.formats.script_saves.file_types import Holds, Kind
+from zrun.formats.script_saves.history import SaveId
+from zrun.formats.script_saves.ledger import Ledger
+from zrun.restart.script_saves import backups, shield, staging
+from zrun.restart.script_saves.appends import Appends
+from zrun.restart.script_saves.handover import Handover
+from zrun.restart.script_saves.last_healthy import LastHealthySave
+from zrun.restart.script_saves.open_save import OpenSave
+from zrun.restart.script_saves.resumption import Resumption
+from zrun.restart.verify.verification import Reload, verifier_of
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import training_of
+
+NOT_PRESERVED: Final = "checkpoint-not-preserved"
+_MAX_LOGS: Final = 100
+
+
+@dataclass(slots=True)
+class FinishedSaves:
+    """The saves that the script has finished in this attempt. Only rank 0 counts them."""
+
+    count: int = 0
+    last_at: float = 0.0
+    """A monotonic time."""
+    interval_s: float = 0.0
+
+
+class Tracker:
+    """Receives file operations, with real paths, before they are carried out. Any thread may report one.
+
+    The files of an extra save that is written under a hidden name are recorded under their final names.
+    """
+
+    def __init__(self, rank: RankContext, ledger: Ledger, run_dir: Path) -> None:
+        self.rank = rank
+        self.ledger = ledger
+        self.guard = Guard("checkpoint tracking", rank.warn)
+        self.appends = Appends(rank, ledger, self._opens_metrics)
+        self.entries = shield.without_undone(ledger.earlier())
+        self.appends.warn_of_rerun(self.entries)
+        self.earlier = history.replay(self.entries)
+        """The files of earlier attempts that this process has not replaced yet."""
+        self._written: dict[Path, SaveId | None] = {}
+        self._logged: set[Path] = set()
+        self._original_paths: dict[Path, Path] = {}
+        """Of renamed files. Backups use these, because a rotation gives several files the same name in turn."""
+        self._workdir = Path.cwd()
+        self._backup_dir = run_dir / "preserved"
+        self._last_healthy = LastHealthySave(rank, self._backup_dir)
+        self._announced: set[str] = set()
+        self._thread = threading.local()
+        self._training = training_of(rank)
+        self._verifier = verifier_of(rank)
+        self._verifier.paused = self.paused
+        self.handover = Handover(rank, ledger, self.entries, self._backup_dir)
+        self.resumption = Resumption(rank, ledger, self.handover, self.earlier, self._backup_dir)
+        self._checkpoints = self.resumption.checkpoints
+        self.open_save = OpenSave(rank)
+        self.finished_saves = FinishedSaves()
+        self.change_listeners: list[Callable[[Path, Kind | None], object]] = []
+        """Called with each file or folder that is about to be written, replaced or deleted."""
+        self.before_read: Callable[[Path], object] | None = None
+        self.before_listing: Callable[[Path], object] | None = None
+        self.before_removal: Callable[[Path, bool], object] | None = None
+        """Called even if the path does not exist, and with whether a whole tree is to go."""
+        self.ignored: list[Path] = []
+        """Directories that zrun itself writes to."""
+        self._saved_after: set[int] = set()
+        """The steps after which this rank has written something, until it has completed another one."""
+        self._state_folder: Path | None = None
+
+    @property
+    def active(self) -> bool:
+        is_paused = getattr(self._thread, "paused", False)
+        return not (self._training.uses_session or self.rank.child or self.guard.disabled or is_paused)
+
+    @property
+    def awaits_read(self) -> bool:
+        return self.resumption.awaits_read or self.before_read is not None
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Ignore the file operations of this thread."""
+        before = getattr(self._thread, "paused", False)
+        self._thread.paused = True
+        try:
+            yield
+        finally:
+            self._thread.paused = before
+
+    def can_resume(self) -> bool:
+        """Return whether this node sees a complete checkpoint of an earlier attempt."""
+        with self.paused():
+            return any(
+                file.kind is Kind.STATE and not file_types.is_temporary(path) and file_types.is_complete(path)
+                for path, file in reversed(self._checkpoints.items())
+            )
+
+    # File operations
+
+    def read(self, path: Path) -> None:
+        if self.before_read is not None:
+            self.before_read(path)
+        self.resumption.read(path)
+
+    def _before_change(self, path: Path, kind: Kind | None) -> None:
+        for listener in tuple(self.change_listeners):
+            listener(path, kind)
+
+    def make_folder(self, path: Path) -> None:
+        """A save may be cut off before its first file, and a script may take its empty directory for a checkpoint."""
+        if (shielding := shield.current()) is not None:
+            shielding.making_folder(path)
+        path = staging.final_name(path)
+        likely = (re.search(r"\d", path.name) or file_types.is_named_checkpoint(path)) and not file_types.is_temporary(
+            path
+        )
+        if likely and self.resumption.stepped and self._is_tracked(path) and not path.exists():
+            self._append_part("made", path)
+
+    def write(self, path: Path, kind: Kind, holds: Holds | None = None) -> None:
+        self._before_change(path, kind)
+        if (final := staging.final_name(path)) != path:
+            path = final
+            kind = kind or file_types.kind_of_name(final)
+        if kind is Kind.STATE and self._is_tracked(path):
+            self.resumption.end_warm_up(for_save=True)
+        previous = self.earlier.get(path)
+        self._keep_last_healthy(path, in_place=True)
+        self._protect(path, path, in_place=True)
+        if (shielding := shield.current()) is not None:
+            shielding.writing(path)
+        self._record(path, kind or (previous.kind if previous else kind), known=previous is not None, holds=holds)
+
+    def _opens_metrics(self, path: Path, flags: int) -> None:
+        """A file that the script reads back is its input, or else the script keeps the old rows itself."""
+        writes = flags & (os.O_TRUNC | os.O_APPEND)
+        if not writes and (path in self._logged or (path in self.earlier and not self.earlier[path].kind)):
+            self._logged.discard(path)
+            self.earlier.pop(path, None)
+            self.ledger.append("removed", path=str(path))
+        elif writes and path not in self._logged and path not in self._written and len(self._logged) < _MAX_LOGS:
+            self._logged.add(path)
+            self.ledger.append("logged", path=str(path))
+
+    def move(self, source: Path, target: Path) -> None:
+        if source == target or not source.exists():
+            return
+        self._before_change(source, None)
+        self._before_change(target, file_types.kind_of_name(target))
+        if (shielding := shield.current()) is not None:
+            shielding.moving(source, target)
+        known = target in self.earlier
+        if source.is_dir():
+            self.make_folder(target)
+        self._keep_last_healthy(target, in_place=False)
+        self._protect(target, target, in_place=False)
+        for file in _files(source):
+            path = staging.final_name(file)
+            moved = staging.final_name(target / file.relative_to(source))
+            if path in self.earlier:
+                self.earlier[moved] = self.earlier.pop(path)
+                self._original_paths[moved] = self._original_paths.pop(path, path)
+                if path in self._checkpoints:
+                    self._checkpoints[moved] = self._checkpoints.pop(path)
+            elif path in self._written:
+                self._written[moved] = self._written.pop(path)
+            else:  # written under a temporary name, or by another rank
+                self._record(moved, file_types.kind_of_name(moved), known=known)
+                continue
+            self.ledger.append(
+                "moved", path=str(path), target=str(moved), step=self._training.step, new=not moved.exists()
+            )
+
+    def remove(self, root: Path) -> None:
+        self._before_change(root, None)
+        self._keep_last_healthy(root, in_place=False)
+        for path in map(staging.final_name, _files(root)) if self.earlier or self._written else ():
+            if path in self.earlier or path in self._written:
+                self._protect(path, root, in_place=False)
+                self._written.pop(path, None)
+                self.ledger.append("removed", path=str(path), step=self._training.step)
+
+    def _record(self, path: Path, kind: Kind, *, known: bool, holds: Holds | None = None) -> None:
+        if not self._is_tracked(path):
+            return
+        if not kind and path.parent == self._state_folder and file_types.may_accompany(path):
+            kind = Kind.AUXILIARY
+        trained = self.resumption.stepped or (kind is Kind.STATE and self.resumption.workers_have_stepped())
+        if kind and (trained or known or (kind is Kind.STATE and file_types.is_named_checkpoint(path))):
+            self._written[path] = save = self._current_save()
+            new = not path.exists()
+            self._append_part("written", path, kind=kind, setup=not trained, save=save, new=new, holds=holds)
+            if save is not None and self.resumption.stepped and kind is Kind.STATE:
+                self._state_folder = path.parent
+                self._verifier.saving(save, filter(None, self._written.values()))
+            if self._state_folder is not None:
+                self.open_save.file_opened()
+
+    def _is_tracked(self, path: Path) -> bool:
+        staged = staging.current()
+        is_scratch = staged is not None and path.is_relative_to(staged.folder)
+        return not is_scratch and not any(map(path.is_relative_to, self.ignored))
+
+    def _append_part(self, event: str, path: Path, **fields: Any) -> None:
+        self._saved_after.add(step := self._training.step)
+        self.ledger.append(event, path=str(path), step=step, **fields)
+
+    def before_update(self, _optimizer: object) -> None:
+        """A rank that has completed another step has finished its save, and so have those that it trains with."""
+        if self.resumption.needs_updates and self.active:
+            with self.guard, self.paused():
+                self.resumption.before_update()
+        if self._saved_after:
+            self._state_folder = None
+            self.open_save.training_continues()
+        for step in [step for step in tuple(self._saved_after) if step < self._training.step]:
+            self._saved_after.discard(step)
+            if self.active:
+                with self.guard, self.paused():
+                    self.ledger.append("continued", step=step)
+
+    def _current_save(self) -> SaveId | None:
+        if not self.resumption.stepped:  # it has the weights that the script has just loaded
+            return self.resumption.loaded_save
+        return SaveId(self.rank.attempt, self._training.step) if self._training.in_training_thread() else None
+
+    # Resuming
+
+    def expect_resume(self, checkpoint: Path, reload: Reload | None) -> None:
+        """Have a resume checked that zrun starts from this file or directory."""
+        self.resumption.expect(checkpoint, reload)
+
+    def resumed_elsewhere(self) -> None:
+        """Note that zrun has restored its own state, so that the script needs none of its files."""
+        self.resumption.resumed_elsewhere()
+
+    def not_resumed(self, path: Path | str, advice: str = "") -> None:
+        """Report that training starts without the checkpoint at `path`, and protect the earlier files from now on."""
+        self.resumption.not_resumed(path, advice)
+
+    def step_counted(self, _step: int) -> None:
+        """After the first step of this process, decide whether the script has resumed."""
+        if not self.resumption.stepped and self.active:
+            with self.guard, self.paused():
+                self.resumption.first_step()
+
+    # Protection
+
+    def preserve(self, path: Path, attempt: int) -> Path:
+        """Copy a file as that attempt has left it, unless it has a copy, and return that. Raises OSError."""
+        name = path.relative_to(self._workdir if path.is_relative_to(self._workdir) else path.anchor)
+        copy = backups.preserve(path, [self._backup_dir / f"attempt-{attempt}" / name], in_place=True)
+        self.earlier.pop(path, None)
+        return copy
+
+    def _keep_last_healthy(self, root: Path, *, in_place: bool) -> None:
+        if self._last_healthy.is_needed and self._is_tracked(root):
+            saves = {path: file.save for path, file in self.earlier.items()} | self._written
+            self._last_healthy.protect(_files(root), root, saves, in_place=in_place)
+
+    def _protect(self, path: Path, root: Path, *, in_place: bool) -> None:
+        """`root` is the file or directory that the operation destroys."""
+        if path in self._checkpoints:
+            self.resumption.end_warm_up(for_save=True)
+        file = self.earlier.pop(path, None)
+        if file is None or not path.is_file() or (file.kind and self.resumption.has_resumed()):
+            return
+        attempt = f"attempt-{file.attempt}"
+        original = self._original_paths.pop(path, path)
+        name = original.relative_to(self._workdir if original.is_relative_to(self._workdir) else original.anchor)
+        beside = path.relative_to(root.parent).with_name(original.name)
+        targets = [
+            self._backup_dir / attempt / name,
+            root.parent / backups.FALLBACK / self._backup_dir.parent.name / attempt / beside,
+        ]
+        try:
+            backup = backups.preserve(path, targets, in_place=in_place)
+        except OSError as error:
+            if not file.kind:
+                return
+            self.rank.report_risk(
+                NOT_PRESERVED,
+                f"{path} of attempt {file.attempt} is being replaced and could not be preserved: {error}",
+                "Free some disk space. Set checkpoint.strict to stop the job before a checkpoint is lost.",
+            )
+            return
+        fate = "was never loaded" if file.kind else "is being replaced"
+        if fate not in self._announced or backup != targets[0]:
+            self._announced.add(fate)
+            self.rank.warn(f"{path} of attempt {file.attempt} {fate}. It is preserved as {backup}")
+
+
+def _files(root: Path) -> list[Path]:
+    return [path for path in root.rglob("*") if path.is_file()] if root.is_dir() and not root.is_symlink() else [root]

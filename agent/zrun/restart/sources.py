@@ -1,0 +1,179 @@
+"""Detects edits to the user's source files and settings between two attempts of a job."""
+
+import json
+import os
+import sys
+import threading
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core import env, sources
+from zrun.core.hooks.patches import Patches
+from zrun.core.host.private_files import make_folder, write_text
+from zrun.core.run_dir import RunFolder
+from zrun.restart.verify.results import FoundRisk, Risk
+from zrun.watch.guard import Guard
+from zrun.watch.process.own_modules import file_of, is_user_module
+from zrun.watch.rank.context import RankContext
+
+_ARGUMENT_SUFFIXES: Final = (".py", ".yaml", ".yml", ".toml", ".gin")
+_SETTINGS_SUFFIXES: Final = (".json", ".yaml", ".yml", ".toml", ".gin", ".ini", ".cfg")
+_MAX_SETTINGS_BYTES: Final = 1 << 20
+_MAX_SETTINGS_FILES: Final = 64
+"""A script that reads more is loading its data."""
+
+
+class Sources:
+    """Records a digest of each of the user's modules soon after its import, and of the script's settings.
+
+    Settings are small text files that the script reads before its first step, if they are `named` on the command line,
+    or lie below the working directory and have a usual suffix. A file that any rank writes is a result instead.
+    """
+
+    def __init__(self, record: Path, named: Iterable[str] = ()) -> None:
+        self._record = record
+        self._run = RunFolder(record.parents[1])
+        self._workdir = Path.cwd()
+        self._named = set(map(_absolute, named))
+        self._opened: set[str] = set()
+        self._written: set[str] = set()
+        self._digests: dict[str, str] = {}
+        self._seen: set[str] = set()
+        self._module_count = 0
+        self._lock = threading.RLock()
+
+    def edited(self) -> list[str]:
+        """The files that differ from the previous attempt's record."""
+        previous = sources.read(self._record)
+        self._digests = sources.digests(previous)
+        return [file for file in sources.edited(previous, self._digests) if not self._run.result_mark(file).exists()]
+
+    def read(self, name: str) -> None:
+        if (
+            name.endswith(".pyc")
+            or len(self._opened) >= _MAX_SETTINGS_FILES
+            or (file := _absolute(name)) in self._opened
+        ):
+            return
+        if self._may_be_settings(file):
+            self._opened.add(file)
+            with suppress(OSError):
+                path = Path(file)
+                if path.is_file() and path.stat().st_size <= _MAX_SETTINGS_BYTES and b"\0" not in path.read_bytes():
+                    self.add([file])
+
+    def _may_be_settings(self, file: str) -> bool:
+        """Libraries and tools keep theirs in site-packages and in hidden folders."""
+        if file in self._named or not file.endswith(_SETTINGS_SUFFIXES):
+            return file in self._named
+        path = Path(file)
+        if not path.is_relative_to(self._workdir) or path.is_relative_to(self._run.root):
+            return False
+        return not any(
+            part.startswith(".") or part == "site-packages" for part in path.relative_to(self._workdir).parts
+        )
+
+    def written(self, name: str) -> None:
+        """A file that does not exist yet cannot have been read as settings, and running code is never a result."""
+        file = _absolute(name)
+        if file.endswith(".py") and any(_absolute(file_of(one) or "") == file for one in list(sys.modules)):
+            return
+        recorded = file in self._digests
+        if file not in self._written and (
+            recorded or (len(self._written) < _MAX_SETTINGS_FILES and self._may_be_settings(file))
+        ):
+            with suppress(OSError):
+                if Path(file).exists():
+                    self._written.add(file)
+                    make_folder(self._record.parent)
+                    write_text(self._run.result_mark(file), "")
+
+    def writes_to(self, folder: Path) -> None:
+        if self._digests.get(str(folder)) != sources.OUTPUT:
+            with self._lock:
+                self._digests = {file: one for file, one in dict(self._digests).items() if one != sources.OUTPUT}
+                self._digests |= {str(folder): sources.OUTPUT} if folder.is_dir() else {}
+                self.add(())
+
+    def add(self, files: Iterable[str]) -> None:
+        with self._lock, suppress(OSError):  # a full disk is reported by whatever needs it more
+            self._digests |= sources.digests(file for file in files if file not in self._digests)
+            make_folder(self._record.parent)
+            temporary = self._record.with_suffix(".tmp")
+            write_text(temporary, json.dumps(self._digests))
+            temporary.replace(self._record)
+
+    def poll(self, _at_boundary: bool) -> None:
+        """Called by both the watcher thread and the training thread."""
+        if len(sys.modules) == self._module_count or not self._lock.acquire(blocking=False):
+            return
+        try:
+            names = set(sys.modules)
+            new = names - self._seen
+            self._seen = names
+            self._module_count = len(names)
+            files = [file_of(name) or "" for name in new if is_user_module(name)]
+            if files := [file for file in files if file.endswith(".py") and file not in self._digests]:
+                self.add(files)
+        finally:
+            self._lock.release()
+
+
+def _absolute(name: str) -> str:
+    try:
+        return str(Path(name).absolute())
+    except OSError:  # the working directory was removed
+        return name
+
+
+_watched: list[Sources] = []
+_writers: list[Sources] = []
+_edited: list[str] = []
+
+
+def watch(rank: RankContext, arguments: Sequence[str]) -> None:
+    """Report edits and start recording. Call it just before the script runs.
+
+    That is up to the first rank of each node. The others only note which files they write.
+    """
+    if not env.get(env.RUN_DIR) or rank.heartbeat is None:
+        return
+    with Guard("the source file audit", rank.warn):
+        named = [argument.rpartition("=")[2].removeprefix("@") for argument in arguments]
+        watched = Sources(sources.locate(Path(env.get(env.RUN_DIR)), rank.rank), named)
+        _writers[:] = [watched]
+        if env.get("LOCAL_RANK", "0") != "0":
+            return
+        edited = watched.edited()
+        _edited[:] = edited
+        for file in edited if "code" not in rank.settings.allow_changed else ():
+            FoundRisk(Risk.CODE_CHANGED, f"{file} was edited since the previous attempt").report(rank)
+        watched.add(name for name in named if name.endswith(_ARGUMENT_SUFFIXES))
+        rank.pollers.append(watched.poll)
+        _watched[:] = [watched]
+
+
+def was_edited() -> bool:
+    """Whether the script or its settings differ from the previous attempt's. Only a node's first rank knows."""
+    return bool(_edited)
+
+
+def writes_to(folder: Path) -> None:
+    """Record the output folder of the current training."""
+    for watched in _watched:
+        watched.writes_to(folder)
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    def audit(event: str, args: tuple[Any, ...]) -> None:
+        opens = event == "open"
+        if rank.child or not _writers or not isinstance(name := args[0 if opens else 1], str | os.PathLike):
+            return
+        if not opens or args[2] & (os.O_WRONLY | os.O_RDWR):
+            _writers[0].written(os.fsdecode(name))
+        elif _watched and rank.heartbeat is not None and not rank.heartbeat.completed():
+            _watched[0].read(os.fsdecode(name))
+
+    patches.listen(Guard("the audit of settings files", rank.warn).wrap(audit))

@@ -1,0 +1,87 @@
+"""Continues a job's MLflow run after a restart.
+
+`start_run` and the frameworks' loggers all call `MlflowClient.create_run`, unless the user gives them a run id.
+"""
+
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+from zrun.core import env
+from zrun.core.hooks.patches import Patches
+from zrun.restart.trackers.run_ids import RunIds, run_key
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    if env.get(env.RUN_DIR):
+        runs = _Runs(rank, Guard(patches.feature.name, rank.warn))
+        patches.around("MlflowClient.create_run", runs.create)
+        for method in ("log_param", "log_batch"):
+            patches.around(f"MlflowClient.{method}", runs.log)
+
+
+class _Runs:
+    def __init__(self, rank: RankContext, guard: Guard) -> None:
+        self._rank = rank
+        self._guard = guard
+        self._run_ids = RunIds("mlflow", rank.rank)
+        self._old_params: dict[str, dict[str, str]] = {}
+        """The parameters of each continued run."""
+
+    def create(self, original: Callable[..., Any], client: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if self._rank.child:
+            return original(client, *args, **kwargs)
+        key = previous = run = None
+        with self._guard:
+            given = inspect.signature(original).bind(client, *args, **kwargs).arguments
+            tags = given.get("tags") or {}
+            name = given.get("run_name") or tags.get("mlflow.runName")
+            key = f"{given['experiment_id']}/{tags.get('mlflow.parentRunId', '')}/{run_key(name)}"
+            if previous := self._run_ids.previous(key):
+                run = self._reopen(client, previous)
+        if run is None:
+            run = original(client, *args, **kwargs)
+        if key:
+            with self._guard:
+                self._run_ids.record(key, run.info.run_id, previous)
+        return run
+
+    def _reopen(self, client: Any, run_id: str) -> Any:
+        try:
+            client.update_run(run_id, status="RUNNING")
+            run = client.get_run(run_id)
+        except Exception as error:  # deleted, or in another store; each store has its own exceptions
+            self._rank.warn(f"MLflow run {run_id} cannot be continued, so a new one is started: {error}")
+            return None
+        self._old_params[run_id] = dict(run.data.params)
+        return run
+
+    def log(self, original: Callable[..., Any], client: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """MLflow rejects a new value for a parameter, such as a resume path. Store it as a tag instead."""
+        if self._old_params:
+            with self._guard:
+                call = inspect.signature(original).bind(client, *args, **kwargs)
+                given = call.arguments
+                run_id = call.arguments["run_id"]
+                if "params" in given:
+                    given["params"] = [
+                        p for p in given["params"] if not self._tag_change(client, run_id, p.key, p.value)
+                    ]
+                elif "key" in given and self._tag_change(client, run_id, given["key"], given["value"]):
+                    if given.get("synchronous") is not False:
+                        return given["value"]
+                    given["value"] = self._old_params[run_id][given["key"]]  # the caller expects a future
+                args = call.args[1:]
+                kwargs = call.kwargs
+        return original(client, *args, **kwargs)
+
+    def _tag_change(self, client: Any, run_id: str, key: str, value: object) -> bool:
+        """Return whether the value differs from an earlier attempt's, and if so record it."""
+        if self._old_params.get(run_id, {}).get(key) in (None, str(value)):
+            return False
+        tag = f"zrun.attempt-{self._rank.attempt}.{key}"
+        client.set_tag(run_id, tag, str(value))
+        self._rank.warn(f"MLflow parameter {key} has changed since the run began; its new value is in the tag {tag}")
+        return True

@@ -1,0 +1,100 @@
+"""Gives a job one TensorBoard curve across restarts: one directory, without the steps that were rolled back."""
+
+import hashlib
+import inspect
+import re
+from collections.abc import Callable
+from pathlib import Path
+from types import ModuleType
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.hooks.patches import Patches
+from zrun.core.host.private_files import make_folder
+from zrun.restart.trackers.run_ids import RunIds, trackers_dir
+from zrun.watch.observers import Observers
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import training_of
+
+_GENERATED: Final = re.compile(r"\bruns/[^/\d]+\d\d_\d\d-\d\d-\d\d_[^/]+$|/version_\d+(?=/|$)")
+"""The part of a directory that Trainer or Lightning generates in every process."""
+_FLUSH_S: Final = 5
+"""Replaces the default of 120 s. A killed rank loses its buffered events, and their steps may not be repeated."""
+_OTHER_UNIT: Final = 2
+"""A lead that shows that a curve does not count steps."""
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    if not env.get(env.RUN_DIR):
+        return
+    observers = Observers(patches, rank)
+    run_ids = RunIds("tensorboard", rank.rank)
+    purger = _Purger(patches.module, rank)
+    directories: dict[str, str] = {}  # Trainer opens its directory several times
+
+    def create(original: Callable[..., Any], writer: Any, /, *args: Any, **kwargs: Any) -> None:
+        key = previous = None
+        with observers.guard:
+            call = inspect.signature(original).bind(writer, *args, **kwargs)
+            given = call.arguments
+            requested = str(given.get("log_dir") or "")
+            if not rank.child and (not requested or _GENERATED.search(requested)):
+                key = _GENERATED.sub("*", requested) or f"default:{given.get('comment', '')}"
+                previous = directories.get(requested) or run_ids.previous(key)
+                given["log_dir"] = previous or given.get("log_dir")
+            given.setdefault("flush_secs", _FLUSH_S)
+            purger.enabled &= given.get("purge_step") is None
+            args = call.args[1:]
+            kwargs = call.kwargs
+        original(writer, *args, **kwargs)
+        if key:
+            with observers.guard:
+                run_ids.record(key, str(writer.log_dir), previous)
+                if requested:
+                    directories[requested] = str(writer.log_dir)
+                if requested and "://" not in requested:  # the caller may write other files there
+                    Path(requested).mkdir(parents=True, exist_ok=True)
+
+    patches.around("SummaryWriter.__init__", create)
+    observers.observe("FileWriter.add_summary", before=purger.before_summary)
+
+
+class _Purger:
+    """Marks a restart for TensorBoard's Python readers. Its default loader drops overwritten points by itself.
+
+    The marker hides all tags from one step on, but tags may count from 0 or 1, or count epochs or tokens. So each
+    attempt records the largest lead of a logged step over Session's. No point logged up to the resumed step lies beyond
+    that step plus the lead.
+    """
+
+    def __init__(self, module: ModuleType, rank: RankContext) -> None:
+        self.enabled = True
+        self._module = module
+        self._rank = rank
+        self._leads: dict[str, int] = {}
+
+    def before_summary(self, writer: Any, _summary: Any, global_step: Any = None, *_: Any, **__: Any) -> None:
+        rank = self._rank
+        if not self.enabled or rank.heartbeat is None or global_step is None:
+            return
+        current = rank.heartbeat.step()
+        directory = str(writer.get_logdir())
+        if not current and not global_step:
+            return  # hyperparameters, or an evaluation before training
+        # The files of several ranks are read in any order.
+        counted = training_of(rank).has_restored and rank.rank == 0
+        lead = max(-1, min(int(global_step) - current, _OTHER_UNIT)) if counted else _OTHER_UNIT
+        if directory in self._leads and lead <= self._leads[directory]:
+            return
+        name = f"tensorboard-{hashlib.sha256(ascii(directory).encode()).hexdigest()[:16]}"
+        earlier = [int(path.suffix[1:]) for path in trackers_dir().glob(f"{name}.*")]
+        if directory not in self._leads and earlier and max(lead, *earlier) < _OTHER_UNIT:
+            self._purge(writer, max(1, int(env.get(env.RESUME_STEP)) + max(earlier) + 1))
+        self._leads[directory] = lead
+        make_folder(trackers_dir())
+        (trackers_dir() / f"{name}.{lead}").touch(0o600)
+
+    def _purge(self, writer: Any, first_step: int) -> None:
+        session_log = self._module.SessionLog
+        for _ in range(2):  # the server ignores the first marker of a run
+            writer.add_event(self._module.Event(session_log=session_log(status=session_log.START)), first_step)

@@ -1,0 +1,64 @@
+"""Continues a job's W&B run after a restart.
+
+The run id is passed to `wandb.init`. In WANDB_RUN_ID it would also apply to every other run that the script starts.
+"""
+
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.hooks.patches import Patches
+from zrun.restart.trackers.run_ids import RunIds, run_key
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+_SELECTS_RUN: Final = ("id", "run_id", "resume_from", "fork_from", "sweep_id", "launch")
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    if not env.get(env.RUN_DIR):
+        return
+    guard = Guard(patches.feature.name, rank.warn)
+    run_ids = RunIds("wandb", rank.rank)
+
+    def init(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        key = previous = run = None
+        with guard:
+            arguments = inspect.signature(original).bind(*args, **kwargs).arguments
+            key = None if rank.child else _key(arguments)
+            previous = run_ids.previous(key) if key else None
+        if previous:
+            try:
+                run = original(**{**arguments, "id": previous, "resume": "allow"})
+            except patches.module.Error as error:  # for example, the run was deleted
+                rank.warn(f"W&B run {previous} cannot be continued, so a new one is started: {error}")
+            else:
+                patches.around("Config._sanitize", _sanitize)
+        if run is None:
+            run = original(*args, **kwargs)
+        with guard:
+            if key and not run.disabled:
+                run_ids.record(key, run.id, previous)
+        return run
+
+    patches.around("init", init)
+
+
+def _key(arguments: Mapping[str, Any]) -> str | None:
+    """Return the run's key, or None if the user selects the run or how it resumes."""
+    settings = arguments.get("settings")
+
+    def option(name: str) -> Any:
+        setting = settings.get(name) if isinstance(settings, dict) else getattr(settings, name, None)
+        values = (arguments.get(name), setting, env.get(f"WANDB_{name.upper()}") or None)
+        return next((value for value in values if value is not None), None)
+
+    if any(map(option, _SELECTS_RUN)) or option("resume") not in (None, "allow"):  # Lightning passes "allow"
+        return None
+    return run_key(*map(option, ("entity", "project", "group", "run_group", "job_type", "name", "run_name")))
+
+
+def _sanitize(original: Callable[..., Any], config: Any, key: str, val: Any, allow_val_change: Any = None) -> Any:
+    """A resumed run has its old config, so `config.update(args)` would reject a new value such as a resume path."""
+    return original(config, key, val, allow_val_change is not False)

@@ -1,0 +1,115 @@
+"""Sampled digests of parameters: a few values of each tensor, at positions that depend only on its size.
+
+Values are compared exactly, because fine-tuning moves weights by less than any useful tolerance. The one allowance is
+a value that was rounded to 16 bits. This module imports torch only when it is given a tensor.
+"""
+
+import math
+import struct
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from zrun.restart.verify import live_objects
+
+MAX_TENSORS: Final = 2048
+_SAMPLES: Final = 8
+_SPACING: Final = (math.sqrt(5) - 1) / 2
+"""Irrational, so that the samples fall into different rows and columns of any matrix."""
+_DEVICES: Final = {"cpu", "cuda", "xpu", "mps"}
+
+Digest = dict[str, str]
+"""By name, a tensor's local shape and its samples as float32 in hexadecimal, such as `4x8:0000803f…`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """Every name of the recorded digest is in one of the fields."""
+
+    equal: list[str] = field(default_factory=list)
+    different: dict[str, str] = field(default_factory=dict)
+    """With the name of the live tensor."""
+    missing: list[str] = field(default_factory=list)
+    """There is no tensor of that name and shape, as after a change of the sharding."""
+
+
+def take(tensors: Mapping[str, Any], limit: int | None = MAX_TENSORS) -> Digest:
+    """Sample this rank's part of the tensors, with one transfer per device and dtype. Unusual tensors are left out."""
+    if not tensors:
+        return {}
+    import torch
+
+    groups: dict[object, dict[str, Any]] = defaultdict(dict)
+    every = math.ceil(len(tensors) / limit) if limit else 1
+    for name, tensor in list(tensors.items())[::every]:
+        if (local := readable_part(tensor)) is not None:
+            groups[local.device, local.dtype][name] = local
+    digest: Digest = {}
+    for group in groups.values():
+        device = next(iter(group.values())).device
+        positions = torch.tensor([_positions(tensor.numel()) for tensor in group.values()], device=device)
+        rows = torch.stack([tensor.take(row) for tensor, row in zip(group.values(), positions, strict=True)])
+        for (name, tensor), values in zip(group.items(), rows.float().tolist(), strict=True):
+            digest[name] = f"{'x'.join(map(str, tensor.shape))}:{_encode(values)}"
+    return digest
+
+
+def _positions(size: int) -> list[int]:
+    if size <= _SAMPLES:
+        return [index % size for index in range(_SAMPLES)]
+    return [int((index + 0.5) * _SPACING % 1 * size) for index in range(_SAMPLES)]
+
+
+def readable_part(tensor: Any) -> Any:
+    """Return the plain tensor that holds this rank's values, or None."""
+    import torch
+
+    tensor = live_objects.local_part(tensor)
+    plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
+    floats = (torch.float64, torch.float32, torch.float16, torch.bfloat16)
+    if not plain or tensor.dtype not in floats or tensor.device.type not in _DEVICES or not tensor.numel():
+        return None
+    return tensor.detach() if live_objects.has_storage(tensor) else None
+
+
+def _encode(values: list[float]) -> str:
+    return struct.pack(f"<{len(values)}f", *(math.nan if math.isnan(value) else value for value in values)).hex()
+
+
+def _accepted(entry: str) -> set[str]:
+    """The entry, and what it becomes in a save in float16 or bfloat16."""
+    import torch
+
+    shape, _, text = entry.partition(":")
+    values = torch.tensor(struct.unpack(f"<{len(text) // 8}f", bytes.fromhex(text)), dtype=torch.float32, device="cpu")
+    return {entry, *(f"{shape}:{_encode(values.to(dtype).tolist())}" for dtype in (torch.float16, torch.bfloat16))}
+
+
+def compare(recorded: Digest, live: Digest, *, named: bool = True) -> Comparison:
+    """Compare two digests. Unless the tensors are `named`, their keys are positions, and their order may change."""
+    result = Comparison()
+    anywhere = set() if named else set(live.values())
+    unmatched: list[str] = []
+    expected = set(recorded.values())
+    for name, entry in recorded.items():
+        accepted = {entry} if live.get(name) == entry else _accepted(entry)
+        if (now := live.get(name)) is not None and now not in accepted and entry in _accepted(now):
+            accepted.add(now)  # FSDP had exposed its 16-bit copy at the save
+        expected |= accepted
+        (result.equal if live.get(name) in accepted or not accepted.isdisjoint(anywhere) else unmatched).append(name)
+    spare: dict[str, list[str]] = defaultdict(list)
+    for name, entry in live.items():
+        if named or entry not in expected:
+            spare[_shape(entry)].append(name)
+    for name in unmatched:
+        alike = spare[_shape(recorded[name])]
+        if name in alike or (alike and not named):
+            result.different[name] = alike.pop(alike.index(name) if name in alike else 0)
+        else:
+            result.missing.append(name)
+    return result
+
+
+def _shape(entry: str) -> str:
+    return entry.partition(":")[0]

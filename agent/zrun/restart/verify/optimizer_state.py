@@ -1,0 +1,84 @@
+"""Samples the state and the learning rates of optimizers, and says how they differ after a resume."""
+
+import math
+from collections.abc import Iterable
+from typing import Any, Final, TypedDict
+
+from zrun.restart.verify import digests, live_objects
+from zrun.restart.verify.results import Agreed, FoundRisk, Result, Risk, hint_for
+
+_MAX_TENSORS: Final = 256
+
+
+class Sample(TypedDict):
+    state: digests.Digest
+    rates: list[list[float]]
+    """Of each optimizer's groups."""
+
+
+def take(optimizers: Iterable[Any], limit: int | None = _MAX_TENSORS) -> Sample:
+    """Sample the state of the optimizers, and their rates.
+
+    The rates of a wrapped optimizer are left out, because its wrapper may pass them on only during the step.
+    """
+    from zrun.restart.models.nested_optimizers import with_nested
+
+    nested = with_nested({str(index): one for index, one in enumerate(optimizers)})
+    holders = [getattr(one, "optim", one) for one in nested.values()]  # ZeroRedundancyOptimizer
+    states = [state for one in holders for state in getattr(one, "state", {}).values()]
+    values = [value for state in states if isinstance(state, dict) for value in state.values()]
+    # Not an even stride over `values`, which could meet only the step counts.
+    tensors = sorted((value for value in values if hasattr(value, "ndim")), key=lambda value: value.ndim)
+    groups = [getattr(one, "param_groups", ()) for name, one in nested.items() if name[-1].isdigit()]
+    rates = [[float(group.get("lr") or 0) for group in of_one] for of_one in groups if of_one]
+    return Sample(state=digests.take({str(index): one for index, one in enumerate(tensors)}, limit), rates=rates)
+
+
+def compare_with_save(recorded: Sample, stepped: list[Any], *, is_own: bool, has_final_rates: bool) -> list[Result]:
+    """Compare the optimizers that have `stepped`, or else all of them, with their sample from a save.
+
+    Unless the sample `is_own`, it is another rank's, and may be of another shard. Unless it `has_final_rates`, a
+    scheduler may have stepped after it.
+    """
+    live = take(stepped, None)
+    if not live["rates"] or _differences(recorded, live):  # others have not stepped yet
+        live = take([*stepped, *live_objects.optimizers()], None)
+    unsure = set() if has_final_rates and is_own else {Risk.LEARNING_RATE_DIFFERS}
+    if not is_own and live["state"]:
+        unsure.add(Risk.OPTIMIZER_DIFFERS)
+    found = _differences(recorded, live)
+    certain = {risk: what for risk, what in found.items() if risk not in unsure}
+    if not live["rates"] or (found and not certain):
+        return []
+    return _results(certain, hint_for(Risk.OPTIMIZER_DIFFERS))
+
+
+def compare_with_restore(recorded: Sample, optimizers: list[Any], *, after_hooks: bool) -> list[Result]:
+    """Compare the optimizers with their sample from zrun's restore. Only the start hooks must not change them."""
+    found = _differences(recorded, take(optimizers, None))
+    if not optimizers or (Risk.OPTIMIZER_DIFFERS in found and not after_hooks):
+        return []
+    return _results(found if after_hooks else {}, "Set up the optimizer only at step 0.")
+
+
+def _results(differences: dict[Risk, str], hint: str) -> list[Result]:
+    return [FoundRisk(risk, f"after the resume, {what}", hint) for risk, what in differences.items()] or [
+        Agreed.OPTIMIZER
+    ]
+
+
+def _differences(recorded: Sample, live: Sample) -> dict[Risk, str]:
+    """Describe them by risk. The order of optimizers and of their state does not matter, and there may be more."""
+    found = {}
+    result = digests.compare(recorded["state"], live["state"], named=False)
+    if result.different or result.missing:
+        fate = "differs from the saved one" if result.different else "was reset"
+        found[Risk.OPTIMIZER_DIFFERS] = f"the optimizer's momentum or other state {fate}"
+    for rates in recorded["rates"]:
+        alike = [one for one in live["rates"] if len(one) == len(rates)] or live["rates"][:1]
+        wrong = [
+            [pair for pair in zip(one, rates, strict=False) if not math.isclose(*pair, rel_tol=1e-6)] for one in alike
+        ]
+        if wrong and all(wrong):
+            found[Risk.LEARNING_RATE_DIFFERS] = "the learning rate is {:.7g} instead of {:.7g}".format(*wrong[0][0])
+    return found

@@ -1,0 +1,103 @@
+"""What a resume from each save is compared with: one small file per save and rank, next to the node's ledger.
+
+A script may change its weights between a save and the next step, as it does when it saves while averaged weights are
+swapped in. Training continued from the changed weights, so those are the reference.
+"""
+
+import json
+import shutil
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, field, fields
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core.host.private_files import make_folder, write_text
+from zrun.formats.script_saves.history import SaveId
+from zrun.restart.verify.digests import Digest
+from zrun.restart.verify.optimizer_state import Sample
+
+_FOLDER: Final = "weights"
+_KEPT_CORRECTIONS: Final = 2
+
+
+@dataclass
+class Reference:
+    """Stored as JSON. Readers ignore unknown keys."""
+
+    rank: int
+    world_size: int
+    named: bool
+    """The keys are the model's names, and not positions in the optimizers."""
+    saved: Digest
+    """Taken at the save."""
+    changed: Digest = field(default_factory=dict)
+    """The entries that were different when training continued."""
+    reliable: bool = True
+    """False if this script changes its weights around a save, and training has not continued after this one."""
+    optimizer: Sample | None = None
+    continued: bool = False
+    """`optimizer` was taken again when training continued, so it has the rates that a scheduler set after the save."""
+
+
+class References:
+    """Writes the references of one process, and reads those of all ranks."""
+
+    def __init__(self, node_dir: Path, rank: int) -> None:
+        self._node_dir = node_dir
+        self._rank = rank
+        self._written: set[SaveId] = set()
+        self._corrections: list[Path] = []
+
+    def _path(self, save: SaveId, suffix: str) -> Path:
+        return self._node_dir / _FOLDER / f"{save.attempt}-{save.step}-{self._rank}{suffix}"
+
+    def _find(self, save: SaveId, rank: object, suffix: str) -> Path | None:
+        return min(
+            self._node_dir.parent.glob(f"node-*/{_FOLDER}/{save.attempt}-{save.step}-{rank}{suffix}"), default=None
+        )
+
+    def write(self, save: SaveId, reference: Reference) -> None:
+        partial = self._path(save, ".tmp")
+        make_folder(partial.parent)
+        write_text(partial, json.dumps(asdict(reference)))
+        partial.replace(self._path(save, ".json"))
+        self._written.add(save)
+
+    def read(self, save: SaveId) -> Reference | None:
+        """Return this rank's reference, or else that of another rank."""
+        path = next(filter(None, (self._find(save, rank, ".json") for rank in (self._rank, 0, "*"))), None)
+        try:
+            stored = json.loads(path.read_bytes()) if path else None
+        except ValueError:  # the node crashed before the data reached its disk
+            return None
+        return stored and Reference(**{one.name: stored[one.name] for one in fields(Reference) if one.name in stored})
+
+    def keep_only(self, saves: Collection[SaveId]) -> None:
+        for save in self._written.difference(saves):
+            self._path(save, ".json").unlink(missing_ok=True)
+            self._written.discard(save)
+
+    def write_correction(self, save: SaveId, tensors: Mapping[str, Any]) -> None:
+        """Keep whole tensors that the checkpoint has other values for, if there is room."""
+        import torch
+
+        self.drop_corrections(keep=_KEPT_CORRECTIONS - 1)
+        path = self._path(save, ".pt")
+        partial = self._path(save, ".tmp")
+        if shutil.disk_usage(path.parent).free < 8 * sum(tensor.nbytes for tensor in tensors.values()):
+            return  # the next checkpoint needs the space, and it has the optimizer's state too
+        try:
+            torch.save({name: tensor.detach() for name, tensor in tensors.items()}, partial)
+            self._corrections.append(partial.replace(path))
+        finally:
+            partial.unlink(missing_ok=True)
+
+    def read_correction(self, save: SaveId) -> dict[str, Any]:
+        import torch
+
+        path = self._find(save, 0, ".pt")
+        return torch.load(path, map_location="cpu", weights_only=True, mmap=True) if path else {}
+
+    def drop_corrections(self, keep: int = 0) -> None:
+        while len(self._corrections) > keep:
+            self._corrections.pop(0).unlink(missing_ok=True)

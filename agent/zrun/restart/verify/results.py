@@ -1,0 +1,102 @@
+"""What a check or the audit can find, and the remedies. docs/guides/resume.md lists the risks for users."""
+
+from enum import Enum
+from typing import Final, NamedTuple
+
+from zrun.core.compat import StrEnum
+from zrun.core.diagnosis.risks import CAPTURE_ADVICE
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import Flag
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import Source, training_of
+
+
+class Risk(StrEnum):
+    STATE_NOT_SAVED = "state-not-saved"
+    STATE_UNSAVABLE = "state-unsavable"
+    MODEL_CHANGED = "model-changed"
+    OPTIMIZER_NOT_SAVED = "optimizer-not-saved"
+    SCHEDULER_NOT_SAVED = "scheduler-not-saved"
+    INEXACT_RESUME = "inexact-resume"
+    RANKS_DIFFER = "data-differs-across-ranks"
+    CODE_CHANGED = "code-changed"
+    BATCH_DIFFERS = "batch-differs"
+    LOSS_DIFFERS = "loss-differs"
+    LEARNING_RATE_DIFFERS = "learning-rate-differs"
+    OPTIMIZER_DIFFERS = "optimizer-differs"
+    WEIGHTS_DIFFER = "weights-differ"
+
+
+_OF_OWN_RESUME: Final = (Risk.BATCH_DIFFERS, Risk.LEARNING_RATE_DIFFERS, Risk.OPTIMIZER_DIFFERS, Risk.WEIGHTS_DIFFER)
+"""What a script's own resume can get wrong, and a captured loop would not."""
+_HINTS: Final = {
+    Risk.STATE_NOT_SAVED: (
+        "keep it in a buffer, or in the state_dict() and load_state_dict() of an object passed to Session; "
+        "if it does not carry over between steps, exempt it with --set checkpoint.transient=NAME"
+    ),
+    Risk.STATE_UNSAVABLE: "keep only numbers, strings, lists, dicts and tensors in saved state",
+    Risk.MODEL_CHANGED: "give the model its final structure before the Session, or run each stage as its own job",
+    Risk.OPTIMIZER_NOT_SAVED: "create every optimizer before the Session and pass them all: optimizer=[first, second]",
+    Risk.SCHEDULER_NOT_SAVED: "create every scheduler before the Session and pass them all: scheduler=[first, second]",
+    Risk.INEXACT_RESUME: "change this setup if the job must resume bit for bit; `zrun drill` tests it",
+    Risk.RANKS_DIFFER: "make the order identical on all ranks: seed every shuffle by the epoch, do not split by rank",
+    Risk.CODE_CHANGED: "launch from a copy of the code; if the edit is intended, pass --allow-changed code",
+    Risk.BATCH_DIFFERS: (
+        "draw each batch at the top of its own step, not ahead of it, and derive it only from the step number and "
+        "saved state"
+    ),
+    Risk.LOSS_DIFFERS: "something that affects the loss was not restored: pass it to Session or keep it in run.state",
+    Risk.LEARNING_RATE_DIFFERS: "pass the scheduler to Session, or compute the learning rate from run.step",
+    Risk.OPTIMIZER_DIFFERS: (
+        "Save the state_dict() of each optimizer and scheduler, and load it after creating them all."
+    ),
+    Risk.WEIGHTS_DIFFER: "Check that the script loads every weight, under the name that it was saved with.",
+}
+
+
+class FoundRisk(NamedTuple):
+    risk: Risk
+    what: str
+    """Omits ranks and values, so that the reports of all ranks merge into one."""
+    hint: str = ""
+    """Replaces the risk's usual hint."""
+
+    def report(self, rank: RankContext) -> None:
+        """Report the risk. Raises ResumeRiskError with `checkpoint.strict`."""
+        hint = self.hint or hint_for(self.risk)
+        is_plain_loop = training_of(rank).source is Source.OPTIMIZERS and not rank.has_flag(Flag.STOPS_AT_STEP)
+        if self.risk in _OF_OWN_RESUME and is_plain_loop and not rank.settings.capture_loop:
+            hint = f"{hint.rstrip('.')}. {CAPTURE_ADVICE}"
+        rank.report_risk(self.risk.value, self.what, hint)
+
+
+class Agreed(Enum):
+    """A part of the resumed training that is as it was recorded."""
+
+    WEIGHTS = "weights"
+    OPTIMIZER = "optimizer"
+    DATA = "data"
+
+    def report(self, rank: RankContext) -> None:
+        if self is Agreed.WEIGHTS:
+            rank.note(RankEventKind.WEIGHTS_CHECKED, equal=True)
+        else:
+            rank.note(RankEventKind.STATE_CHECKED, part=self.value)
+
+
+Result = FoundRisk | Agreed
+"""What a check returns, in a list. One that cannot tell returns neither."""
+
+
+def hint_for(risk: Risk) -> str:
+    return _HINTS[risk]
+
+
+def stream_differs(stream: object, where: str) -> FoundRisk:
+    """`where` is a phrase such as `in step 5`."""
+    return FoundRisk(
+        Risk.BATCH_DIFFERS,
+        f"after the resume, the stream {type(stream).__name__} yields other data {where} than it did before",
+        "make the stream repeatable: seed every shuffle by the epoch, and include any shuffle buffer or random state "
+        "in its state_dict(), or else remove that method",
+    )

@@ -1,0 +1,368 @@
+"""Checks that a restarted script goes on with the weights, optimizer state and data that it had when it saved."""
+
+import time
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final, NoReturn
+from zlib import crc32
+
+from zrun.core import env
+from zrun.core.diagnosis.risks import WEIGHTS_NOT_RESTORED, ResumeRiskError
+from zrun.core.hooks import optimizer_steps
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import Phase
+from zrun.formats.script_saves.history import SaveId
+from zrun.restart.verify import digests, optimizer_state
+from zrun.restart.verify.digests import Comparison, Digest
+from zrun.restart.verify.references import Reference, References
+from zrun.restart.verify.repeated_batches import RepeatedBatches
+from zrun.restart.verify.repeated_measures import RepeatedMeasures
+from zrun.restart.verify.results import Agreed, FoundRisk, Result, Risk, hint_for
+from zrun.restart.verify.weights import Tensors, Weights, describe
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.optimizers import is_capturing, optimizer_steps_of
+from zrun.watch.steps.training import training_of
+
+_FREE_S: Final = 2.0
+_MAX_SHARE: Final = 0.01
+"""A script that saves in every step gets digests only while they cost `_FREE_S` and this share of its CPU time."""
+
+Reload = Callable[[Any], Tensors]
+"""Reads a checkpoint's tensors in another way than the script did. Takes the model, and returns them by its names."""
+
+
+@dataclass(frozen=True, slots=True)
+class Resume:
+    """A resume that is yet to be checked."""
+
+    source: str
+    """The checkpoint, as messages name it."""
+    candidates: Mapping[SaveId, Reference]
+    """Newest first. A script may read several checkpoints, and the weights have to match one."""
+    by_zrun: bool = False
+    """zrun has started it unasked, so it ends the job if the weights differ."""
+    reload: Reload | None = None
+    """Called only if the weights differ."""
+    shared: bool = False
+    """All ranks see the same references, so they can repair weights and continue the step count alike."""
+    after_warm_up: bool = False
+    """The script had taken steps before it loaded the checkpoint."""
+
+
+class Verifier:
+    """Records what a resume has to bring back, and compares with it when training continues after a restart.
+
+    There are three ways to record. `saving` is for a checkpoint of the script or its framework. `restored` is for
+    zrun's own state, which was read under checksums, so that its record is taken just after the restore.
+    `measure_steps` is for a Session's steps; the samples of any other script are always on record.
+
+    "When training continues" is the same point in both attempts: the start of the next step if a framework has given
+    its model to `use_model`, and otherwise the start of the next optimizer step. The digest of a save is taken again at
+    that point, so hooks that change weights in between are no false alarm, and a save of the wrong weights is noticed.
+
+    If the weights differ after a resume that zrun started, they are repaired where possible, and otherwise the job
+    ends. Any other difference is a resume risk. What cannot be compared is neither.
+    No method is collective, and the only exception that reaches the script is ResumeRiskError.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self.guard = Guard("the check of resumed weights", rank.warn)
+        self._repair_guard = Guard("the repair of resumed weights", rank.warn)
+        self.references: References | None = None
+        """Set by the tracker of the script's files, like the next two."""
+        self.own_resume: Callable[[bool], Resume | None] | None = None
+        """Called once, before the next update, unless zrun has started a resume. Its argument: whether weights can be
+        compared now."""
+        self.paused: Callable[[], AbstractContextManager[None]] = nullcontext
+        self._rank = rank
+        self._training = training_of(rank)
+        self._steps = optimizer_steps_of(rank)
+        self._weights = Weights(rank)
+        self._batches: RepeatedBatches | None = None
+        self._round_began = 0
+        self._restored: tuple[weakref.ref[Any], Digest, optimizer_state.Sample] | None = None
+        self._resume: Resume | None = None
+        self._open: tuple[SaveId, Reference] | None = None
+        """The newest save, until training continues."""
+        self._loaded: tuple[Reference, Comparison] | None = None
+        """The result for the weights as a framework has loaded them. It counts if no step follows."""
+        self._changes_weights = False
+        self._spent_s = 0.0
+        self._training.update_listeners.append(self._training_continues)
+        self._training.epoch_listeners.append(self._epoch_ended)
+
+    def use_model(self, model: Any) -> None:
+        """Call with the wrapped model once a framework has loaded it, and with None when it has left its loop."""
+        self._weights.use_model(model)
+        self._open = None
+        resume = self._resume
+        loaded = self._loaded
+        if model is None:
+            self._resume = None
+            self._loaded = None
+            self._restored = None
+            self._batches = None
+        if self.guard.disabled:
+            return
+        with self.guard, self.paused():
+            if model is not None and resume is not None and loaded is None:
+                self._check_load(resume)
+            elif model is None and self.references is not None:
+                self.references.drop_corrections()
+                if resume is not None and loaded is not None:  # no step was left, and the script goes on with the model
+                    self._conclude(replace(resume, by_zrun=False), *loaded)
+
+    # Recording
+
+    def saving(self, save: SaveId, kept: Iterable[SaveId]) -> None:
+        """Record a save. Call before each of its files. `kept` are the saves that still have files."""
+        if self.references is None or self.guard.disabled:
+            return
+        with self.guard:
+            is_too_costly = self._spent_s > _FREE_S + _MAX_SHARE * time.process_time()
+            if is_too_costly or self._weights.is_copy_of_rank_zero():
+                return
+            digest = self._digest()
+            if self._open is not None and self._open[0] == save:
+                reference = self._open[1]
+                if reference.reliable and digests.compare(reference.saved, digest).different:
+                    reference.reliable = False  # its files hold different weights, such as averaged ones
+                    self.references.write(save, reference)
+            elif digest:
+                self._open = save, self._new_reference(digest)
+                self.references.write(*self._open)
+                self.references.keep_only({save, *kept})
+
+    def restored(self, state: Any, step: int) -> None:
+        """Record the TrainState that zrun has just restored."""
+        with self.guard, self.paused():
+            optimizers = optimizer_state.take(state.optimizers.values())
+            self._restored = weakref.ref(state), digests.take(state.parameters()), optimizers
+            if not self._training.uses_session:  # it measures its steps
+                self._batches = RepeatedBatches(self._rank, step, range(self._rank.attempt - 1, 0, -1)[:3])
+
+    def measure_steps(self, rank: int, world_size: int, resumed: int, *, on_device: bool) -> RepeatedMeasures | None:
+        """Return the record for a Session's steps after `resumed`, or None without a launcher.
+
+        The Session reports its risks between two steps, so that `checkpoint.strict` never raises within one.
+        """
+        if not (folder := env.get(env.RUN_DIR)):
+            return None
+        settings = self._rank.settings
+        context = crc32(ascii((world_size, sorted(settings.quarantined), sorted(settings.allow_changed))).encode())
+        path = Path(folder, "audit", f"steps-{rank}")
+        return RepeatedMeasures(path, context, self._rank.attempt, resumed, on_device=on_device)
+
+    def _new_reference(self, digest: Digest) -> Reference:
+        swaps = any(hasattr(optimizer, "eval") for optimizer in self._weights.optimizers)  # schedule-free optimizers
+        return Reference(
+            self._rank.rank,
+            self._rank.world_size,
+            named=self._weights.model is not None,
+            saved=digest,
+            reliable=not (self._changes_weights or swaps),
+            optimizer=self._sample_optimizers(),
+        )
+
+    def _digest(self) -> Digest:
+        began = time.thread_time()
+        digest = self._weights.take()
+        self._spent_s += time.thread_time() - began
+        return digest
+
+    def _sample_optimizers(self) -> optimizer_state.Sample | None:
+        """Sample those that take turns now. One of an earlier stage need not be restored."""
+        began = time.thread_time()
+        current = [one for one, at in self._weights.optimizers.items() if at >= self._round_began]
+        sample = optimizer_state.take(current) if current else None
+        self._spent_s += time.thread_time() - began
+        return sample
+
+    def _close(self, references: References, save: SaveId, reference: Reference) -> None:
+        """Complete the record of a save with what training continues from."""
+        now = self._digest()
+        changed = {name: now[name] for name in digests.compare(reference.saved, now).different}
+        self._changes_weights |= bool(changed)
+        optimizer = self._sample_optimizers()
+        references.write(save, replace(reference, changed=changed, reliable=True, optimizer=optimizer, continued=True))
+        if changed and reference.named and self._rank.rank == 0 and self._weights.can_repair(changed):
+            before = self._rank.phase()
+            self._rank.enter_phase(Phase.SAVE)
+            try:  # the digest may have missed changes of other tensors
+                references.write_correction(save, self._weights.trained())
+            finally:
+                self._rank.enter_phase(*before)
+
+    # Comparing
+
+    def expect(self, resume: Resume | None) -> None:
+        """Check `resume` when training continues, in the place of any that was expected before."""
+        self._resume = resume
+        self._loaded = None
+        self.own_resume = None
+
+    def _training_continues(self, optimizer: Any) -> None:
+        """Do all that is due. `optimizer` is about to step, or is None at the start of a framework's step."""
+        optimizers = self._weights.optimizers
+        if optimizer is None and self._weights.model is None:
+            return
+        is_new_stage = optimizer is not None and optimizer not in optimizers
+        if optimizer is not None:
+            self._round_began = optimizers.get(optimizer, self._round_began)
+            optimizers[optimizer] = self._steps.calls
+        is_due = self._restored or (self._batches and self._batches.is_due(self._training.step + 1))
+        if self.guard.disabled or not (is_due or self._open or self._resume or self.own_resume):
+            return
+        opened = self._open
+        resume = self._resume
+        own_resume = self.own_resume
+        self._open = None
+        self._resume = None
+        self.own_resume = None
+        with self.guard, self.paused():
+            comparable = not is_capturing() and not (optimizer is not None and optimizer_steps.is_late(optimizer))
+            if opened and self.references is not None:
+                if is_new_stage:  # it needs none of the old state
+                    self.references.write(opened[0], replace(opened[1], optimizer=None))
+                elif comparable:
+                    self._close(self.references, *opened)
+            if resume is None and own_resume is not None:
+                resume = own_resume(comparable)
+            if resume is not None and resume.candidates:
+                self._check(resume, comparable=comparable)
+            if optimizer is not None and comparable:
+                self.check_restored(after_hooks=False)
+            if optimizer is not None and self._batches is not None:
+                self._report(self._batches.compare(self._training.step + 1))
+
+    def _epoch_ended(self) -> None:
+        if self._batches is not None:
+            self._report(self._batches.epoch_ended())
+
+    def check_restored(self, *, after_hooks: bool) -> None:
+        """Compare with what was `restored`, once. Before an update, the script's loop may have had cause to change it.
+
+        Raises:
+            ResumeRiskError: If the weights differ `after_hooks` for the start of training, which an uninterrupted run
+                would not have run again.
+
+        """
+        if self._restored is None:
+            return
+        reference, digest, sample = self._restored
+        self._restored = None
+        if (state := reference()) is None:
+            return
+        with self.guard:
+            trained = {name: one for name, one in state.parameters().items() if one.requires_grad}
+            result = digests.compare(digest, digests.take(trained, limit=None))
+            if result.different and after_hooks:
+                self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=False)
+                what = f"after the resume, a callback changed {describe(result)}"
+                self._fail(what, "Initialize weights only at step 0.")
+            if result.equal and not result.different:
+                self._report([Agreed.WEIGHTS])
+            optimizers = list(state.optimizers.values())
+            self._report(optimizer_state.compare_with_restore(sample, optimizers, after_hooks=after_hooks))
+
+    def is_loaded(self, resume: Resume) -> bool:
+        """Return whether the weights seem to come from one of the saves. True if they cannot be compared.
+
+        Before the first step, most tensors must agree. After it all must, since training alone may leave many alike.
+        """
+        if self._weights.model is not None:  # a framework has finished loading before its first step
+            return True
+        with self.guard:
+            results = [self._weights.compare(reference) for reference in resume.candidates.values()]
+            allowed = [0 if resume.after_warm_up else len(result.equal) for result in results]
+            return not results or any(len(one.different) <= most for one, most in zip(results, allowed, strict=True))
+        return True
+
+    def check_now(self, resume: Resume, *, comparable: bool) -> None:
+        """Check a resume whose next update cannot be awaited. Its steps keep their numbers if the weights differ."""
+        if resume.candidates and not self.guard.disabled:
+            with self.guard, self.paused():
+                renumbers = resume.shared and comparable and self.is_loaded(resume)
+                self._check(replace(resume, shared=renumbers), comparable=comparable)
+
+    def _check_load(self, resume: Resume) -> None:
+        """Compare the weights as a framework has loaded them, and load them in another way if they differ."""
+        for save, reference in resume.candidates.items():
+            as_saved = replace(reference, changed={}, reliable=True)
+            result = self._weights.compare(as_saved)
+            if result.different and resume.reload is not None:
+                result = self._repair(resume, save, as_saved, result)
+            self._loaded = as_saved, result
+
+    def _check(self, resume: Resume, *, comparable: bool) -> None:
+        """Find the save that the weights come from, compare the rest with it, and continue its count of steps."""
+        candidates = resume.candidates
+        results = {save: self._weights.compare(one) if comparable else Comparison() for save, one in candidates.items()}
+        save = min(results, key=lambda one: (bool(results[one].different), not results[one].equal))
+        result = results[save]
+        reference = candidates[save]
+        if resume.shared:
+            self._steps.continue_from(save.step, after_warm_up=resume.after_warm_up)
+        if result.different and reference.changed:
+            result = self._repair(resume, save, reference, result)
+        self._conclude(resume, reference, result)
+        if comparable and not result.different and reference.optimizer is not None:
+            stepped = list(self._weights.optimizers)
+            is_own = self._weights.is_own(reference)
+            self._report(
+                optimizer_state.compare_with_save(
+                    reference.optimizer, stepped, is_own=is_own, has_final_rates=reference.continued
+                )
+            )
+        if self._training.step == save.step:
+            self._batches = RepeatedBatches(self._rank, save.step, range(save.attempt, self._rank.attempt)[:3])
+
+    def _repair(self, resume: Resume, save: SaveId, reference: Reference, result: Comparison) -> Comparison:
+        if not (resume.by_zrun and resume.shared and self._weights.can_repair(result.different)):
+            return result
+        with self._repair_guard:
+            if reference.changed and self.references is not None:
+                self._weights.repair(self.references.read_correction(save))
+            elif resume.reload is not None:
+                self._weights.repair(resume.reload(self._weights.model))
+        repaired = self._weights.compare(reference)
+        if not repaired.different and self._rank.rank == 0:
+            cause = "was saved with other weights swapped in" if reference.changed else "was not loaded completely"
+            self._rank.warn(f"{resume.source} {cause}. zrun restored {describe(result)}")
+        return repaired
+
+    # Reporting
+
+    def _report(self, results: Iterable[Result]) -> None:
+        for result in results:
+            result.report(self._rank)
+
+    def _conclude(self, resume: Resume, reference: Reference, result: Comparison) -> None:
+        """Report how the weights compare, and end the job if they differ after a resume that zrun has started."""
+        if result.equal and reference.rank != self._rank.rank and not self._repair_guard.disabled:
+            # It has loaded the checkpoint. DDP does not synchronize parameters that were unfrozen after wrapping.
+            result = Comparison(result.equal, {}, [*result.missing, *result.different])
+        if not result.different:
+            self._report([Agreed.WEIGHTS] if result.equal and not result.missing else [])
+            return
+        self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=False)
+        what = f"after the resume from {resume.source}, {describe(result)} differ from the trained weights"
+        hint = hint_for(Risk.WEIGHTS_DIFFER)
+        if reference.changed.keys() & result.different.keys():
+            hint = "The script changed them after the save. If it swaps in averaged weights, save the trained ones too."
+        if resume.by_zrun:
+            self._fail(what, hint)
+        self._report([FoundRisk(Risk.WEIGHTS_DIFFER, what, hint)])
+
+    def _fail(self, what: str, hint: str) -> NoReturn:
+        hint += " To leave resuming to the script, set checkpoint.resume to never."
+        self._rank.report_risk(WEIGHTS_NOT_RESTORED, what, hint)
+        raise ResumeRiskError(what, hint)
+
+
+def verifier_of(rank: RankContext) -> Verifier:
+    return rank.part(Verifier)

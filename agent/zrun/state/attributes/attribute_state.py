@@ -1,0 +1,358 @@
+"""Saves what a training keeps in attributes, such as counters, buffered batches and averaged weights.
+
+Each attribute gets a fingerprint when training begins. From its first change on it is saved, or else reported. What
+stays unchanged, such as a vocabulary or a large frozen model, is left to the restarted script. `restoration` decides
+which of the saved values a resume puts back.
+"""
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+import torch
+from torch import nn
+
+from zrun.core.errors import CheckpointError
+from zrun.restart.models.byte_view import dtype_name
+from zrun.restart.resume.model_changes import NOT_RESTORED
+from zrun.restart.verify.results import FoundRisk, Risk
+from zrun.state.attributes import edits, hook_counts
+from zrun.state.attributes.attribute_values import Packer, can_be_built
+from zrun.state.attributes.attributes import MAX_TENSORS, MAX_VALUES, SELF, Attributes, Survey, is_stateful, owner_of
+from zrun.state.attributes.clocks import Clocks
+from zrun.state.attributes.method_source import MethodSource
+from zrun.state.attributes.restoration import HINT, TOO_LONG, Restoration
+from zrun.state.audit import attribute_record
+from zrun.state.data import generators
+from zrun.state.data.walker import CONTAINERS, Found, attributes_of, is_generator
+from zrun.state.tensors.values import encode
+from zrun.watch.guard import Guard
+from zrun.watch.objects.digests import is_dense
+from zrun.watch.objects.shards import address, is_sharded
+from zrun.watch.rank.context import current_rank
+
+_SMALL_BYTES: Final = 16 << 20
+"""Smaller tensors are saved even if they never change, because the script may not have seeded them."""
+_HOOKS: Final = "hooks"
+"""The key of the hook counts in the state. It is no attribute's path, because it has no dot."""
+_HOOKS_HINT: Final = (
+    "Register hooks when training begins. If a restored flag keeps the script from registering one again, exempt the "
+    "flag with --set checkpoint.transient=NAME; `zrun describe` lists the restored attributes."
+)
+
+
+class LoadedAttributes:
+    """Notes which attributes the framework's checkpoint sets. A resume from zrun's state does not load it again."""
+
+    def __init__(self) -> None:
+        self.was_loaded = False
+        self.paths: set[str] = set()
+        self._afterwards: dict[str, Any] = {}
+
+    @contextmanager
+    def watching(self, find: Callable[[], Attributes], guard: Guard) -> Iterator[None]:
+        """Surround a step of the loading. `guard` covers the bookkeeping."""
+        self.was_loaded = True
+        before = None
+        with guard:
+            found = find()
+            before = _states(found.find())
+        yield
+        if before is not None:
+            with guard:
+                self._afterwards = _states(found.find())
+                self.paths |= {path for path, state in self._afterwards.items() if state != before.get(path)}
+
+    def is_derived(self, found: Found, state: Any) -> bool:
+        """Whether a start hook may have computed this number from what was loaded into the same owner."""
+        owner = found.path.rpartition(".")[0]
+        is_numeric = isinstance(found.value, (int, float, torch.Tensor))
+        is_new = is_numeric and state != self._afterwards.get(found.path)
+        return is_new and any(path.startswith(f"{owner}.") for path in self.paths)
+
+
+class AttributeState:
+    """Saves and restores the attributes in `found`, as an extra of the training's state.
+
+    The hooks for the start of training and of an epoch run again after a resume, create objects and reset values. So
+    loading only keeps the state, and the driver calls `apply` after each of them.
+
+    If the framework's checkpoint restores something that cannot be saved here, `unsavable_reason` says what, and from
+    the first epoch on `state_dict` raises CheckpointError. With `restores_state_dicts`, that includes the owners'
+    state_dict(). Unchanged tensors of the owner named `data` are never saved, because they may be this rank's part of
+    the data.
+    """
+
+    zrun_stored_name: Final = "Holdings"
+    """The name under which checkpoints know this class."""
+
+    def __init__(
+        self,
+        found: Attributes,
+        *,
+        data: str = "",
+        restores_state_dicts: bool = False,
+        loaded: LoadedAttributes | None = None,
+    ) -> None:
+        self.unsavable_reason: str | None = None
+        self.restored: dict[str, Any] = {}
+        """By `owner.attribute`: a `state`, a `module`, a `generator`, any other value as `tensors`, or `omitted`."""
+        self._found = found
+        self._restores_state_dicts = restores_state_dicts
+        self._loaded = loaded or LoadedAttributes()
+        self._source = MethodSource()
+        self._clocks = Clocks(self._source)
+        self._initial: dict[str, tuple[type, type, Any]] = {}
+        self._objects: dict[str, type] = {}
+        """The objects that the set-up and the start hooks create, by path. A restart has them too."""
+        self._changed: set[str] = set()
+        self._created: set[str] = set()
+        """What a start hook has created, and cannot be saved. It is no loss if the hook creates it again."""
+        self._training = False
+        self._has_stepped = False
+        self._restoration: Restoration | None = None
+        self._saved_hooks: dict[str, int] | None = None
+        self._resumed_hooks: dict[str, int] | None = None
+        survey = self._begin(
+            lambda path, tensors: _is_small(tensors) and not path.startswith(f"{data}."), by_hook=False
+        )
+        self._outlines = self._outline(survey)
+
+    def training_began(self) -> None:
+        """Call if the start hooks have seen restored weights. The plain values that they set are left to them."""
+        self._begin(lambda _, tensors: bool(tensors))
+
+    def epoch_began(self) -> None:
+        if not self._training:
+            self._training = True
+            self._begin(lambda *_: True)
+
+    def step_ended(self) -> None:
+        """After this call's first step, compare the hooks with those at the save, and record what was restored."""
+        if self._has_stepped:
+            return
+        self._has_stepped = True
+        self._record()
+        if self._saved_hooks is not None and self._resumed_hooks is not None:
+            now = hook_counts.count_hooks(self._found)
+            for difference in hook_counts.differences(self._saved_hooks, self._resumed_hooks, now):
+                current_rank().report_risk(NOT_RESTORED, f"after the resume, {difference}", _HOOKS_HINT)
+
+    def _begin(self, saves: Callable[[str, list[torch.Tensor]], bool], *, by_hook: bool = True) -> Survey:
+        """Take new fingerprints. `saves` decides whether a value that is new since the last ones is saved."""
+        built = self._restoration.built if self._restoration is not None else set()
+        survey = self._found.find(lambda path, _: path in built)
+        for path, found in (*survey.owners.items(), *survey.attributes.items()):
+            if path not in built:
+                self._objects[path] = type(found.value)
+        for path, found in survey.attributes.items():
+            state = survey.state_of(found)
+            if self._initial.get(path) == state:
+                continue
+            self._initial[path] = state
+            value = found.value
+            leaves = _leaves(self._found.tensors_of(value) if isinstance(value, nn.Module) else value)
+            tensors = [one for one in leaves if isinstance(one, torch.Tensor) and not self._found.is_known(one)]
+            was_loaded = path in self._loaded.paths
+            wanted = saves(path, tensors) or was_loaded or self._loaded.is_derived(found, state)
+            if _is_exported(survey, found) or is_generator(value):
+                self._changed.add(path)
+            elif wanted or by_hook or found.key in self._found.loaded:
+                self._try(survey, found, wanted=wanted, by_hook=by_hook)
+        return survey
+
+    def _try(self, survey: Survey, found: Found, *, wanted: bool, by_hook: bool) -> None:
+        """Find out before the first step whether a value can be saved."""
+        try:
+            self._serialize(survey, found)
+        except CheckpointError as error:
+            if by_hook:
+                self._created.add(found.path)
+            is_frameworks = found.key in self._found.names(owner_of(found)).inherited
+            was_loaded = found.path in self._loaded.paths and not is_frameworks
+            may_be_loaded = found.key in self._found.loaded and not callable(found.value)
+            if was_loaded or (may_be_loaded and not self._found.is_owner(found.value)):
+                self._report(found, str(error), is_loaded=True)
+        else:
+            if wanted:
+                self._changed.add(found.path)
+
+    def _outline(self, survey: Survey) -> dict[str, Any]:
+        """Describe the values that the set-up has made. After a load they are not the script's own any more."""
+        outlines = {}
+        for path, found in survey.attributes.items() if not self._loaded.was_loaded else ():
+            with suppress(Exception):  # an object may have no state yet
+                outlines[path] = edits.outline(found.value.state_dict() if is_stateful(found.value) else found.value)
+        return outlines
+
+    def _is_late(self, path: str, value: Any) -> bool:
+        return self._objects.get(path) is not type(value)
+
+    # Saving
+
+    def state_dict(self) -> dict[str, Any]:
+        state: dict[str, Any] = {}
+        exported: set[int] = set()
+        survey = self._found.find(self._is_late)
+        for path, found in survey.attributes.items():
+            if path not in self._changed and self._initial.get(path) == survey.state_of(found):
+                state |= {path: {"omitted": ""}} if path in self._created else {}
+                continue
+            self._changed.add(path)  # even if it returns to its first value
+            try:
+                held, tensors = self._serialize(survey, found)
+            except CheckpointError as error:
+                is_set_up = not isinstance(found.value, CONTAINERS) and not self._is_late(path, found.value)
+                state[path] = {"omitted": str(error), "set_up": is_set_up and not isinstance(found.value, str)}
+                self._report(found, str(error))
+                continue
+            addresses = set(map(address, tensors))
+            if held.get("state") or ("state" not in held and not (addresses and addresses <= exported)):
+                state[path] = held | {"on_cpu": [one.is_cpu for one in tensors]}
+                state[path] |= {"outline": self._outlines[path]} if path in self._outlines else {}
+            exported |= addresses - {0} if "state" in held else set()
+        self._report_unreachable(survey, state)
+        if self.unsavable_reason is not None and self._training:
+            raise CheckpointError(self.unsavable_reason)
+        hooks = hook_counts.count_hooks(self._found)
+        return state | ({_HOOKS: hooks} if hooks else {})
+
+    def _serialize(self, survey: Survey, found: Found) -> tuple[dict[str, Any], list[torch.Tensor]]:
+        """Return what to save, and its tensors, or raise CheckpointError."""
+        where = "state_dict()" if found.key == SELF else found.key
+        tensors: dict[str, torch.Tensor] = {}
+        try:
+            form, content = self._content_of(survey, found)
+            encode(content, where, tensors)
+        except Exception as error:  # also from a state_dict() of the script; the rest is still worth saving
+            own = isinstance(error, CheckpointError)
+            raise CheckpointError(str(error) if own else f"{where}: {type(error).__name__}: {error}") from None
+        if form == "tensors" and len(tensors) > MAX_TENSORS:
+            raise CheckpointError(f"{where} {TOO_LONG}")
+        if form != "tensors" and self._is_late(found.path, found.value):
+            raise CheckpointError(f"{where} is created after the first step")
+        for name, tensor in tensors.items():
+            if not (dtype_name(tensor.dtype, name) and (is_dense(tensor) or is_sharded(tensor))):
+                raise CheckpointError(f"{name} is not a dense tensor")
+        return {form: content}, list(tensors.values())
+
+    def _content_of(self, survey: Survey, found: Found) -> tuple[str, Any]:
+        value = found.value
+        if isinstance(value, nn.Module):
+            return "module", self._found.tensors_of(value)
+        if _is_exported(survey, found):
+            return "state", value.state_dict()
+        if is_generator(value):
+            return "generator", generators.get_state(value)
+        if found.path in survey.cut and isinstance(value, CONTAINERS):
+            raise CheckpointError(f"{found.key} has more than {survey.max_items} objects, or {TOO_LONG}")
+        if not _leaves(value):
+            raise CheckpointError(f"{found.key} {TOO_LONG}")
+        if self._clocks.is_temporary_path(value, type(owner_of(found)), found.key):
+            raise CheckpointError(f"{found.key} names a temporary file, which a restart may not find")
+        # What a load hook restores is meant to outlive the process.
+        judge = None if found.key in self._found.loaded else self._clocks
+        return "tensors", Packer(survey, found, judge).pack()
+
+    def _report_unreachable(self, survey: Survey, state: dict[str, Any]) -> None:
+        """Report the objects that the walk has not reached, and those that a restart could not build."""
+        if not survey.is_complete and self._training:
+            what = f"the script holds too many objects, so the attributes in {next(reversed(survey.cut))} are not saved"
+            FoundRisk(Risk.STATE_NOT_SAVED, what, HINT).report(current_rank())
+        for path, found in survey.owners.items():
+            owner = found.value
+            if found.holder is None or isinstance(owner, nn.Module) or not self._is_late(path, owner):
+                continue
+            paths = (f"{path}.{name}" for name in attributes_of(owner))
+            lacking = [one for one in paths if one not in state and not self._found.is_exempt(one, owner)]
+            if lacking or not can_be_built(type(owner)):
+                attribute = next(one for one in (found, *found.holders()) if one.is_attribute)
+                reason = f"{attribute.key} has a {type(owner).__name__} that is created after the first step"
+                self._report(attribute, f"{reason} and cannot be built from its attributes")
+
+    def _report(self, found: Found, reason: str, *, is_loaded: bool = False) -> None:
+        owner = owner_of(found)
+        label = type(owner).__name__
+        if found.key == SELF:
+            is_loaded = self._restores_state_dicts
+        elif not self._found.loaded.isdisjoint(re.findall(r"\.(\w+)", found.path)):
+            is_loaded = True
+        if is_loaded:
+            self.unsavable_reason = f"{label}.{reason}, and the framework's checkpoint restores it"
+        elif self._training and found.key not in self._found.names(owner).framework:
+            name = "state_dict()" if found.key == SELF else found.key
+            what = f"{label}.{name} changed during training but is not saved"
+            FoundRisk(Risk.STATE_NOT_SAVED, what, f"{label}.{reason}. {HINT}").report(current_rank())
+
+    # Restoring
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.restored = dict(state)
+        # A state without outlines may be from a release that did not count hooks.
+        counted = _HOOKS in state or any("outline" in record for record in state.values())
+        self._saved_hooks = self.restored.pop(_HOOKS, {}) if counted else None
+        self._restoration = Restoration(self._found, self.restored, self._outlines, self._source, self._clocks)
+
+    def apply(self, *, final: bool, quiet: bool = False) -> None:
+        """Put the restored state into the attributes. The `final` call reports what does not fit, unless `quiet`."""
+        restoration = self._restoration
+        if restoration is None or restoration.is_over:
+            return
+        self._changed |= restoration.apply(set_up=self._created | self._changed, final=final)
+        if final:
+            self.restored = {}
+            self._resumed_hooks = hook_counts.count_hooks(self._found)
+            self._record()
+            restoration.report(quiet=quiet)
+
+    def _record(self) -> None:
+        if current_rank().rank != 0:
+            return
+        survey = self._found.find(self._is_late)
+        unseen = {path: f"only a sample of its {len(one)} items is examined" for path, one in _long(survey).items()}
+        unseen |= {path: f"zrun sees only a part of a {type(one).__name__}" for path, one in survey.opaque.items()}
+        restoration = self._restoration
+        if restoration is None:
+            attribute_record.write([], {}, unseen)
+        else:
+            attribute_record.write(sorted(restoration.restored), restoration.left | restoration.problems, unseen)
+
+
+def _states(survey: Survey) -> dict[str, Any]:
+    """Leave out what counts as changed whenever it is looked at."""
+    attributes = survey.attributes.items()
+    return {path: survey.state_of(found) for path, found in attributes if not isinstance(found.value, Iterator)}
+
+
+def _is_exported(survey: Survey, found: Found) -> bool:
+    """Whether the value is saved through its state_dict(), and not as a reference to an owner."""
+    return found.key == SELF or (is_stateful(found.value) and id(found.value) not in survey.paths)
+
+
+def _long(survey: Survey) -> dict[str, Any]:
+    values = survey.cut | {path: found.value for path, found in survey.attributes.items()}
+    return {path: one for path, one in values.items() if isinstance(one, CONTAINERS) and _is_sampled(survey, path, one)}
+
+
+def _is_sampled(survey: Survey, path: str, container: Any) -> bool:
+    if path in survey.cut or len(container) > MAX_VALUES:
+        return True
+    has_structure = any(isinstance(one, (torch.Tensor, *CONTAINERS)) for _, one in survey.sample(container, 1))
+    return has_structure and len(survey.sample(container, MAX_VALUES)) < len(container)
+
+
+def _is_small(tensors: list[torch.Tensor]) -> bool:
+    """Shards count as small, because a checkpoint needs those of all ranks or of none."""
+    return any(map(is_sharded, tensors)) or 0 < sum(one.nbytes for one in tensors if is_dense(one)) <= _SMALL_BYTES
+
+
+def _leaves(value: Any) -> list[Any]:
+    """The value and everything inside it, or nothing if that is too much."""
+    values = [value]
+    for one in values:  # grows during the iteration
+        if isinstance(one, CONTAINERS):
+            if len(values) + len(one) > MAX_VALUES:
+                return []
+            values += one.values() if isinstance(one, dict) else one
+    return values

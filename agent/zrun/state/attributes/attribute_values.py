@@ -1,0 +1,218 @@
+"""Turns an attribute's value into what a checkpoint can hold, and back, without pickle.
+
+What is not plain data becomes a *stand-in*: a dict with one of the keys below, which are stored. An object's stand-in
+has only its class and path, because its attributes are saved under that path. If the restarted script lacks the object,
+it is built from these, without calling its constructor.
+"""
+
+import sys
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping
+from copy import copy
+from itertools import chain, repeat
+from types import SimpleNamespace
+from typing import Any, Final
+
+import torch
+from torch import nn
+
+from zrun.core.errors import CheckpointError
+from zrun.state.attributes import clocks
+from zrun.state.attributes.attributes import Attributes, Survey, owner_of
+from zrun.state.attributes.clocks import Clocks
+from zrun.state.data.walker import Found, attributes_of, is_pure_python
+from zrun.watch.objects.digests import SCALARS, is_array
+from zrun.watch.objects.shards import address
+
+_OBJECT: Final = "zrun:object"
+"""[path, module, class, the names of its attributes]"""
+_CLOCK: Final = "zrun:clock"
+"""[clock, seconds from the present, whether a reading of the new process takes precedence]"""
+_DEFAULTS: Final = "zrun:defaultdict"
+"""[the module and class of its factory or None, its items]"""
+_SEQUENCES: Final = frozenset({list, tuple, deque})
+_PLAIN_FACTORIES: Final = (None, int, float, str, list, dict, set)
+_NOT_NUMBERS: Final = SCALARS - {int, float}
+
+
+class Packer:
+    """Packs one attribute. `judge` is None if its clock readings must be kept as they are."""
+
+    def __init__(self, survey: Survey, found: Found, judge: Clocks | None) -> None:
+        self._survey = survey
+        self._found = found
+        self._judge = judge
+
+    def pack(self) -> Any:
+        """Return the value with stand-ins. It shares tensors with the original."""
+        is_history = any(isinstance(holder.value, (list, deque)) for holder in self._found.holders())
+        return self._pack(self._found.value, self._found.path, depth=2 * is_history)
+
+    def _pack(self, value: Any, path: str, depth: int) -> Any:
+        """`depth` is 0 outside any sequence, 1 for an item of one, and more inside such an item."""
+        kind = type(value)
+        if kind in _NOT_NUMBERS or isinstance(value, torch.Tensor):
+            return value
+        if kind in _SEQUENCES:
+            items = [self._pack(item, path, depth + 1) for item in tuple(value)]  # another thread may change it
+            return deque(items, value.maxlen) if kind is deque else kind(items)
+        if isinstance(value, dict) and kind.__module__ in {"builtins", "collections"}:
+            return self._pack_dict(value, path, 2 * depth)
+        owner = self._survey.owners.get(self._survey.paths.get(id(value), ""))
+        if owner is not None and (owner.holder is None or not isinstance(value, nn.Module)):
+            names = [] if owner.holder is None else list(attributes_of(value))
+            return {_OBJECT: [owner.path, kind.__module__, kind.__qualname__, names]}
+        return value if depth > 1 else self._pack_reading(value, path, in_sequence=depth == 1)
+
+    def _pack_dict(self, value: dict[Any, Any], path: str, depth: int) -> Any:
+        items = {key: self._pack(item, f"{path}[{key}]", depth) for key, item in list(value.items())}
+        factory = getattr(value, "default_factory", None)
+        if factory not in _PLAIN_FACTORIES:
+            return {
+                _DEFAULTS: [[factory.__module__, factory.__qualname__] if isinstance(factory, type) else None, items]
+            }
+        packed = copy(value)
+        packed.clear()
+        packed.update(items)
+        return packed
+
+    def _pack_reading(self, value: Any, path: str, *, in_sequence: bool) -> Any:
+        """A single reading starts over in the new process. A series of them keeps its distances."""
+        if self._judge is None:
+            return value
+        clock = self._judge.clock_of(value, type(owner_of(self._found)), self._found.key)
+        if clock is None:
+            return value
+        seconds = clocks.offset_s(clock, value) if in_sequence else self._judge.lead_s(path, clock, value)
+        return {_CLOCK: [clock, seconds, not in_sequence]}
+
+
+class Unpacker:
+    """Puts saved values back. It works in place as far as that fits: the script may refer to a value elsewhere.
+
+    `objects` has the owners by path, and gains those that are built. `fill(path, object, names)` restores the
+    attributes of such an object, or raises CheckpointError. `on_cpu` has the ids of the saved tensors that were there.
+    """
+
+    def __init__(self, found: Attributes, objects: dict[str, Any], fill: Callable[[str, Any, list[str]], None]) -> None:
+        self.on_cpu: set[int] = set()
+        self._found = found
+        self._objects = objects
+        self._fill = fill
+        self._written: set[int] = set()
+
+    def merged(self, live: Any, saved: Any, is_reading: Callable[[Any], bool]) -> Any:
+        """Return a copy of `saved`, made in `live`. `is_reading` recognizes the new process's clock readings."""
+        if saved is live:
+            return live
+        if _is_stand_in(saved, _OBJECT):
+            return self._object(*saved[_OBJECT])
+        if is_clock(saved):
+            clock, seconds, yields = saved[_CLOCK]
+            return live if yields and is_reading(live) else clocks.reading(clock, seconds)
+        if _is_stand_in(saved, _DEFAULTS):
+            factory, saved = saved[_DEFAULTS]
+            live = live if isinstance(live, dict) else self._defaultdict(factory)
+        if isinstance(saved, dict):
+            return self._dict(live, saved, is_reading)
+        if type(saved) in _SEQUENCES:
+            pairs = zip(chain(live if type(live) is type(saved) else (), repeat(None)), saved, strict=False)
+            values = [self.merged(old, new, is_reading) for old, new in pairs]
+            if isinstance(saved, tuple):
+                return tuple(values)
+            sequence = live if type(live) is type(saved) else copy(saved)
+            sequence.clear()
+            sequence.extend(values)
+            return sequence
+        return self._tensor(live, saved) if isinstance(saved, torch.Tensor) else _leaf(live, saved)
+
+    def _dict(self, live: Any, saved: dict[Any, Any], is_reading: Callable[[Any], bool]) -> Any:
+        target = live if isinstance(live, dict) else copy(saved)
+        before = dict(live) if isinstance(live, dict) else {}
+        factory = getattr(live, "default_factory", None)
+        items = {}
+        for key, item in saved.items():
+            needs_template = key not in before and factory is not None and _is_stand_in(item, _DEFAULTS)
+            items[key] = self.merged(factory() if needs_template else before.get(key), item, is_reading)  # type: ignore[misc]
+        target.clear()
+        target.update(items)
+        return target
+
+    def _defaultdict(self, factory: list[str] | None) -> Any:
+        kind = find_class(*factory) if factory is not None else None
+        if kind is None or not (kind is deque or self._found.is_script(kind) or can_be_built(kind)):
+            raise CheckpointError("it is a defaultdict that does not exist when training begins")
+        return defaultdict(kind)
+
+    def _object(self, path: str, module: str, name: str, attributes: list[str]) -> Any:
+        live = self._objects.get(path)
+        is_root = "." not in path
+        if live is not None and (is_root or type(live).__qualname__ == name):
+            return live
+        kind = None if is_root else find_class(module, name)
+        if kind is None or not can_be_built(kind):
+            raise CheckpointError(f"a {name} does not exist when training begins, and cannot be built")
+        built = self._objects[path] = kind.__new__(kind)  # type: ignore[call-overload]
+        try:
+            self._fill(path, built, attributes)
+        except Exception:
+            del self._objects[path]
+            raise
+        return built
+
+    def _tensor(self, live: Any, saved: torch.Tensor) -> torch.Tensor:
+        if not isinstance(live, torch.Tensor) or (live.shape, live.dtype) != (saved.shape, saved.dtype):
+            return saved.to("cpu" if id(saved) in self.on_cpu else self._found.device, copy=True)
+        if id(live) in self._written or self._found.is_known(live) or live.is_inference() or 0 in live.stride():
+            own = saved.to(live.device, copy=True)  # `live` must not be written
+            return live if address(live) and torch.equal(live, own) else own
+        self._written.add(id(live))
+        live.detach().copy_(saved)
+        return live
+
+
+def is_clock(saved: Any) -> bool:
+    return _is_stand_in(saved, _CLOCK)
+
+
+def is_object(saved: Any) -> bool:
+    return _is_stand_in(saved, _OBJECT)
+
+
+def entries_of(saved: Any) -> dict[Any, Any] | None:
+    """Return the items of a packed dict, or None for any other value."""
+    if _is_stand_in(saved, _DEFAULTS):
+        return saved[_DEFAULTS][1]  # type: ignore[no-any-return]
+    return saved if isinstance(saved, dict) and not (is_clock(saved) or is_object(saved)) else None
+
+
+def can_be_built(kind: type) -> bool:
+    """Whether an instance consists of nothing but its attributes."""
+    is_plain = is_pure_python(kind) or kind is SimpleNamespace
+    return is_plain and not hasattr(kind, "__del__") and not issubclass(kind, nn.Module)
+
+
+def _is_stand_in(value: Any, key: str) -> bool:
+    return isinstance(value, Mapping) and len(value) == 1 and key in value
+
+
+def _leaf(live: Any, saved: Any) -> Any:
+    are_arrays = is_array(saved) and is_array(live)
+    if are_arrays and live.flags.writeable and (live.shape, live.dtype) == (saved.shape, saved.dtype):
+        live[...] = saved
+        return live
+    return copy(saved)
+
+
+def find_class(module: str, name: str) -> type | None:
+    """Return a class that the script has defined or imported already. Nothing is imported here."""
+    if "<locals>" not in name:
+        found: Any = sys.modules.get(module)
+        for part in name.split("."):
+            found = getattr(found, "__dict__", {}).get(part)
+        return found if isinstance(found, type) else None
+    classes: list[type] = [object]
+    for kind in classes:  # grows during the iteration
+        subclasses: list[type] = type.__subclasses__(kind)
+        classes += [one for one in subclasses if one.__base__ is kind]
+    return next((one for one in reversed(classes) if (one.__qualname__, one.__module__) == (name, module)), None)

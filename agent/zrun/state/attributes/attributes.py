@@ -1,0 +1,355 @@
+"""Finds the attributes in which a training may keep state, and fingerprints them.
+
+The owners are the trainer, the callbacks, the collator, the data module, the model's modules, and the objects that
+these hold, if they are the script's or consist of plain data. The script is any code other than the frameworks', so it
+includes TRL. An attribute that only a framework uses is left out, unless it holds tensors. Data sets and loaders are
+left to `reading`. Any other object cannot be saved, but its public values are watched, so that a change is reported.
+"""
+
+import io
+from argparse import Namespace
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from types import FunctionType, SimpleNamespace
+from typing import Any, Final
+from zlib import crc32
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from zrun.state.audit.exemptions import Exemptions, declared_transient
+from zrun.state.audit.usage import REFLECTION, Usage, code_of
+from zrun.state.data.sampler_state import is_plain_data
+from zrun.state.data.walker import (
+    CONTAINERS,
+    Found,
+    Walker,
+    attributes_of,
+    is_generator,
+    is_pure_python,
+    items_of,
+    may_hold,
+    members_of,
+)
+from zrun.watch.objects import digests
+from zrun.watch.objects.shards import address
+from zrun.watch.process.own_modules import is_user_module
+
+SELF: Final = "self"
+"""As an attribute's name, it stands for the owner's own state_dict()."""
+MAX_VALUES: Final = Walker.budget
+"""An attribute with more is a history or a data set."""
+MAX_TENSORS: Final = 4096
+FRAMEWORKS: Final = frozenset(
+    {"builtins", "torch", "torchmetrics", "transformers", "accelerate", "peft", "deepspeed", "zrun"}
+    | {"lightning", "lightning_fabric", "pytorch_lightning"}
+)
+_SERVICES: Final = frozenset(
+    {"logging", "loguru", "structlog", "tqdm", "rich", "io", "_io", "tempfile", "csv", "_csv", "gzip", "codecs"}
+    | {"threading", "_thread", "concurrent", "socket", "subprocess", "requests", "httpx", "fsspec", "psutil"}
+    | {"wandb", "mlflow", "tensorboard", "tensorboardX", "comet_ml", "neptune", "clearml", "swanlab", "aim", "trackio"}
+    | {"tokenizers", "datasets", "evaluate", "huggingface_hub", "vllm", "matplotlib", "omegaconf", "codecarbon"}
+    | {"albumentations", "monai"}
+)
+"""The packages whose objects write output, talk to a service, hold constants or belong to the data. None is watched."""
+_PROCESS_BOUND: Final = {"trl": ("_last_loaded_step", "_weave_initialized")}
+"""By package, the attributes that describe the process. TRL's say what it has sent to vLLM and to Weave."""
+_PART_OF_WEIGHT: Final = {"bitsandbytes": ("quant_state",)}
+"""By package, the attributes that are saved with a weight. A 4-bit weight's scales have up to an eighth of its size."""
+_SAMPLED_TENSORS: Final = 256
+"""Reading one may wait for the device."""
+_PROBED_ITEMS: Final = 256
+_PROBED_INNER_ITEMS: Final = 8
+_PROBED_LEVELS: Final = 3
+_MAX_BUFFER_BYTES: Final = 4 << 20
+_MODULE_INTERNALS: Final = frozenset(vars(nn.Module()))
+
+
+def by_class(owners: Iterable[Any]) -> dict[str, Any]:
+    """Name callbacks by class and not by position, because ranks may have different ones."""
+    found: dict[str, Any] = {}
+    for owner in (one for one in owners if one is not None):
+        name = type(owner).__name__
+        while name in found:
+            name += "+"
+        found[name] = owner
+    return found
+
+
+def package_of(definition: Any) -> str:
+    """Return the top-level package that defines a class or function."""
+    return str(getattr(definition, "__module__", None) or "builtins").partition(".")[0]
+
+
+class _Names:
+    """The names that a class uses: in the `script`, only in a `framework`, and in the script's load hooks."""
+
+    def __init__(self, kind: type, load_hooks: Collection[str]) -> None:
+        methods: dict[str, set[str]] = {}
+        framework: set[str] = set()
+        self.packages = set(map(package_of, kind.__mro__)) - FRAMEWORKS
+        for base in kind.__mro__:
+            for name, member in vars(base).items():
+                own = package_of(base) in self.packages
+                names = methods.setdefault(name, set()) if own else framework
+                names.update(one for code in code_of(member) for one in code.co_names)
+        self.script = set[str]().union(*methods.values())
+        self.framework = framework - self.script
+        self.inherited = framework
+        """Also those that the script uses too."""
+        loaded = [name for name in load_hooks if name in methods]
+        for name in loaded:  # grows during the iteration
+            loaded += methods.get(name, set()).difference(loaded)
+        self.loaded = (self.script if (REFLECTION - {"getattr"}) & set(loaded) else set(loaded)) - framework
+        usage = Usage(kind)
+        process_bound = [name for package in self.packages for name in _PROCESS_BOUND.get(package, ())]
+        internals = _MODULE_INTERNALS if issubclass(kind, nn.Module) else ()
+        with_weights = [name for package in self.packages for name in _PART_OF_WEIGHT.get(package, ())]
+        self.ignored = {*internals, *usage.outputs, *process_bound, *with_weights}
+        members = (item for base in reversed(usage.user_classes) for item in vars(base).items())
+        self.shared = {name: one for name, one in members if type(one) in {list, dict} and not name.startswith("__")}
+        """Class attributes that an instance can change in place."""
+
+
+class Attributes:
+    """Those of `owners()`, without the `known` objects and the `known_paths`, which are saved as other components.
+
+    `load_hooks` names the methods in which an owner restores itself from the framework's checkpoint. What is learned
+    about a class is kept only here, because its methods may refer to the model, which must not outlive the training.
+    """
+
+    def __init__(
+        self,
+        owners: Callable[[], dict[str, Any]],
+        known: Iterable[Any],
+        load_hooks: Collection[str],
+        known_paths: Collection[str] = (),
+    ) -> None:
+        self.owners = owners
+        self._load_hooks = load_hooks
+        self._known_paths = known_paths
+        self._exemptions = Exemptions()
+        self._known = {id(one): one for one in known if one is not None}
+        self.optimizers = [
+            one for one in self._known.values() if isinstance(one, Optimizer) or hasattr(type(one), "param_groups")
+        ]
+        for model in [one for one in self._known.values() if isinstance(one, nn.Module)]:
+            self._known |= {id(one): one for one in (*model.modules(), *model.parameters(), *model.buffers())}
+        self.modules = {one for one in self._known.values() if isinstance(one, nn.Module)}
+        self._addresses: set[int] | None = None
+        """Of the known tensors, since the last `find`."""
+        self._classes: dict[type, _Names] = {}
+        roots = [self.names(owner) for owner in owners().values()]
+        self._named = set[str]().union(*(one.script for one in roots))
+        self._packages = set[str]().union(*(one.packages for one in roots))
+        self.loaded = set[str]().union(*(one.loaded for one in roots))
+        self.device = next((one.device for one in self._known.values() if isinstance(one, nn.Parameter)), "cpu")
+
+    def names(self, owner: Any) -> _Names:
+        if (kind := type(owner)) not in self._classes:
+            self._classes[kind] = _Names(kind, self._load_hooks)
+        return self._classes[kind]
+
+    def find(self, is_late: Callable[[str, Any], bool] = lambda _path, _value: False) -> "Survey":
+        """Look at the attributes as they are now. `is_late` says whether a restart would lack an object."""
+        self._addresses = None
+        return Survey(self, is_late)
+
+    def of(self, path: str, owner: Any) -> dict[str, Any]:
+        """Return the attributes of the owner at `path` that may be state."""
+        names = self.names(owner)
+        is_module = isinstance(owner, nn.Module)
+        found = {}
+        attributes = names.shared | attributes_of(owner)
+        for key in filter(self._named.__contains__, attributes) if is_module else attributes:
+            value = attributes[key]
+            if is_module:  # wrappers and engines put attributes of their own on any module
+                counts = bool(names.script) or type(value) in digests.SCALARS
+            else:
+                counts = key not in names.framework or holds_tensors(value)
+            if counts and not self.is_exempt(f"{path}.{key}", owner) and not self.is_known(value):
+                found[key] = value
+        return found
+
+    def is_exempt(self, path: str, owner: Any) -> bool:
+        """Whether the attribute at `path` is never saved or restored. Its `owner` is None if it does not exist."""
+        if path in self._known_paths:
+            return True
+        if owner is None:
+            return self._exemptions.covers(path)
+        key = path.rpartition(".")[2]
+        is_declared = key in self.names(owner).ignored or key in declared_transient(owner)
+        return is_declared or self._exemptions.covers(path, type(owner))
+
+    def is_script(self, kind: type) -> bool:
+        return package_of(kind) in self._packages or is_user_module(kind.__module__)
+
+    def is_owner(self, value: Any) -> bool:
+        """Whether it is saved attribute by attribute."""
+        kind = type(value)
+        has_attributes = kind.__dictoffset__ or hasattr(kind, "__slots__")
+        if not has_attributes or kind.__module__ == "builtins" or not may_hold(value):
+            return False
+        if isinstance(value, CONTAINERS) or is_generator(value) or self.is_known(value):
+            return False
+        if self.is_script(kind) or isinstance(value, (Namespace, SimpleNamespace)) or is_stateful(value):
+            return True
+        return is_pure_python(kind) and _is_watched(value) and all(map(is_plain_data, attributes_of(value).values()))
+
+    def is_known(self, value: Any) -> bool:
+        """Whether something else saves it, or a step derives it, like FSDP's views of gathered parameters."""
+        if type(value) in digests.SCALARS:
+            return False
+        if id(value) in self._known or isinstance(value, (Dataset, DataLoader, Sampler)):
+            return True
+        if not isinstance(value, torch.Tensor):
+            return isinstance(value, Optimizer) and any(
+                one.param_groups is value.param_groups for one in self.optimizers
+            )
+        if self._addresses is None:
+            self._addresses = set(map(address, self._known.values())) - {0}
+        freed = digests.is_dense(value) and value.numel() > 0 and not address(value)
+        return freed or address(value) in self._addresses or (value.grad_fn is not None and value.numel() > 1)
+
+    def tensors_of(self, module: nn.Module) -> dict[str, torch.Tensor]:
+        parts = module.named_modules(memo=set(self.modules))
+        named = (of(prefix, recurse=False) for prefix, one in parts for of in (one.named_parameters, one.named_buffers))
+        return {name: tensor for items in named for name, tensor in items if id(tensor) not in self._known}
+
+
+class Survey(Walker):
+    """One walk over the owners. `attributes` has what it found, by `owner.attribute`, each after its owner.
+
+    An object with a state_dict() is saved through that, unless it is late: then it has to be built from its attributes.
+    """
+
+    def __init__(self, source: Attributes, is_late: Callable[[str, Any], bool]) -> None:
+        super().__init__()
+        self.owners: dict[str, Found] = {}
+        self.attributes: dict[str, Found] = {}
+        self._source = source
+        self._is_late = is_late
+        for found in self.walk(source.owners().items()):
+            if found.is_attribute:
+                self.attributes[found.path] = found
+
+    def state_of(self, found: Found) -> tuple[type, type, Any]:
+        """Return what differs once an attribute has changed."""
+        return type(owner_of(found)), type(found.value), self.fingerprint(found.value, found.budget)
+
+    def items(self, found: Found) -> list[tuple[Any, Any]] | None:
+        """Follow a container only if it may lead to an owner, and either whole or not at all."""
+        container = found.value
+        if not isinstance(container, (list, tuple, dict, deque)) or not _may_hold_objects(container):
+            return None
+        return items_of(container) if len(container) <= min(found.budget, self.max_items) else []
+
+    def members(self, found: Found) -> Mapping[str, Any] | None:
+        source = self._source
+        owner = found.value
+        is_root = found.holder is None
+        if not is_root and not source.is_owner(owner):
+            is_saved_whole = isinstance(owner, (nn.Module, *CONTAINERS)) or is_generator(owner)
+            if _is_watched(owner) and not is_saved_whole and not source.is_known(owner):
+                self.opaque[found.path] = owner
+            return None
+        if is_stateful(owner):
+            is_rebuilt = not is_root and source.is_script(type(owner)) and self._is_late(found.path, owner)
+            if found.is_attribute and not is_rebuilt:
+                return None
+            path = f"{found.path}.{SELF}"
+            if not is_rebuilt and not source.is_exempt(path, owner):
+                self.attributes[path] = Found(path, owner, self.budget, found, SELF)
+        self.owners[found.path] = found
+        return source.of(found.path, owner)
+
+    def sample(self, container: Any, budget: int) -> list[tuple[Any, Any]]:
+        first = next(digests.leaves(items_of(container, 1)[0][1]), None) if container else None
+        return super().sample(container, min(budget, _SAMPLED_TENSORS) if torch.is_tensor(first) else budget)
+
+    def of_tensor(self, tensor: torch.Tensor) -> Any:
+        return None if self._source.is_known(tensor) else super().of_tensor(tensor)
+
+    def of_object(self, value: Any, budget: int, nesting: int) -> Any:
+        if self._source.is_known(value):
+            return None
+        if isinstance(value, nn.Module):
+            return self.fingerprint(self._source.tensors_of(value))
+        identity = super().of_object(value, budget, nesting)
+        if id(value) in self.paths or is_generator(value) or not nesting:
+            return identity
+        if (
+            isinstance(value, Iterator)
+            and not isinstance(value, io.IOBase)
+            and package_of(type(value)) not in _SERVICES
+        ):
+            return object()  # its position cannot be seen, so it counts as changed
+        try:
+            return identity, self.fingerprint(self._watched_in(value), budget // 2, nesting - 1)
+        except Exception:  # such as a proxy whose target is gone
+            return identity
+
+    def _watched_in(self, value: Any) -> Any:
+        """Return the visible state of a value that the walk has not entered."""
+        if isinstance(value, FunctionType):
+            return members_of(value) if is_user_module(value.__module__ or "") else None
+        if self._source.is_script(type(value)):
+            return None if is_stateful(value) else attributes_of(value)
+        if not _is_watched(value):
+            return None
+        public = {
+            name: one if _digest_of_buffer(one) is None else _digest_of_buffer(one)
+            for name, one in attributes_of(value).items()
+            if "cache" not in name and (not name.startswith("_") or package_of(type(one)) == "ctypes")
+        }
+        length = None
+        with suppress(Exception):
+            length = len(value)
+        return _digest_of_buffer(value), length, public
+
+
+def owner_of(found: Found) -> Any:
+    """Return the object that has this attribute."""
+    assert found.holder is not None
+    return found.holder.value
+
+
+def is_stateful(value: Any) -> bool:
+    """Data sets and loaders are not: their position is restored by reading."""
+    kind = type(value)
+    has_methods = hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict")
+    return has_methods and not hasattr(kind, "__iter__") and not isinstance(value, nn.Module)
+
+
+def holds_tensors(value: Any) -> bool:
+    return is_stateful(value) or isinstance(next(digests.leaves(value, 1), None), (torch.Tensor, nn.Module))
+
+
+def _is_watched(value: Any) -> bool:
+    """Whether a change inside this object of another library would be a loss."""
+    return isinstance(value, bytearray) or package_of(type(value)) not in FRAMEWORKS | _SERVICES
+
+
+def _may_hold_objects(container: Any) -> bool:
+    """Judge a long container by a sample, so that the rows of a data set are not walked."""
+    if len(container) <= _PROBED_ITEMS:
+        return True
+    probe = Walker()
+    values = [item for _, item in probe.sample(container, _PROBED_ITEMS)]
+    for _ in range(_PROBED_LEVELS):
+        if any(may_hold(one) and not isinstance(one, CONTAINERS) for one in values):
+            return True
+        containers = [one for one in values if isinstance(one, CONTAINERS)][:_PROBED_ITEMS]
+        values = [item for one in containers for _, item in probe.sample(one, _PROBED_INNER_ITEMS)]
+    return False
+
+
+def _digest_of_buffer(value: Any) -> int | None:
+    """Return a checksum of native memory, such as an `array.array` or a `multiprocessing.Value`."""
+    if may_hold(value) and not isinstance(value, CONTAINERS):
+        with suppress(TypeError, ValueError, BufferError), memoryview(value) as view:
+            return crc32(view.tobytes()) if view.nbytes <= _MAX_BUFFER_BYTES else view.nbytes
+    return None

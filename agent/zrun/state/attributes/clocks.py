@@ -1,0 +1,122 @@
+"""Recognizes the readings of a clock among a script's values. They mean nothing to another process.
+
+A restored start time would count the time in the queue, and a monotonic clock differs between hosts. A number is
+taken for a reading only if it fits a clock and the code agrees, because a count of tokens may be as large as a date.
+"""
+
+import ast
+import re
+import time
+from collections.abc import Callable
+from datetime import datetime, timedelta, timezone
+from typing import Any, Final
+
+from zrun.state.attributes.method_source import MethodSource, assignments, chain_of, inputs_of, is_own
+
+_CLOCKS: Final[dict[str, Callable[[], Any]]] = {
+    "time": time.time,
+    "time_ms": lambda: time.time() * 1e3,
+    "time_ns": time.time_ns,
+    "monotonic": time.monotonic,
+    "monotonic_ns": time.monotonic_ns,
+}
+"""The names are stored. On Linux, `perf_counter` is the monotonic clock."""
+_PER_SECOND: Final = {"time": 1, "time_ms": 10**3, "time_ns": 10**9, "monotonic": 1, "monotonic_ns": 10**9}
+_DATE: Final = "datetime"
+_UTC_DATE: Final = "datetime_utc"
+_FURTHEST_DEADLINE_S: Final = 31 * 86400
+_CLOCK_WORD: Final = re.compile(r"(^|_)(time|timer|timestamp|clock|now|monotonic|perf_counter|deadline)($|_)")
+_MONOTONIC_CALL: Final = re.compile(r"(monotonic|perf_counter)(_ns)?|default_timer|_?(clock|now)")
+_TEMPORARY: Final = frozenset({"mkdtemp", "mkstemp"})
+
+
+class Clocks:
+    """Judges the values of one training. A reading is stored as its clock and its distance from the present."""
+
+    def __init__(self, source: MethodSource) -> None:
+        self._source = source
+        self._calls: dict[tuple[type, str], set[str]] = {}
+        self._leads: dict[str, tuple[Any, float]] = {}
+        """By path, a reading and how far it lay ahead when it was first seen."""
+        age_s = _process_age_s()
+        self._earliest = {name: read() - age_s * _PER_SECOND[name] for name, read in _CLOCKS.items()}
+
+    def clock_of(self, value: Any, owner: type, attribute: str) -> str | None:
+        """Return the clock that this process has read to get `value`, if any."""
+        if type(value) is datetime:
+            seconds = value.timestamp() - time.time() if value.year > 1970 else float("-inf")
+            is_near = self._earliest["time"] - time.time() - 86400 <= seconds <= _FURTHEST_DEADLINE_S  # any time zone
+            return (_DATE if value.tzinfo is None else _UTC_DATE) if is_near else None
+        if type(value) not in {int, float}:
+            return None
+        for name, earliest in self._earliest.items():
+            if value < earliest:
+                continue
+            now = _CLOCKS[name]()
+            is_unmistakable = name == "time" and value <= now and value != int(value)
+            fits = value <= now + _FURTHEST_DEADLINE_S * _PER_SECOND[name]
+            if is_unmistakable or (fits and self._may_read(name, owner, attribute)):
+                return name
+        return None
+
+    def is_temporary_path(self, value: Any, owner: type, attribute: str) -> bool:
+        is_path = type(value) is str and value.startswith("/")
+        return is_path and not _TEMPORARY.isdisjoint(self._calls_behind(owner, attribute))
+
+    def lead_s(self, path: str, clock: str, value: Any) -> float:
+        """Return the length of a deadline. It is 0 for a start time, which a resume sets to its own start."""
+        if path not in self._leads or self._leads[path][0] != value:
+            self._leads[path] = value, max(0.0, offset_s(clock, value))
+        return self._leads[path][1]
+
+    def _may_read(self, clock: str, owner: type, attribute: str) -> bool:
+        calls = self._calls_behind(owner, attribute)
+        if clock.startswith("time"):
+            return any(map(_CLOCK_WORD.search, (attribute, *calls)))
+        # Any number may look like a reading of the others.
+        return any(map(_MONOTONIC_CALL.fullmatch, calls))
+
+    def _calls_behind(self, owner: type, attribute: str) -> set[str]:
+        """Return the names of the functions from whose results the class computes this attribute.
+
+        Those inside a difference do not count, because that is a duration.
+        """
+        if (owner, attribute) not in self._calls:
+            calls = self._calls[owner, attribute] = set()
+            attributes = [attribute]
+            for current in attributes:  # grows during the iteration
+                for tree in (method.tree for method in self._source.using(owner, current)):
+                    values = [value for target, value in assignments(tree) if is_own(target, current)]
+                    for node in (node for value in values for node in inputs_of(tree, value)):
+                        if isinstance(node, ast.Call):
+                            calls.update(chain_of(node.func)[-1:])
+                        elif (
+                            isinstance(node, ast.Attribute) and is_own(node, node.attr) and node.attr not in attributes
+                        ):
+                            attributes.append(node.attr)
+        return self._calls[owner, attribute]
+
+
+def offset_s(clock: str, value: Any) -> float:
+    """Return how far a reading lies in the future."""
+    if clock in {_DATE, _UTC_DATE}:
+        return float(value.timestamp() - time.time())
+    return float(value - _CLOCKS[clock]()) / _PER_SECOND[clock]
+
+
+def reading(clock: str, seconds: float) -> Any:
+    """Return what the clock will read in so many seconds."""
+    if clock in {_DATE, _UTC_DATE}:
+        return datetime.now(timezone.utc if clock == _UTC_DATE else None) + timedelta(seconds=seconds)
+    now = _CLOCKS[clock]()
+    return now + type(now)(seconds * _PER_SECOND[clock])
+
+
+def _process_age_s() -> float:
+    """Return the time since this process began, or a generous guess."""
+    try:
+        with open("/proc/self/stat") as file:  # noqa: PTH123
+            ticks = int(file.read().rpartition(")")[2].split()[19])
+    except (OSError, ValueError, IndexError):
+        return 3600.0
+    return max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / 100) + 1

@@ -1,0 +1,97 @@
+"""Keeps a resume from undoing an edit of the script in silence.
+
+Each saved attribute carries an *outline* of the value that the script's set-up gave it. If the restarted script gives
+it another, the user has edited it, and the three are merged like three versions of a file.
+"""
+
+from collections import deque
+from copy import copy
+from typing import Any, Final
+
+import torch
+
+from zrun.core.errors import CheckpointError
+from zrun.state.attributes.attribute_values import entries_of, is_clock
+from zrun.watch.objects.digests import is_array
+
+_MAX_KEYS: Final = 64
+_MAX_DEPTH: Final = 3
+_MAX_TYPED_DIGITS: Final = 8
+
+
+def outline(value: Any, depth: int = _MAX_DEPTH) -> dict[str, Any]:
+    """Describe a value by its `kind`, and by its `number`, its `shape` or the outlines of its `entries`."""
+    if value is None:
+        return {"kind": "other", "none": True}
+    if type(value) in {bool, int, float}:
+        return {"kind": "number", "number": repr(value)}
+    if isinstance(value, torch.Tensor) or is_array(value):
+        return {"kind": "tensor", "shape": list(value.shape)}
+    if isinstance(value, (list, tuple, deque)):
+        return {"kind": "sequence", "shape": [len(value)]}
+    if not isinstance(value, dict):
+        return {"kind": "set" if isinstance(value, (set, frozenset)) else "other"}
+    if not depth or len(value) > _MAX_KEYS or not all(type(key) in {str, int} for key in value):
+        return {"kind": "dict"}
+    return {"kind": "dict", "entries": {key: outline(item, depth - 1) for key, item in value.items()}}
+
+
+def is_complete(described: dict[str, Any]) -> bool:
+    """Whether an outline tells the whole value, so that an equal one rules an edit out."""
+    if "entries" in described:
+        return all(map(is_complete, described["entries"].values()))
+    return "number" in described or "none" in described or described.get("shape") == [0]
+
+
+class Merge:
+    """Fits one saved value to the edited script. `overridden` then describes the edits that have no effect.
+
+    The entries of a state_dict() are `exported`: they are restored even if the training has never changed them, as the
+    framework would do.
+    """
+
+    def __init__(self, *, exported: bool) -> None:
+        self.overridden: list[str] = []
+        self._exported = exported
+
+    def merged(self, path: str, saved: Any, old: dict[str, Any], new: dict[str, Any], live: Any) -> Any:
+        """Return what to restore, given the `old` and `new` outlines and the `live` value.
+
+        Raises:
+            CheckpointError: If the value has another form now, which the edited code relies on.
+
+        """
+        if old == new or is_clock(saved):
+            return saved
+        kinds = {old["kind"], new["kind"]}
+        is_reshaped = "other" not in kinds and (len(kinds) > 1 or old.get("shape") != new.get("shape"))
+        if is_reshaped and not self._exported:
+            raise CheckpointError(f"the script now sets it up as {_describe(new)}, not as {_describe(old)}")
+        if _is_typed(old) and _is_typed(new):
+            is_untouched = outline(saved) == old
+            if is_untouched and not self._exported:
+                return live
+            if is_untouched or not self._exported:
+                self.overridden.append(f"{path} starts as {new['number']} now, not as {old['number']}")
+        entries = entries_of(saved)
+        if entries is None or not ("entries" in old and "entries" in new and isinstance(live, dict)):
+            return saved
+        merged = copy(entries)
+        for key, now in new["entries"].items():
+            if key in old["entries"] and key in entries:
+                merged[key] = self.merged(f"{path}[{key}]", entries[key], old["entries"][key], now, live.get(key))
+            elif key not in old["entries"] and key not in entries and key in live:
+                merged[key] = live[key]
+        for key in old["entries"].keys() - new["entries"].keys() if not self._exported else ():
+            merged.pop(key, None)
+        return merged
+
+
+def _is_typed(value: dict[str, Any]) -> bool:
+    """Whether it looks like a number that somebody wrote. A measured or random one differs without any edit."""
+    return "number" in value and len(value["number"]) <= _MAX_TYPED_DIGITS
+
+
+def _describe(value: dict[str, Any]) -> str:
+    size = " x ".join(map(str, value.get("shape", ())))
+    return f"a {value['kind']} of size {size}" if size else f"a {value['kind']}"

@@ -1,0 +1,60 @@
+"""Counts the hooks that a script has put on its model and optimizers. They cannot be saved, only compared."""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import Any, Final
+
+from zrun.state.attributes.attributes import FRAMEWORKS, Attributes, package_of
+
+_OF_MODULES: Final = {
+    "_forward_pre_hooks": "forward pre-hooks",
+    "_forward_hooks": "forward hooks",
+    "_backward_pre_hooks": "backward pre-hooks",
+    "_backward_hooks": "backward hooks",
+}
+_OF_PARAMETERS: Final = {"_backward_hooks": "gradient hooks", "_post_accumulate_grad_hooks": "gradient hooks"}
+_OF_OPTIMIZERS: Final = {
+    "_optimizer_step_pre_hooks": "optimizer hooks",
+    "_optimizer_step_post_hooks": "optimizer hooks",
+}
+
+
+def count_hooks(found: Attributes) -> dict[str, int]:
+    """Return their number by kind. Those of the frameworks are left out, because some are installed on demand."""
+    counts: Counter[str] = Counter()
+    for kind, hooks in _tables(found):
+        for hook in hooks.values() if hooks else ():
+            if _package_of_hook(hook) not in FRAMEWORKS:
+                counts[kind] += 1
+    return dict(counts)
+
+
+def differences(saved: Mapping[str, int], *moments: Mapping[str, int]) -> list[str]:
+    """Describe the kinds whose `saved` number lies outside those at the `moments` around the first resumed step."""
+    found = []
+    for kind in sorted(set(saved).union(*moments)):
+        numbers = [moment.get(kind, 0) for moment in moments]
+        if not min(numbers) <= saved.get(kind, 0) <= max(numbers):
+            found.append(f"the number of {kind} is {numbers[-1]}, not {saved.get(kind, 0)}")
+    return found
+
+
+def _tables(found: Attributes) -> Iterator[tuple[str, Any]]:
+    for attributes in map(vars, found.modules):
+        for name, kind in _OF_MODULES.items():
+            if attributes.get(name):
+                yield kind, attributes[name]
+        for parameter in attributes["_parameters"].values():
+            for name, kind in _OF_PARAMETERS.items():
+                if hooks := getattr(parameter, name, None):
+                    yield kind, hooks
+    for optimizer in found.optimizers:
+        inner = getattr(optimizer, "optimizer", optimizer)  # Accelerate wraps it
+        yield from ((kind, getattr(inner, name, None)) for name, kind in _OF_OPTIMIZERS.items())
+
+
+def _package_of_hook(hook: Any) -> str:
+    while isinstance(hook, partial):
+        hook = hook.func
+    return package_of(hook)

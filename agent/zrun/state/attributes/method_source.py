@@ -1,0 +1,123 @@
+"""The syntax trees of the methods that use an attribute. No code of the script is run."""
+
+import ast
+import inspect
+import textwrap
+from collections.abc import Iterator
+from dataclasses import dataclass, fields, is_dataclass
+from types import FunctionType
+from typing import Any, Final, TypeGuard
+
+from zrun.state.audit.usage import code_of
+
+_INSERTS: Final = frozenset({"add", "append", "appendleft", "setdefault"})
+
+
+@dataclass(frozen=True, slots=True)
+class Method:
+    function: Any
+    tree: ast.AST
+
+    @property
+    def body(self) -> list[ast.stmt]:
+        return next((node.body for node in ast.walk(self.tree) if isinstance(node, ast.FunctionDef)), [])
+
+
+class MethodSource:
+    """Parses each function once, when it is first needed. One without source is passed over."""
+
+    def __init__(self) -> None:
+        self._parsed: dict[FunctionType, Method | None] = {}
+
+    def using(self, kind: type, attribute: str) -> list[Method]:
+        """Return the methods of a class and of its bases that mention `attribute`."""
+        members = (member for base in kind.__mro__ for member in vars(base).values())
+        users = (one for one in members if any(attribute in code.co_names for code in code_of(one)))
+        return [method for one in users if (method := self.parse(one)) is not None]
+
+    def set_by_constructor(self, kind: Any) -> set[str]:
+        """Return the attributes that every new instance of a class gets."""
+        if is_dataclass(kind):
+            return {one.name for one in fields(kind) if one.init}
+        constructor = self.parse(kind.__init__)
+        statements = constructor.body if constructor is not None else []
+        chains = [chain_of(target) for statement in statements for target in targets_of(statement)]
+        return {
+            chain[1] for chain in chains if len(chain) == 2 and chain[0] == "self" and not chain[1].startswith("__")
+        }
+
+    def parse(self, member: Any) -> Method | None:
+        """Return the function behind a method, property or decorator, with its tree."""
+        for name in ("__func__", "fget"):
+            member = getattr(member, name, member)
+        function = inspect.unwrap(member) if isinstance(member, FunctionType) else None
+        if not isinstance(function, FunctionType):
+            return None
+        if function not in self._parsed:
+            try:
+                source = inspect.getsource(function)
+                # Unlike removing the indentation, this also works with strings of several lines.
+                tree = ast.parse(f"if True:\n{textwrap.indent(source, ' ')}")
+                self._parsed[function] = Method(function, tree)
+            except (OSError, TypeError, SyntaxError):
+                self._parsed[function] = None
+        return self._parsed[function]
+
+
+def chain_of(node: ast.AST) -> list[str]:
+    """Return the names in an expression such as `self.meters[key].update`. It is empty for any other expression."""
+    if isinstance(node, ast.Name):
+        return [node.id]
+    if isinstance(node, ast.Attribute):
+        return [*(chain_of(node.value) or [""]), node.attr]
+    if isinstance(node, ast.Subscript):
+        return chain_of(node.value)
+    return []
+
+
+def is_own(node: ast.AST, attribute: str) -> bool:
+    """Whether the expression is `self.attribute`, or an item of it."""
+    return chain_of(node) == ["self", attribute]
+
+
+def targets_of(node: ast.AST) -> list[ast.AST]:
+    """Return what a statement assigns to, with tuples taken apart."""
+    targets: list[ast.AST] = []
+    if isinstance(node, ast.Assign):
+        targets += node.targets
+    elif isinstance(node, (ast.AugAssign, ast.AnnAssign, ast.NamedExpr)):
+        targets.append(node.target)
+    for target in targets:  # grows during the iteration
+        if isinstance(target, (ast.Tuple, ast.List)):
+            targets += target.elts
+    return [target for target in targets if not isinstance(target, (ast.Tuple, ast.List))]
+
+
+def inputs_of(tree: ast.AST, expression: ast.AST) -> Iterator[ast.AST]:
+    """Yield the nodes of an expression, and of those from which the function `tree` computes its variables.
+
+    A difference is yielded, but not entered.
+    """
+    nodes = [expression]
+    variables: set[str] = set()
+    for node in nodes:  # grows during the iteration
+        yield node
+        if isinstance(node, ast.Name) and node.id not in variables:
+            variables.add(node.id)
+            nodes += [value for target, value in assignments(tree) if chain_of(target) == [node.id]]
+        elif not is_difference(node):
+            nodes += ast.iter_child_nodes(node)
+
+
+def is_difference(node: ast.AST) -> TypeGuard[ast.BinOp]:
+    return isinstance(node, ast.BinOp) and isinstance(node.op, ast.Sub)
+
+
+def assignments(tree: ast.AST) -> Iterator[tuple[ast.AST, ast.AST]]:
+    """Yield each target and the expression that goes into it, also by a call such as `append`."""
+    for node in ast.walk(tree):
+        value = getattr(node, "value", None)
+        if isinstance(value, ast.AST):
+            yield from ((target, value) for target in targets_of(node))
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in _INSERTS:
+            yield from ((node.func.value, argument) for argument in node.args)

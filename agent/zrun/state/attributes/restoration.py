@@ -1,0 +1,354 @@
+"""Puts the attributes that AttributeState has saved back into a restarted script, which may have been edited.
+
+A saved value is not restored if it is exempt, describes the dead process (`clocks`, `markers`), or no longer fits the
+script (`edits`). Whatever may make the training differ is reported.
+"""
+
+import inspect
+import re
+from collections.abc import Callable, Collection, Mapping
+from copy import deepcopy
+from itertools import repeat
+from typing import Any, Final
+
+import torch
+
+from zrun.core.errors import CheckpointError
+from zrun.core.strings.formatting import format_list
+from zrun.restart import sources
+from zrun.restart.resume.model_changes import NOT_RESTORED
+from zrun.state.attributes import edits
+from zrun.state.attributes.attribute_values import Unpacker, is_clock, is_object
+from zrun.state.attributes.attributes import MAX_TENSORS, MAX_VALUES, SELF, Attributes, holds_tensors, is_stateful
+from zrun.state.attributes.clocks import Clocks
+from zrun.state.attributes.markers import Markers, Verdict
+from zrun.state.attributes.method_source import MethodSource
+from zrun.state.data import generators
+from zrun.state.data.walker import CONTAINERS, attributes_of, set_attribute
+from zrun.state.tensors.values import encode
+from zrun.watch.objects.digests import SCALARS, is_dense
+from zrun.watch.rank.context import current_rank
+
+TOO_LONG: Final = f"has more than {MAX_VALUES} values or {MAX_TENSORS} tensors"
+"""Stored as the end of a reason."""
+HINT: Final = (
+    "Create objects before the first step, and keep their state in numbers, strings, tensors and containers of these. "
+    "If it does not carry over between steps, exempt it with --set checkpoint.transient=NAME."
+)
+_ABSENT: Final = "it does not exist when training begins"
+_REMOVED: Final = "the script no longer has it"
+_REMOVED_HINT: Final = "If you have removed or renamed it, its state starts over, and nothing else is affected."
+
+
+class Restoration:
+    """One resume's `records`, by `owner.attribute`. `apply` runs after each start hook, and `report` after the last.
+
+    `outlines` describes the values that this process's set-up has made. Each path ends up in `restored`, in `left` if
+    it is rightly left to the script, or in `problems`. The last two give the reason.
+    """
+
+    def __init__(
+        self,
+        found: Attributes,
+        records: dict[str, Any],
+        outlines: Mapping[str, Any],
+        source: MethodSource,
+        clocks: Clocks,
+    ) -> None:
+        self.restored: set[str] = set()
+        self.left: dict[str, str] = {}
+        self.problems: dict[str, str] = {}
+        self.built: set[str] = set()
+        """The paths of the objects that the script has not created."""
+        self.is_over = False
+        self._found = found
+        self._records = records
+        self._outlines = outlines
+        self._clocks = clocks
+        self._source = source
+        self._verdicts: dict[str, Verdict] = {}
+        self._by_class: dict[tuple[type, str], Verdict] = {}
+        self._overridden: dict[str, list[str]] = {}
+        self._replaced: set[str] = set()
+        """The script's attributes whose value the restore has changed, if the script was edited."""
+        self._examined: set[str] = set()
+        self._owners: dict[str, Any] = {}
+        self._unpacker = Unpacker(found, {}, lambda *_: None)
+
+    def apply(self, set_up: Collection[str], *, final: bool) -> set[str]:
+        """Restore what can be, and return those paths. `set_up` has what this process has created or changed."""
+        survey = self._found.find(lambda path, _: path in self.built)
+        self._owners = {path: found.value for path, found in survey.owners.items()}
+        self._unpacker = Unpacker(self._found, self._owners, self._fill)
+        self.restored = set()
+        self.problems = {}
+        self._follow_aliases(survey.aliases)
+        # A flag or a counter may say that an object exists. If it does not, its owner has to start over.
+        missing = {_split(path)[0]: path for path in self._records if self._is_missing(path, set_up)}
+        started_over: set[str] = set()
+        for path in sorted(self._records, key=self._turn):
+            name = _split(path)[0]
+            record = self._records[path]
+            if path in self.restored or self._is_left(path):
+                continue
+            if name in missing and _is_plain(record):
+                started_over.add(missing[name])
+                self.left[path] = f"it starts over, because {missing[name]} does"
+                continue
+            try:
+                self._restore(path, final=final)
+            except Exception as error:  # also from a load_state_dict() of the script
+                self.problems[path] = str(error) or type(error).__name__
+                if _has_objects(record.get("tensors")):
+                    missing.setdefault(name, path)
+        for path in started_over:
+            reason = self.problems.get(path, "it cannot be saved")
+            self.problems[path] = f"{reason}, so the plain values of its owner start over too"
+        for path in self.restored:
+            self.left.pop(path, None)
+        if final:
+            self.is_over = True
+            self._records = {}
+            self._owners.clear()
+            self._unpacker = Unpacker(self._found, {}, lambda *_: None)
+        return self.restored
+
+    def report(self, *, quiet: bool) -> None:
+        """Say which edits the restore has overridden and, unless `quiet`, what may make the training differ."""
+        rank = current_rank()
+        if rank.rank == 0:
+            self._warn_of_edits()
+        if quiet:
+            return
+        for path, problem in self.problems.items():
+            is_inside_another = any(outer in self.problems for outer in _outer_paths(path))
+            if not is_inside_another:
+                hint = _REMOVED_HINT if problem == _ABSENT and sources.was_edited() else HINT
+                rank.report_risk(NOT_RESTORED, f"{path} was not restored: {problem}", hint)
+        for path in sorted(self.restored):
+            if self._verdicts.get(path) is Verdict.UNSURE:
+                what = f"{path} was restored, so the script skips work that may have been lost with its process"
+                hint = f"If that work has to be done again after a restart, add --set checkpoint.transient={path}."
+                rank.report_risk(NOT_RESTORED, what, hint)
+
+    def _warn_of_edits(self) -> None:
+        rank = current_rank()
+        advice = "To use the script's value, resume with --set checkpoint.transient="
+        for path in sorted(self.restored & self._overridden.keys()):
+            for edit in self._overridden[path]:
+                rank.warn(f"{edit}, but the resume has restored its saved value. {advice}{path}")
+        if removed := [path for path, reason in self.left.items() if reason == _REMOVED]:
+            rank.warn(f"the script no longer has {format_list(removed, 8)}; if renamed, it starts over")
+        if replaced := sorted(self._replaced & self.restored):
+            names = format_list(replaced, 8)
+            rank.warn(f"the script was edited, but these have their saved values again: {names}. {advice}NAME")
+
+    # What to restore
+
+    def _follow_aliases(self, aliases: Mapping[str, str]) -> None:
+        """Rename the records of objects that an earlier release, or the script before an edit, reached another way."""
+        strays = [path for path in self._records if _split(path)[0] not in self._owners]
+        if not strays or any(_has_objects(record.get("tensors")) for record in self._records.values()):
+            return  # a saved reference says which object is meant
+        for path in strays:
+            alias = next((outer for outer in _outer_paths(path) if outer in aliases), None)
+            if alias is not None:
+                self._records.setdefault(aliases[alias] + path.removeprefix(alias), self._records.pop(path))
+
+    def _turn(self, path: str) -> int:
+        """Objects come before the flags that say that they exist, and a state_dict() overrides attributes."""
+        if _split(path)[1] == SELF:
+            return 2
+        return 0 if _has_objects(self._records[path].get("tensors")) else 1
+
+    def _is_missing(self, path: str, set_up: Collection[str]) -> bool:
+        """A history is not, because it only begins again. Nor is what this attempt has set up."""
+        record = self._records[path]
+        if "omitted" not in record or path in set_up or record.get("set_up"):
+            return False
+        return not record["omitted"].endswith(TOO_LONG) and not self._is_left(path)
+
+    def _is_saved(self, owner: Any, key: str) -> bool:
+        name = next((name for name, one in self._owners.items() if one is owner), None)
+        record = self._records.get(f"{name}.{key}", {"omitted": ""})
+        return "omitted" not in record and not is_clock(record.get("tensors"))
+
+    def _is_left(self, path: str) -> bool:
+        """Decide whether the attribute keeps the value that the script gives it, and note why."""
+        name, key = _split(path)
+        owner = self._owners.get(name)
+        record = self._records[path]
+        if self._found.is_exempt(path, owner):
+            self.left[path] = "it is exempt"
+        elif owner is None or name in self.built:
+            return False
+        elif "omitted" in record:
+            # A stock callback's own state_dict() covers what it needs, such as the scheduler of Lightning's SWA.
+            return key in self._found.names(owner).framework and is_stateful(owner)
+        elif self._was_removed(path, owner):
+            self.left[path] = _REMOVED
+        elif self._verdict(path, owner) is Verdict.PROCESS:
+            self.left[path] = "it describes work that was lost with the process"
+        else:
+            return False
+        return True
+
+    def _was_removed(self, path: str, owner: Any) -> bool:
+        key = _split(path)[1]
+        was_set_up = "outline" in self._records[path] and key != SELF
+        is_mentioned = key in self._found.names(owner).script or key in self._found.names(owner).inherited
+        return was_set_up and not is_mentioned and key not in attributes_of(owner) and not hasattr(type(owner), key)
+
+    def _verdict(self, path: str, owner: Any) -> Verdict:
+        """It is reached once, before the first restore hides what the new process had."""
+        if path not in self._verdicts:
+            key = _split(path)[1]
+            record = self._records[path]
+            saved = record.get("tensors")
+            live = attributes_of(owner).get(key, inspect.getattr_static(type(owner), key, None))
+            may_be_marker = "tensors" in record and (type(saved) in SCALARS or isinstance(saved, set))
+            is_candidate = may_be_marker and key not in self._found.loaded and not _equal(live, saved)
+            self._verdicts[path] = self._judge(owner, key) if is_candidate else Verdict.STATE
+        return self._verdicts[path]
+
+    def _judge(self, owner: Any, key: str) -> Verdict:
+        """One verdict holds for all instances of a class."""
+        if (type(owner), key) not in self._by_class:
+            try:
+                verdict = Markers(self._found, self._source, self._is_saved).judge(owner, key)
+            except Exception:  # odd source must not cost the whole state
+                verdict = Verdict.UNSURE
+            self._by_class[type(owner), key] = verdict
+        return self._by_class[type(owner), key]
+
+    # Restoring
+
+    def _restore(self, path: str, *, final: bool) -> None:
+        name, key = _split(path)
+        record = self._records[path]
+        if record.get("omitted") or name not in self._owners:
+            raise CheckpointError(record.get("omitted") or _ABSENT)
+        if "omitted" in record:
+            return
+        owner = self._owners[name]
+        live = owner if key == SELF else attributes_of(owner).get(key, self._found.names(owner).shared.get(key))
+        if sources.was_edited() and self._may_undo_edit(path, owner, live):
+            self._replaced.add(path)
+        if "tensors" in record:
+            self._restore_value(path, owner, live)
+        elif live is None:
+            raise CheckpointError(_ABSENT)
+        elif "state" in record:
+            # The object may keep the state and change it, and it is needed again unless this call is the last.
+            state = record["state"] if final else deepcopy(record["state"])
+            live.load_state_dict(self._fitted(path, state, live.state_dict, exported=True))
+        elif "generator" in record:
+            generators.set_state(live, record["generator"])
+        else:
+            self._restore_module(live, record["module"])
+        self.restored.add(path)
+
+    def _may_undo_edit(self, path: str, owner: Any, live: Any) -> bool:
+        """Whether `live` may come from an edit, by the set-up or by a start hook, and is about to be replaced."""
+        name, key = _split(path)
+        record = self._records[path]
+        names = self._found.names(owner)
+        if not names.script or key in names.framework or name in self.built:
+            return False
+        if "tensors" in record and (is_clock(record["tensors"]) or _equal(live, record["tensors"])):
+            return False
+        is_first_time = path not in self._examined
+        self._examined.add(path)
+        if not is_first_time and "tensors" not in record:
+            return False
+        now = edits.outline(live) if "tensors" in record else self._outlines.get(path)
+        is_as_before = now is not None and now == record.get("outline") and edits.is_complete(now)
+        return not is_as_before and (is_first_time or type(live) in SCALARS)
+
+    def _restore_value(self, path: str, owner: Any, live: Any) -> None:
+        key = _split(path)[1]
+        record = self._records[path]
+        tensors: dict[str, torch.Tensor] = {}
+        encode(record["tensors"], key, tensors)
+        flags = record["on_cpu"] if isinstance(record["on_cpu"], list) else repeat(record["on_cpu"])  # formerly one
+        self._unpacker.on_cpu |= {id(one) for one, flag in zip(tensors.values(), flags, strict=False) if flag}
+        saved = self._fitted(path, record["tensors"], lambda: live, exported=False)
+
+        def is_reading(value: Any) -> bool:
+            return self._clocks.clock_of(value, type(owner), key) is not None
+
+        set_attribute(owner, key, self._unpacker.merged(live, saved, is_reading))
+
+    def _restore_module(self, module: Any, saved: Mapping[str, torch.Tensor]) -> None:
+        tensors = self._found.tensors_of(module)
+        for name, tensor in saved.items():
+            if name not in tensors or tensors[name].shape != tensor.shape:
+                raise CheckpointError(f"it has no tensor {name} of shape {list(tensor.shape)} now")
+        for name, tensor in saved.items():
+            tensors[name].detach().copy_(tensor)
+
+    def _fitted(self, path: str, saved: Any, get_live: Callable[[], Any], *, exported: bool) -> Any:
+        """Return the saved value, adapted to an edit of the script."""
+        old = self._records[path].get("outline")
+        new = self._outlines.get(path)
+        if old is None or new is None or old == new:
+            return saved
+        merge = edits.Merge(exported=exported)
+        fitted = merge.merged(path, saved, old, new, get_live())
+        self._overridden[path] = merge.overridden
+        return fitted
+
+    def _fill(self, name: str, built: Any, keys: list[str]) -> None:
+        """Give a new object all its attributes. An exempt one is None."""
+        if added := self._source.set_by_constructor(type(built)).difference(keys):
+            try:  # an edit has given the class more attributes
+                first_values = attributes_of(type(built)())
+            except Exception:
+                raise CheckpointError(f"a {type(built).__name__} in it lacks the new attribute {min(added)}") from None
+            for key in added & first_values.keys():
+                set_attribute(built, key, first_values[key])
+        self.built.add(name)
+        for key in keys:
+            path = f"{name}.{key}"
+            if self._found.is_exempt(path, built):
+                set_attribute(built, key, None)
+            elif "tensors" in self._records.get(path, ()):
+                self._restore(path, final=False)
+            else:
+                self.built.discard(name)
+                raise CheckpointError(f"a {type(built).__name__} in it cannot be built without its attribute {key}")
+
+
+def _split(path: str) -> tuple[str, str]:
+    """Return the owner's path and the attribute's name."""
+    name, _, key = path.rpartition(".")
+    return name, key
+
+
+def _outer_paths(path: str) -> list[str]:
+    """Return the paths of what holds this attribute, the outermost first."""
+    return [path[: match.start()] for match in re.finditer(r"[.\[]", path)]
+
+
+def _is_plain(record: Mapping[str, Any]) -> bool:
+    return "tensors" in record and not holds_tensors(record["tensors"]) and not _has_objects(record["tensors"])
+
+
+def _has_objects(saved: Any) -> bool:
+    values = [saved]
+    for value in values:  # grows during the iteration
+        if is_object(value):
+            return True
+        if isinstance(value, CONTAINERS):
+            values += value.values() if isinstance(value, dict) else value
+    return False
+
+
+def _equal(live: Any, saved: Any) -> bool:
+    """Compare plain data. Anything else counts as different."""
+    if is_dense(live) and is_dense(saved):
+        return live.shape == saved.shape and live.dtype == saved.dtype and torch.equal(live, saved.to(live.device))
+    try:
+        return bool(live == saved)
+    except Exception:  # such as a container of tensors or arrays
+        return False

@@ -1,0 +1,132 @@
+"""Compares the Session's objects with how they started, and names what changed but would not be restored."""
+
+from collections.abc import Iterator, Mapping
+from functools import cache, partial
+from typing import Any
+
+from torch import nn
+from torch.nn.modules.lazy import LazyModuleMixin
+from torch.nn.parameter import is_lazy
+
+from zrun.core.strings.formatting import format_list
+from zrun.restart.verify.results import FoundRisk, Risk
+from zrun.state.audit.exemptions import Exemptions
+from zrun.state.audit.scan import Entry, Scan, label_of
+from zrun.state.audit.scratch import is_scratch
+from zrun.state.audit.usage import usage_of
+from zrun.state.components.train_state import SAMPLER, TrainState
+
+
+class Changes:
+    """Created when the loop begins, after any restore."""
+
+    def __init__(self, train_state: TrainState) -> None:
+        self._train_state = train_state
+        self._exemptions = Exemptions()
+        scan = Scan(train_state)
+        self.cost = scan.cost
+        self._initial = scan.entries
+        self._structure = _structure(scan)
+        self._buffers = _buffers(scan)
+        self._lazy = {path for path, form in self._structure.items() if form is None}
+        self._reported: set[tuple[str, type, str]] = set()
+        self._reshaped = False
+        self._overflowed = False
+
+    def check(self, values: Mapping[str, Any] | None = None) -> list[FoundRisk]:
+        """New risks. `values`: of a capture made just now, without which some attributes cannot be judged."""
+        scan = Scan(self._train_state, captured=values is not None)
+        self.cost = scan.cost
+        reshaped = self._reshaped_paths(scan, dtypes=values is not None)
+        risks = []
+        if reshaped and not self._reshaped:
+            self._reshaped = True
+            what = f"the model's structure changed during training ({format_list(reshaped, 4)})"
+            risks.append(FoundRisk(Risk.MODEL_CHANGED, f"{what}: a restarted script builds the original structure"))
+        if not scan.is_complete and not self._overflowed:
+            self._overflowed = True
+            what = "the Session's objects hold too many others, so a change in some of them would go unnoticed"
+            risks.append(FoundRisk(Risk.STATE_NOT_SAVED, what))
+        saved_keys = cache(partial(_saved_keys, values or {}))
+        explained = {*reshaped, *self._lazy}
+        groups: dict[tuple[str, type, str], list[str]] = {}
+        for path, entry in self._changed(scan):
+            component, _, saved_as = entry.scope
+            if saved_as is not None and (values is None or saved_as.strip("_") in saved_keys(component)):
+                continue
+            if not any(path[:end] in explained for end, character in enumerate(path) if character in ".["):
+                explained.add(path)
+                groups.setdefault((component, entry.owner, entry.attribute), []).append(path)
+        for key, paths in groups.items():
+            if key not in self._reported:
+                self._reported.add(key)
+                what = f"{format_list(paths, 4)} (in {key[1].__name__}) changed during training but is not saved"
+                risks.append(FoundRisk(Risk.STATE_NOT_SAVED, what))
+        return risks
+
+    def _changed(self, scan: Scan) -> list[tuple[str, Entry]]:
+        """Sorted, so that an object precedes its attributes."""
+        changed = []
+        epochs = getattr(self._train_state.loader, "recent_epochs", ())
+        for path, entry in scan.entries.items():
+            before = self._initial[path].fingerprint if path in self._initial else None
+            if before == entry.fingerprint or self._exemptions.covers(path, entry.owner):
+                continue
+            if entry.scope.component == "dataset" and type(entry.fingerprint) is int and entry.fingerprint in epochs:
+                continue  # set_epoch() runs again after a resume
+            if is_scratch(entry.owner, entry.attribute, tensor=entry.tensor):
+                continue
+            # Library layers set and clear derived attributes on their own.
+            library_layer = issubclass(entry.owner, nn.Module) and not usage_of(entry.owner).user_classes
+            if not (library_layer and (before is None or entry.fingerprint is None)):
+                changed.append((path, entry))
+        return sorted(changed, key=lambda item: item[0])
+
+    def _reshaped_paths(self, scan: Scan, *, dtypes: bool) -> list[str]:
+        """Between captures, FSDP2 may expose its parameters in the compute dtype."""
+        before = self._structure
+        now = _structure(scan)
+        compared = slice(None if dtypes else 1)
+        paths = (before.keys() | now.keys()) - self._lazy
+        changed = {path for path in paths if (before.get(path) or ())[compared] != (now.get(path) or ())[compared]}
+        return sorted(changed | (self._buffers - _buffers(scan)))
+
+
+def _structure(scan: Scan) -> dict[str, tuple[Any, ...] | None]:
+    """The class of each module and the shape of each parameter; None while they are lazy."""
+    found: dict[str, tuple[Any, ...] | None] = {}
+    for component, model in scan.models.items():
+        label = label_of(component)
+        for name, module in model.modules.items():
+            found[f"{label}.{name}".rstrip(".")] = None if isinstance(module, LazyModuleMixin) else (type(module),)
+        for name, parameter in model.parameters.items():
+            if model.can_cast(parameter):  # a restore repeats a cast
+                found[f"{label}.{name}"] = (tuple(parameter.shape),)
+            else:
+                found[f"{label}.{name}"] = None if is_lazy(parameter) else model.describe(parameter)
+    return found
+
+
+def _buffers(scan: Scan) -> set[str]:
+    """A restore can add and resize buffers, but not remove them."""
+    return {f"{label_of(component)}.{name}" for component, model in scan.models.items() for name in model.buffers}
+
+
+def _saved_keys(values: Mapping[str, Any], component: str) -> set[str]:
+    """The keys, at any depth, of what the component's own state_dict() or get_extra_state() returned."""
+    states = [
+        value
+        for key, value in values.items()
+        if key == (SAMPLER if component == "sampler" else component)
+        or key.startswith(f"custom/{component}")
+        or (key.startswith(f"{component}/") and key.endswith("._extra_state"))
+    ]
+    return {text.rpartition(".")[2].strip("_") for text in _strings(states)}
+
+
+def _strings(value: Any) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, (dict, list)):
+        for item in (*value, *value.values()) if isinstance(value, dict) else value:
+            yield from _strings(item)

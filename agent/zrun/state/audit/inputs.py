@@ -1,0 +1,99 @@
+"""Samples the tensors passed to the first training forward of each step, without waiting for the device."""
+
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable
+from itertools import islice
+from typing import Any, Final
+
+import torch
+from torch import nn
+
+from zrun.core.hooks.patches import acquire
+from zrun.restart.verify.repeated_measures import Measure
+from zrun.watch.guard import Guard
+from zrun.watch.objects.devices import record_event
+from zrun.watch.objects.digests import is_dense, leaves, sample_of, sampled_digest
+
+_HOOK_ID: Final = -1
+"""The same in every step, unlike the ids that torch assigns, so that compiled code is not recompiled."""
+_LEAVES: Final = 16
+_MAX_PENDING: Final = 64
+_listeners: list[Callable[[Any], None]] = []
+
+
+def _hook(module: nn.Module, args: Any, kwargs: Any = None) -> None:
+    """A plain function, so that a model can be copied or pickled while it is attached."""
+    if not torch.compiler.is_compiling() and torch.is_grad_enabled():
+        _detach(module)
+        if _listeners:
+            _listeners[0]((args, kwargs))
+
+
+def _detach(module: nn.Module) -> None:
+    vars(module)["_forward_pre_hooks"].pop(_HOOK_ID, None)
+    vars(module)["_forward_pre_hooks_with_kwargs"].pop(_HOOK_ID, None)
+
+
+def _called_eagerly(models: list[nn.Module]) -> list[nn.Module]:
+    """Once torch.compile is in use, only its own wrappers qualify: a hook in compiled code costs a recompilation."""
+    dynamo = sys.modules.get("torch._dynamo.eval_frame")
+    if dynamo is None or not any(getattr(dynamo, "cached_backends", {0: True}).values()):
+        return models
+    inner = [one.module if isinstance(one, nn.parallel.DistributedDataParallel) else one for one in models]
+    return [model for model in inner if isinstance(model, dynamo.OptimizedModule)]
+
+
+class Inputs:
+    """The hook is attached when a step begins and removes itself at its first use."""
+
+    def __init__(
+        self, models: Iterable[nn.Module], record: Callable[[int, Measure, float], None], guard: Guard
+    ) -> None:
+        models = models if acquire("input-audit") else ()
+        self._models = [model for model in models if not isinstance(model, torch.jit.ScriptModule)]
+        self._record = record
+        self._listener = guard.wrap(self._observe)
+        self._step = 0
+        self._pending: deque[tuple[int, torch.Tensor, torch.Event]] = deque(maxlen=_MAX_PENDING)
+
+    def step_begun(self, step: int) -> None:
+        self._step = step
+        self._models = _called_eagerly(self._models)
+        _listeners[:] = [self._listener]
+        for model in self._models:
+            vars(model)["_forward_pre_hooks_with_kwargs"][_HOOK_ID] = True
+            vars(model)["_forward_pre_hooks"][_HOOK_ID] = _hook
+
+    def step_done(self) -> None:
+        if _listeners:  # the script does not call the model itself: the hook would only linger
+            self.detach()
+            self._models = []
+        self._collect()
+
+    def _collect(self) -> None:
+        """Record the device samples that have reached the host."""
+        try:
+            while self._pending and self._pending[0][2].query():
+                step, sample, _ = self._pending.popleft()
+                self._record(step, Measure.DEVICE_INPUT, sum(at * abs(x) for at, x in enumerate(sample.tolist(), 1)))
+        except RuntimeError:  # a sticky device error, which the script's next device call raises too
+            self._pending.clear()
+
+    def detach(self) -> None:
+        _listeners.clear()
+        for model in self._models:
+            _detach(model)
+
+    def _observe(self, arguments: Any) -> None:
+        self.detach()
+        tensors = [leaf for leaf in islice(leaves(arguments), _LEAVES) if is_dense(leaf) and leaf.grad_fn is None]
+        if not tensors or torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
+            return
+        # The last of the largest: `input_ids` rather than `attention_mask`.
+        largest = max(reversed(tensors), key=torch.Tensor.numel)
+        if largest.is_cpu:
+            self._record(self._step, Measure.INPUT, sampled_digest(largest))
+        elif not getattr(torch.get_device_module(largest.device), "is_current_stream_capturing", lambda: False)():
+            sample = sample_of(largest).reshape(-1).to("cpu", non_blocking=True)
+            self._pending.append((self._step, sample, record_event(largest.device)))

@@ -1,0 +1,259 @@
+"""Fingerprints every attribute of the Session's objects that a checkpoint would not restore.
+
+The work per attribute is bounded, whatever its size, and device memory is never read.
+"""
+
+from argparse import Namespace
+from collections.abc import Mapping
+from dataclasses import is_dataclass
+from functools import cached_property, partial
+from types import SimpleNamespace
+from typing import Any, Final, NamedTuple
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.data import Dataset, IterableDataset, Sampler
+from torch.utils.weak import WeakIdKeyDictionary
+
+from zrun.restart.models.module import ModuleIndex, index_module
+from zrun.restart.models.module_state import is_tracked
+from zrun.restart.models.nested_optimizers import with_nested
+from zrun.state.audit.exemptions import declared_transient
+from zrun.state.audit.usage import REFLECTION, code_of, usage_of
+from zrun.state.components.train_state import TrainState
+from zrun.state.data.sampler_state import has_state_dict, is_plain_data
+from zrun.state.data.walker import CONTAINERS, FUNCTIONS, Found, Walker, attributes_of, is_generator, members_of
+from zrun.watch.objects.digests import is_dense, sampled_digest, version_of
+from zrun.watch.objects.shards import address, is_wrapper
+from zrun.watch.process.own_modules import is_user_module
+
+_MODULE_INTERNALS: Final = frozenset(vars(nn.Module()))
+_OPTIMIZER_INTERNALS: Final = frozenset({"state", "param_groups", "defaults", "step"})
+_LOAD_HOOKS: Final = tuple(
+    f"{prefix}_load_state_dict_{when}_hooks" for prefix in ("", "_optimizer") for when in ("pre", "post")
+)
+_TENSOR_COST: Final = 8
+_identities: Final = WeakIdKeyDictionary()
+
+
+class Scope(NamedTuple):
+    """What an object inherits from the object that holds it."""
+
+    component: str
+    data: bool = False
+    """Part of the Loader, which seeds its generators."""
+    saved_as: str | None = None
+    """Restored if the saved state of `component` has a key of this name."""
+
+
+class Entry(NamedTuple):
+    fingerprint: Any
+    """None for a value that is absent, derived, saved elsewhere or opaque."""
+    scope: Scope
+    owner: type
+    attribute: str
+    tensor: bool = False
+
+
+class _Root(NamedTuple):
+    value: Any
+    scope: Scope
+    restored: frozenset[str]
+    """The attributes that it loads itself."""
+
+
+class Scan(Walker):
+    """One pass over the objects. `entries` maps paths such as `model.head.scale` to fingerprints.
+
+    The roots are the modules, optimizers, extras and parts of the loader. The context of what is found is its Scope.
+    `captured`: the state has just been listed, so its index of the modules is current.
+    """
+
+    budget = 256
+    max_items = 32
+
+    def __init__(self, train_state: TrainState, *, captured: bool = False) -> None:
+        super().__init__()
+        self.entries: dict[str, Entry] = {}
+        given = train_state.models | train_state.stateful
+        known = train_state.indexes() if captured else {}
+        self.models = {
+            name: known.get(name) or index_module(one) for name, one in given.items() if isinstance(one, nn.Module)
+        }
+        self._optimizers = with_nested(train_state.optimizers)
+        others = self._optimizers | {
+            component: one for component, one in train_state.stateful.items() if component not in self.models
+        }
+        data = train_state.loader.components() if train_state.loader is not None else {}
+        self._sampler = data.get("sampler")
+        modules = [one for model in self.models.values() for one in (model.modules | model.wrappers).values()]
+        generators = [getattr(one, "generator", None) for one in others.values()]
+        self._saved = set(map(id, [*modules, *others.values(), *generators]))
+        self._roots: dict[str, _Root] = {}
+        self._scope = Scope("")
+        """Of the value that is being fingerprinted."""
+        for component, model in self.models.items():
+            self._add_model(component, model)
+        for component, one in others.items():
+            scope = Scope(component, data=any(one is source for source in data.values()))
+            self._roots[label_of(component)] = _Root(one, scope, _restored(one))
+        for name, one in data.items():
+            if id(one) not in self._saved:
+                restored = _restored(one) if name == "sampler" else frozenset()
+                self._roots[name] = _Root(one, Scope(name, data=True), restored)
+        for found in self.walk((path, root.value) for path, root in self._roots.items()):
+            if found.holder is None:
+                found.context = self._roots[found.path].scope
+            elif found.is_attribute and not isinstance(found.holder.value, partial):
+                self._add_attribute(found, found.holder)
+
+    def _add_model(self, component: str, model: ModuleIndex) -> None:
+        restored: dict[str, frozenset[str]] = {}
+        scope = Scope(component)
+        transient = tuple({prefix for adapter in model.adapters.values() for prefix in adapter.transient})
+        for name, module in model.modules.items():
+            if name in model.adapters and model.adapters[name].engine is module:
+                continue
+            restored[name] = restored.get(name.rpartition(".")[0], frozenset()) | _restored(module)
+            path = f"{label_of(component)}.{name}".rstrip(".")
+            attributes = vars(module)
+            managed = [one for one in attributes if one.startswith(transient)] if transient else []
+            managed += model.replaced.get(id(module), ())  # views of memory that may have been freed
+            self._roots[path] = _Root(module, scope, restored[name].union(managed))
+            hooks = [*attributes["_forward_pre_hooks"].values(), *attributes["_forward_hooks"].values()]
+            own = sum(is_user_module(getattr(hook, "__module__", None) or "") for hook in hooks)
+            if "forward_hooks" not in declared_transient(module):
+                self.entries[f"{path}.forward_hooks"] = Entry(own, scope, type(module), "forward_hooks")
+        for name, (buffers, attribute) in model.non_persistent.items():
+            if (buffer := buffers.get(attribute)) is not None and not is_tracked(buffer):
+                self.entries[f"{label_of(component)}.{name}"] = Entry(_identity(buffer), scope, nn.Module, attribute)
+        for name, tensor in (model.parameters | model.buffers).items():
+            if is_wrapper(tensor):
+                metadata = self.fingerprint(tensor.__tensor_flatten__()[1])
+                self.entries[f"{label_of(component)}.{name}.metadata"] = Entry(
+                    metadata, scope, type(tensor), "metadata"
+                )
+        self.cost += _TENSOR_COST * len(model.modules)
+
+    def _add_attribute(self, found: Found, holder: Found) -> None:
+        if not REFLECTION.isdisjoint(self._restored_by(holder)):
+            found.context = found.context._replace(saved_as=found.key)
+        self._scope = found.context
+        is_tensor = isinstance(found.value, torch.Tensor)
+        fingerprint = self.fingerprint(found.value, found.budget)
+        self.entries[found.path] = Entry(fingerprint, found.context, type(holder.value), found.key, is_tensor)
+
+    def _restored_by(self, found: Found) -> frozenset[str]:
+        if found.holder is None:
+            return self._roots[found.path].restored
+        is_inner_sampler = found.context.component == "sampler" and isinstance(found.value, Sampler)
+        return _restored(found.value) if is_inner_sampler else frozenset()
+
+    def items(self, found: Found) -> list[tuple[Any, Any]] | None:
+        return None if found.holder is None else super().items(found)
+
+    def members(self, found: Found) -> Mapping[str, Any] | None:
+        owner = found.value
+        is_root = found.holder is None
+        if isinstance(owner, partial):
+            return members_of(owner)
+        if not is_root and not (found.budget and id(owner) not in self._saved and _is_transparent(owner)):
+            return None
+        attributes = _attributes(owner, data=found.context.data)
+        names = sorted(attributes.keys() - self._restored_by(found))
+        is_sampler = found.context.component == "sampler" and (owner is self._sampler or isinstance(owner, Sampler))
+        if is_sampler and not has_state_dict(owner):
+            names = [name for name in names if not is_plain_data(attributes[name])]
+        members = {name: attributes[name] for name in names}
+        if isinstance(owner, nn.Module) and not is_root:  # not a submodule, so its weights are not saved
+            tensors = vars(owner)["_parameters"] | vars(owner)["_buffers"]
+            members["parameters()"] = tensors | dict(owner.named_children())
+        return members
+
+    def budget_inside(self, found: Found) -> int:
+        keeps_budget = found.holder is None or isinstance(found.value, (Dataset, partial))
+        return found.budget if keeps_budget else found.budget // 4
+
+    def of_object(self, value: Any, budget: int, nesting: int) -> Any:
+        if _is_transparent(value) and not isinstance(value, partial):
+            return type(value)
+        is_unsaved_generator = is_generator(value) and not self._scope.data and id(value) not in self._saved
+        if is_unsaved_generator or isinstance(value, (*FUNCTIONS, partial)):
+            return super().of_object(value, budget, nesting)
+        return None
+
+    def of_tensor(self, tensor: torch.Tensor) -> Any:
+        self.cost += _TENSOR_COST
+        if is_dense(tensor) and tensor.numel() and not tensor.untyped_storage().nbytes():
+            return None  # a view of a gathered parameter that has been freed
+        if tensor.grad_fn is not None or (not self._scope.data and _storage(tensor) in self._saved_storages):
+            return None
+        if is_dense(tensor) and tensor.is_cpu:
+            # A sample misses a sparse update of a large tensor; the version counter sees it.
+            return tensor.shape, sampled_digest(tensor), version_of(tensor) if tensor.numel() > self.budget else 0
+        return _identity(tensor)
+
+    @cached_property
+    def _saved_storages(self) -> set[int]:
+        tensors: list[Any] = []
+        for model in self.models.values():
+            tensors += (model.parameters | model.buffers).values()
+            tensors += (buffers.get(name) for buffers, name in model.non_persistent.values())
+        for optimizer in self._optimizers.values():
+            tensors += (one for group in optimizer.param_groups for one in (*group["params"], *group.values()))
+            tensors += (one for state in optimizer.state.values() if isinstance(state, dict) for one in state.values())
+        self.cost += len(tensors)
+        return {_storage(tensor) for tensor in tensors if isinstance(tensor, torch.Tensor)}
+
+
+def label_of(component: str) -> str:
+    """A component as the script named it."""
+    return component.removeprefix("extra:").replace("/inner:", ".")
+
+
+def _restored(owner: Any) -> frozenset[str]:
+    """The names that the object's load methods and load hooks use."""
+    attributes = getattr(owner, "__dict__", {})
+    restored = usage_of(type(owner)).restored
+    for hooks in filter(None, map(attributes.get, _LOAD_HOOKS)):
+        restored = restored.union(*(code.co_names for hook in hooks.values() for code in code_of(hook)))
+    return restored
+
+
+def _attributes(owner: Any, *, data: bool) -> dict[str, Any]:
+    """The attributes that may be training state. Libraries manage their own private attributes and dicts."""
+    usage = usage_of(type(owner))
+    found: dict[str, Any] = {}
+    for base in reversed(usage.user_classes):
+        found |= {name: value for name, value in vars(base).items() if not hasattr(type(value), "__get__")}
+    found |= attributes_of(owner)
+    names = found.keys() - (_MODULE_INTERNALS if isinstance(owner, nn.Module) else ())
+    names -= _OPTIMIZER_INTERNALS if isinstance(owner, Optimizer) else usage.read_caches if data else usage.outputs
+    names -= declared_transient(owner)
+    return {
+        name: found[name]
+        for name in names
+        if (not name.startswith("_") or name in usage.mentioned)
+        and "cache" not in name
+        and (usage.user_classes or not isinstance(found[name], dict))
+    }
+
+
+def _is_transparent(value: Any) -> bool:
+    """Whether to look inside: the user's objects, settings, datasets and transforms, but no loggers or files."""
+    if isinstance(value, (Optimizer, IterableDataset, *CONTAINERS, *FUNCTIONS)):
+        return False
+    if type(value).__module__.startswith("zrun."):
+        return False
+    known = isinstance(value, (Dataset, Sampler, Namespace, SimpleNamespace))
+    return known or callable(value) or is_dataclass(value) or bool(usage_of(type(value)).user_classes)
+
+
+def _identity(tensor: torch.Tensor) -> tuple[object, int]:
+    """Changes when the tensor is replaced or updated in place, without keeping it alive."""
+    return _identities.setdefault(tensor, object()), version_of(tensor)  # type: ignore[no-untyped-call]
+
+
+def _storage(tensor: torch.Tensor) -> int:
+    return address(tensor) or id(tensor)

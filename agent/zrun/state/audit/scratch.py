@@ -1,0 +1,183 @@
+"""Finds attributes that a class always overwrites before it reads them, from the source of its methods.
+
+Such a scratch value carries nothing from one step to the next. Whatever is unclear counts as a read of the old value.
+"""
+
+import ast
+import inspect
+import textwrap
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Any, Final
+
+from zrun.state.audit.usage import code_of, usage_of
+
+_OVERWRITES: Final = frozenset({"fill_", "copy_", "zero_", "normal_", "uniform_", "random_", "bernoulli_"})
+_METADATA: Final = frozenset({"shape", "size", "numel", "ndim", "dim", "dtype", "device"})
+_CALLED_FROM_OUTSIDE: Final = frozenset({"forward", "step", "__call__"})
+_BRANCHES: Final = (ast.If, ast.IfExp)
+_MAY_NOT_RUN: Final = (
+    *(ast.For, ast.While, ast.Try, ast.Match, ast.FunctionDef),
+    *(ast.BoolOp, ast.Lambda, ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp),
+)
+Fresh = frozenset[str]
+"""The expressions that have been overwritten on every path so far, such as `x` or `x[i]` for the attribute `x`."""
+
+
+@lru_cache(maxsize=1024)
+def is_scratch(kind: type, attribute: str, *, tensor: bool) -> bool:
+    """Unless it is known to be a `tensor`, the attribute must be overwritten in place."""
+    try:
+        methods = _methods(kind, attribute)
+    except (OSError, TypeError, SyntaxError):  # no source
+        return False
+    flow = _Flow(attribute, methods)
+    called = {name for one in methods.values() for node in ast.walk(one[-1]) if (name := _called_method(node))}
+    for name in methods.keys() - (called - _CALLED_FROM_OUTSIDE):
+        for method in methods[name]:
+            flow.method(method, frozenset())
+    return flow.fresh_reads > 0 and not flow.stale_reads and (tensor or flow.in_place)
+
+
+def _methods(kind: type, attribute: str) -> dict[str, list[ast.AST]]:
+    """The user's methods by name, those of base classes first. Raises TypeError if a library uses the attribute."""
+    found: dict[str, list[ast.AST]] = {}
+    for base in reversed(kind.__mro__):
+        for name, member in vars(base).items():
+            codes = [code for code in code_of(member) if name != "__init__"]
+            if codes and base in usage_of(kind).user_classes:
+                outermost = [code for code in codes if code.co_name == codes[0].co_name]
+                found.setdefault(name, []).extend(
+                    ast.parse(textwrap.dedent(inspect.getsource(code))).body[0] for code in outermost
+                )
+            elif any(attribute in code.co_names for code in codes):
+                raise TypeError
+    return found
+
+
+def _own_attribute(node: ast.AST) -> str | None:
+    own = isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "self"
+    return node.attr if own else None  # type: ignore[attr-defined]
+
+
+def _called_method(node: ast.AST) -> str | None:
+    return _own_attribute(node.func) if isinstance(node, ast.Call) else None
+
+
+def _is_everything(index: ast.AST) -> bool:
+    return ast.unparse(index) in {":", "...", "()"}
+
+
+class _Flow:
+    """Follows one attribute through methods in the order of evaluation, and into the methods that they call."""
+
+    def __init__(self, attribute: str, methods: dict[str, list[ast.AST]]) -> None:
+        self._attribute = attribute
+        self._methods = methods
+        self._running: list[ast.AST] = []
+        self._aliases: dict[str, str] = {}
+        self._returns: list[Fresh] = []
+        self._results: dict[tuple[ast.AST, Fresh], Fresh] = {}
+        self.fresh_reads = self.stale_reads = 0
+        self.in_place = False
+
+    def method(self, method: ast.AST, fresh: Fresh) -> Fresh:
+        if method in self._running:
+            return fresh
+        if (method, fresh) not in self._results:
+            outer = (self._aliases, self._returns)
+            self._aliases = {}
+            self._returns = []
+            self._running.append(method)
+            at_end = self._each(ast.iter_child_nodes(method), fresh)
+            self._results[method, fresh] = at_end.intersection(*self._returns)
+            self._running.pop()
+            self._aliases, self._returns = outer
+        return self._results[method, fresh]
+
+    def _place(self, node: ast.AST) -> str | None:
+        """Name the attribute or the item of it that `node` stands for."""
+        if _own_attribute(node) == self._attribute:
+            return self._attribute
+        if isinstance(node, ast.Name):
+            return self._aliases.get(node.id)
+        if isinstance(node, ast.Attribute) and node.attr == "data":
+            return self._place(node.value)
+        if isinstance(node, ast.Subscript) and (whole := self._place(node.value)):
+            return whole if _is_everything(node.slice) else f"{whole}[{ast.unparse(node.slice)}]"
+        return None
+
+    def _each(self, nodes: Iterable[ast.AST], fresh: Fresh) -> Fresh:
+        for node in nodes:
+            fresh = self._visit(node, fresh)
+        return fresh
+
+    def _visit(self, node: Any, fresh: Fresh) -> Fresh:
+        if place := self._place(node):
+            covered = any(place == one or place.startswith(f"{one}[") for one in fresh)
+            self.fresh_reads += covered
+            self.stale_reads += not covered
+        elif isinstance(node, ast.Attribute) and node.attr in _METADATA and self._place(node.value):
+            pass
+        elif self._attribute in (getattr(node, "attr", None), getattr(node, "value", None)):
+            self.stale_reads += 1  # of another instance, or by name
+        elif isinstance(node, ast.Compare) and ast.unparse(node).endswith((" is None", " is not None")):
+            fresh = fresh if self._place(node.left) else self._each(ast.iter_child_nodes(node), fresh)
+        else:
+            fresh = self._compound(node, fresh)
+        return fresh
+
+    def _compound(self, node: Any, fresh: Fresh) -> Fresh:
+        if isinstance(node, ast.Assign):
+            return self._assign(node, fresh)
+        if isinstance(node, ast.Call):
+            return self._call(node, fresh)
+        if isinstance(node, _BRANCHES):
+            fresh = self._visit(node.test, fresh)
+            yes, no = (self._each(one if isinstance(one, list) else [one], fresh) for one in (node.body, node.orelse))
+            return yes & no
+        if isinstance(node, _MAY_NOT_RUN):
+            for _, part in ast.iter_fields(node):
+                parts = part if isinstance(part, list) else [part]
+                self._each([one for one in parts if isinstance(one, ast.AST)], fresh)
+            return fresh
+        fresh = self._each(ast.iter_child_nodes(node), fresh)
+        if isinstance(node, ast.Return):
+            self._returns.append(fresh)
+        return fresh
+
+    def _assign(self, node: ast.Assign, fresh: Fresh) -> Fresh:
+        first = node.targets[0]
+        if len(node.targets) == 1 and isinstance(first, ast.Name) and self._place(node.value) == self._attribute:
+            self._aliases[first.id] = self._attribute
+            return fresh
+        fresh = self._visit(node.value, fresh)
+        for target in node.targets:
+            if isinstance(target, ast.Name):
+                self.stale_reads += target.id in self._aliases  # which object it names now depends on the path
+            elif place := self._place(target):
+                self.in_place |= isinstance(target, ast.Subscript) and _is_everything(target.slice)
+                fresh |= {place}
+            else:
+                fresh = self._visit(target, fresh)
+        return fresh
+
+    def _call(self, node: ast.Call, fresh: Fresh) -> Fresh:
+        function = node.func
+        written = None
+        inputs: list[ast.AST] = [function, *node.args]
+        if isinstance(function, ast.Attribute) and function.attr in _OVERWRITES:
+            written = self._place(function.value)
+            inputs = inputs[1:] if written else inputs
+        for keyword in node.keywords:
+            if keyword.arg == "out" and (place := self._place(keyword.value)):
+                written = place
+            else:
+                inputs.append(keyword.value)
+        fresh = self._each(inputs, fresh)
+        if written:
+            self.in_place = True
+            return fresh | {written}
+        called = self._methods.get(_called_method(node) or "", [])
+        results = [self.method(one, fresh) for one in called]
+        return frozenset.intersection(*results) if results else fresh

@@ -1,0 +1,179 @@
+"""Schedules the audit's checks within a Session's loop and reports their risks."""
+
+import time
+from collections import deque
+from collections.abc import Mapping
+from typing import Any, Final
+
+from torch.utils.data import IterableDataset
+
+from zrun.core.errors import CheckpointError
+from zrun.restart.models.byte_view import dense, dtype_name
+from zrun.restart.verify.repeated_measures import Measure
+from zrun.restart.verify.results import FoundRisk, Risk
+from zrun.restart.verify.verification import verifier_of
+from zrun.state.audit.changes import Changes
+from zrun.state.audit.inputs import Inputs
+from zrun.state.audit.unregistered import Unregistered
+from zrun.state.components.train_state import TrainState
+from zrun.state.data.loader import Loader
+from zrun.state.tensors.values import encode
+from zrun.watch.guard import Guard
+from zrun.watch.objects.digests import sampled_digest
+from zrun.watch.rank.consensus import Consensus
+from zrun.watch.rank.context import RankContext
+
+_SCAN_COST_PER_STEP: Final = 1
+"""Sets the steps between scans without a capture. Counting work, not time, makes all ranks pause in the same step."""
+_FIRST_STEPS: Final = 32
+_STEPS_AFTER_CAPTURE: Final = 2
+_MEASURE_EVERY_S: Final = 1.0
+_COMPARE_RANKS_EVERY: Final = 256
+_TRIAL_CAPTURES: Final = (1, 8, 64)
+"""With gradient accumulation, optimizers create their state only after several steps."""
+
+
+class NoAudit:
+    """Stands in for Audit if nothing is ever saved."""
+
+    def close(self, *_: object, **__: object) -> None: ...
+
+    step_begun = reported = step_done = close
+
+
+class Audit:
+    """Created on every rank when the loop begins, after the restore. Collective, as is `step_done`.
+
+    Risks are reported between steps, so `checkpoint.strict` never raises inside the script's own code.
+    """
+
+    def __init__(self, here: RankContext, train_state: TrainState, rank: int, world_size: int, step: int) -> None:
+        self._here = here
+        self._train_state = train_state
+        self._resumed_step = step
+        self._risks = [FoundRisk(Risk.INEXACT_RESUME, obstacle) for obstacle in train_state.obstacles()]
+        self._state_guard = Guard("the audit of unsaved state", here.warn)
+        self._optimizer_guard = Guard("the audit of optimizers and schedulers", here.warn)
+        self._repeat_guard = Guard("the audit of repeated steps", here.warn)
+        self._steps_since_scan = 0
+        self._measured: deque[int] = deque([step], maxlen=_FIRST_STEPS)
+        self._measured_at = 0.0
+        self._on_device = any(not parameter.is_cpu for parameter in train_state.parameters().values())
+        self._changes = self._state_guard.wrap(Changes)(train_state)
+        self._unregistered = self._optimizer_guard.wrap(Unregistered)(train_state, self._optimizer_guard)
+        measure_steps = self._repeat_guard.wrap(verifier_of(here).measure_steps)
+        self._repeats = measure_steps(rank, world_size, step, on_device=self._on_device)
+        models = [model for name, model in train_state.models.items() if not name.startswith("extra:")]
+        self._inputs = Inputs(models, self._record, self._repeat_guard)
+        ordered_by_user = train_state.loader is not None and train_state.loader.kind in {"stream", "sampler"}
+        dataset = getattr(train_state.loader, "dataset", None)
+        is_stream = isinstance(dataset, IterableDataset) or getattr(train_state.loader, "kind", "") == "stream"
+        self._stream = dataset if is_stream else None
+        self._consensus = Consensus(rank, world_size) if ordered_by_user and world_size > 1 else None
+        train_state.on_capture = self._state_guard.wrap(self._captured)
+        train_state.changed_since_capture = self._changed_since_capture
+
+    def step_begun(self, step: int, batch: Any) -> None:
+        """`batch`: what the script is about to receive."""
+        if self._repeats is not None and not self._repeat_guard.disabled:
+            with self._repeat_guard:
+                self._measure_batch(step, batch)
+        self._report()
+
+    def _measure_batch(self, step: int, batch: Any) -> None:
+        """Of fast steps, measure only those that a resume is likely to repeat first."""
+        now = time.monotonic()
+        likely = step - self._resumed_step <= _FIRST_STEPS or self._steps_since_scan < _STEPS_AFTER_CAPTURE
+        if likely or now - self._measured_at >= _MEASURE_EVERY_S:
+            self._measured.append(step)
+            self._measured_at = now
+            if self._train_state.loader is not None:
+                self._record(step, Measure.BATCH, sampled_digest(batch))
+            self._inputs.step_begun(step)
+        elif self._train_state.loader is None and not self._on_device:
+            # A CPU job can resume at any step, and nothing else checks the script's own data pipeline.
+            self._inputs.step_begun(step)
+
+    def reported(self, step: int, metrics: Mapping[str, Any]) -> None:
+        """The numbers that the script reported for `step`, which may be an earlier one."""
+        if step in self._measured and isinstance(loss := metrics.get("loss"), float):
+            with self._repeat_guard:
+                self._record(step, Measure.LOSS, loss)
+
+    def step_done(self, step: int, run_state: Mapping[str, Any]) -> None:
+        """Before the step is saved."""
+        done = step - self._resumed_step
+        if self._repeats is not None and not self._repeat_guard.disabled:
+            with self._repeat_guard:
+                self._inputs.step_done()
+                if step == self._measured[-1]:
+                    rates = [
+                        group.get("lr") for one in self._train_state.optimizers.values() for group in one.param_groups
+                    ]
+                    self._record(step, Measure.LEARNING_RATE, sum(rate for rate in rates if isinstance(rate, float)))
+        if self._unregistered is not None and not self._optimizer_guard.disabled:
+            with self._optimizer_guard:
+                self._risks += self._unregistered.check()
+        self._steps_since_scan += 1
+        if done in _TRIAL_CAPTURES:
+            with self._state_guard:  # even if disabled on this rank: a state_dict() may be collective
+                self._trial_capture(run_state)
+        if self._changes is not None and self._steps_since_scan * _SCAN_COST_PER_STEP >= self._changes.cost:
+            self._state_guard.wrap(self._captured)(None, [])
+        self._report()
+        if done.bit_count() == 1 or done % _COMPARE_RANKS_EVERY == 0:
+            self._compare_ranks()
+
+    def close(self, *, failed: bool) -> None:
+        """Remove the hooks and report what is left, without masking the exception of a script that has `failed`."""
+        self._train_state.on_capture = None
+        self._inputs.detach()
+        for check in (self._unregistered, self._repeats):
+            if check is not None:
+                check.close()
+        if not (failed and self._here.settings.strict):
+            self._report()
+
+    def _report(self) -> None:
+        while self._risks:
+            self._risks.pop(0).report(self._here)
+
+    def _record(self, step: int, measure: Measure, value: float) -> None:
+        for result in self._repeats.record(step, measure, value, self._stream) if self._repeats is not None else ():
+            if isinstance(result, FoundRisk):
+                self._risks.append(result)
+            else:
+                result.report(self._here)
+
+    def _captured(self, values: Mapping[str, Any] | None, omitted: list[str]) -> None:
+        self._steps_since_scan = 0
+        self._risks += [FoundRisk(Risk.STATE_UNSAVABLE, f"left out of checkpoints: {reason}") for reason in omitted]
+        if self._changes is not None:
+            self._risks += self._changes.check(values)
+
+    def _changed_since_capture(self) -> bool:
+        """At a fault, on any thread. True makes the job resume from a snapshot, which precedes the change."""
+        self._state_guard.wrap(self._captured)(None, [])
+        return bool(self._risks)
+
+    def _trial_capture(self, run_state: Mapping[str, Any]) -> None:
+        """Do what a save does, short of copying."""
+        try:
+            for shard in self._train_state.flatten()[0]:
+                dtype_name(dense(shard.local).dtype, shard.name)
+            encode(dict(run_state), "run.state")
+        except CheckpointError as error:
+            self._risks.append(FoundRisk(Risk.STATE_UNSAVABLE, f"checkpoints will fail: {error}"))
+
+    def _compare_ranks(self) -> None:
+        loader = self._train_state.loader
+        if (
+            self._consensus is None
+            or not isinstance(loader, Loader)
+            or len(set(self._consensus.numbers(loader.digest))) == 1
+        ):
+            return
+        self._consensus = None
+        source = type(loader.dataset if loader.sampler is None else loader.sampler).__name__
+        what = f"the {loader.kind} {source} yields different data on different ranks, so samples are lost or repeated"
+        FoundRisk(Risk.RANKS_DIFFER, what).report(self._here)

@@ -1,0 +1,106 @@
+"""Finds optimizers and schedulers that step during training but were not passed to Session."""
+
+import functools
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from zrun.core.hooks.patches import acquire
+from zrun.core.hooks.table import AFTER_STEP
+from zrun.restart.models.nested_optimizers import with_nested
+from zrun.restart.verify.results import FoundRisk, Risk
+from zrun.state.audit.usage import usage_of
+from zrun.state.components.optimizer import get_groups
+from zrun.state.components.train_state import TrainState
+from zrun.watch.guard import Guard
+
+
+class Unregistered:
+    """Observes every optimizer and scheduler of the process until `close`."""
+
+    def __init__(self, train_state: TrainState, guard: Guard) -> None:
+        self._train_state = train_state
+        self._stepped: dict[int, weakref.ref[Any]] = {}
+        self._judged: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        self._seen_once: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        observe = guard.wrap(self._observe)
+        optimizers, schedulers = self._patches = acquire("optimizer-audit"), acquire("scheduler-audit")
+        if optimizers is not None:
+            optimizers.on_step(AFTER_STEP, observe)
+        if schedulers is not None:
+            around = functools.partial(_scheduler_step, observe)
+            for kind in _subclasses(LRScheduler):
+                if "step" in vars(kind):
+                    schedulers.around("LRScheduler.step", around, on=kind)
+
+    def close(self) -> None:
+        for patches in filter(None, self._patches):
+            patches.remove()
+
+    def _observe(self, stepped: Any) -> None:
+        if id(stepped) not in self._judged:
+            self._stepped[id(stepped)] = weakref.ref(stepped)
+
+    def check(self) -> list[FoundRisk]:
+        """At the end of a step. One used within a single step on other parameters (a linear probe) is harmless."""
+        stepped = self._stepped
+        self._stepped = {}
+        risks = []
+        for key, reference in stepped.items():
+            if (one := reference()) is None:
+                continue
+            if key in self._saved():
+                self._judged[key] = one
+            elif key in self._seen_once or self._trains_a_model(one):
+                self._judged[key] = one
+                optimizer = isinstance(one, Optimizer)
+                what = f"{'optimizer' if optimizer else 'scheduler'} {type(one).__name__}"
+                risk = Risk.OPTIMIZER_NOT_SAVED if optimizer else Risk.SCHEDULER_NOT_SAVED
+                risks.append(FoundRisk(risk, f"{what} steps but was not passed to Session, so its state is not saved"))
+            else:
+                self._seen_once[key] = one
+        return risks
+
+    def _saved(self) -> set[int]:
+        """The ids of the given objects, and of those that their load methods restore in turn."""
+        train_state = self._train_state
+        modules = [module for model in train_state.models.values() for module in model.modules()]
+        found = [*with_nested(train_state.optimizers).values(), *train_state.stateful.values(), *modules]
+        saved = set(map(id, found))
+        for owner in found:  # grows during the iteration
+            attributes = getattr(owner, "__dict__", {})
+            for name in attributes.keys() & usage_of(type(owner)).restored:
+                for member in _members(attributes[name]):
+                    scheduled = isinstance(owner, LRScheduler) and isinstance(member, Optimizer)
+                    if hasattr(type(member), "state_dict") and not scheduled and id(member) not in saved:
+                        saved.add(id(member))
+                        found.append(member)
+        return saved
+
+    def _trains_a_model(self, stepped: Any) -> bool:
+        optimizer = stepped if isinstance(stepped, Optimizer) else getattr(stepped, "optimizer", None)
+        known = set(map(id, self._train_state.parameters().values()))
+        return optimizer is not None and any(id(one) in known for group in get_groups(optimizer) for one in group)
+
+
+def _members(value: Any) -> Iterable[Any]:
+    return value.values() if isinstance(value, dict) else value if isinstance(value, (list, tuple)) else [value]
+
+
+def _subclasses(kind: type[object]) -> Iterator[Any]:
+    yield kind
+    for subclass in kind.__subclasses__():
+        yield from _subclasses(subclass)
+
+
+def _scheduler_step(
+    observe: Callable[[Any], None], original: Callable[..., Any], scheduler: Any, /, *args: Any, **kwargs: Any
+) -> Any:
+    # step(epoch) computes the rate from its argument, so it needs no saved state.
+    stateless = any(value is not None for value in (*args, *kwargs.values()))
+    if not stateless or isinstance(scheduler, ReduceLROnPlateau):
+        observe(scheduler)
+    return original(scheduler, *args, **kwargs)

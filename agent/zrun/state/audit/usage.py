@@ -1,0 +1,103 @@
+"""Which attributes the methods of a class use, read from their bytecode. No user code is run."""
+
+import dis
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from types import CodeType, FunctionType
+from typing import Any, Final
+
+from zrun.watch.process.own_modules import is_user_module
+
+REFLECTION: Final = frozenset({"__dict__", "vars", "setattr", "getattr"})
+"""A loader that uses one of these names may restore attributes that it does not mention."""
+_LOADERS: Final = ("load_state_dict", "_load_from_state_dict", "set_extra_state")
+_READERS: Final = ("__getitem__", "__getitems__", "__len__", "__call__", "read")
+_WRAPPER_MODULES: Final = ("builtins", "functools", "torch.nn.modules.module")
+_BASE_MODULES: Final = ("builtins", "torch.nn.", "torch.optim.optimizer", "torch.distributed.fsdp")
+
+
+@dataclass(frozen=True)
+class Usage:
+    """Each set of attribute names is computed on first use."""
+
+    kind: type
+
+    @cached_property
+    def user_classes(self) -> list[type]:
+        """The class and its bases, as far as they are the user's own code."""
+        return [base for base in self.kind.__mro__ if is_user_module(base.__module__)]
+
+    @cached_property
+    def mentioned(self) -> frozenset[str]:
+        """Used anywhere in the user's methods."""
+        return frozenset(name for code in self._user_code() for name in code.co_names)
+
+    @cached_property
+    def restored(self) -> frozenset[str]:
+        """Used when the object loads its state."""
+        return frozenset(name for code in self._reachable(_LOADERS) for name in code.co_names)
+
+    @cached_property
+    def outputs(self) -> frozenset[str]:
+        """Assigned by forward() and never read by the class, such as attention maps kept for logging."""
+        if not self.user_classes:
+            return frozenset()
+        code = self._user_code()
+        read = {one.argval for one in _instructions(code) if one.opname in {"LOAD_ATTR", "LOAD_METHOD"}}
+        read |= {constant for one in code for constant in one.co_consts if isinstance(constant, str)}
+        return frozenset(_assigned(self._reachable(["forward"]), counters=False) - read)
+
+    @cached_property
+    def read_caches(self) -> frozenset[str]:
+        """Assigned while a dataset is read: open files, the current shard, memoized samples, a stream's position."""
+        lazy = {name for base in self.kind.__mro__ for name, x in vars(base).items() if isinstance(x, cached_property)}
+        streamed = _assigned(self._reachable(["stream", "__iter__", "__next__"]), counters=True)
+        return frozenset(lazy | streamed | _assigned(self._reachable(_READERS), counters=False))
+
+    def _user_code(self) -> list[CodeType]:
+        return [code for base in self.user_classes for member in vars(base).values() for code in code_of(member)]
+
+    def _reachable(self, entry_points: Iterable[str]) -> list[CodeType]:
+        """The code of these methods, and of the methods that they mention."""
+        bases = [base for base in self.kind.__mro__ if not base.__module__.startswith(_BASE_MODULES)]
+        names = list(entry_points)
+        found = []
+        for name in names:  # grows during the iteration
+            for code in (code for base in bases for code in code_of(vars(base).get(name))):
+                found.append(code)
+                names += [other for other in code.co_names if other not in names]
+        return found
+
+
+usage_of: Callable[[type], Usage] = lru_cache(maxsize=4096)(Usage)
+
+
+def code_of(function: Any) -> Iterator[CodeType]:
+    """The code of a function, method, property or partial, including decorated and nested functions."""
+    if isinstance(function, CodeType):
+        yield function
+        for constant in function.co_consts:
+            yield from code_of(constant)
+    elif isinstance(function, FunctionType):
+        yield from code_of(getattr(function, "__wrapped__", function.__code__))
+    elif type(function).__module__ in _WRAPPER_MODULES and not isinstance(function, type):
+        for name in ("__func__", "func", "fget", "fset", "hook", "__wrapped__"):
+            if (inner := getattr(function, name, None)) is not None:
+                yield from code_of(inner)
+
+
+def _instructions(code: Iterable[CodeType]) -> list[dis.Instruction]:
+    return [instruction for one in code for instruction in dis.get_instructions(one)]
+
+
+def _assigned(code: Iterable[CodeType], *, counters: bool) -> set[str]:
+    """Attributes set by `x.name = ...` or `x.name[key] = ...`; with `counters` also by `x.name += ...`."""
+    instructions = _instructions(code)
+    found = set()
+    for two_before, before, current in zip(instructions, instructions[1:], instructions[2:], strict=False):
+        if current.opname == "STORE_ATTR" and (counters or before.opname not in {"SWAP", "ROT_TWO"}):
+            found.add(current.argval)
+        elif current.opname == "STORE_SUBSCR" and two_before.opname == "LOAD_ATTR":
+            found.add(two_before.argval)
+    return found

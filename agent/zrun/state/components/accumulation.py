@@ -1,0 +1,91 @@
+"""Detects steps that only accumulate gradients.
+
+Gradients are not saved, so a job cannot resume after such a step. A save must wait until an optimizer has consumed
+them.
+"""
+
+import weakref
+from typing import Any
+
+import torch
+from torch import nn
+
+from zrun.core.hooks.patches import acquire
+from zrun.core.hooks.table import AFTER_STEP
+from zrun.state.components.train_state import TrainState
+from zrun.watch.objects.wrappers import fsdp_groups
+
+
+class Accumulation:
+    """Tracks gradient accumulation on one rank. Query it exactly once at the end of every step."""
+
+    def __init__(self, train_state: TrainState) -> None:
+        self._train_state = train_state
+        self._stepped = False
+        self._versions: list[int] = []
+        """Version counters of the trained parameters after the previous step, if no optimizer ran in it."""
+        self._ran: set[int] = set()
+        self._carried: dict[int, tuple[str, torch.Tensor, weakref.ref[torch.Tensor]]] = {}
+        """By id of an optimizer that was idle in the last resumable step: its name, a parameter and its gradient."""
+        self.unprotected: set[str] = set()
+        """Optimizers that have consumed gradients from a step that another optimizer made resumable."""
+
+        def stepped(optimizer: object) -> None:
+            self._stepped = True
+            self._ran.add(id(optimizer))
+            if carried := self._carried.pop(id(optimizer), None):
+                name, parameter, gradient = carried
+                if parameter.grad is not None and parameter.grad is gradient():
+                    self.unprotected.add(name)
+
+        self._patches = acquire("accumulation") if train_state.optimizers else None
+        if self._patches is not None:
+            self._patches.on_step(AFTER_STEP, stepped)
+
+    def close(self) -> None:
+        if self._patches is not None:
+            self._patches.remove()
+
+    def _track_idle_optimizers(self) -> None:
+        for name, optimizer in self._train_state.optimizers.items():
+            if id(optimizer) not in self._ran:
+                for parameter in (p for group in optimizer.param_groups for p in group["params"]):
+                    if parameter.grad is not None:
+                        self._carried[id(optimizer)] = name, parameter, weakref.ref(parameter.grad)
+                        break
+
+    def under_way(self) -> bool:
+        stepped, self._stepped = self._stepped, False
+        if stepped and len(self._train_state.optimizers) > 1:
+            self._track_idle_optimizers()
+        self._ran.clear()
+        if self._train_state.engine_accumulating():
+            return True
+        if stepped or not self._train_state.optimizers:
+            self._versions = []
+            return False
+        groups = [group for optimizer in self._train_state.optimizers.values() for group in optimizer.param_groups]
+        trained = [parameter for group in groups for parameter in group["params"]]
+        before, self._versions = self._versions, [p._version for p in trained]  # noqa: SLF001 - counts changes in place
+        if before and before != self._versions:
+            return False  # updated by an optimizer that is not torch's
+        return any(parameter.grad is not None for parameter in trained) or any(
+            _has_unreduced_gradients(module)
+            for model in self._train_state.models.values()
+            for module in model.modules()
+        )
+
+
+def _has_unreduced_gradients(module: nn.Module) -> bool:
+    """Whether fully_shard has unreduced gradients, which do not appear in any parameter's `grad`."""
+    return any(
+        getattr(group, "_partial_reduce_output", None) is not None or any(map(_is_unreduced, group.fsdp_params))
+        for group in fsdp_groups(module)
+    )
+
+
+def _is_unreduced(parameter: Any) -> bool:
+    whole = getattr(parameter, "_unsharded_param", None)
+    return (
+        getattr(parameter, "unsharded_accumulated_grad", None) is not None or getattr(whole, "grad", None) is not None
+    )

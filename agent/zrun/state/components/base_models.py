@@ -1,0 +1,37 @@
+"""Finds the files that a script's pretrained models were loaded from. Imports no library."""
+
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+from zrun.restart.models.module import ModuleIndex
+
+
+def find_model_files(models: Iterable[ModuleIndex]) -> list[str]:
+    """Return the safetensors files of what `from_pretrained` has loaded, from a folder or from the Hub's cache.
+
+    These are only candidates: the script may have changed the weights since, or built them from the config alone.
+    """
+    names = {vars(module).get("name_or_path") for model in models for module in model.modules.values()}
+    files: set[Path] = set()
+    for name in names:
+        if isinstance(name, (str, Path)) and name:
+            files.update(_files_of(str(name)))
+    return sorted({str(file.resolve()) for file in files})
+
+
+def is_quantized(model: ModuleIndex) -> bool:
+    """Whether `from_pretrained` has quantized weights of this model, or loaded quantized ones."""
+    return any(vars(module).get("hf_quantizer") is not None for module in model.modules.values())
+
+
+def _files_of(name: str) -> list[Path]:
+    hub_cache = getattr(sys.modules.get("huggingface_hub.constants"), "HF_HUB_CACHE", None)
+    try:
+        if Path(name).is_dir():
+            return list(Path(name).glob("*.safetensors"))
+        if hub_cache is not None:
+            return list(Path(hub_cache, "--".join(["models", *name.split("/")])).glob("snapshots/*/*.safetensors"))
+    except OSError:
+        pass  # the weights are then stored, like those of any other model
+    return []

@@ -1,0 +1,132 @@
+"""State that a module or optimizer adds through its own state_dict() or through state_dict hooks.
+
+Tensors that are already saved by name (parameters, buffers, optimizer state) are stored as references.
+"""
+
+import inspect
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+import torch
+
+from zrun.core.errors import CheckpointError
+from zrun.state.tensors.reader import CheckpointReader
+from zrun.state.tensors.values import decode, encode
+from zrun.watch.objects.digests import is_dense
+from zrun.watch.objects.shards import Replication, Shard, local_of, make_shard
+
+_STANDARD: Final = ("torch.", "accelerate.")
+"""Packages whose state_dict() methods and hooks return only what is saved by name."""
+_HOOKS: Final = ("_state_dict_hooks", "_optimizer_state_dict_post_hooks")
+_PRE_HOOKS: Final = ("_state_dict_pre_hooks", "_optimizer_state_dict_pre_hooks")
+
+
+def overrides_state_dict(kind: type) -> bool:
+    return any(
+        ("state_dict" in vars(base) or "_save_to_state_dict" in vars(base))
+        and not base.__module__.startswith(_STANDARD)
+        for base in kind.__mro__
+    )
+
+
+def has_custom_state(owner: Any) -> bool:
+    attributes = vars(owner)
+    hooks = [hook for name in (*_HOOKS, *_PRE_HOOKS) for hook in attributes.get(name, {}).values()]
+    if "state_dict" in attributes:
+        hooks.append(attributes["state_dict"])
+    return overrides_state_dict(type(owner)) or any(
+        not str(getattr(getattr(hook, "func", hook), "__module__", "")).startswith(_STANDARD) for hook in hooks
+    )
+
+
+class CustomState:
+    """The state_dict() of `owner`, without the entries named in `standard`."""
+
+    def __init__(self, name: str, owner: Any, standard: Collection[str] = ()) -> None:
+        self.key = f"custom/{name}"
+        self._name = name.rstrip("/")
+        self._owner = owner
+        self._standard = standard
+
+    def save(self, known: Mapping[Any, str], shards: list[Shard], values: dict[str, Any]) -> list[str]:
+        """Add the state to `shards` and `values`; return why parts of it are missing. `known`: see `by_location`."""
+        entries: list[Any] = []
+        references: dict[str, str] = {}
+        values[self.key] = {"entries": entries, "references": references}
+        try:
+            state = dict(self._owner.state_dict())
+        except Exception as error:  # the standard state is still worth saving
+            return [f"state_dict() of {self._name} raised {type(error).__name__}: {error}"]
+        problems = []
+        for entry, value in state.items():
+            if entry in self._standard:
+                continue
+            tensors: dict[str, torch.Tensor] = {}
+            try:
+                entries.append([encode(entry, self.key), encode(value, f"{self.key}/{entry}", tensors)])
+            except CheckpointError as error:
+                problems.append(str(error).replace(self.key, self._name, 1))
+                continue
+            for name, tensor in tensors.items():
+                if (target := known.get(_location(tensor))) is not None:
+                    references[name] = target
+                else:
+                    shards.append(make_shard(name, tensor, Replication.OWN))
+        return problems
+
+    def load(self, source: CheckpointReader, live: Mapping[str, torch.Tensor]) -> None:
+        """Call load_state_dict(). `live`: the tensors that were already restored, by name."""
+        saved = source.values.get(self.key)
+        if saved is None:
+            return
+        state: dict[Any, Any] = {}
+        templates: dict[str, torch.Tensor] = {}
+        with suppress(Exception):  # it may have no state before training
+            state = self._owner.state_dict().copy()
+            encode(state, self.key, templates)
+        if not state and not saved["entries"]:
+            return
+
+        def tensor(name: str) -> torch.Tensor:
+            target = saved["references"].get(name, name)
+            return live[target].detach() if target in live else read_like(source, target, templates.get(name))
+
+        state.update(decode(saved["entries"], tensor))
+        load = self._owner.load_state_dict
+        load(state, **({"strict": False} if "strict" in inspect.signature(load).parameters else {}))
+
+
+class OmittedState(CustomState):
+    """A state_dict() that must not be called, because an engine's hooks would gather the model in it."""
+
+    def save(self, known: Mapping[Any, str], shards: list[Shard], values: dict[str, Any]) -> list[str]:  # noqa: ARG002
+        return [f"the custom state_dict() of the sharded {self._name}; return further state from get_extra_state()"]
+
+    def load(self, source: CheckpointReader, live: Mapping[str, torch.Tensor]) -> None:
+        pass
+
+
+def read_like(source: CheckpointReader, name: str, template: torch.Tensor | None) -> torch.Tensor:
+    """Read a tensor into new memory, with the device and sharding of `template` if there is one."""
+    if template is None or torch.nn.parameter.is_lazy(template):
+        return source.whole(name)
+    if tuple(template.shape) != source.shape(name):
+        return source.whole(name).to(template.device)
+    made = torch.empty_like(template.detach(), dtype=source.dtype(name), requires_grad=False)
+    if source.manifest.omitted is not None:  # the checkpoint may rely on the value that the script has built
+        made.copy_(template.detach())
+    source.fill(make_shard(name, made, Replication.OWN))
+    return made
+
+
+def by_location(tensors: Mapping[str, torch.Tensor]) -> dict[Any, str]:
+    """An index in which `CustomState.save` finds the name of a tensor from any alias of it."""
+    return {_location(tensor): name for name, tensor in tensors.items()}
+
+
+def _location(tensor: torch.Tensor) -> Any:
+    local = local_of(tensor)
+    if not is_dense(local):
+        return id(tensor)
+    return local.device, local.data_ptr(), local.dtype, tensor.shape, local.stride()

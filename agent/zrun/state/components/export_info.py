@@ -1,0 +1,63 @@
+"""What an export needs to know about a model besides its tensors. A restore does not use it."""
+
+import json
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from torch import nn
+
+from zrun.restart.models.module import ModuleIndex, index_module
+
+
+def info_key(component: str) -> str:
+    return f"export/{component}"
+
+
+def describe_models(models: Mapping[str, nn.Module]) -> dict[str, Any]:
+    """Return checkpoint values with each model's Transformers configs, `shared` modules and wrapper `prefix`."""
+    values = {}
+    for component, model in models.items():
+        info: dict[str, Any] = {}
+        with suppress(Exception):  # a config that cannot be serialized must not stop training
+            index = index_module(model)
+            if shared := shared_modules(index):
+                info["shared"] = shared
+            root = index.modules[""]
+            if "" in index.adapters and index.adapters[""].engine is root and "module" in index.modules:
+                info["prefix"], root = "module.", index.modules["module"]  # DeepSpeed without ZeRO keeps this name
+            info |= _transformers_configs(root)
+        if info:
+            values[info_key(component)] = info
+    return values
+
+
+def shared_modules(model: ModuleIndex) -> dict[str, str]:
+    """Map each repeated child of a module to its first name. The index lists it once, state_dict() every time."""
+    shared = {}
+    for name, module in model.modules.items():
+        first: dict[int, str] = {}
+        for own, child in module._modules.items():  # noqa: SLF001 - named_children() omits repetitions
+            full = f"{name}.{own}" if name else own
+            if child is not None and first.setdefault(id(child), full) != full:
+                shared[full] = first[id(child)]
+    return shared
+
+
+def expand_shared(keys: Iterable[str], shared: Mapping[str, str]) -> dict[str, str]:
+    """Map the further state dict keys that `shared_modules` implies to those in `keys`."""
+    known = {key: key for key in keys}
+    for alias, first in sorted(shared.items(), key=lambda item: -item[0].count(".")):
+        known |= {alias + key[len(first) :]: same for key, same in known.items() if key.startswith(f"{first}.")}
+    return {key: same for key, same in known.items() if key != same}
+
+
+def _transformers_configs(model: Any) -> dict[str, Any]:
+    # fully_shard gives the model a new subclass.
+    classes = [kind.__name__ for kind in type(model).__mro__ if not kind.__module__.startswith("torch.")]
+    if "PreTrainedModel" not in classes:
+        return {}
+    found = {"config": json.loads(model.config.to_json_string()) | {"architectures": classes[:1]}}
+    if getattr(model, "generation_config", None) is not None:
+        found["generation_config"] = json.loads(model.generation_config.to_json_string())
+    return found

@@ -1,0 +1,176 @@
+"""Matches an imported checkpoint to the script's objects, as their load_state_dict() methods would.
+
+Other formats record neither ties, wrappers nor classes, and may only number an optimizer's parameters. The manifest is
+rewritten in memory; whatever still differs is reported like any other mismatch.
+"""
+
+import re
+from collections.abc import Collection, Mapping
+from copy import copy
+from dataclasses import replace
+from typing import Any, Final
+
+import torch
+
+from zrun.formats.checkpoint.manifest import Manifest, TensorEntry
+from zrun.restart.models.module import ModuleIndex, index_module
+from zrun.restart.models.nested_optimizers import with_nested
+from zrun.state.components.compatibility import Layout
+from zrun.state.components.engine_state import EngineState
+from zrun.state.components.export_info import expand_shared, shared_modules
+from zrun.state.components.train_state import TrainState
+from zrun.state.tensors.reader import STORED_DTYPES
+
+IMPORTED: Final = "imported"
+"""The `strategy` of an imported checkpoint."""
+_WRAPPERS: Final = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.")
+_FLOATS: Final = {"F64", "F32", "F16", "BF16"}
+_ALGORITHM_SETTINGS: Final = {"betas", "amsgrad", "momentum", "dampening", "alpha", "rho", "lr_decay", "momentum_decay"}
+"""Hyperparameters whose presence tells the common optimizers apart."""
+
+
+def starts_fresh(manifest: Manifest, train_state: TrainState) -> set[str]:
+    """Return the components that keep their initial state because only weights were imported, at step 0."""
+    if manifest.strategy != IMPORTED or manifest.step:
+        return set()
+    if len(with_nested(train_state.optimizers)) > len(train_state.optimizers):
+        return set()  # a wrapper may hold a copy of the initial weights
+    # An extra, such as an average of the weights, may have been initialized from the weights that are replaced.
+    layout = train_state.layout()
+    names = (*layout.optimizers, *layout.stateful)
+    return {name for name in names if name not in manifest.values and not name.startswith("extra:")}
+
+
+def adapt(manifest: Manifest, train_state: TrainState) -> Manifest:
+    """Return the manifest in the script's names and dtypes. One that zrun saved is returned unchanged."""
+    if manifest.strategy != IMPORTED:
+        return manifest
+    layout, models = (
+        train_state.layout(),
+        {component: index_module(model) for component, model in train_state.models.items()},
+    )
+    masters = [shard.name for shard in EngineState(models).master_shards() if shard.local.dtype == torch.float32]
+    matcher = _Matcher(manifest, layout, {name.removeprefix("master/") for name in masters})
+    for component, model in models.items():
+        matcher.match_model(component, model)
+    for component, optimizer in train_state.optimizers.items():
+        if component in manifest.values:
+            matcher.match_optimizer(component, optimizer.param_groups[0])
+    for component, stateful in train_state.stateful.items():
+        if component in manifest.values:
+            matcher.match_stateful(component, stateful)
+    return replace(manifest, tensors=matcher.tensors, values=matcher.values)
+
+
+class _Matcher:
+    def __init__(self, manifest: Manifest, layout: Layout, with_master: set[str]) -> None:
+        self.tensors = dict(manifest.tensors)
+        self.values: dict[str, Any] = manifest.values | {STORED_DTYPES: {}}
+        self._layout = layout
+        self._with_master = with_master
+        """Parameters that an engine updates in float32."""
+        self._spellings: dict[str, set[str]] = {}
+        """The source's keys for each tensor of the script."""
+
+    def match_model(self, component: str, model: ModuleIndex) -> None:
+        prefix = f"{component}/"
+        known = {name.removeprefix(prefix): name for name in self._layout.tensors if name.startswith(prefix)}
+        known |= {alias: prefix + first for alias, first in model.aliases.items()}
+        known |= {alias: known[first] for alias, first in expand_shared(known, shared_modules(model)).items()}
+        names = [name for name in self.tensors if name.startswith(prefix) and "._extra_state" not in name]
+        saved = {name.removeprefix(prefix): self.tensors.pop(name) for name in names}
+        strip, add = _choose_prefix(saved, known, getattr(model.modules[""], "base_model_prefix", ""))
+        obsolete = getattr(model.modules[""], "_keys_to_ignore_on_load_unexpected", None) or ()
+        for key, entry in saved.items():
+            own = _rename(key, strip, add)
+            if own not in known and (own in model.non_persistent or any(re.search(one, own) for one in obsolete)):
+                continue
+            name = known.get(own, prefix + own)
+            if _content(self.tensors.setdefault(name, entry)) != _content(entry):
+                self.tensors[f"{prefix}{own} (not tied)"] = entry
+            self._spellings.setdefault(name, set()).update({key, f"{component.rpartition(':')[2]}.{key}"})
+        for name in set(known.values()) & self.tensors.keys() & self._layout.tensors.keys():
+            if name in self._with_master:
+                self.tensors[f"master/{name}"] = self.tensors[name]
+            self._cast(name, self._layout.tensors[name][0])
+        for name in [name for name in self.values if name.startswith(prefix)]:
+            module = _rename(name.removeprefix(prefix), strip, add).removesuffix("_extra_state").rstrip(".")
+            self.values[f"{prefix}{module}._extra_state"] = self.values.pop(name)
+
+    def match_optimizer(self, component: str, settings: Mapping[str, Any]) -> None:
+        saved, wanted = self.values[component]["groups"], self._layout.groups[component]
+        kind = self._layout.optimizers[component]
+        groups = list(saved)
+        for index, (group, names) in enumerate(zip(saved, wanted, strict=False)):
+            keys = group["names"]
+            if not _same_algorithm(group["settings"], settings):
+                kind = "another kind of optimizer"
+            if all(isinstance(key, str) for key in keys):
+                present = set(keys)
+                keys = [min(self._spellings.get(name, set()) & present, default=None) for name in names]
+            same = len(group["names"]) == len(names) and None not in keys
+            if same and all(self._assign(component, key, name) for key, name in zip(keys, names, strict=True)):
+                groups[index] = group | {"names": names}
+            else:
+                kind = f"an optimizer with other parameters in group {index}"
+        self.values[component] = {"kind": kind, "groups": groups}
+
+    def _assign(self, component: str, key: object, parameter: str) -> bool:
+        """Give a parameter the state that the source has under `key`. Return False if its shape does not fit."""
+        state = self.values.get(f"{component}/state/{key}")
+        self.values[f"{component}/{parameter}"] = state = copy(state)
+        if not isinstance(state, dict) or parameter not in self._layout.tensors:
+            return True
+        dtype, *shape = self._layout.tensors[parameter]
+        for field in state:
+            if (entry := self.tensors.get(f"{component}/state/{key}/{field}")) is None:
+                continue
+            name = f"{component}/{parameter}/{field}"
+            self.tensors[name], state[field] = entry, {"~tensor": name}
+            if entry.shape != shape and field in ("exp_avg", "momentum_buffer", "square_avg", "sum"):
+                return False
+            if entry.shape == shape and field != "step":
+                self._cast(name, "F32" if parameter in self._with_master else dtype)
+        return True
+
+    def match_stateful(self, component: str, stateful: Any) -> None:
+        if self.values[component] == {"aliases": {}}:  # a dict of tensors, which the import took for a module's
+            names = [name for name in self.tensors if name.startswith(f"{component}/")]
+            self.values[component] = {name.partition("/")[2]: {"~tensor": name} for name in names}
+        kind = self._layout.stateful[component]
+        if component.startswith("scheduler") and isinstance(self.values[component], dict):
+            differing = _public_fields(stateful.state_dict()) ^ _public_fields(self.values[component])
+            if differing:
+                kind = f"another kind of scheduler (fields that differ: {', '.join(sorted(differing))})"
+        self.values[f"kind/{component}"] = kind
+
+    def _cast(self, name: str, dtype: str) -> None:
+        entry = self.tensors[name]
+        if entry.dtype != dtype and {entry.dtype, dtype} <= _FLOATS:
+            self.values[STORED_DTYPES].setdefault(name, entry.dtype)
+            self.tensors[name] = replace(entry, dtype=dtype)
+
+
+def _public_fields(state: Mapping[str, Any]) -> set[str]:
+    """`verbose` depends on the torch version, and DCP drops empty dicts, such as those in `lr_lambdas`."""
+    return {key for key, value in state.items() if key[:1] != "_" and value != {}} - {"verbose", "lr_lambdas"}
+
+
+def _same_algorithm(saved: Mapping[str, Any], here: Mapping[str, Any]) -> bool:
+    decay = {one["decoupled_weight_decay"] for one in (saved, here) if "decoupled_weight_decay" in one}
+    return len(decay) < 2 and not (saved.keys() ^ here.keys()) & _ALGORITHM_SETTINGS
+
+
+def _content(entry: TensorEntry) -> list[str]:
+    return [chunk.digest for chunk in entry.chunks]
+
+
+def _rename(key: str, strip: str, add: str) -> str:
+    return add + _WRAPPERS.sub("", key).removeprefix(strip)
+
+
+def _choose_prefix(saved: Collection[str], known: Collection[str], base: str) -> tuple[str, str]:
+    """Return the prefixes to strip and to add: that of DDP, of zrun's raw export, or of a Transformers base model."""
+    choices = [("", ""), ("module.", ""), ("", "module."), ("model/", "")]
+    choices += [("", f"{base}."), (f"{base}.", "")] if base else []
+    return max(choices, key=lambda choice: sum(_rename(key, *choice) in known for key in saved))

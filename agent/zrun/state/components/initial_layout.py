@@ -1,0 +1,202 @@
+"""Tracks buffers that training resizes or creates, and parameters that it casts, freezes or unfreezes.
+
+Examples are a growing memory bank, and a bias that a quantized layer casts in its first forward pass. A checkpoint
+records the initial dtype and shape of each such tensor. A script that begins alike is compatible, and adopts the saved
+ones.
+"""
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Final
+
+import torch
+from torch import nn
+from torch.nn.parameter import is_lazy
+
+from zrun.restart.models.byte_view import dtype_name, dtype_of
+from zrun.restart.models.module import ModuleIndex
+from zrun.state.tensors.reader import CheckpointReader
+from zrun.watch.objects.shards import inner_tensors, is_sharded, is_wrapper
+
+INITIAL_SHAPES_KEY: Final = "began"
+"""Key in a model's values: the initial [dtype, *shape] of each resized or cast tensor, or None if it did not exist."""
+
+_REQUIRES_GRAD_KEY: Final = "freed/parameters"
+"""Key in the values: `requires_grad` of each parameter for which it has changed."""
+
+_Shape = tuple[torch.dtype, tuple[int, ...]]
+
+
+class InitialLayout:
+    """The initial shapes, dtypes and `requires_grad` flags. Create it before training."""
+
+    def __init__(self, models: Mapping[str, ModuleIndex]) -> None:
+        self._began = {
+            key: _shape(tensor)
+            for component, model in models.items()
+            for name, buffer in model.buffers.items()
+            for key, tensor in inner_tensors(f"{component}/{name}", buffer).items()
+        }
+        self._parameters = _parameter_shapes(models)
+        self._lazy = {
+            f"{component}/{name}"
+            for component, model in models.items()
+            for name, parameter in model.parameters.items()
+            if is_lazy(parameter)
+        }
+        self._cast_by_load: set[str] = set()
+        self._requires_grad = {
+            f"{component}/{name}": parameter.requires_grad
+            for component, model in models.items()
+            for name, parameter in model.parameters.items()
+        }
+        self._toggled: set[str] = set()
+        """Parameters whose flag was ever seen to differ. It is saved from then on, even if it changes back."""
+
+    def rename(self, rename: Callable[[str], str]) -> None:
+        self._began = {rename(name): shape for name, shape in self._began.items()}
+        self._requires_grad = {rename(name): flag for name, flag in self._requires_grad.items()}
+        self._toggled = set(map(rename, self._toggled))
+        self._parameters = {rename(name): shape for name, shape in self._parameters.items()}
+        self._lazy = set(map(rename, self._lazy))
+        self._cast_by_load = set(map(rename, self._cast_by_load))
+
+    def shapes(self) -> dict[str, list[Any]]:
+        """Return the initial [dtype, *shape] of every buffer, and of the parameters that a load has cast."""
+        cast = {name: began for name, began in self._parameters.items() if name in self._cast_by_load}
+        return {name: _encode_shape(name, began) for name, began in (self._began | cast).items()}
+
+    def changed(self, component: str, model: ModuleIndex) -> dict[str, Any]:
+        """Return the checkpoint values for resized or cast buffers, and for cast parameters."""
+        found: dict[str, Any] = {}
+        for name, buffer in model.buffers.items():
+            began = self._began.get(f"{component}/{name}")
+            if not (is_lazy(buffer) or is_wrapper(buffer)) and began != _shape(buffer):
+                found[name] = _encode_shape(name, began) if began is not None else None
+        for name, parameter in model.parameters.items():
+            began = self._parameters.get(f"{component}/{name}")
+            was_cast = began is not None and began[0] != parameter.dtype and began[1] == parameter.shape
+            if began is not None and was_cast and model.can_cast(parameter):
+                found[name] = _encode_shape(name, began)
+        return {INITIAL_SHAPES_KEY: found} if found else {}
+
+    def misfits(self, models: Mapping[str, ModuleIndex]) -> list[str]:
+        """Describe the changes to parameters that a load cannot repeat in a script that begins as this one did."""
+        now = _parameter_shapes(models)
+        recorded = {
+            f"{component}/{name}"
+            for component, model in models.items()
+            for name in self.changed(component, model).get(INITIAL_SHAPES_KEY, ())
+        }
+        found = [f"{name} was removed" for name in self._parameters if name not in now]
+        for name, shape in now.items():
+            began = self._parameters.get(name)
+            if began is None and name not in self._lazy:
+                found.append(f"{name} was added")
+            elif began is not None and began != shape and name not in recorded:
+                found.append(f"{name} has changed from {_describe(began)} to {_describe(shape)}")
+        return found
+
+    def save_requires_grad(self, parameters: Mapping[str, nn.Parameter]) -> dict[str, Any]:
+        """Return the checkpoint values for parameters whose `requires_grad` has changed."""
+        current = {name: parameter.requires_grad for name, parameter in parameters.items()}
+        self._toggled |= {name for name, free in current.items() if free != self._requires_grad.get(name, free)}
+        return {_REQUIRES_GRAD_KEY: {name: free for name, free in current.items() if name in self._toggled}}
+
+    def load_requires_grad(self, parameters: Mapping[str, nn.Parameter], source: CheckpointReader) -> None:
+        """Restore the `requires_grad` flags. Call it last, so that DDP priming does not see the change."""
+        for name, free in source.values.get(_REQUIRES_GRAD_KEY, {}).items():
+            if name in parameters:
+                parameters[name].requires_grad = free
+                self._toggled.add(name)
+
+    def adopt(self, component: str, model: ModuleIndex, source: CheckpointReader, skip: Collection[str]) -> None:
+        """Give the model's tensors their dtypes and shapes in a compatible checkpoint, ready for loading."""
+        for name, tensor in (model.parameters | model.buffers).items():
+            if is_lazy(tensor) and source.has(full := f"{component}/{name}"):
+                tensor.materialize(source.shape(full), dtype=source.dtype(full))
+        for name, parameter in model.parameters.items():
+            full = f"{component}/{name}"
+            if full in skip or not source.has(full) or source.dtype(full) == parameter.dtype:
+                continue
+            if model.can_cast(parameter):
+                _cast(parameter, source.dtype(full))
+                self._cast_by_load.add(full)
+        self._resize_buffers(component, model, source, skip)
+
+    def _resize_buffers(
+        self, component: str, model: ModuleIndex, source: CheckpointReader, skip: Collection[str]
+    ) -> None:
+        # Keep the creation order: model.buffers() must yield the same sequence on all ranks.
+        for name in dict.fromkeys([*source.values[component].get(INITIAL_SHAPES_KEY, ()), *model.buffers]):
+            full, buffer = f"{component}/{name}", model.buffers.get(name)
+            if name in model.parameters:
+                continue
+            if full in skip or (buffer is not None and (is_lazy(buffer) or is_wrapper(buffer))):
+                continue
+            if not source.has(full):
+                if full not in self._began:  # left by a newer checkpoint that failed to load
+                    model.put(name, None)
+                continue
+            shape, dtype = source.shape(full), source.dtype(full)
+            if buffer is not None and (is_sharded(buffer) or _shape(buffer) == (dtype, shape)):
+                continue
+            made = torch.zeros(shape, dtype=dtype, device=model.device)
+            if buffer is not None and buffer.dtype == dtype:  # in place: DDP may hold a reference
+                buffer.set_(made.untyped_storage(), 0, made.shape, made.stride())
+            else:
+                model.put(name, made)
+
+
+class OwnModuleDtypes:
+    """The dtypes in a module that is saved through its own state_dict(). Create it before training.
+
+    Its load_state_dict() would silently convert the saved tensors to the initial dtypes.
+    """
+
+    def __init__(self, model: ModuleIndex) -> None:
+        self._began = {name: tensor.dtype for name, tensor in (model.parameters | model.buffers).items()}
+
+    def changed(self, model: ModuleIndex) -> dict[str, str]:
+        """Return the name of the dtype of each tensor that has been cast."""
+        return {
+            name: dtype_name(tensor.dtype, name)
+            for name, tensor in (model.parameters | model.buffers).items()
+            if tensor.dtype != self._began.get(name, tensor.dtype)
+        }
+
+    def load(self, model: ModuleIndex, saved: Mapping[str, str]) -> None:
+        """Repeat the casts that `changed` has returned, and undo any other."""
+        for name, tensor in (model.parameters | model.buffers).items():
+            wanted = dtype_of(saved[name], name) if name in saved else self._began.get(name, tensor.dtype)
+            if wanted != tensor.dtype and model.can_cast(tensor):
+                _cast(tensor, wanted)
+
+
+def _cast(tensor: torch.Tensor, dtype: torch.dtype) -> None:
+    """Cast in place, as Module.to() does: optimizers and tied layers refer to this object."""
+    tensor.requires_grad = tensor.requires_grad and (dtype.is_floating_point or dtype.is_complex)
+    tensor.data = tensor.data.to(dtype)
+    if tensor.grad is not None:
+        tensor.grad.data = tensor.grad.data.to(dtype)
+
+
+def _parameter_shapes(models: Mapping[str, ModuleIndex]) -> dict[str, _Shape]:
+    found: dict[str, _Shape] = {}
+    for component, model in models.items():
+        for name, parameter in model.parameters.items():
+            for key, tensor in inner_tensors(f"{component}/{name}", parameter).items():
+                shape, dtype = model.describe(tensor)
+                found[key] = dtype, shape
+    return found
+
+
+def _describe(shape: _Shape) -> str:
+    return f"{str(shape[0]).removeprefix('torch.')}{list(shape[1])}"
+
+
+def _shape(buffer: torch.Tensor) -> _Shape:
+    return buffer.dtype, tuple(buffer.shape)
+
+
+def _encode_shape(name: str, began: _Shape) -> list[Any]:
+    return [dtype_name(began[0], name), *began[1]]

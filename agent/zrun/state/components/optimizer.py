@@ -1,0 +1,318 @@
+"""Saves and restores optimizer state by parameter name, so that it loads at another world size or strategy.
+
+ZeroRedundancyOptimizer has a local optimizer for its share of the parameters. The state comes from that optimizer, and
+the hyperparameters from the outer groups, which the scheduler updates.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, Final
+
+import torch
+from torch.optim import Optimizer
+
+from zrun.core.errors import CheckpointError
+from zrun.restart.models.nested_optimizers import local_optimizer, with_nested
+from zrun.state.tensors.reader import CheckpointReader
+from zrun.state.tensors.values import decode, encode, flatten_into, reads_tensors
+from zrun.watch.objects.digests import is_dense
+from zrun.watch.objects.shards import Replication, Shard, is_sharded, is_wrapper, local_of, make_shard
+
+Groups = list[list[torch.Tensor]]
+PARTITION_BOUND: Final = {"~partition": None}
+"""Replaces the state of a parameter that was saved as part of a partition's, and cannot be separated from it."""
+
+
+def get_class_name(optimizer: Optimizer) -> str:
+    """Return the optimizer's class name, or that of the local optimizer under ZeroRedundancyOptimizer."""
+    return type(local_optimizer(optimizer)).__qualname__
+
+
+def is_paged(optimizer: Optimizer) -> bool:
+    """Whether this optimizer of bitsandbytes, or the one that it wraps, keeps its state in unified memory."""
+    return _find_paged(optimizer) is not None
+
+
+def _find_paged(optimizer: Optimizer) -> Any:
+    for one in with_nested({"": local_optimizer(optimizer)}).values():
+        if vars(one).get("is_paged") and hasattr(one, "init_state") and one.state is local_optimizer(optimizer).state:
+            return one
+    return None
+
+
+@contextmanager
+def same_containers(optimizers: Iterable[Optimizer]) -> Iterator[None]:
+    """Undo load_state_dict()'s replacement of `state` and `param_groups`, which wrappers and CUDA graphs share."""
+    originals = [
+        (vars(one), key, vars(one)[key]) for one in optimizers for key in {"state", "param_groups"} & {*vars(one)}
+    ]
+    try:
+        yield
+    finally:
+        for attributes, key, container in originals:
+            attributes[key] = container
+
+
+def encode_settings(name: str, groups: Sequence[Mapping[str, Any]], tensors: dict[str, torch.Tensor]) -> list[Any]:
+    """Encode each group's hyperparameters (lr, betas, ...). Tensor values are added to `tensors`."""
+    return [
+        {key: encode(value, f"{name}/group-{index}/{key}", tensors) for key, value in group.items() if key != "params"}
+        for index, group in enumerate(groups)
+    ]
+
+
+def with_settings(entry: Mapping[str, Any], settings: Sequence[Any]) -> dict[str, Any]:
+    """Return a copy of an optimizer's saved entry with other hyperparameters."""
+    groups = [{**group, "settings": own} for group, own in zip(entry["groups"], settings, strict=True)]
+    return {**entry, "groups": groups}
+
+
+def get_groups(optimizer: Optimizer) -> Groups:
+    """Return the current parameters of each group."""
+    return [list(group["params"]) for group in optimizer.param_groups]
+
+
+def layout_signature(optimizer: Optimizer) -> tuple[Any, ...]:
+    """Return a cheap signature that changes when the optimizer's state tensors are replaced."""
+    state = local_optimizer(optimizer).state
+    first: Mapping[str, Any] = next((one for one in state.values() if isinstance(one, dict)), {})
+    sizes = [len(group["params"]) for group in optimizer.param_groups]
+    return len(state), *sizes, *(id(value) for value in first.values() if isinstance(value, torch.Tensor))
+
+
+def pointers(optimizer: Optimizer) -> Iterator[int]:
+    """Yield the data pointers of the optimizer's tensors, using the local shard of a DTensor."""
+    for tensor in tensors_in([local_optimizer(optimizer).state, optimizer.param_groups]):
+        yield local_of(tensor).data_ptr()
+
+
+def tensors_in(value: Any) -> Iterator[torch.Tensor]:
+    """The tensors in nested mappings, lists and tuples."""
+    if isinstance(value, torch.Tensor):
+        yield value
+    elif isinstance(value, (Mapping, list, tuple)):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from tensors_in(item)
+
+
+class OptimizerState:
+    """Saves and loads one optimizer.
+
+    `parameters` has the parameters of all models by full name (`model/0.weight`). `began` has the optimizer's groups
+    before training; later changes to them, such as unfreezing, are part of the state.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        optimizer: Optimizer,
+        parameters: Mapping[str, torch.Tensor],
+        copies: Callable[[str], Replication],
+        began: Groups,
+    ) -> None:
+        self.name = name
+        self.optimizer = optimizer
+        self._parameters = parameters
+        self._names = {id(parameter): name for name, parameter in parameters.items()}
+        self._began = began
+        self._copies = copies
+        self._inner = local_optimizer(optimizer)
+        self.tensors: dict[str, torch.Tensor] = {}
+        """The per-parameter state tensors by name, after `save` or `load`."""
+
+    def save(self, shards: list[Shard], values: dict[str, Any]) -> None:
+        """Add the state's tensors to `shards` and everything else to `values`."""
+        tensors: dict[str, torch.Tensor] = {}
+        settings = encode_settings(self.name, self.optimizer.param_groups, tensors)
+        groups = [{"settings": own, "names": names} for own, names in zip(settings, self.names(), strict=True)]
+        values[self.name] = {"kind": get_class_name(self.optimizer), "groups": groups}
+        if self._inner is self.optimizer and self.began() != self.names():
+            values[self.name]["began"] = self.began()
+        shards.extend(make_shard(name, tensor, Replication.OWN) for name, tensor in tensors.items())
+        for parameter, state in self._inner.state.items():
+            if isinstance(parameter, torch.Tensor):
+                self._save_entry(parameter, state, shards, values)
+        if shared := self.shared_state():
+            flatten_into(f"{self.name}/shared", shared, shards, values)
+
+    def _save_entry(self, parameter: torch.Tensor, state: Any, shards: list[Shard], values: dict[str, Any]) -> None:
+        name = self._name(parameter)
+        tensors: dict[str, torch.Tensor] = {}
+        values[f"{self.name}/{name}"] = encode(_plain(state), f"{self.name}/{name}", tensors)
+        on_host = [key for key, tensor in tensors.items() if tensor.is_cpu and not key.endswith("/step")]
+        if on_host and not parameter.is_cpu:
+            values[f"host/{self.name}/{name}"] = on_host
+        # A plain tensor in the state of a sharded parameter may differ between ranks.
+        copies = Replication.OWN if is_sharded(parameter) else self._copies(name)
+        shards.extend(make_shard(key, tensor, copies) for key, tensor in tensors.items())
+        self.tensors |= tensors
+
+    def _updated(self) -> Groups:
+        """The tensors that this rank updates, group by group."""
+        return get_groups(self._inner)
+
+    def _resolve(self, names: Sequence[str]) -> list[torch.Tensor]:
+        return [self._parameters[name] for name in names]
+
+    def shared_state(self) -> dict[Any, Any]:
+        """Entries of `optimizer.state` that belong to no parameter, such as a global step counter."""
+        return {key: value for key, value in self._inner.state.items() if not isinstance(key, torch.Tensor)}
+
+    def _name(self, parameter: torch.Tensor) -> str:
+        try:
+            return self._names[id(parameter)]
+        except KeyError:
+            raise CheckpointError(
+                f"{self.name} holds a parameter of shape {tuple(parameter.shape)} that is in no model of this Session",
+                hint="pass every model that the optimizer updates to Session(model=...)",
+            ) from None
+
+    def names(self) -> list[list[str]]:
+        """Parameter names, group by group, in the optimizer's order."""
+        return [[self._name(parameter) for parameter in group["params"]] for group in self.optimizer.param_groups]
+
+    def began(self) -> list[list[str]]:
+        """Return `names` as it was before training, with "" for parameters that have since been removed."""
+        self.names()  # raises CheckpointError for a trained parameter that is in no model
+        return [[self._names.get(id(parameter), "") for parameter in group] for group in self._began]
+
+    def _regroup(self, saved: Mapping[str, Any]) -> None:
+        """Adopt the checkpoint's parameter groups if they evolved from this script's initial groups."""
+        same = saved.get("began") == self.began()
+        wanted = [group["names"] for group in saved["groups"]] if same else self.began()
+        if self._inner is not self.optimizer or wanted == self.names():
+            return
+        del self.optimizer.param_groups[len(wanted) :]
+        for group in self.optimizer.param_groups:
+            group["params"].clear()  # in place: LBFGS keeps a reference to the list
+        for index, names in enumerate(wanted):
+            parameters = self._resolve(names)
+            if index < len(self.optimizer.param_groups):
+                self.optimizer.param_groups[index]["params"].extend(parameters)
+            else:
+                self.optimizer.add_param_group({"params": parameters})
+
+    def load(self, source: CheckpointReader, skip: frozenset[str]) -> None:
+        """Restore the state; parameters in `skip` begin without state.
+
+        Existing tensors are filled in place, because a captured CUDA graph holds their addresses.
+        """
+        self._regroup(source.values[self.name])
+        self._allocate_paged_state(source, skip)
+        state = self._inner.state
+        previous, shared = dict(state), self.shared_state()
+        taken = {_address(parameter) for parameter in self._parameters.values()} | {0}
+        state.clear()
+        for group, parameters in zip(self._inner.param_groups, self._updated(), strict=True):
+            for parameter in parameters:
+                entry = self._load_entry(source, parameter, group, previous.get(parameter), skip, taken)
+                if entry is not None:
+                    state[parameter] = entry
+        if (key := f"{self.name}/shared") in source.values:
+            state.update(self._read(source, key, shared, source.whole, taken))
+        source.finish()
+        for mine, saved in zip(self.optimizer.param_groups, source.values[self.name]["groups"], strict=True):
+            for key, value in saved["settings"].items():
+                _set(mine, key, decode(value, source.whole))
+        if self._inner is not self.optimizer:
+            for outer, inner in zip(self.optimizer.param_groups, self._inner.param_groups, strict=True):
+                inner.update({key: value for key, value in outer.items() if key != "params"})
+
+    def _allocate_paged_state(self, source: CheckpointReader, skip: frozenset[str]) -> None:
+        """Let a paged optimizer allocate what will be loaded. It would move ordinary tensors to the device for good."""
+        if (paged := _find_paged(self.optimizer)) is None:
+            return
+        paged.check_overrides()  # they decide each parameter's precision
+        for group_index, group in enumerate(paged.param_groups):
+            for index, parameter in enumerate(group["params"]):
+                name = self._names.get(id(parameter))
+                is_saved = name not in skip and source.values.get(f"{self.name}/{name}") not in (None, encode({}, ""))
+                if is_saved and not paged.state.get(parameter):
+                    paged.init_state(group, parameter, group_index, index)
+
+    def _load_entry(
+        self,
+        source: CheckpointReader,
+        parameter: torch.Tensor,
+        group: Mapping[str, Any],
+        previous: Any,
+        skip: frozenset[str],
+        taken: set[int],
+    ) -> Any:
+        """Return the saved state of one parameter, or None."""
+        name = self._name(parameter)
+        key = f"{self.name}/{name}"
+        if source.values.get(key) is None or name in skip:
+            return None
+        require_portable(source, key)
+        allocate = partial(allocate_state, source, parameter, group, source.values.get(f"host/{key}", ()))
+        return self._read(source, key, previous, allocate, taken)
+
+    def _read(
+        self,
+        source: CheckpointReader,
+        key: str,
+        previous: Any,
+        allocate: Callable[[str], torch.Tensor],
+        taken: set[int],
+    ) -> Any:
+        """Read one entry of the state. `taken`: addresses not to reuse, since initial state may alias other tensors."""
+        existing: dict[str, torch.Tensor] = {}
+        with suppress(CheckpointError):
+            encode(_plain(previous), key, existing)
+        fill = source.fill if reads_tensors(source.values[key]) else source.start_fill
+
+        def tensor(name: str) -> torch.Tensor:
+            target = existing.get(name)
+            wanted = source.shape(name), source.dtype(name)
+            if target is None or (target.shape, target.dtype) != wanted or _address(target) in taken:
+                target = allocate(name)
+            taken.add(_address(target))
+            fill(make_shard(name, target, Replication.EQUAL))
+            self.tensors[name] = target
+            return target
+
+        return decode(source.values[key], tensor)
+
+
+def require_portable(source: CheckpointReader, key: str) -> None:
+    if source.values[key] == PARTITION_BOUND:
+        saved = f"{source.manifest.world_size} ranks and {source.manifest.strategy or 'the same strategy'}"
+        raise CheckpointError(f"{key} is not element-wise state, so it cannot be resharded; resume with {saved}")
+
+
+def _plain(state: Any) -> Any:
+    return dict(state) if isinstance(state, Mapping) else state
+
+
+def _address(tensor: torch.Tensor) -> int:
+    """0 for a tensor that cannot be filled in place."""
+    local = local_of(tensor)
+    return local.data_ptr() if is_dense(local) and 0 not in local.stride() else 0
+
+
+def allocate_state(
+    source: CheckpointReader, parameter: torch.Tensor, group: Mapping[str, Any], on_host: Sequence[str], name: str
+) -> torch.Tensor:
+    """Return an uninitialized tensor, which the caller must fill.
+
+    As in torch, state lives on the parameter's device, except `step` unless the kernel reads it there.
+    """
+    shape, dtype = source.shape(name), source.dtype(name)
+    counter = name.endswith("/step") and not shape
+    host = name in on_host or (counter and not (group.get("capturable") or group.get("fused")))
+    device = torch.device("cpu") if host else parameter.device
+    if shape == parameter.shape and device == parameter.device and not (counter or is_wrapper(parameter)):
+        return torch.empty_like(parameter.detach(), dtype=dtype, memory_format=torch.preserve_format)
+    return torch.empty(shape, dtype=dtype, device=device)
+
+
+def _set(group: dict[str, Any], key: str, value: Any) -> None:
+    """Set a hyperparameter. Tensors are updated in place, because compiled steps refer to them."""
+    current = group.get(key)
+    if isinstance(current, torch.Tensor) and isinstance(value, torch.Tensor) and current.shape == value.shape:
+        with torch.no_grad():
+            current.copy_(value)
+    else:
+        group[key] = value

@@ -1,0 +1,164 @@
+"""Saves and restores an optimizer that updates flat partitions, as if it updated the original parameters.
+
+State with one value per element, such as Adam's moments, is split by parameter. Scalars, such as the step, are repeated
+for each parameter. Any other state, such as shard-wise quantized moments, fits only the same partition.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+from torch.optim import Optimizer
+
+from zrun.state.components.engine_state import fill_converted
+from zrun.state.components.optimizer import PARTITION_BOUND, Groups, OptimizerState, allocate_state, require_portable
+from zrun.state.tensors.reader import CheckpointReader
+from zrun.state.tensors.values import decode, encode
+from zrun.watch.objects.engines.adapter import Partition, Segment
+from zrun.watch.objects.engines.segments import shards_of
+from zrun.watch.objects.shards import Replication, Shard
+
+_SCALARS: Final = ("/step", "/mu_product", "/eta", "/mu")
+"""The scalar state of torch's optimizers, which its shape does not identify if the parameter is a scalar too."""
+
+
+class PartitionedOptimizerState(OptimizerState):
+    """`groups` has the partitions and ordinary parameters of each group, and `weights` all partitions of weights."""
+
+    def __init__(
+        self,
+        name: str,
+        optimizer: Optimizer,
+        parameters: Mapping[str, torch.Tensor],
+        copies: Callable[[str], Replication],
+        began: Groups,
+        groups: Sequence[Sequence[Partition | torch.Tensor]],
+        weights: Mapping[int, Partition],
+    ) -> None:
+        super().__init__(name, optimizer, parameters, copies, began)
+        listed = {id(one.tensor): one for group in groups for one in group if isinstance(one, Partition)}
+        self._partitions = {**weights, **listed}
+        self._masters: Groups | None = None
+        if not listed.keys() <= weights.keys():  # the engine manages the groups, and may empty them between steps
+            self._masters = [[one.tensor for one in group if isinstance(one, Partition)] for group in groups]
+            self._began = self._masters
+
+    def _updated(self) -> Groups:
+        return self._masters or super()._updated()
+
+    def names(self) -> list[list[str]]:
+        return self._names_of(self._updated())
+
+    def began(self) -> list[list[str]]:
+        return self._names_of(self._began)
+
+    def _names_of(self, groups: Groups) -> list[list[str]]:
+        names = [[self._name(one) for tensor in group for one in self._originals(tensor)] for group in groups]
+        if self._masters or all(id(tensor) in self._names for group in groups for tensor in group):
+            return names
+        # The script passed flat parameters. Without the engine, it would have passed these in the model's order.
+        order = {name: index for index, name in enumerate(self._parameters)}
+        return [sorted(group, key=order.__getitem__) for group in names]
+
+    def _originals(self, tensor: torch.Tensor) -> list[torch.Tensor]:
+        partition = self._partitions.get(id(tensor))
+        return [tensor] if partition is None else [segment.parameter for segment in partition.segments]
+
+    def _resolve(self, names: Sequence[str]) -> list[torch.Tensor]:
+        homes = {id(segment.parameter): one.tensor for one in self._partitions.values() for segment in one.segments}
+        return list(dict.fromkeys(homes.get(id(one), one) for one in super()._resolve(names)))
+
+    def _key(self, segment: Segment) -> str:
+        return f"{self.name}/{self._name(segment.parameter)}"
+
+    def _bound_key(self, partition: Partition) -> str:
+        return f"partition/{dist.get_rank() if dist.is_initialized() else 0}/{self._key(partition.segments[0])}"
+
+    def _layout(self, partition: Partition) -> list[Any]:
+        return [partition.tensor.numel(), *([self._key(s), s.start, s.length, s.offset] for s in partition.segments)]
+
+    def _save_entry(self, parameter: torch.Tensor, state: Any, shards: list[Shard], values: dict[str, Any]) -> None:
+        partition = self._partitions.get(id(parameter))
+        if partition is None:
+            super()._save_entry(parameter, state, shards, values)
+            return
+        if not state or not parameter.numel():
+            return
+        key = self._bound_key(partition)
+        tensors: dict[str, torch.Tensor] = {}
+        encoded = encode(dict(state), key, tensors)
+        if any(one.dim() and one.shape != parameter.shape for one in tensors.values()):
+            values |= {key: encoded, f"layout/{key}": self._layout(partition)}
+            values |= dict.fromkeys(map(self._key, partition.segments), PARTITION_BOUND)
+            shards += [Shard.whole(name, one.detach()) for name, one in tensors.items()]
+            return
+        for segment in partition.segments:
+            key, tensors = self._key(segment), {}
+            values[key] = encode(dict(state), key, tensors)
+            for name, one in tensors.items():
+                shards += shards_of(name, one, segment) if one.dim() else [Shard.whole(name, one.detach())]
+
+    def _load_entry(
+        self,
+        source: CheckpointReader,
+        parameter: torch.Tensor,
+        group: Mapping[str, Any],
+        previous: Any,
+        skip: frozenset[str],
+        taken: set[int],
+    ) -> Any:
+        partition = self._partitions.get(id(parameter))
+        if partition is None:
+            return super()._load_entry(source, parameter, group, previous, skip, taken)
+        segments = [
+            one
+            for one in partition.segments
+            if source.values.get(self._key(one)) and self._name(one.parameter) not in skip
+        ]
+        if not segments or not parameter.numel():
+            return None
+        allocate = partial(allocate_state, source, parameter, group, ())
+        key = self._bound_key(partition)
+        if source.values.get(f"layout/{key}") == self._layout(partition):
+            return self._read(source, key, previous, allocate, taken)
+        for segment in segments:
+            require_portable(source, self._key(segment))
+        first = max(segments, key=lambda one: len(one.shape))
+        key = self._key(first)
+        existing: dict[str, torch.Tensor] = {}
+        encode(dict(previous or {}), key, existing)
+
+        stored = {one: _tensor_names(source.values[self._key(one)]) for one in segments}
+        paths = {name: path for path, name in stored[first].items()}
+
+        def read(name: str) -> torch.Tensor:
+            target = existing.get(name)
+            if not source.shape(name) and (len(first.shape) or name.endswith(_SCALARS)):
+                target = allocate(name) if target is None else target
+                fill_converted(source, Shard.whole(name, target))
+                return target
+            if target is None:
+                dtype = source.dtype(name)
+                if (
+                    self._masters
+                    and dtype.is_floating_point
+                    and not source.has(f"master/{self._name(first.parameter)}")
+                ):
+                    dtype = parameter.dtype  # saved without master weights, perhaps in half precision
+                target = torch.zeros_like(parameter.detach(), dtype=dtype)
+            for segment in segments:
+                for shard in shards_of(stored[segment][paths[name]], target, segment):
+                    fill_converted(source, shard)
+            return target
+
+        return decode(source.values[key], read)
+
+
+def _tensor_names(encoded: Any, path: tuple[Any, ...] = ()) -> dict[tuple[Any, ...], str]:
+    """The names of the tensors in an encoded value, by their position in it."""
+    if path[-1:] == ("~tensor",):
+        return {path: encoded}
+    items = encoded.items() if isinstance(encoded, dict) else enumerate(encoded) if isinstance(encoded, list) else ()
+    return {inner: name for key, item in items for inner, name in _tensor_names(item, (*path, key)).items()}

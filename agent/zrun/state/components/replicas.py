@@ -1,0 +1,146 @@
+"""Finds out which ranks hold identical shards, before every snapshot and checkpoint.
+
+A shard is stored once only if its checksum agrees across ranks. The full comparison (comparison.py) runs when the
+layout or the result changes. Otherwise each rank sends one digest per replica group to confirm the previous result.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from zrun.core.errors import CheckpointError
+from zrun.core.strings.formatting import format_list
+from zrun.restart.models.checksums import checksums, pack_checksums
+from zrun.state.components.comparison import compare_parts
+from zrun.state.components.merged_values import sha
+from zrun.state.parts import Parts
+from zrun.state.tensors.families import describe_shard
+from zrun.state.tensors.planner import Comparison, Ranks
+from zrun.watch.objects.shards import Replication, Shard
+from zrun.watch.rank.consensus import Consensus
+
+__all__ = ["Comparison", "Divergence", "Ranks", "Replicas", "sha"]
+
+
+@dataclass(frozen=True, slots=True)
+class Divergence:
+    """A replicated weight that is no longer equal. `groups`: ranks that agree with each other, largest group first."""
+
+    tensor: str
+    groups: list[Ranks]
+
+    def __str__(self) -> str:
+        outliers = sorted(rank for group in self.groups[1:] for rank in group)
+        return f"{self.tensor} on {_listed(outliers)} differs from {_listed(self.groups[0])}"
+
+
+class Replicas:
+    """Used on the training thread. `on_divergence` is called on the lowest rank that holds the diverged weights."""
+
+    def __init__(
+        self, consensus: Consensus, on_divergence: Callable[[list[Divergence]], None], writers: range | None = None
+    ) -> None:
+        self.consensus = consensus
+        self._on_divergence, self._writers = on_divergence, writers
+        self._layout: list[Any] | None = None
+        self._comparison = Comparison([], [], {}, [])
+        self._groups: dict[str, tuple[str, list[int]]] = {}
+        self._count = 0
+        self._first_sums: dict[str, str] = {}
+        self._lockstep: set[str] = set()
+        """Weights that were seen to change and stay equal: the script synchronizes them itself."""
+
+    def compare(self, shards: Sequence[Shard], weights: Collection[str], problem: str | None = None) -> Comparison:
+        """Collective. `weights` names the parameters. Raises CheckpointError on every rank if any has a `problem`."""
+        layout = [(b.name, b.local.dtype, b.shape, b.offsets, b.local.shape, b.copies) for b in shards]
+        sums: dict[int, str] = {}
+        self._count += 1
+
+        def group_digests() -> dict[str, str] | None:
+            if problem is not None:
+                raise CheckpointError(problem)
+            if layout != self._layout or self._may_have_converged():
+                return None
+            members = [index for _, group in self._groups.values() for index in group]
+            _add_checksums(sums, shards, [index for index in members if self._is_undecided(shards[index], weights)])
+            return {
+                key: sha([names, pack_checksums([shards[index].local for index in group])])[:32]
+                for key, (names, group) in self._groups.items()
+            }
+
+        def checksums_of(shared: list[list[int]]) -> list[dict[int, str]]:
+            self._raise_everywhere(_attempt(lambda: _add_checksums(sums, shards, shared[0]))[1])
+            return [sums]
+
+        digests, failure = _attempt(group_digests)
+        seen = self.consensus.gather_on_rank_zero(digests)
+        if not self.consensus.broadcast_from_rank_zero(self.consensus.rank == 0 and _consistent(seen)):
+            described, late_failure = _attempt(lambda: [describe_shard(shard) for shard in shards])
+            self._raise_everywhere(failure or late_failure)
+            (self._comparison,) = compare_parts(Parts(self.consensus), [described], checksums_of, None, self._writers)
+            self._layout, self._groups = layout, _replica_groups(shards, self._comparison.equal)
+        self._check_weights(shards, weights, sums)
+        return self._comparison
+
+    def _is_undecided(self, shard: Shard, weights: Collection[str]) -> bool:
+        """Whether it is a weight that needs a checksum of its own, to find out if the script synchronizes it."""
+        return shard.copies is not Replication.EQUAL and shard.name in weights and shard.name not in self._lockstep
+
+    def _may_have_converged(self) -> bool:
+        """Shards that differed stay per rank, which is always safe. They are compared again at doubling intervals."""
+        return self._count.bit_count() == 1 and any(len(groups) > 1 for groups in self._comparison.groups)
+
+    def _raise_everywhere(self, problem: str | None) -> None:
+        if failed := self.consensus.problems(problem):
+            raise CheckpointError(
+                "; ".join(f"rank {rank}: {text}" for rank, text in failed.items()), failed_ranks=failed
+            )
+
+    def _check_weights(self, shards: Sequence[Shard], weights: Collection[str], sums: Mapping[int, str]) -> None:
+        diverged: list[Divergence] = []
+        for index, checksum in sums.items():
+            shard, groups = shards[index], self._comparison.groups[index]
+            if shard.name not in weights or not groups:
+                continue
+            if len(groups) == 1:
+                if self._first_sums.setdefault(shard.name, checksum) != checksum:
+                    self._lockstep.add(shard.name)
+            elif shard.copies is Replication.EQUAL or shard.name in self._lockstep:
+                diverged.append(Divergence(shard.name, sorted(groups, key=len, reverse=True)))
+        if diverged:
+            self._on_divergence(diverged)
+
+
+def _attempt(compute: Callable[[], Any]) -> tuple[Any, str | None]:
+    """The result or the error, which must wait until the other ranks can learn of it."""
+    try:
+        return compute(), None
+    except (CheckpointError, RuntimeError, MemoryError) as error:
+        return None, str(error) or type(error).__name__
+
+
+def _listed(ranks: Sequence[int]) -> str:
+    return f"rank{'s' if len(ranks) > 1 else ''} {format_list(ranks, 8)}"
+
+
+def _add_checksums(sums: dict[int, str], shards: Sequence[Shard], indices: Sequence[int]) -> None:
+    missing = [index for index in indices if index not in sums]
+    sums.update(zip(missing, checksums([shards[index].local for index in missing]), strict=True))
+
+
+def _replica_groups(shards: Sequence[Shard], equal: Sequence[Ranks]) -> dict[str, tuple[str, list[int]]]:
+    """For each group of ranks, a digest of the shards that they share, and their indices in an order common to all."""
+    groups: dict[Ranks, list[int]] = {}
+    for index in sorted(range(len(shards)), key=lambda at: shards[at].key):
+        if len(equal[index]) > 1:
+            groups.setdefault(equal[index], []).append(index)
+    return {str(ranks.packed): (sha([shards[at].key for at in group]), group) for ranks, group in groups.items()}
+
+
+def _consistent(digests: Sequence[Mapping[str, str] | None]) -> bool:
+    """Whether every rank sent digests, and the members of each group sent the same one."""
+    seen: dict[str, str] = {}
+    return all(
+        own is not None and all(seen.setdefault(group, digest) == digest for group, digest in own.items())
+        for own in digests
+    )

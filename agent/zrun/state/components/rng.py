@@ -1,0 +1,94 @@
+"""Seeds, saves and restores a rank's random number generators.
+
+Covers Python, torch, NumPy if the script has imported it, and initialized accelerators. With `rng: derived`, each step
+is seeded from (seed, rank, step), so no state is lost with a failed rank. With `rng: stream`, each rank's generator
+states are saved between steps.
+"""
+
+from typing import Any, Final
+
+import torch
+
+from zrun.formats.batches.step_seeds import derive_seeds
+from zrun.state.data.seeding import GlobalStates, current_states, numpy_random, seed_globals
+from zrun.state.tensors.reader import CheckpointReader
+from zrun.state.tensors.values import decode, flatten_into
+from zrun.watch.objects.shards import Shard
+
+
+def seed_step(seed: int, rank: int, step: int) -> None:
+    """Seed all generators for one step of one rank; equal triples give equal streams, others unrelated ones."""
+    for_python, for_torch, for_devices, for_numpy = derive_seeds(seed, rank, step)
+    seed_globals(for_python, for_torch, for_numpy)
+    for generator in _device_generators():
+        generator.manual_seed(for_devices)
+
+
+def _device_generators() -> tuple[torch.Generator, ...]:
+    """The default generators of the accelerator, if the script has initialized one."""
+    for kind in ("cuda", "xpu", torch._C._get_privateuse1_backend_name()):  # noqa: SLF001 - no public name
+        module: Any = vars(torch).get(kind)
+        if hasattr(module, "default_generators") and hasattr(module, "is_initialized") and module.is_initialized():
+            return tuple(module.default_generators)
+    return ()
+
+
+def capture(*, devices: bool = True, states: GlobalStates | None = None) -> dict[str, Any]:
+    """Return this rank's generator states, or earlier `states`, as values and tensors that a checkpoint can hold."""
+    (version, words, gauss), of_torch, of_numpy = states or current_states()
+    state: dict[str, Any] = {
+        "python": [version, torch.tensor(words, dtype=torch.int64, device="cpu"), gauss],
+        "torch": of_torch,
+    }
+    if devices and (generators := _device_generators()):
+        state["cuda"] = [generator.get_state() for generator in generators]  # the stored key, for any accelerator
+    if of_numpy is not None:
+        kind, keys, position, has_gauss, cached = of_numpy
+        saved = torch.tensor(keys.tolist(), dtype=torch.int64, device="cpu")
+        state["numpy"] = [kind, saved, int(position), int(has_gauss), float(cached)]
+    return state
+
+
+def apply(state: dict[str, Any]) -> list[str]:
+    """Restore the states from `capture` and return warnings. Generators without a saved state are unchanged."""
+    warnings: list[str] = []
+    if "cuda" in state:
+        here = _device_generators()
+        if len(here) != len(state["cuda"]):
+            warnings.append(f"RNG states of {len(state['cuda'])} CUDA devices were saved, {len(here)} are in use here")
+        for generator, saved in zip(here, state["cuda"], strict=False):
+            generator.set_state(saved)
+    (version, words, gauss), of_numpy = state["python"], None
+    if "numpy" in state and numpy_random() is None:
+        warnings.append("NumPy's RNG state was saved, but the script has not imported NumPy before its loop")
+    elif "numpy" in state:
+        kind, keys, *rest = state["numpy"]
+        of_numpy = kind, keys.tolist(), *rest
+    GlobalStates((version, tuple(words.tolist()), gauss), state["torch"], of_numpy).apply()
+    return warnings
+
+
+_KEY: Final = "rng/streams"
+
+
+class RngState:
+    """Saves and restores this rank's generators. `seed` and `rank` reseed them if the world size has changed."""
+
+    def __init__(self, seed: int, rank: int) -> None:
+        self._seed = seed
+        self.rank = rank
+
+    def save(self, shards: list[Shard], values: dict[str, Any]) -> None:
+        flatten_into(_KEY, capture(), shards, values)
+
+    def resume(self, source: CheckpointReader) -> list[str]:
+        """Restore the generators and return warnings. This must be the last action of a restore."""
+        saved = source.values.get(_KEY)
+        if saved is None:
+            return ["the checkpoint has no RNG state (it was not saved with rng: stream), so none is restored"]
+        if not source.same_world:
+            # Reusing another rank's state would repeat its random numbers.
+            seed_step(self._seed, self.rank, source.manifest.step + 1)
+            saved_by = f"the RNG states belong to the {source.manifest.world_size} ranks that saved them"
+            return [f"{saved_by}: each rank is reseeded from (seed, rank, step)"]
+        return apply(decode(saved, source.whole))

@@ -1,0 +1,71 @@
+"""The state of one rank between two steps, verified and ready to be copied. Snapshots and checkpoints share it."""
+
+from collections.abc import Callable, Mapping
+from copy import deepcopy
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+
+from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.core.errors import CheckpointError
+from zrun.state.components.progress import Progress
+from zrun.state.components.replicas import Comparison, Replicas
+from zrun.state.components.train_state import TrainState
+from zrun.state.tensors.values import encode
+from zrun.watch.objects import devices
+from zrun.watch.objects.shards import Shard
+
+
+@dataclass(frozen=True, slots=True)
+class Capture:
+    """`shards` are the live tensors: copy them before training continues. Everything else is already a copy."""
+
+    shards: list[Shard]
+    values: dict[str, Any]
+    progress: Progress
+    replicas: Comparison
+    frozen: frozenset[str]
+    """The names of the parameters that require no gradient."""
+
+
+@dataclass(frozen=True, slots=True)
+class HostCopy:
+    """Copies of a capture's shards, by index, that stay unchanged while a checkpoint is written from them."""
+
+    tensors: Mapping[int, torch.Tensor]
+    digests: Callable[[], Mapping[int, str]]
+    """Waits for the digests of the copies. The result is empty if they could not be computed."""
+
+
+def capture(train_state: TrainState, progress: Progress, replicas: Replicas, aborted: Callable[[], bool]) -> Capture:
+    """Collective. Raises CheckpointError on every rank if the state of any rank cannot be saved or trusted.
+
+    A device error is raised unchanged: it comes from a kernel of the script.
+    """
+    shards: list[Shard] = []
+    values: dict[str, Any] = {}
+    problem = None
+    try:
+        shards, values = train_state.flatten()
+        values["progress"] = encode_progress(progress)
+    except ResumeRiskError:
+        raise
+    except CheckpointError as error:
+        problem = str(error)
+    except Exception as error:  # from a state_dict() of the script; the other ranks are waiting
+        problem = f"{type(error).__name__}: {error}"
+    used = devices.accelerators(shard.local for shard in shards)
+    devices.synchronize(used)
+    # Only now: it may be the abort itself that let the device finish.
+    if used and (failure := "a communicator was aborted" if aborted() else devices.communicator_failure(used)):
+        problem = f"{failure}, so the state on the device may be incomplete"
+    parameters = train_state.parameters()
+    comparison = replicas.compare(shards, parameters, problem)
+    frozen = frozenset(name for name, parameter in parameters.items() if not parameter.requires_grad)
+    return Capture(shards, values, replace(progress, cursor=deepcopy(progress.cursor)), comparison, frozen)
+
+
+def encode_progress(progress: Progress) -> Any:
+    """The part of `progress` that is stored per rank."""
+    return encode({"run_state": progress.run_state, "quarantined": progress.quarantined}, "progress")

@@ -1,0 +1,96 @@
+"""Finds the random generators that a dataset owns: `random.Random`, NumPy generators and `torch.Generator`.
+
+They must be seeded per sample, because a restart cannot reproduce the state that they have reached.
+"""
+
+import random
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import torch
+
+from zrun.state.data.walker import Found, Walker, is_generator, items_of, members_of
+from zrun.watch.objects.digests import is_array
+
+Seeder = Callable[[int], object]
+
+
+class _Search(Walker):
+    """Seeds and saved states go by a generator's position among those found, so the order must never change."""
+
+    max_entered = 2000
+    """A dataset may hold millions of objects, and generators are rarely deeply nested."""
+    max_items = 50
+    """The items of a list or dict are usually alike."""
+
+    def generators(self, holders: Iterable[Any]) -> list[Found]:
+        """Return those that this search has not met before."""
+        generators = []
+        for found in self.walk((f"{len(self.paths)}/{index}", one) for index, one in enumerate(holders)):
+            if is_generator(found.value) and id(found.value) not in self.paths:
+                self.pass_over(found.value)
+                generators.append(found)
+        return generators
+
+    def items(self, found: Found) -> list[tuple[Any, Any]] | None:
+        return items_of(found.value, self.max_items) if _is_collection(found.value) else None
+
+    def members(self, found: Found) -> Mapping[str, Any] | None:
+        return None if _is_collection(found.value) else members_of(found.value)
+
+
+def _is_collection(value: Any) -> bool:
+    is_mapping = isinstance(value, Mapping) and type(value).__module__ in {"builtins", "collections"}
+    return is_mapping or isinstance(value, (list, tuple))
+
+
+def find_seeders(*holders: Any) -> list[Seeder]:
+    """Return a seeding function for each generator reachable from `holders`, in a deterministic order."""
+    return [_seeder(one) for one in find_generators(*holders)]
+
+
+def find_generators(*holders: Any, excluded: Any = None) -> list[Any]:
+    """Return the generators that are reachable from `holders` without passing through `excluded`."""
+    search = _Search()
+    search.pass_over(excluded)
+    generators = search.generators(holders)
+    # If the first items of a long list have generators, as the parts of a ConcatDataset may, so do the others.
+    long = {one.path: one.value for found in generators for one in found.holders() if one.path in search.cut}
+    rest = [item for container in long.values() for _, item in items_of(container, search.max_entered)]
+    return [found.value for found in generators + search.generators(rest)]
+
+
+def _seeder(generator: Any) -> Seeder:
+    if isinstance(generator, random.Random):
+        return generator.seed
+    if isinstance(generator, torch.Generator):
+        return generator.manual_seed
+    bits = getattr(generator, "bit_generator", None)
+    if bits is None:
+        return lambda value: generator.seed(value & 0xFFFFFFFF)
+    return lambda value: setattr(bits, "state", type(bits)(value).state)
+
+
+def get_state(generator: Any) -> Any:
+    """The state of a generator, without NumPy's arrays."""
+    if isinstance(generator, torch.Generator):
+        return generator.get_state()
+    if isinstance(generator, random.Random):
+        return generator.getstate()
+    bits = getattr(generator, "bit_generator", None)
+    return _without_arrays(generator.get_state(legacy=False) if bits is None else bits.state)
+
+
+def _without_arrays(state: Any) -> Any:
+    if isinstance(state, dict):
+        return {key: _without_arrays(value) for key, value in state.items()}
+    return state.tolist() if is_array(state) else state
+
+
+def set_state(generator: Any, state: Any) -> None:
+    if isinstance(generator, random.Random):
+        generator.setstate(state)
+    elif hasattr(generator, "bit_generator"):
+        generator.bit_generator.state = state
+    elif generator is not None:
+        generator.set_state(state)

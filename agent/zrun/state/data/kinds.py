@@ -1,0 +1,60 @@
+"""Determines which dataset protocol a Loader uses, without reading a sample."""
+
+from typing import Any, Final, Literal
+
+from torch.utils.data import Dataset, IterableDataset
+
+from zrun.core.errors import UsageError
+from zrun.state.data.samplers import validate_sampler
+from zrun.state.data.sharded import is_sharded
+
+_STREAM: Final = (
+    "implement stream(epoch, start), which yields an epoch's samples from a position; see docs/guides/data.md"
+)
+
+
+def kind_of(dataset: Any, sampler: Any, shuffle: bool | None) -> Literal["samples", "shards", "sampler", "stream"]:
+    """Return the value for DataFacts.kind. Raises UsageError if the data position cannot be restored exactly."""
+    _refuse_split(dataset)
+    indexed = _has_own(dataset, "__getitem__") and not isinstance(dataset, IterableDataset)
+    by_index = indexed and hasattr(dataset, "__len__")
+    if sampler is not None:
+        if shuffle:
+            raise UsageError(
+                "shuffle and sampler are mutually exclusive", "remove shuffle: the sampler defines the order"
+            )
+        if not by_index:
+            raise UsageError("a sampler needs a dataset with __len__ and __getitem__", _STREAM)
+        validate_sampler(sampler)
+        return "sampler"
+    if by_index:
+        return "samples"
+    if is_sharded(dataset):
+        return "shards"
+    if not callable(getattr(dataset, "stream", None)):
+        why = "has no __len__" if indexed else "can only be read from its beginning"
+        raise UsageError(
+            f"{type(dataset).__qualname__} {why}, so its position cannot be restored after a restart", _STREAM
+        )
+    if shuffle:
+        raise UsageError(
+            "shuffle is not supported for a streaming dataset",
+            "shuffle inside stream(epoch, start), seeded by the epoch",
+        )
+    return "stream"
+
+
+def _refuse_split(dataset: Any) -> None:
+    """Reject the result of Hugging Face's split_dataset_by_node(), because splitting it again would lose samples."""
+    for candidate in (dataset, *getattr(dataset, "__dict__", {}).values()):
+        split = getattr(getattr(candidate, "_distributed", None), "world_size", 1)
+        if isinstance(split, int) and split > 1:
+            raise UsageError(
+                f"{type(dataset).__qualname__} is already split across ranks (split_dataset_by_node)",
+                "remove that call: Loader distributes the samples across ranks",
+            )
+
+
+def _has_own(dataset: Any, method: str) -> bool:
+    """torch's Dataset has a __getitem__ that only raises."""
+    return getattr(type(dataset), method, None) not in {None, getattr(Dataset, method, None)}

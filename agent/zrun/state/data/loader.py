@@ -1,0 +1,403 @@
+"""Loader, which divides a dataset into global batches that do not depend on the world size.
+
+It selects each rank's samples and wraps torch's DataLoader to read them. Session attaches it to a rank and restores its
+position, which is a batch number.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field, replace
+from operator import index
+from typing import Any, Final
+from zlib import crc32
+
+import torch
+from torch.utils.data import DataLoader, default_collate
+
+from zrun.core.batches.batch_id import BatchId
+from zrun.core.batches.data_cursor import DataCursor
+from zrun.core.errors import UsageError
+from zrun.formats.batches.cursor import StreamCursor
+from zrun.formats.batches.index import BatchIndex, DataFacts
+from zrun.formats.batches.order import Epochs
+from zrun.state.data import samplers
+from zrun.state.data.kinds import kind_of
+from zrun.state.data.plans import CachedShuffle, Plan, Plans
+from zrun.state.data.sampler_state import SamplerState
+from zrun.state.data.sampling import SeededDataset, as_is
+from zrun.state.data.sharded import ShardedDataset
+from zrun.state.data.shares import cut
+from zrun.state.data.streams import DistributedStream, StreamConfig
+
+_RESERVED_OPTIONS: Final = frozenset({"batch_size", "batch_sampler"})
+
+
+@dataclass(frozen=True, slots=True)
+class Share:
+    """One rank's share of one global batch. `parts` are its micro-batches, and so is `data` with `micro_batch`."""
+
+    batch_id: BatchId
+    data: Any
+    parts: list[Any]
+    part_weights: list[float]
+    samples: int
+    weight: float
+    skipped: list[BatchId] = field(default_factory=list)
+
+
+def _check_int(name: str, value: Any, at_least: int | None = 1) -> int:
+    """Validate an integer argument and convert it to a JSON-serializable int. Raises UsageError."""
+    try:
+        number = index(value)
+    except TypeError:
+        raise UsageError(f"{name} must be an integer, not {value!r}") from None
+    if at_least is not None and number < at_least:
+        raise UsageError(f"{name} must be at least {at_least}, not {number}")
+    return number
+
+
+class Loader:
+    """A resumable data loader whose global batches are the same at any world size.
+
+    It replaces DataLoader and DistributedSampler. Create it on every rank with the same arguments and the whole
+    dataset, pass it to `Session(data=...)`, and iterate over `run.steps()`. Each rank gets a contiguous share of every
+    global batch. Random numbers drawn in the dataset depend only on the seed, the epoch and the sample.
+
+    Example::
+
+        loader = Loader(dataset, global_batch=64, micro_batch=8, num_workers=4)
+
+    Args:
+        dataset: An object with `__len__` and `__getitem__`, with `shards()` and `read(shard, start, count)`, or with
+            `stream(epoch, start)`. An optional `fingerprint()` identifies its content, so that a resume detects changed
+            data.
+        global_batch: The number of samples per step, over all ranks.
+        micro_batch: The maximum number of samples per forward pass on one rank. See `Session.micro`.
+        seed: The seed for shuffling and augmentation. Defaults to the job's seed.
+        shuffle: Whether to reshuffle the samples, or the shards, in each epoch. Defaults to True, except with a sampler
+            or a stream, which define their own order.
+        drop_last: Whether to drop an epoch's last batch if it is incomplete.
+        sampler: The global sample order: an iterable of indices, or an object with `__len__` and `indices(epoch, start,
+            count, seed)`. Distributed and batch samplers are not supported.
+        epochs: The number of epochs. None means no limit.
+        **options: Arguments for DataLoader, such as `num_workers`, `pin_memory` and `collate_fn`. `batch_size`,
+            `batch_sampler` and `in_order=False` are not supported.
+
+    Raises:
+        UsageError: If an argument is invalid, the dataset is too small, or its position cannot be restored exactly.
+
+    """
+
+    def __init__(
+        self,
+        dataset: Any,
+        *,
+        global_batch: int,
+        micro_batch: int | None = None,
+        seed: int | None = None,
+        shuffle: bool | None = None,
+        drop_last: bool = True,
+        sampler: Any = None,
+        epochs: int | None = None,
+        **options: Any,
+    ) -> None:
+        global_batch = _check_int("global_batch", global_batch)
+        micro_batch = None if micro_batch is None else _check_int("micro_batch", micro_batch)
+        epochs = None if epochs is None else _check_int("epochs", epochs)
+        seed = None if seed is None else _check_int("seed", seed, at_least=None)
+        if not options.get("in_order", True):
+            raise UsageError("in_order=False is not supported", "remove it: exact resume requires a fixed batch order")
+        clash = _RESERVED_OPTIONS & options.keys()
+        if clash:
+            raise UsageError(f"Loader does not take {', '.join(sorted(clash))}", "use global_batch and sampler")
+        self._kind = kind_of(dataset, sampler, shuffle)
+        self.dataset = ShardedDataset(dataset) if self._kind == "shards" else dataset
+        self.global_batch = global_batch
+        self.micro_batch = micro_batch
+        self.drop_last = drop_last
+        self.shuffle = self._kind in {"samples", "shards"} if shuffle is None else shuffle
+        self._user_dataset = dataset
+        self._sampler = sampler
+        self._epochs = epochs
+        self._seed = self._own_seed = seed
+        self._collate = options.pop("collate_fn", None) or default_collate
+        self._options = options
+        self._fingerprint: str | None = None
+        self._place: tuple[int, int] | None = None
+        self._ordinal_done = 0
+        self._ended: list[list[int]] = []
+        self._quarantined: frozenset[str] = frozenset()
+        self._plans: Plans | None = None
+        self._reading = False
+        self._known: BatchIndex | None = None
+        self._sampler_state: SamplerState | None = None
+        self._drawn: samplers.MaterializedOrder | None = None
+        self._planned: dict[int, list[int]] = {}
+        """Ordinal -> indices that the sampler has given for batches not yet consumed."""
+        self.digest = 0
+        """Running checksum of the global batches consumed in this process; equal on ranks that see the same data."""
+        if self._kind in {"samples", "shards"}:
+            self._batches()  # reject an empty or too small dataset early
+
+    def __len__(self) -> int:
+        """Return the number of global batches per epoch. Raises TypeError for a stream."""
+        cursor = self._batches().cursor
+        if isinstance(cursor, StreamCursor):
+            raise TypeError("len() is not defined for a streaming dataset")
+        return cursor.batches
+
+    @property
+    def seed(self) -> int:
+        return self._seed or 0
+
+    @property
+    def kind(self) -> str:
+        """`samples`, `shards`, `sampler` or `stream`."""
+        return self._kind
+
+    @property
+    def sampler(self) -> Any:
+        return self._sampler
+
+    def components(self) -> dict[str, Any]:
+        """The user's objects that produce the batches, by argument name."""
+        return {"dataset": self._user_dataset, "collate_fn": self._collate, "sampler": self._sampler}
+
+    def sampler_state(self) -> dict[str, Any]:
+        """The sampler's state, and the indices already drawn from it. Requires `attach`."""
+        assert self._sampler_state is not None
+        return {
+            "identity": self._identity(),
+            "sampler": self._sampler_state.state_dict(),
+            "drawn": self._drawn.state_dict() if self._drawn is not None else None,
+            "planned": dict(self._planned),
+        }
+
+    def load_sampler_state(self, state: dict[str, Any]) -> None:
+        """Ignores the state of other data, which reaches this point only with --allow-changed."""
+        assert self._sampler_state is not None
+        if state["identity"] == self._identity():
+            self._sampler_state.load_state_dict(state["sampler"])
+            self._planned = state["planned"]
+            if self._drawn is not None and state["drawn"] is not None:
+                self._drawn.load_state_dict(state["drawn"])
+
+    def _identity(self) -> list[Any]:
+        return [self.fingerprint(), self.order, self.seed, self.global_batch, self._batches().facts.samples]
+
+    def attach(self, rank: int, world_size: int, seed: int) -> None:
+        """Bind the Loader to a rank. Session calls this. `seed` applies unless the Loader has its own."""
+        self._refuse_while_reading()
+        self._place = (rank, world_size)
+        if self._seed is None:
+            self._seed = seed
+        self._known = None
+        self._planned = {}
+        if self._sampler is not None:
+            self._sampler_state = SamplerState(self._sampler, self.dataset)
+        self._batches()
+
+    def seek(self, ordinal_done: int, quarantined: Iterable[str] = (), ended: Iterable[Iterable[int]] = ()) -> None:
+        """Set the position without reading any data. Session calls this on every rank.
+
+        Args:
+            ordinal_done: The number of the last consumed global batch, or 0 to start at the beginning.
+            quarantined: The ids of batches to skip.
+            ended: For a stream, the completed epochs from `facts()`.
+
+        Raises:
+            UsageError: If the Loader is being iterated.
+
+        """
+        self._refuse_while_reading()
+        self._ordinal_done = ordinal_done
+        self._quarantined = frozenset(quarantined)
+        self._ended = [list(epoch) for epoch in ended]
+
+    def _refuse_while_reading(self) -> None:
+        if self._reading:
+            raise UsageError("the Loader is being iterated; call attach() and seek() before iteration starts")
+
+    @property
+    def order(self) -> str:
+        """A description of the sample order. Checkpoints store and compare it, so its wording must not change."""
+        how = "shuffled" if self.shuffle else "as it lies"
+        if self._sampler is not None:
+            how = type(self._sampler).__qualname__
+        own = f", seed {self._own_seed}" if self._own_seed is not None else ""
+        return f"{self._kind}, {how}, {'whole batches' if self.drop_last else 'short batches too'}{own}"
+
+    @property
+    def epochs_ended(self) -> int:
+        """The number of completed epochs of a stream."""
+        return len(self._ended)
+
+    def remarks(self) -> list[str]:
+        """Return warnings about the cost of the sampler."""
+        return samplers.remarks(self._sampler, self._batches().facts.samples) if self._kind == "sampler" else []
+
+    def fingerprint(self) -> str:
+        """Identify the data by the dataset's `fingerprint()`, or else by its class and length."""
+        if self._fingerprint is None:  # cached, because it may be expensive
+            own = getattr(self._user_dataset, "fingerprint", None)
+            kind = type(self._user_dataset)
+            many = "stream" if self._kind == "stream" else len(self.dataset)
+            self._fingerprint = str(own()) if callable(own) else f"{kind.__module__}.{kind.__qualname__}:{many}"
+        return self._fingerprint
+
+    def facts(self) -> DataFacts:
+        """Return the parameters that determine the batches."""
+        return replace(self._batches().facts, ended=self._ended, skip=sorted(self._quarantined))
+
+    def _batches(self) -> BatchIndex:
+        if self._known is None:
+            epochs: Epochs | None = None
+            if self._kind == "sampler":
+                epochs = samplers.epochs_of(self._sampler, len(self.dataset), self.seed)
+                self._drawn = epochs if isinstance(epochs, samplers.MaterializedOrder) else None
+            elif self._kind == "samples" and self.shuffle and len(self.dataset):
+                epochs = CachedShuffle(len(self.dataset), self.seed)
+            samples = epochs.size if epochs is not None else 0 if self._kind == "stream" else len(self.dataset)
+            shards = self.dataset.lengths if self._kind == "shards" else []
+            facts = DataFacts(
+                self._kind,
+                self.fingerprint(),
+                self.seed,
+                self.global_batch,
+                self.drop_last,
+                self.shuffle,
+                samples,
+                shards,
+            )
+            self._known = BatchIndex(facts, epochs)
+        return self._known
+
+    @property
+    def done(self) -> int:
+        """The number of the last global batch that was yielded."""
+        return self._ordinal_done
+
+    def cursor(self, done: int | None = None) -> DataCursor:
+        """Return the position to checkpoint: after batch `done`, or by default the current one."""
+        done = self._ordinal_done if done is None else done
+        following = self._batches_now().span(done + 1)
+        return {
+            "ordinal": done,
+            "epoch": following.epoch,
+            "offset": following.start,
+            "seed": self.seed,
+            "data": self.facts().to_dict(),
+        }
+
+    def indices(self, ordinal: int) -> list[int]:
+        """Return the sample indices of global batch `ordinal` (from 1).
+
+        For a stream, they are positions in the epoch.
+        """
+        return self._batches_now().indices(ordinal)
+
+    def batch_id(self, ordinal: int) -> BatchId:
+        """Return the id of global batch `ordinal` (from 1), which is the same at any world size."""
+        return self._batches_now().name(ordinal)
+
+    def _batches_now(self) -> BatchIndex:
+        """Return the batch index, updated with a stream's known epoch lengths."""
+        return BatchIndex(self.facts()) if self._kind == "stream" else self._batches()
+
+    def plan(self, after: int) -> Plan | None:
+        """Plan the first batch after `after` that is not quarantined. Return None if the data is exhausted."""
+        if self._place is None:
+            raise UsageError("this Loader is not attached to a rank", "pass it to Session(data=loader)")
+        batches, skipped = self._batches(), []
+        while True:
+            after += 1
+            span = batches.span(after)
+            if self._epochs is not None and span.epoch >= self._epochs:
+                return None
+            indices = self._planned.get(after) or batches.indices(after)
+            if self._sampler is not None:
+                self._planned[after] = indices
+            name = batches.named(span.epoch, after, indices)
+            if not name.is_in(self._quarantined):
+                break
+            skipped.append(name)
+        share = cut(len(indices), *self._place, self.micro_batch)
+        # A sampler may repeat an index within an epoch, so its samples are seeded by position.
+        draws = range(span.start, span.start + span.size) if self._kind == "sampler" else indices
+        keys = [(span.epoch, index, draw) for index, draw in zip(indices, draws, strict=True)]
+        # An empty micro-batch must still join the step's collectives, so it gets one sample with weight 0.
+        return Plan(name, skipped, share, [keys[a:b] or keys[:1] for a, b in share.ranges])
+
+    def upcoming(self) -> BatchId | None:
+        """Return the id of the next batch without reading it, or None if the data is exhausted.
+
+        The id is wrong if a stream's epoch ends with an incomplete batch. The yielded Share has the correct one.
+        """
+        if self._kind == "stream":
+            return self._upcoming_of_stream()
+        plan = self.plan(self._ordinal_done) if self._plans is None else self._plans.upcoming()
+        return plan.batch_id if plan is not None else None
+
+    def _upcoming_of_stream(self) -> BatchId | None:
+        if self._epochs is not None and len(self._ended) >= self._epochs:
+            return None
+        ordinal = self._ordinal_done + 1
+        while (name := self.batch_id(ordinal)).is_in(self._quarantined):
+            ordinal += 1
+        return name
+
+    def __iter__(self) -> Iterator[Share]:
+        """Yield this rank's Share of each global batch, across epochs. Scripts use `Session.steps` instead.
+
+        Raises:
+            UsageError: If the Loader is not attached to a rank or is already being iterated.
+
+        """
+        if self._reading:
+            raise UsageError("the Loader is already being iterated")
+        if self._place is None:
+            raise UsageError("this Loader is not attached to a rank", "pass it to Session(data=loader)")
+        self._reading = True
+        # A separate generator keeps DataLoader from consuming the script's random numbers.
+        generator = self._options.pop("generator", None) or torch.Generator().manual_seed(self.seed & 0x7FFFFFFF)
+        options = {"generator": generator, "collate_fn": as_is, **self._options}
+        try:
+            yield from self._streamed(self._place, options) if self._kind == "stream" else self._mapped(options)
+        finally:
+            self._reading = False
+            self._plans = None
+
+    def _mapped(self, options: dict[str, Any]) -> Iterator[Share]:
+        self._plans = plans = Plans(self.plan, self._ordinal_done)
+        dataset: Any = SeededDataset(self.dataset, self.seed, self._collate)
+        batches: DataLoader[Any] = DataLoader(dataset, batch_sampler=plans, **options)
+        for micro_batches in batches:
+            plan = plans.arrived()
+            self._ordinal_done = plan.batch_id.ordinal
+            if self._sampler is not None:
+                self._planned = {at: indices for at, indices in self._planned.items() if at > self._ordinal_done}
+                self.digest = crc32(str(plan.batch_id).encode(), self.digest)
+            yield self._share(plan.batch_id, micro_batches, plan.cut.weights, plan.cut.samples, plan.skipped)
+
+    def _streamed(self, place: tuple[int, int], options: dict[str, Any]) -> Iterator[Share]:
+        config = StreamConfig(
+            self.seed,
+            self.global_batch,
+            self.micro_batch,
+            self.drop_last,
+            place,
+            self._epochs,
+            self._quarantined,
+            self._batches().named,
+            self._collate,
+        )
+        stream = DistributedStream(self.dataset, config, self._ordinal_done, self._ended)
+        for batch_id, skipped, micro, weights, samples, ended, digest in DataLoader(stream, batch_size=None, **options):
+            self.digest = crc32(b"%d" % digest, self.digest)
+            self._ordinal_done, self._ended = batch_id.ordinal, ended
+            yield self._share(batch_id, micro, weights, samples, skipped)
+
+    def _share(
+        self, batch_id: BatchId, micro_batches: list[Any], weights: list[float], samples: int, skipped: list[BatchId]
+    ) -> Share:
+        data = micro_batches[0] if self.micro_batch is None else micro_batches
+        return Share(batch_id, data, micro_batches, weights, samples, sum(weights), skipped)

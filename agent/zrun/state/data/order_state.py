@@ -1,0 +1,57 @@
+"""The state that determines the order in which a script's own DataLoader yields its next epoch."""
+
+import json
+import random
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from typing import Any
+
+from zrun.state.data.generators import find_generators, get_state, set_state
+from zrun.state.data.sampler_state import SamplerState
+
+
+class OrderState:
+    """Covers the generators and the changed data attributes of `source`, a sampler or an iterable dataset.
+
+    The source's own state_dict() is not used: it describes a position within an epoch, and loading it makes the next
+    epoch start there. Of the `wrappers` around the loader it covers the counters, such as Fabric's epoch number.
+    """
+
+    def __init__(self, loader: Any, source: Any, wrappers: Sequence[Any] = ()) -> None:
+        self._loader, self._source = loader, source
+        self._wrappers = [(wrapper, _integers(wrapper)) for wrapper in wrappers]
+        dataset = getattr(loader, "dataset", None)
+        self._excluded = None if dataset is source else dataset
+        self._attributes = SamplerState(source, self._excluded, attributes_only=True)
+
+    def _generators(self) -> list[Any]:
+        found = find_generators(getattr(self._loader, "generator", None), self._source, excluded=self._excluded)
+        return [one for one in found if not isinstance(one, random.SystemRandom)]
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "attributes": deepcopy(self._attributes.state_dict()),
+            "generators": [[type(one).__module__, _get_state(one)] for one in self._generators()],
+            "iteration": vars(self._loader).get("iteration"),  # Accelerate's epoch counter
+            "counters": [dict(_integers(one).items() - initial.items()) for one, initial in self._wrappers],
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._attributes.load_state_dict(deepcopy(state["attributes"]))
+        for generator, (kind, saved) in zip(self._generators(), state["generators"], strict=False):
+            if type(generator).__module__ == kind:
+                set_state(generator, json.loads(saved) if kind.startswith("numpy.") else saved)
+        for (wrapper, _), counters in zip(self._wrappers, state.get("counters", ()), strict=False):
+            vars(wrapper).update(counters)
+        if state["iteration"] is not None:
+            self._loader.iteration = state["iteration"]
+
+
+def _integers(owner: Any) -> dict[str, int]:
+    return {name: value for name, value in vars(owner).items() if type(value) is int}
+
+
+def _get_state(generator: Any) -> Any:
+    """NumPy's is stored as text, because it has 128-bit integers."""
+    state = get_state(generator)
+    return json.dumps(state) if type(generator).__module__.startswith("numpy.") else state

@@ -1,0 +1,287 @@
+"""Reads one epoch of a script's own DataLoader, starting at any batch.
+
+A read that a resume can skip to is seeded by its position, so it does not depend on the batches before it.
+"""
+
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from copy import deepcopy
+from dataclasses import dataclass
+from functools import partial
+from itertools import count, islice, tee
+from typing import Any, Final
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from zrun.core.errors import UsageError
+from zrun.core.hooks.patches import require
+from zrun.state.data.generators import find_seeders
+from zrun.state.data.seeding import GlobalSeeds, PrivateRng, SeededRequest, init_worker, seed_sample
+from zrun.watch.objects.digests import sampled_digest
+
+END: Final = object()
+"""Returned instead of a batch at the end of the epoch."""
+_MAX_DRAWN_BATCHES: Final = 1_000_000
+"""A longer sampler is treated as endless, and drawn in chunks."""
+_CHUNK: Final = 64
+_MAX_WRAPPERS: Final = 4
+_UNWRAP: Final = "pass the DataLoader itself, and do the wrapper's work in the loop"
+
+
+@dataclass(frozen=True, slots=True)
+class EpochPlan:
+    """Positions count the batches of the epoch from 0."""
+
+    start: int
+    quarantined: frozenset[int]
+    seed: Callable[[int], int]
+    """The seed for reading a position of a map-style dataset."""
+    order_seeds: GlobalSeeds
+    """For streams and samplers, which may need the same random numbers on all ranks."""
+    on_order: Callable[[bool], None]
+    """Called before the first read, with whether the order of the whole epoch has been drawn."""
+    on_pass: Callable[[int, Any], None]
+    """Called for each position, even if it is skipped, with its indices or, for a stream, its batch."""
+
+
+def length_of(value: Any) -> int | None:
+    try:
+        return len(value)
+    except (TypeError, NotImplementedError):
+        return None
+
+
+def layers(loader: Any, depth: int = _MAX_WRAPPERS) -> list[Any]:
+    """Return the wrappers around a loader, outermost first, and then the loader. Empty unless there is exactly one.
+
+    A wrapper is an iterable that holds the loader as an attribute, such as Fabric's or a prefetcher.
+    """
+    if isinstance(loader, DataLoader | IterableDataset):
+        return [loader]
+    if not depth or not hasattr(type(loader), "__iter__"):
+        return []
+    held = {id(one): one for one in getattr(loader, "__dict__", {}).values() if not isinstance(one, IterableDataset)}
+    found = [inner for one in held.values() if (inner := layers(one, depth - 1))]
+    return [loader, *max(found, key=len)] if len({id(inner[-1]) for inner in found}) == 1 else []
+
+
+def unwrap(loader: Any) -> Any:
+    """The DataLoader inside any wrappers, and inside one that Accelerate has prepared."""
+    inner = layers(loader)[-1]
+    return vars(inner).get("base_dataloader", inner)
+
+
+def sampler_attribute(loader: Any) -> str:
+    return "sampler" if loader.batch_sampler is None else "batch_sampler"
+
+
+class IndexedPass:
+    """For a map-style dataset. It filters the sampler's indices, so skipped samples are not loaded.
+
+    A wrapper around the loader may read ahead, also in a thread, but must yield one batch for each that it reads.
+    """
+
+    def __init__(self, loader: Any, plan: EpochPlan) -> None:
+        self._loader, self._base, self._plan = loader, unwrap(loader), plan
+        self._sampler = getattr(self._base, sampler_attribute(self._base))
+        self._batches: Iterator[Any] | None = None
+        self._unread: Iterator[tuple[int, Any]] = iter(())
+        self._next: tuple[int, Any] | None = None
+        self._wrapper = type(loader).__name__ if len(layers(loader)) > 1 else ""
+        self._requested: deque[int] = deque()
+        """The positions that the wrapper has yet to receive."""
+        self._sampled = False
+        self.current: Any = None
+        """The indices of the batch that was read last, or that could not be read."""
+        self._thread, self._drawing = threading.get_ident(), threading.RLock()
+
+    def read(self) -> Any:
+        self.current = self._next and self._next[1]
+        with self._seeding_wrapper():
+            if self._batches is None:
+                with _sampling_with(self._base, lambda: self._requests(iter(self._sampler))):
+                    self._batches = iter(self._loader)
+                    batch = next(self._batches, END)  # Accelerate starts iterating only now
+            else:
+                batch = next(self._batches, END)
+        if self._wrapper and not self._sampled:
+            raise UsageError(f"{self._wrapper} does not start a new pass over its DataLoader in __iter__", _UNWRAP)
+        if batch is END and self._next is not None:
+            if self._wrapper:
+                raise UsageError(f"{self._wrapper} yields fewer batches than its DataLoader", _UNWRAP)
+            raise RuntimeError("the dataset or collate_fn raised StopIteration")
+        with self._drawing:
+            self._next = next(self._unread, None)
+        return batch
+
+    def has_next(self) -> bool:
+        if self._next is None and self._batches is not None:
+            extra = next(self._batches, END)  # the loader stops its workers and counts the epoch
+            if extra is not END and self._wrapper:
+                raise UsageError(f"{self._wrapper} yields more batches than its DataLoader", _UNWRAP)
+        return self._next is not None
+
+    @contextmanager
+    def _seeding_wrapper(self) -> Iterator[None]:
+        """Seed each batch as the wrapper receives it, so that its augmentation does not depend on reading ahead."""
+        if not self._wrapper:
+            yield
+            return
+        patches = require("session-loader")
+        patches.around("_BaseDataLoaderIter.__next__", self._deliver)
+        try:
+            yield
+        finally:
+            patches.remove()
+
+    def _deliver(self, original: Callable[[Any], Any], batches: Any) -> Any:
+        batch = original(batches)
+        if self._may_seed() and batches._dataset is self._base.dataset and self._requested:  # noqa: SLF001
+            seed_sample(self._plan.seed(-1 - self._requested.popleft()))
+        return batch
+
+    def _may_seed(self) -> bool:
+        """Another thread would change the script's generators in the middle of a step."""
+        return threading.get_ident() == self._thread
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"next": self._next and [self._next[0], sampled_digest(self._next[1])]}
+
+    def close(self) -> None:
+        self._batches = None
+
+    def _requests(self, order: Iterator[Any]) -> Iterator[Any]:
+        requests, self._unread = tee(self._remaining(order))
+        self._next = next(self._unread, None)
+        own, self._sampled = find_seeders(self._base.dataset, self._base.collate_fn), True
+        self._requested.clear()
+        self.current = self._next and self._next[1]
+        while True:
+            with self._drawing:
+                position, indices = next(requests, (-1, None))
+            if position < 0:
+                return
+            if self._wrapper and self._may_seed():
+                self._requested.append(position)
+            if self._base.num_workers:
+                yield SeededRequest(indices, self._plan.seed(position), own=True)
+                continue
+            if self._may_seed():
+                seed_sample(self._plan.seed(position), own)
+            yield indices
+
+    def _remaining(self, order: Iterator[Any]) -> Iterator[tuple[int, Any]]:
+        """Draw the order at once, so that it depends neither on prefetching nor on the steps in between."""
+        plan, length = self._plan, length_of(self._sampler)
+        limit = _CHUNK + (length if length is not None and length <= _MAX_DRAWN_BATCHES else 0)
+        order = (list(indices) if type(indices) is list else indices for indices in order)  # a list may be reused
+        drawn = deque(islice(order, limit))
+        plan.on_order(len(drawn) < limit)
+        generators = PrivateRng(plan.order_seeds)
+        for position in count():
+            if not drawn:
+                with generators.use() if self._may_seed() else nullcontext():
+                    drawn.extend(islice(order, _CHUNK))
+                if not drawn:
+                    return
+            indices = drawn.popleft()
+            plan.on_pass(position, indices)
+            if position >= plan.start and position not in plan.quarantined:
+                yield position, indices
+
+
+class StreamPass:
+    """For an iterable dataset. It seeks with the loader's `saved` state_dict(), or else by reading.
+
+    `has_next` has to read the next batch, so the state of a `stateful` loader is copied before that.
+    """
+
+    def __init__(self, loader: Any, plan: EpochPlan, *, stateful: bool, saved: Any = None) -> None:
+        self._loader, self._plan, self._stateful, self._state = loader, plan, stateful, saved
+        if saved is not None:
+            loader.load_state_dict(saved)
+        self._positions = count(0 if saved is None else plan.start)
+        self._batches = iter(loader)
+        self._generators = PrivateRng(plan.order_seeds)
+        self._next: tuple[int, Any] | None = None
+        self.end: int | None = None
+        """The number of batches in the epoch, once its end has been read."""
+        plan.on_order(False)
+
+    def read(self) -> Any:
+        (_, batch), self._next = self._next or self._fetch(), None
+        return batch
+
+    def has_next(self) -> bool:
+        if self._next is None:
+            if self._stateful:
+                self._state = deepcopy(self._loader.state_dict())
+            self._next = self._fetch()
+        return self._next[1] is not END
+
+    def state_dict(self) -> dict[str, Any]:
+        if self._next is None:  # the script has left the loop in the middle of a step
+            return {"next": None, "loader": self._loader.state_dict() if self._stateful else None}
+        return {"next": [self._next[0], sampled_digest(self._next[1])], "loader": self._state}
+
+    def close(self) -> None:
+        self._batches = iter(())
+
+    def _fetch(self) -> tuple[int, Any]:
+        while True:
+            position = next(self._positions)
+            with self._generators.use():
+                if self._stateful:
+                    self._plan.order_seeds.derive(0, position).apply()
+                batch = next(self._batches, END)
+            if batch is END:
+                self.end = position if self.end is None else self.end
+                return position, END
+            self._plan.on_pass(position, batch)
+            if position >= self._plan.start and position not in self._plan.quarantined:
+                return position, batch
+
+
+def start_workers(loader: Any) -> None:
+    """Start persistent workers without reading anything."""
+    with _sampling_with(unwrap(loader), lambda: iter(())):
+        iter(unwrap(loader))
+
+
+class _SamplerProxy:
+    def __init__(self, sampler: Any, iterate: Callable[[], Iterator[Any]]) -> None:
+        self._wrapped, self._iterate = sampler, iterate
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._iterate()
+
+    def __len__(self) -> int:
+        return len(self._wrapped)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._wrapped, name)
+
+
+@contextmanager
+def _sampling_with(loader: Any, iterate: Callable[[], Iterator[Any]]) -> Iterator[None]:
+    """Replace the indices of an iteration that starts in this block. A later evaluation is unaffected."""
+    patches, name = require("session-loader"), sampler_attribute(loader)
+    sampler = getattr(loader, name)
+    proxy = _SamplerProxy(sampler, iterate)
+
+    def give_persistent_workers(indices: Any) -> None:
+        """Their iterator outlives the block, and may be created in it."""
+        if getattr(loader, "_iterator", None) is not None:
+            patches.replace("_BaseDataLoaderIter._index_sampler", lambda _: indices, on=loader._iterator)  # noqa: SLF001
+
+    with ExitStack() as undo:
+        undo.callback(give_persistent_workers, sampler)
+        undo.callback(patches.remove)
+        patches.replace(f"DataLoader.{name}", lambda _: proxy, on=loader)
+        patches.replace(
+            "DataLoader.worker_init_fn", lambda own: partial(init_worker, own, loader.collate_fn), on=loader
+        )
+        give_persistent_workers(proxy)
+        yield

@@ -1,0 +1,87 @@
+"""Plans which samples of a map-style dataset this rank reads for each batch."""
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+import torch
+
+from zrun.core.batches.batch_id import BatchId
+from zrun.formats.batches.order import Order
+from zrun.state.data.sampling import Key
+from zrun.state.data.shares import Cut
+
+_BLOCK_SIZE: Final = 4096
+"""The number of shuffled positions computed together."""
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """An unread global batch: its id, the batches skipped before it, and this rank's share."""
+
+    batch_id: BatchId
+    skipped: list[BatchId]
+    cut: Cut
+    keys: list[list[Key]]
+    """The sample keys of each of this rank's micro-batches."""
+
+
+class Plans:
+    """The batch sampler: makes plans as far ahead as DataLoader prefetches, and remembers them until data arrives."""
+
+    def __init__(self, plan: Callable[[int], Plan | None], ordinal_done: int) -> None:
+        """`plan` returns the next batch after an ordinal, or None if the data is exhausted."""
+        self._plan = plan
+        self._last = ordinal_done
+        self._flight: deque[Plan] = deque()
+        self._made: Plan | None = None
+
+    def _make(self) -> Plan | None:
+        if self._made is None:
+            self._made = self._plan(self._last)
+            if self._made is not None:
+                self._last = self._made.batch_id.ordinal
+        return self._made
+
+    def __iter__(self) -> Iterator[list[list[Key]]]:
+        while (plan := self._make()) is not None:
+            self._made = None
+            self._flight.append(plan)
+            yield plan.keys
+
+    def upcoming(self) -> Plan | None:
+        return self._flight[0] if self._flight else self._make()
+
+    def arrived(self) -> Plan:
+        return self._flight.popleft()
+
+
+def compute_samples(order: Order, start: int, count: int) -> list[int]:
+    """A vectorized `order.samples`, which is much faster for a large `count`."""
+    if start < 0 or count < 0 or start + count > order.size:
+        raise IndexError(f"positions {start}..{start + count} are not in an epoch of {order.size} samples")
+    at = order.permute(torch.arange(start, start + count, dtype=torch.int64, device="cpu"))
+    outside = at >= order.size
+    while bool(outside.any()):
+        at[outside] = order.permute(at[outside])
+        outside = at >= order.size
+    found: list[int] = at.tolist()
+    return found
+
+
+class CachedShuffle:
+    """A shuffled order that computes and caches a block of positions at a time."""
+
+    def __init__(self, size: int, seed: int) -> None:
+        self.size = size
+        self._seed = seed
+        self._block: tuple[int, int, list[int]] = (-1, 0, [])
+
+    def samples(self, epoch: int, start: int, count: int) -> list[int]:
+        of, first, block = self._block
+        if of != epoch or not (first <= start and start + count <= first + len(block)):
+            length = min(max(_BLOCK_SIZE, count), self.size - start)
+            first, block = start, compute_samples(Order(self.size, self._seed, epoch), start, length)
+            self._block = (epoch, first, block)
+        return block[start - first : start - first + count]

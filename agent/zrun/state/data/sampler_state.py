@@ -1,0 +1,181 @@
+"""The state of a user's sampler: its own state_dict(), or else the data attributes that changed during training."""
+
+import sys
+import weakref
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Mapping
+from contextlib import suppress
+from copy import deepcopy
+from enum import Enum, auto
+from itertools import islice
+from typing import Any, Final
+
+import torch
+from torch.utils.data import Dataset, IterableDataset, Sampler
+
+from zrun.state.data.walker import Walker, attributes_of, items_of, set_attribute
+from zrun.watch.objects.digests import SCALARS, checksum, is_array, is_dense
+
+_CONTAINERS: Final = frozenset({list, tuple, set, deque, dict, defaultdict, OrderedDict, Counter})
+_first_seen: Final[weakref.WeakKeyDictionary[Any, dict[str, Any]]] = weakref.WeakKeyDictionary()
+"""The signatures of each sampler's attributes, for Baseline.FIRST_SEEN."""
+
+
+class Baseline(Enum):
+    """The values with which a SamplerState compares a sampler's attributes."""
+
+    CREATED = auto()
+    """The values at the creation of the SamplerState."""
+    COPIED = auto()
+    """The same values, of which it keeps a copy."""
+    FIRST_SEEN = auto()
+    """The values when this process first followed the sampler, which may get a new DataLoader in each epoch."""
+
+
+def has_state_dict(value: Any) -> bool:
+    return callable(getattr(value, "state_dict", None)) and callable(getattr(value, "load_state_dict", None))
+
+
+def is_plain_data(value: Any, depth: int = 6) -> bool:
+    """Whether such an attribute is saved when it changes. A container is judged by its first item."""
+    if type(value) in _CONTAINERS and depth:
+        items = value.values() if isinstance(value, dict) else value
+        return all(is_plain_data(item, depth - 1) for item in islice(items, 1))
+    return _is_plain_leaf(value)
+
+
+def _is_plain_leaf(value: Any) -> bool:
+    is_numpy_scalar = type(value).__module__ == "numpy" and getattr(value, "ndim", None) == 0
+    return type(value) in SCALARS or is_dense(value) or is_array(value) or is_numpy_scalar
+
+
+def inner_streams(owner: Any) -> dict[str, Any]:
+    """The iterable datasets that `owner` holds, directly or in a list, tuple or dict, by their path."""
+    found = {}
+    for name, value in attributes_of(owner).items():
+        if isinstance(value, IterableDataset):
+            found[name] = value
+        elif isinstance(value, list | tuple | dict) and not is_plain_data(value):
+            items = enumerate(value.values() if isinstance(value, dict) else value)
+            found |= {f"{name}[{at}]": item for at, item in items if isinstance(item, IterableDataset)}
+    return found
+
+
+class SamplerState:
+    """Created before training. Unchanged attributes are not saved, so an edited script can set new values."""
+
+    def __init__(
+        self,
+        sampler: Any,
+        dataset: Any,
+        outer: tuple[Any, ...] = (),
+        *,
+        attributes_only: bool = False,
+        baseline: Baseline = Baseline.CREATED,
+    ) -> None:
+        self._own = has_state_dict(sampler) and not attributes_only
+        self._sampler = sampler
+        self._excluded = (dataset, sampler, *outer)
+        attributes = self._attributes()
+        self._initial = {name: _signature(value) for name, value in attributes.items()}
+        if baseline is Baseline.FIRST_SEEN:
+            with suppress(TypeError):  # it has no hash, or no weak references
+                self._initial = _first_seen.setdefault(sampler, self._initial)
+        copied = attributes if baseline is Baseline.COPIED else {}
+        self._copies = {name: deepcopy(value) for name, value in copied.items() if self._initial[name] is not None}
+        inner = {
+            name: value
+            for name, value in attributes.items()
+            if isinstance(value, Sampler) or (attributes_only and _leads_to_sampler(name, value))
+        }
+        if attributes_only:
+            streams = inner_streams(sampler).items()
+            inner |= {path: one for path, one in streams if all(one is not known for known in self._excluded)}
+        self._inner = {
+            name: SamplerState(value, dataset, self._excluded, attributes_only=attributes_only, baseline=baseline)
+            for name, value in inner.items()
+        }
+
+    def _attributes(self) -> dict[str, Any]:
+        attributes = {} if self._own else attributes_of(self._sampler)
+        return {name: value for name, value in attributes.items() if all(value is not x for x in self._excluded)}
+
+    def state_dict(self, *, undoing: bool = False) -> dict[str, Any]:
+        """With `undoing`, return the state that undoes the changes, which requires Baseline.COPIED."""
+        if self._own:
+            return {"own": self._sampler.state_dict()}
+        changed = {
+            name: value
+            for name, value in self._attributes().items()
+            if _signature(value) not in (None, self._initial.get(name))
+        }
+        if undoing:
+            defaults = {name: getattr(type(self._sampler), name, self) for name in changed}
+            before = {name: value for name, value in defaults.items() if is_plain_data(value)} | self._copies
+            changed = {name: before[name] for name in changed if name in before}
+        inner = {name: one.state_dict(undoing=undoing) for name, one in self._inner.items()}
+        return {"changed": changed, "inner": inner}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if "own" in state and self._own:
+            self._sampler.load_state_dict(state["own"])
+        for name, value in state.get("changed", {}).items():
+            set_attribute(self._sampler, name, _update(attributes_of(self._sampler).get(name), value))
+        for name, inner in self._inner.items():
+            inner.load_state_dict(state.get("inner", {}).get(name, {}))
+
+
+def _leads_to_sampler(name: str, value: Any) -> bool:
+    """Lightning distributes a script's sampler by wrapping it in a dataset."""
+    wraps_one = isinstance(value, Dataset) and "_sampler" in attributes_of(value)
+    return wraps_one or name.endswith("sampler")
+
+
+def _update(current: Any, saved: Any) -> Any:
+    """Update in place where possible: the script may change the weights through another reference."""
+    if type(current) is not type(saved):
+        return saved
+    if is_dense(saved) or is_array(saved):
+        writable = current.flags.writeable if is_array(saved) else current.is_contiguous() and not current.requires_grad
+        if not writable or (current.shape, current.dtype) != (saved.shape, saved.dtype):
+            return saved
+        current[...] = saved
+    elif isinstance(saved, list):
+        current[:] = saved
+    elif isinstance(saved, (dict, set)):
+        current.clear()
+        current.update(saved)
+    else:
+        return saved
+    return current
+
+
+class _Exact(Walker):
+    """Its fingerprints cover every element, and it notes whether it has met anything but plain data."""
+
+    budget = sys.maxsize
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_plain = True
+
+    def sample(self, container: Any, _budget: int) -> list[tuple[Any, Any]]:
+        if isinstance(container, dict):
+            for key in container:
+                self.fingerprint(key)
+        return items_of(container) if self.is_plain else []
+
+    def fingerprint(self, value: Any, _budget: int | None = None, nesting: int = 6) -> Any:
+        is_container = type(value) in _CONTAINERS and nesting > 0
+        self.is_plain = self.is_plain and (is_container or _is_plain_leaf(value))
+        return super().fingerprint(value, self.budget, nesting) if self.is_plain else None
+
+    def of_tensor(self, tensor: torch.Tensor) -> Any:
+        return tensor.dtype, tensor.shape, checksum(tensor)
+
+
+def _signature(value: Any) -> tuple[Any, ...] | None:
+    """Compares equal for equal data; None for anything but plain data."""
+    walker = _Exact()
+    fingerprint = walker.fingerprint(value)
+    return (type(value), fingerprint) if walker.is_plain else None

@@ -1,0 +1,96 @@
+"""Fetches, seeds and collates samples, in the rank or in DataLoader workers.
+
+Random numbers drawn in the dataset (Python, NumPy, torch) depend only on (seed, epoch, index), and not on the rank, the
+worker or earlier samples.
+"""
+
+import random
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+import torch
+
+from zrun.state.data.generators import Seeder, find_seeders
+from zrun.state.data.seeding import sample_seed, seed_sample
+from zrun.state.data.sharded import ShardedDataset
+
+Key = tuple[int, int, int]
+"""(epoch, index, draw). `draw` determines the sample's seed, and equals the index unless indices can repeat."""
+_KNOWN: Final = 0x7A72756E
+
+
+class SeededDataset:
+    """The dataset that DataLoader sees. It maps lists of keys to collated micro-batches.
+
+    Seeding costs about 8 µs per sample, and most datasets use no random numbers. A batch is therefore first read
+    without it. If a generator has advanced, the batch is read again with seeding, as are all later ones.
+    """
+
+    def __init__(self, dataset: Any, seed: int, collate: Callable[[list[Any]], Any]) -> None:
+        self._dataset = dataset
+        self._seed = seed
+        self._collate = collate
+        self._draws = False
+        self._own: list[Seeder] | None = None
+        """For generators in the dataset and collate_fn. They are found after the first read, which may create them."""
+
+    def __len__(self) -> int:
+        return len(self._dataset)
+
+    def __getitem__(self, key: Key) -> Any:
+        return self._read([key])[0]
+
+    def __getitems__(self, micro_batches: list[list[Key]]) -> list[Any]:
+        try:
+            return self._collated(micro_batches)
+        except StopIteration as error:  # DataLoader would treat it as the end of the data, and the job would finish
+            raise RuntimeError("the dataset or collate_fn raised StopIteration") from error
+
+    def _collated(self, micro_batches: list[list[Key]]) -> list[Any]:
+        if not self._draws:
+            before = _reset_generators()
+            quiet = [self._collate(self._read(keys, quiet=True)) for keys in micro_batches]
+            if self._own is None:
+                self._own = find_seeders(self._dataset, self._collate)
+            if not self._own and _draw() == before:
+                return quiet
+            self._draws = True
+        # A random collate_fn (masking, mixing) continues from the state after the last sample.
+        return [self._collate(self._read(keys)) for keys in micro_batches]
+
+    def _read(self, keys: list[Key], *, quiet: bool = False) -> list[Any]:
+        runs = self._dataset.runs if isinstance(self._dataset, ShardedDataset) else None
+        indices = [index for _, index, _ in keys]
+        samples: Iterator[Any] = map(self._dataset.__getitem__, indices) if runs is None else runs(indices)
+        found: list[Any] = []
+        for epoch, _, draw in keys:
+            if not quiet:
+                seed_sample(sample_seed(self._seed, epoch, draw), self._own or ())
+            found.append(next(samples))
+        return found
+
+
+def _draw() -> tuple[Any, ...]:
+    """One number from each generator."""
+    numpy = sys.modules.get("numpy")
+    drawn = torch.empty((), dtype=torch.int64, device="cpu").random_().item()
+    return random.getrandbits(64), drawn, numpy.random.random_sample() if numpy is not None else None
+
+
+_firsts: dict[bool, tuple[Any, ...]] = {}
+
+
+def _reset_generators() -> tuple[Any, ...]:
+    """Reset all generators to a known state, and return what `_draw` gives if nothing else uses them first."""
+    seed_sample(_KNOWN)
+    with_numpy = "numpy" in sys.modules
+    if with_numpy not in _firsts:
+        _firsts[with_numpy] = _draw()
+        seed_sample(_KNOWN)
+    return _firsts[with_numpy]
+
+
+def as_is(micro_batches: Any) -> Any:
+    """A collate_fn for micro-batches that are already collated."""
+    return micro_batches

@@ -1,0 +1,171 @@
+"""Distributes a dataset with `stream(epoch, start)` across ranks, with the same global batches at any world size.
+
+Every rank reads the whole stream and keeps its share, so all ranks see the end at the same step. This code also runs in
+DataLoader workers.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from torch.utils.data import IterableDataset, get_worker_info
+
+from zrun.core.batches.batch_id import BatchId
+from zrun.core.errors import UsageError
+from zrun.core.hooks.patches import require
+from zrun.state.data.seeding import sample_seed, seed_sample
+from zrun.state.data.shares import cut
+from zrun.watch.objects.digests import sampled_digest
+
+Ended = list[list[int]]
+"""[global batches, samples] of each completed epoch."""
+
+
+class StreamShare(NamedTuple):
+    """One rank's share of one global batch of a stream."""
+
+    batch_id: BatchId
+    skipped: list[BatchId]
+    micro_batches: list[Any]
+    weights: list[float]
+    samples: int
+    ended: Ended
+    digest: int
+    """A checksum of part of the global batch. It is equal on ranks that read the same stream."""
+
+
+@dataclass(frozen=True, slots=True)
+class StreamConfig:
+    """How a stream is batched. `place` is (rank, world size). Without `max_epochs`, an empty epoch ends the data."""
+
+    seed: int
+    global_batch: int
+    micro_batch: int | None
+    drop_last: bool
+    place: tuple[int, int]
+    max_epochs: int | None
+    quarantined: frozenset[str]
+    name: Callable[[int, int, range], BatchId]
+    collate: Callable[[list[Any]], Any]
+
+
+class DistributedStream(IterableDataset[StreamShare]):
+    """Yields this rank's shares after batch `ordinal`. `ended` lists the completed epochs."""
+
+    def __init__(self, dataset: Any, config: StreamConfig, ordinal: int, ended: Ended) -> None:
+        self._dataset = dataset
+        self._config = config
+        self._ordinal = ordinal
+        self._ended = ended
+
+    def __iter__(self) -> Iterator[StreamShare]:
+        worker = get_worker_info()
+        mine, workers = (worker.id, worker.num_workers) if worker is not None else (0, 1)
+        for number, (batch_id, skipped, samples, ended) in enumerate(self._batches()):
+            if number % workers == mine:
+                yield self._share(batch_id, skipped, samples, ended)
+
+    def _batches(self) -> Iterator[tuple[BatchId, list[BatchId], list[Any], Ended]]:
+        config, ordinal, ended = self._config, self._ordinal, [*self._ended]
+        skipped: list[BatchId] = []
+        stream: _Lookahead | None = None
+        while config.max_epochs is None or len(ended) < config.max_epochs:
+            epoch, done = len(ended), ordinal - sum(batches for batches, _ in ended)
+            start = done * config.global_batch
+            name = config.name(epoch, ordinal + 1, range(start, start + config.global_batch))
+            if name.is_in(config.quarantined):
+                skipped.append(name)
+                ordinal, stream = ordinal + 1, None  # reopen after the batch, so that its samples are not read
+                continue
+            stream = stream or _Lookahead(self._dataset, config.seed, epoch, start, warm=not skipped)
+            samples = stream.take(config.global_batch)
+            if not samples or (config.drop_last and len(samples) < config.global_batch):
+                if not done:
+                    _refuse_too_short(len(samples), epoch, config.global_batch)
+                    return
+                ended, stream = [*ended, [done, start + len(samples)]], None
+                continue
+            ordinal += 1
+            if stream.over():
+                ended, stream = [*ended, [done + 1, start + len(samples)]], None
+            yield name, skipped, samples, ended
+            skipped = []
+
+    def _share(self, batch_id: BatchId, skipped: list[BatchId], samples: list[Any], ended: Ended) -> StreamShare:
+        config = self._config
+        share = cut(len(samples), *config.place, config.micro_batch)
+        digest = 0
+        with suppress(Exception):  # a sample that cannot be inspected is not compared
+            digest = sampled_digest(samples[-1], sampled_digest(samples[0]))
+        # Seed collate_fn from the batch id, so that read-ahead does not affect it.
+        seed_sample(sample_seed(config.seed, batch_id.epoch, -batch_id.ordinal))
+        # An empty micro-batch must still join the step's collectives, so it gets one sample with weight 0.
+        micro_batches = [config.collate(samples[a:b] or samples[:1]) for a, b in share.ranges]
+        return StreamShare(batch_id, skipped, micro_batches, share.weights, share.samples, ended, digest)
+
+
+class _Lookahead:
+    """Reads an epoch from `position`, one sample ahead, to detect the end early.
+
+    An error during read-ahead is deferred, so that it is attributed to the batch of that sample. With `warm`, the
+    preceding sample is known to be readable and is read first. Otherwise a stream that seeks by reading would consume
+    the random numbers meant for its first sample.
+    """
+
+    def __init__(self, dataset: Any, seed: int, epoch: int, position: int, *, warm: bool) -> None:
+        self._seed = seed
+        self._epoch = epoch
+        self._position = position - (warm and position > 0)
+        self._buffer: list[Any] = []
+        self._over = False
+        self._error: Exception | None = None
+        with _hide_worker_info():
+            self._samples = iter(dataset.stream(epoch, self._position))
+        if self._position < position and not self.over() and self._error is None:
+            self._buffer.clear()
+
+    def take(self, count: int) -> list[Any]:
+        """Up to `count` samples; fewer at the end."""
+        found: list[Any] = []
+        while len(found) < count and not self.over():
+            if self._error is not None:
+                raise self._error
+            found.append(self._buffer.pop())
+        return found
+
+    def over(self) -> bool:
+        if self._buffer or self._error is not None or self._over:
+            return self._over
+        seed_sample(sample_seed(self._seed, self._epoch, self._position))
+        try:
+            with _hide_worker_info():
+                self._buffer.append(next(self._samples))
+            self._position += 1
+        except StopIteration:
+            self._over = True
+        except Exception as error:  # raised when this sample is requested
+            self._error = error
+        return self._over
+
+
+@contextmanager
+def _hide_worker_info() -> Iterator[None]:
+    """Hide the worker info, so that an IterableDataset does not split its samples across workers."""
+    patches = require("stream-workers")
+    patches.replace("_worker_info", lambda _: None)
+    try:
+        yield
+    finally:
+        patches.remove()
+
+
+def _refuse_too_short(samples: int, epoch: int, global_batch: int) -> None:
+    """Raise UsageError if the first epoch has no batch. A later empty epoch just ends the data."""
+    if epoch == 0:
+        raise UsageError(
+            f"the stream has {samples} samples, fewer than global_batch {global_batch}"
+            if samples
+            else "the stream is empty",
+            "use a smaller global_batch, or drop_last=False for one short batch per epoch",
+        )

@@ -1,0 +1,353 @@
+"""The one walk over a script's objects. It yields the path, value and fingerprint of what they hold.
+
+The walk only looks. Its callers decide what to follow, and then save or report what it has found.
+"""
+
+import random
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from enum import Enum
+from functools import partial
+from itertools import chain, islice
+from pathlib import PurePath
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
+from typing import Any, Final
+from zlib import crc32
+
+import torch
+
+from zrun.core.diagnosis.script_errors import is_for_script
+from zrun.watch.objects import digests
+from zrun.watch.objects.digests import SCALARS
+
+CONTAINERS: Final = (list, tuple, set, frozenset, dict, deque)
+FUNCTIONS: Final = (FunctionType, MethodType, BuiltinFunctionType)
+_COMPARABLE: Final = (Enum, PurePath, range, type, torch.dtype, torch.device, int, float, str)
+_LEAVES: Final = (*_COMPARABLE, ModuleType, torch.Tensor)
+_MAX_NESTING: Final = 8
+"""How many containers deep a fingerprint looks."""
+_READS: Final = 4
+"""How often a container is read if another thread changes it meanwhile."""
+_BYTES_PER_VALUE: Final = 128
+"""How much of an array one unit of a budget pays for."""
+
+
+@dataclass(slots=True, eq=False)
+class Found:
+    """One reference to a value: a root, an attribute of an object, or an item of a container.
+
+    It does not refer to its walker, which may keep it. That cycle would hold the model until a garbage collection.
+    """
+
+    path: str
+    """Such as `trainer.meters[train].count`."""
+    value: Any
+    budget: int
+    """How many values may be examined inside it."""
+    holder: "Found | None" = None
+    key: Any = None
+    is_attribute: bool = False
+    depth: int = 0
+    context: Any = None
+    """For the caller. It is inherited from the holder."""
+
+    def holders(self) -> Iterator["Found"]:
+        """Yield what the walk has passed through to get here, the nearest first."""
+        holder = self.holder
+        while holder is not None:
+            yield holder
+            holder = holder.holder
+
+
+class Walker:
+    """Walks breadth first from some roots, through attributes, slots, containers and closures.
+
+    Every reference is yielded, but a value is entered only once, under the first path that reaches it. Scalars inside a
+    container are not yielded, because the container's fingerprint covers them. The order depends only on the structure
+    of the objects, so it is the same in every process.
+
+    A subclass chooses what to follow with `members` and `items`, and refines fingerprints with `sample`, `of_tensor`
+    and `of_object`. The work is bounded: the items of a container share its budget, and the walk ends at `max_entered`
+    values. Nothing is left out silently: `cut` has what was examined only in part, and `opaque` what could not be
+    seen into. An instance keeps the objects alive, so use one for each walk.
+
+    No object makes it raise. One that cannot even be asked for its class or length, such as a dead weak proxy, is not
+    yielded. A fingerprint that cannot be taken counts as a change.
+    """
+
+    budget = 32768
+    max_items = 4096
+    max_entered = 1 << 17
+    max_depth = 32
+
+    def __init__(self) -> None:
+        self.paths: dict[int, str] = {}
+        """Of the values that were entered, by their id."""
+        self.aliases: dict[str, str] = {}
+        """For each further path to such a value, the first."""
+        self.cut: dict[str, Any] = {}
+        self.opaque: dict[str, Any] = {}
+        self.is_complete = True
+        """False if the walk has reached `max_entered` or `max_depth`."""
+        self.cost = 0
+        """The number of values that were fingerprinted."""
+        self._alive: list[Any] = []
+        """Keeps the ids in `paths` from being reused."""
+
+    # Walking
+
+    def walk(self, roots: Iterable[tuple[str, Any]]) -> Iterator[Found]:
+        """Yield the roots and all that they hold. A value is entered after the caller has seen it."""
+        waiting = deque(Found(path, value, self.budget) for path, value in roots if _can_examine(value))
+        while waiting:
+            found = waiting.popleft()
+            yield found
+            if id(found.value) in self.paths:
+                self.aliases[found.path] = self.paths[id(found.value)]
+            elif may_hold(found.value):
+                waiting.extend(self._enter(found))
+
+    def pass_over(self, value: Any) -> None:
+        """Never enter this value."""
+        self.paths.setdefault(id(value), "")
+        self._alive.append(value)
+
+    def _enter(self, found: Found) -> list[Found]:
+        if len(self.paths) >= self.max_entered or found.depth >= self.max_depth:
+            self.cut[found.path] = found.value
+            self.is_complete = False
+            return []
+        items = self.items(found)
+        members = self.members(found)
+        if items is None and members is None:
+            return []
+        self.paths[id(found.value)] = found.path
+        self._alive.append(found.value)
+        inside = []
+        depth = found.depth + 1
+        if items is not None:
+            if len(items) < len(found.value):
+                self.cut[found.path] = found.value
+            share = found.budget // max(len(items), 2)
+            for position, (key, item) in enumerate(items):
+                if _can_examine(item) and type(item) not in SCALARS:
+                    path = f"{found.path}[{_label(key, position)}]"
+                    inside.append(Found(path, item, share, found, key, False, depth, found.context))
+        for name, value in (members or {}).items():
+            if _can_examine(value):
+                path = f"{found.path}.{name}"
+                inside.append(Found(path, value, self.budget_inside(found), found, name, True, depth, found.context))
+        return inside
+
+    def items(self, found: Found) -> list[tuple[Any, Any]] | None:
+        """Return the keys and items to follow, or None for a value that is not followed as a container."""
+        return self.sample(found.value, found.budget) if isinstance(found.value, CONTAINERS) else None
+
+    def members(self, found: Found) -> Mapping[str, Any] | None:
+        """Return the attributes to follow, or None for a value that is not followed as an object."""
+        if isinstance(found.value, CONTAINERS):
+            return None
+        members = members_of(found.value)
+        if members is None:
+            self.opaque[found.path] = found.value
+        return members
+
+    def budget_inside(self, _found: Found) -> int:
+        """Return the budget of each attribute of an object."""
+        return self.budget
+
+    def sample(self, container: Any, budget: int) -> list[tuple[Any, Any]]:
+        """Return the keys and items to examine: all, or as many as the limits allow."""
+        count = min(len(container), budget, self.max_items)
+        if count and isinstance(container, (list, tuple)):
+            stride = -(-len(container) // count)
+            return _read(lambda: [(index, container[index]) for index in range(0, len(container), stride)])
+        return items_of(container, count)
+
+    # Fingerprints
+
+    def fingerprint(self, value: Any, budget: int | None = None, nesting: int = _MAX_NESTING) -> Any:
+        """Return something that compares equal, within this process, as long as `value` has not changed."""
+        self.cost += 1
+        budget = self.budget if budget is None else budget
+        try:
+            if type(value) in SCALARS or isinstance(value, _COMPARABLE):
+                return value if value == value else "nan"  # noqa: PLR0124 - NaN is unequal to itself
+            if isinstance(value, CONTAINERS):
+                return self._of_container(value, budget, nesting)
+            if isinstance(value, torch.Tensor):
+                return self.of_tensor(value)
+            if type(value).__module__ == "numpy" and hasattr(value, "nbytes"):
+                is_small = value.nbytes <= _BYTES_PER_VALUE * budget
+                return value.shape, crc32(value.tobytes()) if is_small else digests.sampled_digest(value)
+            return self.of_object(value, budget, nesting)
+        except Exception as error:
+            if is_for_script(error):
+                raise
+            return object() if _can_examine(value) else id(value)
+
+    def _of_container(self, container: Any, budget: int, nesting: int) -> Any:
+        if len(container) <= budget:
+            flat = [*container, *(dict.values(container) if isinstance(container, dict) else ())]
+            if SCALARS.issuperset(map(type, flat)):
+                return len(container), flat
+        items = self.sample(container, budget) if nesting else []
+        share = budget // max(len(items), 2)
+        keys = [key for key, _ in items if type(key) in SCALARS]
+        return len(container), keys, [self.fingerprint(item, share, nesting - 1) for _, item in items]
+
+    def of_tensor(self, tensor: torch.Tensor) -> Any:
+        """Read a sample, because a write through `.data` does not count as a version."""
+        if digests.is_dense(tensor) and tensor.numel():
+            return tensor.shape, digests.version_of(tensor), digests.checksum(digests.sample_of(tensor))
+        return id(tensor)
+
+    def of_object(self, value: Any, budget: int, nesting: int) -> Any:
+        """Identify an object that was entered by its path, because its attributes have fingerprints of their own."""
+        if is_generator(value):
+            return _of_generator(value)
+        if isinstance(value, FUNCTIONS):
+            return getattr(value, "__code__", None) or value.__name__
+        if isinstance(value, partial):
+            return self._of_container((value.func, value.args, value.keywords), budget, nesting)
+        if id(value) in self.paths:
+            return type(value), self.paths[id(value)]
+        return id(value)
+
+
+def may_hold(value: Any) -> bool:
+    """Whether the walk would try to enter this value."""
+    return type(value) not in SCALARS and not isinstance(value, _LEAVES) and type(value).__module__ != "numpy"
+
+
+def items_of(container: Any, count: int | None = None) -> list[tuple[Any, Any]]:
+    """Return the first keys and items of a container, or none if it cannot be read. Without keys, they are numbered."""
+    # The container is first copied to a flat list. Making pairs would start the garbage collector, whose finalizers
+    # let other threads run in the middle of the iteration.
+    if not isinstance(container, Mapping):
+        return list(enumerate(_read(lambda: list(islice(container, count)))))
+    items: Callable[[], Iterable[tuple[Any, Any]]] = container.items
+    if isinstance(container, dict) and type(container).__module__ not in {"builtins", "collections"}:
+        items = partial(dict.items, container)  # runs none of a subclass's code
+    flat = _read(lambda: list(chain.from_iterable(islice(items(), count))))
+    return list(zip(flat[::2], flat[1::2], strict=True))
+
+
+def _read(read: Callable[[], list[Any]]) -> list[Any]:
+    """Return what `read` takes from a container, or nothing if it keeps raising. The walk then counts it as cut."""
+    for _ in range(_READS):
+        try:
+            return read()
+        except Exception as error:
+            if is_for_script(error):
+                raise
+    return []
+
+
+def members_of(value: Any) -> dict[str, Any] | None:
+    """Return an object's attributes, or what a function is bound to. None if it keeps its state in native code."""
+    if isinstance(value, partial):
+        arguments = {f"args[{index}]": one for index, one in enumerate(value.args)}
+        return {"func": value.func, **arguments, **{f"keywords[{key}]": one for key, one in value.keywords.items()}}
+    if isinstance(value, MethodType):
+        return {"__self__": value.__self__, "__func__": value.__func__}
+    if isinstance(value, FunctionType):
+        return _bound_to(value)
+    if type(value).__dictoffset__ or hasattr(type(value), "__slots__"):
+        return attributes_of(value)
+    return None
+
+
+def attributes_of(owner: Any) -> dict[str, Any]:
+    """Return the attributes in an object's `__dict__`, then those in its slots. Runs none of its code."""
+    found = dict(dict_of(owner))
+    for name, slot in _slots_of(type(owner)).items():
+        with suppress(AttributeError):  # not set yet
+            found[name] = slot.__get__(owner)
+    return found
+
+
+def dict_of(owner: Any) -> Mapping[str, Any]:
+    """Return an object's `__dict__`, which is empty if it has none."""
+    try:
+        return object.__getattribute__(owner, "__dict__")  # type: ignore[no-any-return]
+    except AttributeError:
+        return {}
+
+
+def set_attribute(owner: Any, name: str, value: Any) -> None:
+    """Store what `attributes_of` reads, even in a frozen object. Runs none of its code."""
+    slot = _slots_of(type(owner)).get(name)
+    if slot is None:
+        object.__getattribute__(owner, "__dict__")[name] = value
+    else:
+        slot.__set__(owner, value)
+
+
+def is_pure_python(kind: Any) -> bool:
+    """Whether an instance has no state but its attributes."""
+    return bool(kind.__new__ is object.__new__)
+
+
+def is_generator(value: Any) -> bool:
+    """Whether it is a random generator of Python, torch or NumPy. NumPy is not imported."""
+    if isinstance(value, (random.Random, torch.Generator)):
+        return True
+    if not type(value).__module__.startswith("numpy.random"):
+        return False
+    numpy = sys.modules["numpy"]
+    return isinstance(value, (numpy.random.RandomState, numpy.random.Generator))
+
+
+def _can_examine(value: Any) -> bool:
+    """Whether it answers what every caller asks. For a dead weak proxy, even `isinstance` raises."""
+    try:
+        if type(value) not in SCALARS and not is_generator(value):
+            len(value if isinstance(value, CONTAINERS) else dict_of(value))
+    except Exception as error:
+        if is_for_script(error):
+            raise
+        return False
+    return True
+
+
+def _slots_of(kind: type) -> dict[str, Any]:
+    """Return the descriptors of a class's slots by name, in the order of their declaration."""
+    slots: dict[str, Any] = {}
+    for base in kind.__mro__ if hasattr(kind, "__slots__") else ():
+        declared = vars(base).get("__slots__", ())
+        for name in [declared] if isinstance(declared, str) else declared:
+            is_private = name.startswith("__") and not name.endswith("__")
+            stored = f"_{base.__name__.lstrip('_')}{name}" if is_private else name
+            if type(vars(base).get(stored)).__name__ == "member_descriptor":
+                slots.setdefault(stored, vars(base)[stored])
+    return slots
+
+
+def _bound_to(function: FunctionType) -> dict[str, Any]:
+    """Return a function's defaults and closure values. Globals belong to its module and are excluded."""
+    found = {f"__defaults__[{index}]": one for index, one in enumerate(function.__defaults__ or ())}
+    found |= function.__kwdefaults__ or {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # not set yet
+            found[name] = cell.cell_contents
+    return found
+
+
+def _label(key: Any, position: int) -> str:
+    """Name an item in a way that is the same in every process."""
+    parts = key if type(key) is tuple else (key,)
+    is_stable = all(type(part) in SCALARS or isinstance(part, (Enum, str)) for part in parts)
+    return str(key) if is_stable else f"#{position}"
+
+
+def _of_generator(generator: Any) -> Any:
+    if isinstance(generator, torch.Generator):
+        return digests.checksum(generator.get_state())
+    if isinstance(generator, random.Random):
+        return None if isinstance(generator, random.SystemRandom) else generator.getstate()
+    bits = getattr(generator, "bit_generator", None)
+    return digests.sampled_digest(generator.get_state(legacy=False) if bits is None else bits.state)

@@ -1,0 +1,124 @@
+"""Finds the random generators of a DataLoader worker, and reads and sets their states.
+
+A worker reads them after every batch, so a state keeps its long part as bytes. That part has a constant size, which
+keeps the layout of snapshots constant too.
+"""
+
+import ctypes
+import random
+import sys
+from array import array
+from collections import Counter
+from collections.abc import Mapping
+from types import ModuleType
+from typing import Any, Final, NamedTuple
+
+import torch
+
+from zrun.core.diagnosis.user_code import UserCode
+from zrun.state.data import generators
+from zrun.state.data.seeding import numpy_random
+
+GLOBAL_NAMES: Final = frozenset({"python", "torch", "numpy"})
+MAX_GENERATORS: Final = 128
+"""Reading more with every batch would slow the loader down."""
+_MERSENNE: Final = "MT19937"
+
+
+class State(NamedTuple):
+    """The state of one generator."""
+
+    words: bytes
+    rest: Any
+    """Plain values."""
+
+
+States = dict[str, State]
+"""By the names that `find` gives."""
+
+
+def find(holders: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the global generators, those that `holders` reach, and those in global variables of the user's modules."""
+    return _global_generators() | _named([*_held_by(holders), *_in_global_variables()])
+
+
+def find_held(holders: Mapping[str, Any]) -> dict[str, Any]:
+    """Return only the generators that `holders` reach."""
+    return _named(_held_by(holders))
+
+
+def _global_generators() -> dict[str, Any]:
+    """The functions of Python's and NumPy's modules are methods of one generator."""
+    modules: dict[str, Any] = {"python": random, "numpy": numpy_random()}
+    found = {name: module.random.__self__ for name, module in modules.items() if module is not None}
+    return found | {"torch": torch.default_generator}
+
+
+def _named(candidates: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Give each generator a name that it has in another attempt too: its place, its class and a number."""
+    found = {}
+    seen = set(map(id, _global_generators().values()))
+    counts: Counter[str] = Counter()
+    for place, generator in candidates:
+        if id(generator) not in seen and _has_state(generator):
+            seen.add(id(generator))
+            name = f"{place}:{type(getattr(generator, 'bit_generator', generator)).__name__}"
+            found[f"{name}:{counts[name]}"] = generator
+            counts[name] += 1
+    return found
+
+
+def _held_by(holders: Mapping[str, Any]) -> list[tuple[str, Any]]:
+    return [(place, one) for place, holder in holders.items() for one in generators.find_generators(holder)]
+
+
+def _in_global_variables() -> list[tuple[str, Any]]:
+    """Libraries are left out: a forked worker gets its own copy of every page whose objects it looks at."""
+    kinds: tuple[type, ...] = (random.Random, torch.Generator)
+    if (numpy := numpy_random()) is not None:
+        kinds += (numpy.Generator, numpy.RandomState)
+    found = []
+    user_code = UserCode()
+    for module_name, module in sorted(sys.modules.items()):
+        variables = vars(module) if type(module) is ModuleType else {}
+        file = variables.get("__file__")
+        if isinstance(file, str) and user_code.has(file):
+            found += [(f"{module_name}.{name}", one) for name, one in variables.items() if issubclass(type(one), kinds)]
+    return found
+
+
+def _has_state(generator: Any) -> bool:
+    """A forked worker must not touch a device."""
+    if isinstance(generator, torch.Generator):
+        return generator.device.type == "cpu"
+    return not isinstance(generator, random.SystemRandom)
+
+
+def read(generator: Any) -> State:
+    """Return the state of one of the values of `find`, without advancing it."""
+    if isinstance(generator, torch.Generator):
+        tensor = generator.get_state()
+        return State(ctypes.string_at(tensor.data_ptr(), tensor.nbytes), None)
+    if isinstance(generator, random.Random):
+        version, words, gauss = generator.getstate()
+        return State(array("I", words).tobytes(), [version, gauss])
+    bits = getattr(generator, "bit_generator", None)
+    state = generator.get_state(legacy=False) if bits is None else bits.state
+    if state["bit_generator"] == _MERSENNE:
+        return State(state["state"].pop("key").tobytes(), state)
+    return State(b"", generators.get_state(generator))
+
+
+def write(generator: Any, state: State) -> None:
+    """Give a generator the state that `read` has returned."""
+    if isinstance(generator, torch.Generator):
+        generator.set_state(torch.frombuffer(bytearray(state.words), dtype=torch.uint8))
+        return
+    words = array("I", state.words).tolist()
+    if isinstance(generator, random.Random):
+        version, gauss = state.rest
+        generator.setstate((version, tuple(words), gauss))
+    elif words:
+        generators.set_state(generator, state.rest | {"state": state.rest["state"] | {"key": words}})
+    else:
+        generators.set_state(generator, state.rest)

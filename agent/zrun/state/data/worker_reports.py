@@ -1,0 +1,208 @@
+"""Makes a DataLoader worker report its generators with each batch, and lets the rank set them.
+
+`serve` runs torch's own worker loop between stand-ins for its two queues. It is the target of the worker's process, so
+it works with every start method.
+
+A worker answers with (number, batch). The report takes the place of the number, and unpickling it in the rank puts it
+into an inbox and gives the plain number again. So torch, the thread that pins memory and the script receive what they
+always do, and a batch that raises has a report too.
+
+The rank sends a `Restore` through the queue of indices, so it takes effect between two known batches.
+
+Skipping batches does not advance a worker's generators, and rereading the epoch could take hours. Asking the workers at
+a snapshot would make it wait, and they have read ahead by then.
+"""
+
+import weakref
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from torch._utils import ExceptionWrapper
+from torch.utils.data import get_worker_info
+
+from zrun.state.data import worker_generators
+from zrun.state.data.worker_generators import States
+
+
+class Report(NamedTuple):
+    """What a worker sends along with one answer."""
+
+    worker: int
+    number: Any
+    """torch's number of the batch in its pass. It is no int in the answer to the start of a new pass."""
+    initial: States | None
+    """The states before this batch, in the first report and in the first after a Restore."""
+    changed: States
+    problem: str
+    """Why the worker cannot report or restore all its generators."""
+
+
+@dataclass(frozen=True, slots=True)
+class Restore:
+    """Tells a worker to set its generators."""
+
+    states: States
+    drawn: frozenset[str]
+    """The names of the generators that are known to matter."""
+    probe: list[Any]
+    """At most one request, which is loaded and dropped first if one of those is missing. Many are created late."""
+    pending: list[Any]
+    """The requests that are loaded and dropped afterwards, because the saved worker had yet to answer them."""
+
+
+class Setup(NamedTuple):
+    """What a worker needs beside the arguments of torch's loop. The queues are among those."""
+
+    address: int
+    requests: Any
+    answers: Any
+    collate_fn: Any
+    init_fn: Any
+
+
+inboxes: weakref.WeakValueDictionary[int, deque[Report]] = weakref.WeakValueDictionary()
+"""In the rank, by the address in a Setup."""
+
+
+def _deliver(address: int, report: Report) -> Any:
+    """Runs in whichever thread of the rank unpickles the answer."""
+    if (inbox := inboxes.get(address)) is not None:
+        inbox.append(report)
+    return report.number
+
+
+@dataclass(frozen=True, slots=True)
+class _Envelope:
+    address: int
+    report: Report
+
+    def __reduce__(self) -> Any:
+        return _deliver, (self.address, self.report)
+
+
+def serve(setup: Setup, loop: Callable[..., None], arguments: list[Any]) -> None:
+    """Run torch's worker `loop` with its `arguments`."""
+    worker = _Worker(setup)
+    stand_ins = {
+        id(setup.requests): _Queue(setup.requests, get=worker.get),
+        id(setup.answers): _Queue(setup.answers, put=worker.put),
+    }
+    loop(*(stand_ins.get(id(one), one) for one in arguments))
+
+
+class _Queue:
+    """A queue with some other methods."""
+
+    def __init__(self, queue: Any, **methods: Callable[..., Any]) -> None:
+        self._queue = queue
+        vars(self).update(methods)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._queue, name)
+
+
+class _Worker:
+    """Sees each request before torch's loop does, and each answer after it.
+
+    A Restore becomes a list of steps, which `get` works off before it takes the next request from the rank. A step
+    that loads a batch is given to torch's loop as a request of its own, and `put` drops the answer.
+
+    An error ends the reports, and never the worker.
+    """
+
+    def __init__(self, setup: Setup) -> None:
+        self._setup = setup
+        self._info: Any = None
+        """torch's WorkerInfo, which exists once its loop asks for a request."""
+        self._generators: dict[str, Any] = {}
+        self._states: States | None = None
+        """As of the last answer. None until the next request, at the start and after a Restore."""
+        self._initial: States | None = None
+        self._answered = 0
+        self._steps: deque[Callable[[], tuple[None, Any] | None]] = deque()
+        self._dropped_error: ExceptionWrapper | None = None
+        self._problem = ""
+        self._failed = False
+
+    def get(self, *args: Any, **kwargs: Any) -> Any:
+        self._info = self._info or get_worker_info()
+        while True:
+            while self._steps:
+                if (own_request := self._attempt(self._steps.popleft())) is not None:
+                    return own_request
+            request = self._setup.requests.get(*args, **kwargs)
+            if not isinstance(request, Restore):
+                break
+            self._plan(request)
+        if self._states is None:
+            self._attempt(self._begin)
+        return request
+
+    def put(self, answer: tuple[Any, Any]) -> None:
+        number, batch = answer
+        raised = isinstance(batch, ExceptionWrapper)
+        if number is None:
+            if raised and self._dropped_error is None:
+                self._dropped_error = batch
+            return
+        if isinstance(number, int):
+            # torch raises an error of worker_init_fn only for the first request, and fails obscurely afterwards.
+            if raised and self._dropped_error is not None and batch.exc_type is UnboundLocalError:
+                batch = self._dropped_error
+            self._dropped_error = None
+        changed = self._attempt(self._changes) or {}
+        report = Report(self._info.id, number, self._initial, changed, self._problem)
+        self._initial = None
+        self._setup.answers.put((_Envelope(self._setup.address, report), batch))
+
+    def _attempt(self, action: Callable[[], Any]) -> Any:
+        if self._failed:
+            return None
+        try:
+            return action()
+        except Exception as error:
+            self._failed = True
+            self._problem = f"{type(error).__name__}: {error}"
+            return None
+
+    def _search(self) -> None:
+        holders = {"dataset": self._info.dataset, "collate_fn": self._setup.collate_fn, "init_fn": self._setup.init_fn}
+        self._generators |= worker_generators.find(holders)
+        if len(self._generators) > worker_generators.MAX_GENERATORS:
+            raise OverflowError(f"they have more than {worker_generators.MAX_GENERATORS} generators")
+
+    def _read(self) -> States:
+        return {name: worker_generators.read(generator) for name, generator in self._generators.items()}
+
+    def _begin(self) -> None:
+        self._search()
+        self._states = self._read()
+        self._initial = self._states
+
+    def _changes(self) -> States:
+        self._answered += 1
+        if self._answered.bit_count() == 1:  # loading a batch may create a generator, and a search is slow
+            self._search()
+        before = self._states or {}
+        self._states = self._read()
+        return {name: state for name, state in self._states.items() if state != before.get(name)}
+
+    def _plan(self, restore: Restore) -> None:
+        def missing() -> list[str]:
+            self._search()
+            return sorted((restore.drawn & restore.states.keys()) - self._generators.keys())
+
+        def probe() -> tuple[None, Any] | None:
+            return (None, restore.probe[0]) if restore.probe and missing() else None
+
+        def write() -> None:
+            if names := missing():
+                self._problem = f"the generator {names[0]} does not exist any more"
+            for name in restore.states.keys() & self._generators.keys():
+                worker_generators.write(self._generators[name], restore.states[name])
+
+        self._states = None
+        self._steps += [probe, write]
+        self._steps += [lambda request=request: (None, request) for request in restore.pending]  # type: ignore[misc]

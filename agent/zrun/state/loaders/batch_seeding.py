@@ -1,0 +1,97 @@
+"""Seeds each batch of a torch DataLoader from (seed, epoch, indices), so that augmentation is the same after a resume.
+
+The seed does not depend on earlier batches, on the model's random numbers or on the worker. For a stream, the batch
+number replaces the indices.
+"""
+
+import functools
+import hashlib
+import struct
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from torch.utils.data import dataloader
+
+from zrun.core.hooks.patches import acquire
+from zrun.state.data.seeding import SeededRequest, seed_sample
+from zrun.state.loaders import worker_pools
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import current_rank
+from zrun.watch.steps import reads
+from zrun.watch.steps.reads import PassRecord, ReadListener
+
+
+class BatchSeeder:
+    """Seeds and skips the batches of every loader in the process. It seeds none until it has a seed."""
+
+    def __init__(self) -> None:
+        self.seed: int | None = None
+        self.epoch = 0
+        self._skip = 0
+        self.skips = 0
+        """Increases with each request that an iterator skip batches."""
+        self._to_skip: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+
+    def off(self) -> None:
+        self.seed = None
+
+    def begin_epoch(self, seed: int, epoch: int) -> None:
+        """Seed samplers and DataLoader workers from (seed, epoch), equally on all ranks."""
+        self.seed = seed
+        self.epoch = epoch
+        seed_sample(_derive_seed(seed, epoch, "epoch"))
+
+    @contextmanager
+    def skipping(self, batches: int) -> Iterator[None]:
+        """Make map-style passes that begin in this context skip their first `batches` without reading them."""
+        self._skip = batches
+        try:
+            yield
+        finally:
+            self._skip = 0
+
+    def begin_pass(self, original: Callable[..., None], batches: Any, /, *args: Any, **kwargs: Any) -> None:
+        """Wrap `__init__`, and `_reset` for persistent workers: note the batches to skip before any is prefetched."""
+        original(batches, *args, **kwargs)
+        if self._skip and batches._dataset_kind == dataloader._DatasetKind.Map:  # noqa: SLF001
+            self._to_skip[batches] = self._skip
+            self.skips += 1
+
+    def prepare(self, batches: Any, record: PassRecord) -> None:
+        """Have the first request of a pass skip the batches that were noted for it."""
+        record.skip = self._to_skip.pop(batches, 0)
+
+    def request(self, batches: Any, _record: PassRecord, index: Any) -> Any:
+        """Seed this process for the indices, or return a request that seeds the worker."""
+        if self.seed is None:
+            return index
+        stream = batches._dataset_kind != dataloader._DatasetKind.Map  # noqa: SLF001 - they have no public names
+        in_process = isinstance(batches, dataloader._SingleProcessDataLoaderIter)  # noqa: SLF001
+        key = batches._num_yielded if stream else index  # noqa: SLF001
+        value = _derive_seed(self.seed, self.epoch, repr(key))
+        if in_process:
+            seed_sample(value)
+        elif isinstance(index, list) and not stream:  # a stream's workers continue from their own seeds
+            worker_pools.note_seeded(batches)
+            return SeededRequest(list(index), value, own=False)  # it is pickled later, and a sampler may reuse it
+        return index
+
+
+@functools.cache
+def get_seeder() -> BatchSeeder | None:
+    """Install and return this process's seeder, or None if its hooks are off."""
+    if (patches := acquire("batch-seeding")) is None:
+        return None
+    seeder = BatchSeeder()
+    rank = current_rank()
+    reads.listen(patches, rank, ReadListener(Guard(patches.feature.name, rank.warn), seeder.prepare, seeder.request))
+    patches.around("_BaseDataLoaderIter.__init__", seeder.begin_pass)
+    patches.around("_BaseDataLoaderIter._reset", seeder.begin_pass)
+    return seeder
+
+
+def _derive_seed(seed: int, epoch: int, what: str) -> int:
+    packed = struct.pack("<qq", seed & 0x7FFFFFFFFFFFFFFF, epoch) + what.encode()
+    return int.from_bytes(hashlib.blake2b(packed, digest_size=8, person=b"zrun-reads").digest(), "little")

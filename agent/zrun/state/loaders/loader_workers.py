@@ -1,0 +1,259 @@
+"""Saves and restores the generators of loader workers, and reports where that is not possible.
+
+`TrainingWorkers` covers a loader that a resume enters in the middle of a pass, and `OtherLoaders` those that are
+between two passes, such as an evaluation's. Neither knows a framework.
+
+Persistent workers matter even if they draw no random numbers: only a loader's first pass takes their seed from the
+rank's generator, so workers that were running must be running again before the rank's generators are restored.
+"""
+
+# ruff: noqa: SLF001 - torch's loader has no public name for its persistent iterator
+
+import ctypes
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from zrun.core.errors import CheckpointError
+from zrun.restart.verify.results import Risk
+from zrun.state.data import passes
+from zrun.state.data.worker_generators import GLOBAL_NAMES, State, States
+from zrun.state.loaders.worker_pools import Followed, PoolMark, clock, get_follower, stop_workers
+from zrun.state.tensors.values import encode
+from zrun.watch.rank.context import current_rank
+
+
+def undescribed(*, running: bool) -> dict[str, Any]:
+    """Return the state of workers in a save of an earlier release, which tells at most whether they were running."""
+    return {"running": running}
+
+
+def base_of(loader: Any) -> Any:
+    """Return the DataLoader inside any wrappers, or None."""
+    base = passes.unwrap(loader) if passes.layers(loader) else None
+    is_initialized = isinstance(base, DataLoader) and "persistent_workers" in vars(base)  # a subclass may skip that
+    return base if is_initialized else None
+
+
+class TrainingWorkers:
+    """The workers of one DataLoader, through the epochs of a training. Create it before the loader's first pass.
+
+    A state has two marks. `origin` is what persistent workers took into the epoch, or will take into the next. It is
+    enough for a resume that reads the epoch again. `inside` lets a resume skip to one batch of the epoch.
+
+        saving      begin_epoch, [reads], state_dict, end_epoch
+        resuming    restore, begin_epoch, plan, [reads], end_plan
+    """
+
+    def __init__(self, loader: Any) -> None:
+        self.loader = loader
+        follower = get_follower() if loader.num_workers else None
+        self._followed = None if follower is None else follower.follow(loader)
+        self._in_epoch = False
+        self._inside: tuple[int, PoolMark] | None = None
+
+    def begin_epoch(self) -> None:
+        """Call before the epoch's iterator is created."""
+        self._in_epoch = True
+        if self._followed is not None:
+            self._followed.first = None
+
+    def end_epoch(self) -> None:
+        self._in_epoch = False
+
+    def state_dict(self, position: int) -> dict[str, Any]:
+        """`position` is the batch to which a resume will skip. It must be one of the last that were read."""
+        followed = self._followed
+        first = followed.first if followed is not None and self._in_epoch else None
+        if followed is None or first is None:
+            return _between_passes(self.loader)
+        first.pool.collect()
+        state = _facts(self.loader, followed)
+        if first.origin is not None:
+            state["running"] = True
+            state["origin"] = None if first.pool.failed else _pack(first.origin, followed)
+        if first.pool.current is first and not first.pool.stream:
+            state["position"] = position
+            state["inside"] = _pack(first.before(position), followed)
+        return state
+
+    def restore(self, saved: Mapping[str, Any], *, quietly: bool = False) -> None:
+        """Return the workers to the start of the saved epoch. Call before the rank's generators are restored."""
+        if _restore(self.loader, saved, quietly=quietly) and saved.get("inside") is not None:
+            self._inside = saved["position"], _unpack(saved["inside"])
+
+    def plan(self, position: int) -> bool:
+        """Return whether the workers' states before that batch are known. If so, a pass that starts there gets them."""
+        inside = self._inside
+        self._inside = None
+        if self._followed is None or inside is None or inside[0] != position:
+            return False
+        self._followed.plan = inside
+        return True
+
+    def end_plan(self) -> None:
+        self._inside = None
+        if self._followed is not None:
+            self._followed.plan = None
+
+    def check_order(self) -> None:
+        """Call after a resume inside an epoch. Reports if the batches that were skipped may not be those trained on."""
+        if self.loader.num_workers > 1 and not getattr(self.loader, "in_order", True):
+            current_rank().report_risk(
+                Risk.INEXACT_RESUME,
+                "with in_order=False, a resume inside an epoch may repeat or omit the few batches that were overtaken",
+                "Set in_order=True for an exact resume.",
+            )
+
+
+class OtherLoaders:
+    """The persistent workers of a training's other loaders.
+
+    Args:
+        find: Returns the loaders by name. It first creates those with the given names, if they do not exist yet.
+
+    """
+
+    def __init__(self, find: Callable[[Collection[str]], Mapping[str, Any]] = lambda _: {}) -> None:
+        self.find = find
+        self._created = next(clock)
+
+    def state_dict(self, training: Collection[Any]) -> dict[str, Any]:
+        """`training` has the DataLoaders that are saved elsewhere."""
+        loaders = {name: base_of(loader) for name, loader in self.find(()).items()}
+        running = {name: one for name, one in loaders.items() if one is not None and _is_running(one)}
+        known = set(map(id, [*training, *running.values()]))
+        follower = get_follower()
+        unknown = {
+            pool.followed.name
+            for loader, pool in (follower.persistent() if follower is not None else ())
+            if id(loader) not in known and pool.current is not None and pool.current.began > self._created
+        }
+        return {"named": {name: _between_passes(one) for name, one in running.items()}, "unknown": sorted(unknown)}
+
+    def restore(self, saved: Mapping[str, Any], *, quietly: bool = False) -> None:
+        """Call before the rank's generators are restored."""
+        loaders = self.find(list(saved["named"]))
+        lost = list(saved["unknown"])
+        for name, state in saved["named"].items():
+            if (loader := base_of(loaders.get(name))) is None:
+                lost.append(state.get("dataset", name))
+            else:
+                _restore(loader, state, quietly=quietly)
+        for name in lost:
+            current_rank().report_risk(
+                Risk.INEXACT_RESUME,
+                f"the persistent workers that load {name} start again, which changes the random numbers from then on",
+                "zrun restores the workers of the framework's training and evaluation loaders. For another loader, "
+                "set persistent_workers=False.",
+            )
+
+
+def _facts(loader: Any, followed: Followed | None) -> dict[str, Any]:
+    return {
+        "dataset": type(loader.dataset).__name__,
+        "ranks": current_rank().world_size,
+        "workers": loader.num_workers,
+        "drawn": sorted(followed.drawn) if followed is not None and followed.reported else None,
+        "seeded": followed is not None and followed.seeded,
+        "running": False,
+    }
+
+
+def _between_passes(loader: Any) -> dict[str, Any]:
+    follower = get_follower() if loader.num_workers else None
+    followed = None if follower is None else follower.follow(loader)
+    pool = None if follower is None else follower.pool_of(loader._iterator)
+    origin = None if pool is None else _pack(pool.carried(), pool.followed)
+    return _facts(loader, followed) | {"running": _is_running(loader), "origin": origin}
+
+
+def _is_running(loader: Any) -> bool:
+    return bool(loader.persistent_workers and loader._iterator is not None)
+
+
+def _restore(loader: Any, saved: Mapping[str, Any], *, quietly: bool) -> bool:
+    """Start, restore or stop persistent workers as saved. Return whether the saved marks fit this loader."""
+    rank = current_rank()
+    is_own = saved.get("ranks") == rank.world_size  # otherwise every rank has rank 0's state
+    fits = is_own and saved["workers"] == loader.num_workers
+    follower = get_follower() if loader.num_workers else None
+    if follower is not None and fits:
+        followed = follower.follow(loader)
+        followed.reported |= saved["drawn"] is not None
+        followed.drawn.update(saved["drawn"] or ())
+        followed.seeded = saved["seeded"]
+    if is_own and not fits:
+        _report_other_workers(loader, saved)
+    if not loader.persistent_workers:
+        return fits
+    if not saved["running"]:
+        stop_workers(loader)
+        return fits
+    origin = _unpack(saved["origin"]) if fits and saved["origin"] is not None else None
+    if follower is not None:
+        follower.start(loader, origin)
+    elif loader._iterator is None:
+        iter(loader)
+    name = type(loader.dataset).__name__
+    if rank.rank == 0 and isinstance(loader.dataset, IterableDataset):
+        rank.warn(f"the persistent workers of the stream {name} start again, and may have lost what it kept in them")
+    elif rank.rank == 0 and (origin is None or follower is None) and not (quietly or saved.get("seeded")):
+        rank.warn(f"the persistent workers that load {name} start again, so random numbers that they draw differ")
+    return fits
+
+
+def _report_other_workers(loader: Any, saved: Mapping[str, Any]) -> None:
+    may_draw = saved["drawn"] != [] and not saved["seeded"]
+    if may_draw or isinstance(loader.dataset, IterableDataset):
+        current_rank().report_risk(
+            Risk.INEXACT_RESUME,
+            f"num_workers has changed from {saved['workers']} to {loader.num_workers}, so the random augmentation of "
+            f"{saved['dataset']}, or the order of a stream, differs from now on",
+            "Keep the number of loader workers for an exact resume.",
+        )
+
+
+def _pack(mark: PoolMark | None, followed: Followed) -> dict[str, Any] | None:
+    """Return a mark as one tensor and plain values. None if a request is something that a checkpoint cannot hold."""
+    if mark is None or not _is_savable(mark.pending):
+        return None
+    words = bytearray()
+    workers: list[list[Any] | None] = []
+    for states in mark.states:
+        workers.append(None if states is None else [[name, len(one.words), one.rest] for name, one in states.items()])
+        words += b"".join(one.words for one in (states or {}).values())
+    may_need_probe = not followed.drawn <= GLOBAL_NAMES
+    return {
+        "seed": mark.seed,
+        "workers": workers,
+        "words": torch.frombuffer(words, dtype=torch.uint8) if words else None,
+        "probe": mark.probe if may_need_probe and _is_savable(mark.probe) else [],
+        "pending": mark.pending,
+    }
+
+
+def _unpack(saved: Mapping[str, Any]) -> PoolMark:
+    words = b""
+    if saved["words"] is not None:
+        tensor = saved["words"].cpu().contiguous()
+        words = ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
+    offset = 0
+    workers: list[States | None] = []
+    for described in saved["workers"]:
+        states: States = {}
+        for name, size, rest in described or ():
+            states[name] = State(words[offset : offset + size], rest)
+            offset += size
+        workers.append(None if described is None else states)
+    return PoolMark(saved["seed"], workers, saved["probe"], saved["pending"])
+
+
+def _is_savable(value: Any) -> bool:
+    try:
+        encode(value, "", {})
+    except CheckpointError:
+        return False
+    return True

@@ -1,0 +1,303 @@
+"""Returns a framework's data loader to a batch inside an epoch, without ever seeding it.
+
+The order of an epoch follows from the generators at its start, and a batch from those at the moment it was loaded,
+which is one read earlier if the loader prefetches. So the generators are recorded at the start of the epoch and before
+the last two reads. A resume starts the epoch from the first record, skips, and repeats the last reads from theirs. The
+last batch must then be the one that was trained on; if it is not, the data depends on something else, and that is
+reported.
+
+Loader workers have generators of their own, which loader_workers.py saves and restores. epoch_order.py does so for
+the other attributes of the samplers.
+"""
+
+import random
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
+from itertools import islice
+from types import SimpleNamespace
+from typing import Any, Final
+
+import torch
+
+from zrun.state.components import rng
+from zrun.state.data import generators, worker_generators
+from zrun.state.data.seeding import current_states
+from zrun.state.loaders.batch_seeding import get_seeder
+from zrun.state.loaders.epoch_order import EpochOrder
+from zrun.state.loaders.loader_workers import OtherLoaders, TrainingWorkers, base_of, undescribed
+from zrun.watch.guard import Guard
+from zrun.watch.objects import digests
+from zrun.watch.rank.context import current_rank
+
+_RECORDED_READS: Final = 2
+_REREAD_WITH_WORKERS: Final = 256
+"""If the workers' states are unknown, as in a save of an earlier release, up to this many batches are loaded again."""
+_LINKS: Final = ("base_dataloader", "batch_sampler", "sampler", "_sampler", "collate_fn", "data_collator", "dataset")
+_LEAVES: Final = 16
+
+_Places = dict[str, tuple[Any, str]]
+"""The owner and attribute of each of a loader's own generators, by path."""
+
+
+class _GeneratorRecord:
+    """The generators at one moment. Taking it is cheap; it is converted only if it is saved."""
+
+    def __init__(self, places: _Places, saved: dict[str, Any] | None = None) -> None:
+        self._saved = saved
+        if saved is None:
+            self._states = current_states()
+            self._own = _own_states(places)
+
+    def saved(self) -> dict[str, Any]:
+        if self._saved is None:
+            self._saved = {"global": rng.capture(devices=False, states=self._states), "own": self._own}
+        return self._saved
+
+    def apply(self, places: _Places) -> None:
+        rng.apply(self.saved()["global"])
+        _set_own_states(places, self.saved()["own"])
+
+
+class EpochReader:
+    """Follows one training's reads from `loader`, and is saved as an extra. `guard` covers the bookkeeping.
+
+    Several loaders that are read together are given as an object with the list `loaders`. `others` are the training's
+    other loaders, of which only the generators and persistent workers are saved.
+    """
+
+    _order_class = EpochOrder
+
+    def __init__(self, guard: Guard, loader: Any, others: OtherLoaders | None = None) -> None:
+        self.batches = 0
+        """How many batches of the current epoch have been read."""
+        self._guard = guard
+        self._others = others or OtherLoaders()
+        bases = map(base_of, loader.loaders if isinstance(loader, SimpleNamespace) else [loader])
+        self._workers = [TrainingWorkers(base) for base in bases if base is not None]
+        self._order = self._order_class([one.loader for one in self._workers])
+        direct = _find_generators(loader)
+        self._places = direct | _find_nested_generators([one.loader for one in self._workers], direct)
+        self._places_of_read = direct if self._has_workers else self._places
+        """Those that a read can change. Workers use their own copies of the nested ones."""
+        self._planned = False
+        """The workers' states at the position to which `replay` will skip are known."""
+        self._start: _GeneratorRecord | None = None
+        self._recent: deque[_GeneratorRecord] = deque(maxlen=_RECORDED_READS)
+        self._last: list[tuple[Any, int]] | None = None
+        """The values in the last batch, with the versions of tensors."""
+        self._restored: dict[str, Any] | None = None
+
+    @property
+    def _has_workers(self) -> bool:
+        return any(one.loader.num_workers for one in self._workers)
+
+    def state_dict(self) -> dict[str, Any]:
+        of_others = {name: _own_states(_find_generators(one)) for name, one in self._others.find(()).items()}
+        return {
+            "batches": self.batches,
+            "own": _own_states(self._places),
+            "start": self._start.saved() if self._start is not None else None,
+            "order": self._order.state_dict(),
+            "recent": [record.saved() for record in self._recent],
+            "digest": self._digest(),
+            "workers": [one.state_dict(_unread(self.batches)) for one in self._workers],
+            "others": self._others.state_dict([one.loader for one in self._workers]),
+            "own_of_others": {name: states for name, states in of_others.items() if states},
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._restored = state
+
+    def forget(self) -> None:
+        """Do not return to the restored position, because the framework has chosen another."""
+        self._restored = None
+        self._end_plans()
+
+    def prepare(self, epoch: int, *, seeded: bool = False) -> None:
+        """After a resume in `epoch`, before the global generators are restored: give the loaders their history.
+
+        With `seeded`, each read is seeded, so that it is no loss if the workers' generators were not saved.
+        """
+        saved = self._restored
+        if saved is None:
+            return
+        states = saved.get("workers", [undescribed(running=epoch > 0)] * len(self._workers))
+        for workers, state in zip(self._workers, states, strict=False):
+            workers.restore(state, quietly=seeded)
+        if "others" in saved:
+            self._others.restore(saved["others"], quietly=seeded or "workers" not in saved)
+        of_others = saved.get("own_of_others", {})
+        for name, loader in self._others.find(list(of_others)).items():
+            _set_own_states(_find_generators(loader), of_others.get(name, {}))
+        if saved["start"] is None:  # between two epochs
+            self._order.restore(saved.get("order"), "now")
+        _set_own_states(self._places, saved["own"])
+
+    def begin_epoch(self, skipped: int = 0) -> None:
+        """Call just before the epoch's iterator is created. The framework skips `skipped` batches by itself."""
+        with self._guard:
+            self.end_epoch()
+            for workers in self._workers:
+                workers.begin_epoch()
+            if self._restored is not None and self._restored["start"] is not None:
+                self._start = _GeneratorRecord(self._places, self._restored["start"])
+                self._start.apply(self._places)
+                self._order.restore(self._restored.get("order"), "start")
+                position = _unread(self._restored["batches"])
+                self._planned = len(self._workers) == 1 and self._workers[0].plan(position)
+            else:
+                self.forget()
+                self._start = _GeneratorRecord(self._places)
+                self.batches = skipped
+            self._order.begin_epoch()
+
+    def end_epoch(self) -> None:
+        self.batches = 0
+        self._start = None
+        self._last = None
+        self._recent.clear()
+        for workers in self._workers:
+            workers.end_epoch()
+
+    @property
+    def knows_workers(self) -> bool:
+        """Whether `replay` can skip batches of loader workers without changing what they draw."""
+        return self._planned
+
+    def _end_plans(self) -> None:
+        self._planned = False
+        for workers in self._workers:
+            workers.end_plan()
+
+    def read(self, fetch: Callable[[], Any]) -> Any:
+        """Return the batch that `fetch` reads."""
+        record = None
+        if not self._guard.disabled:
+            with self._guard:
+                record = _GeneratorRecord(self._places_of_read)
+        batch = fetch()
+        self.batches += 1
+        if record is not None:
+            with self._guard:
+                self._recent.append(record)
+                self._last = [(leaf, digests.version_of(leaf)) for leaf in islice(digests.leaves(batch), _LEAVES)]
+        return batch
+
+    def replay(self, iterator: Iterator[Any], *, by_index: bool) -> None:
+        """After a resume, advance a new iterator to the saved position. Errors of the loader are the script's.
+
+        With `by_index`, each batch is one index of the underlying DataLoader, so that it can be skipped unread.
+        """
+        saved = self._restored
+        self._restored = None
+        if saved is None:
+            return
+        target = saved["batches"]
+        recent = [_GeneratorRecord(self._places, one) for one in saved["recent"]]
+        unread = _unread(target)
+        rereads = self._has_workers and not self._planned and target <= _REREAD_WITH_WORKERS
+        seeder = get_seeder() if by_index and unread > 0 and not rereads else None
+        while self.batches < target:
+            if (left := target - self.batches) <= len(recent):
+                recent[-left].apply(self._places)
+            skips = seeder.skips if seeder is not None else 0
+            with seeder.skipping(unread) if seeder is not None else nullcontext():
+                try:
+                    current_rank().rereading = True
+                    self.read(iterator.__next__)
+                except StopIteration:
+                    break
+                finally:
+                    current_rank().rereading = False
+            if seeder is not None and seeder.skips > skips:  # otherwise it is a stream, or was created earlier
+                self.batches += unread
+            seeder = None
+        self._end_plans()
+        _set_own_states(self._places, saved["own"])
+        self._order.restore(saved.get("order"), "now")
+        for workers in self._workers if target else ():
+            workers.check_order()
+        if self.batches != target or saved["digest"] not in {None, self._digest()}:
+            self._report_difference()
+
+    def _report_difference(self) -> None:
+        current_rank().report_risk(
+            "batch-differs",
+            "after the resume, the training data differs from what an uninterrupted run would read",
+            "zrun restores only the random generators that it finds in loader workers. If just the augmentation "
+            "depends on something else in them, such as a counter, no sample is repeated or lost."
+            if self._has_workers
+            else "Make the order of the samples depend only on a seed and on the epoch that set_epoch() receives.",
+        )
+
+    def _digest(self) -> int | None:
+        """None if the step has changed the batch in place."""
+        if self._last is None or any(digests.version_of(leaf) != version for leaf, version in self._last):
+            return None
+        samples = (digests.sample_of(leaf).cpu() if digests.is_dense(leaf) else leaf for leaf, _ in self._last)
+        total = 0
+        for sample in samples:
+            total = digests.sampled_digest(sample, total)
+        return total
+
+
+def _unread(batches: int) -> int:
+    """Return how many of the `batches` that were read a resume does not read again."""
+    return max(0, batches - _RECORDED_READS - 1)
+
+
+def _find_generators(loader: Any) -> _Places:
+    places: _Places = {}
+    seen = {id(loader)}
+    owners = [("loader", loader)]
+    for path, owner in owners:
+        for name, value in getattr(owner, "__dict__", {}).items():
+            if generator_state(value) is not None or (
+                value is None and name == "generator"
+            ):  # a collator creates it late
+                places[f"{path}.{name}"] = owner, name
+            elif name in _LINKS and id(value) not in seen:
+                seen.add(id(value))
+                owners.append((f"{path}.{name}", value))
+            elif name == "loaders" and isinstance(value, list):
+                owners += [(f"{path}.{number}", one) for number, one in enumerate(value)]
+    return places
+
+
+def _find_nested_generators(loaders: list[Any], known: _Places) -> _Places:
+    """Return the generators that lie deeper in the loaders, such as those of a dataset's transforms.
+
+    Their paths include the number of ranks. With another number, each rank keeps its own and does not get rank 0's.
+    """
+    holders: dict[str, Any] = {}
+    for number, loader in enumerate(loaders):
+        holders |= {f"{number}.dataset": loader.dataset, f"{number}.collate_fn": loader.collate_fn}
+    found = worker_generators.find_held(holders)
+    if len(found) > worker_generators.MAX_GENERATORS:
+        return {}
+    seen = {id(vars(owner)[name]) for owner, name in known.values()}
+    owner = SimpleNamespace(**found)
+    prefix = f"nested.{current_rank().world_size}"
+    return {f"{prefix}.{name}": (owner, name) for name, generator in found.items() if id(generator) not in seen}
+
+
+def generator_state(generator: Any) -> Any:
+    """None for any other value."""
+    kind = type(generator)
+    of_numpy = kind.__module__.startswith("numpy.random") and kind.__name__ in {"Generator", "RandomState"}
+    known = of_numpy or kind is random.Random or isinstance(generator, torch.Generator)
+    return generators.get_state(generator) if known else None
+
+
+def _own_states(places: _Places) -> dict[str, Any]:
+    states = ((path, generator_state(vars(owner).get(name))) for path, (owner, name) in places.items())
+    return {path: state for path, state in states if state is not None}
+
+
+def _set_own_states(places: _Places, states: dict[str, Any]) -> None:
+    for path in states.keys() & places.keys():
+        (owner, name), state = places[path], states[path]
+        if vars(owner)[name] is None and isinstance(state, torch.Tensor):
+            setattr(owner, name, torch.Generator())
+        generators.set_state(vars(owner)[name], state)

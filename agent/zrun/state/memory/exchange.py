@@ -1,0 +1,121 @@
+"""The collective before each snapshot, in which all ranks learn whether to take it and how the previous one went."""
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import torch
+
+from zrun.state.memory.cadence import Measurements
+from zrun.state.snapshot.save import Snapshot, Snapshots
+from zrun.watch.objects.devices import synchronize
+from zrun.watch.rank.consensus import Consensus
+
+
+class Readiness(NamedTuple):
+    """Equal on all ranks. `slot_lent`: a save is still writing from the slot that some rank would overwrite."""
+
+    ready: bool
+    slot_lent: bool
+    measured: Measurements
+
+
+class SnapshotExchange:
+    """Times this rank's steps, and all that snapshots cost it. `node_ranks` is the number of ranks on its node.
+
+    The costs are the meetings, the pauses for listing, allocating and copying, the host's lost lead over the device,
+    sealing if it competes for a core, and the delay on the device after an overlapped snapshot. At each meeting at
+    which all are ready, the slowest rank's costs since the last such meeting are added to the total.
+    """
+
+    def __init__(self, consensus: Consensus, node_ranks: int, resumed: int) -> None:
+        self._consensus = consensus
+        self._node_ranks = node_ranks
+        self._began = self._last_time = self._continued = time.perf_counter()
+        self._last_step = resumed
+        self._step_s = 1e-6
+        self._lead_s = self._exchange_s = self._paused_s = self._spent_s = self._cost_s = 0.0
+        self._charged: Snapshot | None = None
+
+    def step_done(self) -> None:
+        """A meeting lets the device run dry. It then idles for at most the lost lead, or the host's next step."""
+        if self._lead_s:
+            self._paused_s += min(self._lead_s, time.perf_counter() - self._continued)
+            self._lead_s = 0.0
+
+    def await_devices(self, devices: set[torch.device]) -> None:
+        """Queued kernels belong to the step: for the cadence, and for the watchdog if one of them is stuck."""
+        started = time.perf_counter()
+        synchronize(devices)
+        self._lead_s += time.perf_counter() - started
+
+    @contextmanager
+    def pause(self) -> Iterator[None]:
+        started = time.perf_counter()
+        yield
+        self._continued = time.perf_counter()
+        self._paused_s += self._continued - started
+        self._last_time += self._continued - started  # it is no part of a step
+
+    def meet(
+        self,
+        snapshots: Snapshots,
+        step: int,
+        *,
+        accumulating: bool,
+        tracking: bool,
+        device_s: float,
+        last_step: int = 0,
+    ) -> Readiness:
+        """`device_s`: the cost of an overlapped snapshot, as measured on the device. `last_step`: 0 if unknown."""
+        started = time.perf_counter()
+        busy = snapshots.sealing
+        previous = snapshots.pending
+        lent_newer, lent_older = snapshots.lent()
+        if step > self._last_step:
+            self._step_s = (started - self._last_time) / (step - self._last_step)
+        new = previous if previous is not self._charged else None
+        spent_s = self._paused_s
+        if new is not None:  # a longer delay than the copy itself has another cause, such as an evaluation
+            spent_s = max(spent_s, min(device_s, spent_s + new.overlapped_s)) + new.contended_s
+        own = {
+            "lent_newer": lent_newer,
+            "lent_older": lent_older,
+            "not_ready": accumulating or busy,
+            "unsealed": previous is None or not previous.sealed,
+            "tracking": tracking,
+            "step_s": self._step_s,
+            "trained_s": started - self._began,
+            "steps_left": max(0, last_step - step),
+            "spent_s": spent_s,
+            "copy_s": spent_s - new.setup_s if new is not None else 0.0,
+            "overlapped_s": previous.overlapped_s if previous is not None else 0.0,
+            "torn": previous is not None and previous.torn,
+            "bytes": previous.bytes * self._node_ranks if previous is not None else 0,
+            # Negated to get the minimum: only the last rank to arrive measures the collective and no waiting.
+            "exchange_s": -self._exchange_s,
+        }
+        worst = dict(zip(own, self._consensus.largest([*own.values()]), strict=True))
+        self._continued = time.perf_counter()
+        self._exchange_s = self._continued - started
+        self._spent_s -= worst["exchange_s"]
+        if not worst["not_ready"]:
+            self._spent_s += worst["spent_s"]
+            self._cost_s = worst["copy_s"] - worst["exchange_s"] if worst["copy_s"] else self._cost_s
+            self._paused_s, self._charged, self._last_step, self._last_time = 0.0, previous, step, self._continued
+        return Readiness(
+            not worst["not_ready"],
+            bool(worst["lent_newer" if worst["unsealed"] else "lent_older"]),
+            Measurements(
+                worst["step_s"],
+                None if worst["unsealed"] else self._cost_s,
+                worst["bytes"],
+                bool(worst["tracking"]),
+                worst["overlapped_s"],
+                bool(worst["torn"]),
+                worst["trained_s"],
+                self._spent_s,
+                worst["steps_left"],
+            ),
+        )

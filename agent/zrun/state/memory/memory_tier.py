@@ -1,0 +1,330 @@
+"""The memory tier of one rank: periodic snapshots in host memory that outlives the rank.
+
+Each rank has two slots. A snapshot goes through these states:
+
+    due         The cadence names this step. The ranks meet, and try again after the next step if any of them is
+                accumulating gradients or still sealing, or later if the snapshot cannot be afforded yet.
+    copied      The state is in the older slot, or on its way there (overlap.py). Training continues.
+    sealed      A background thread has verified it and added the digests.
+                Only a sealed slot can be restored.
+    confirmed   At the next meeting all ranks have sealed it, so the other slot may be overwritten.
+
+With `auto` as the interval, a checkpoint of the same step borrows the snapshot and makes no copy of its own. A snapshot
+that needs a lent slot is postponed. If that lasts long, later checkpoints make their own copy.
+
+Invariants:
+    A slot is overwritten only if a newer snapshot is confirmed, and no save is reading it. So from the first confirmed
+    snapshot on, a fault at any moment leaves one that is complete on every rank.
+    A step that was inherited from an earlier attempt's memory stays intact until every rank has completed a newer one.
+    Whether to meet and to capture follows from values that are equal on all ranks, so their collectives match.
+
+If the node's memory budget wants the slots back, a thread frees them as soon as no snapshot or save uses them, even in
+the middle of a step. To the other ranks, that looks like a failed copy.
+
+Errors never end training, unless a peer has died. A failed copy is reported once and leaves its slot unsealed, so that
+the same slot is used again. An internal error disables snapshots on this rank, which still attends the meetings. The
+job then relies on its checkpoints. What happens at a fault is in fault_responder.py.
+
+An attempt soon takes a snapshot of the step that it has restored, so that another fault does not lose it. That is
+needless if it found the step in the memory of its only node.
+"""
+
+import math
+import threading
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Final
+
+import torch
+
+from zrun.core.batches.data_cursor import DataCursor
+from zrun.core.errors import CheckpointError
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import Phase, RankMemory
+from zrun.state.checkpointer import Checkpointer
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
+from zrun.state.components.verified_state import Capture, HostCopy
+from zrun.state.memory.cadence import Measurements, MemoryCadence, Occasion
+from zrun.state.memory.exchange import SnapshotExchange
+from zrun.state.memory.fault_responder import FaultResponder
+from zrun.state.memory.overlap import SnapshotOverlap
+from zrun.state.snapshot.fault_copy import WARMUP_STEPS, FaultCopy
+from zrun.state.snapshot.files import SnapshotPaths, find_local_files, this_node
+from zrun.state.snapshot.save import Snapshots
+from zrun.state.snapshot.slot import Origin, Slot
+from zrun.state.tensors import allowance
+from zrun.state.tensors.staging import copy_threads, staging_limit
+from zrun.watch.device.threads import start_thread
+from zrun.watch.errors.phases import in_phase
+from zrun.watch.guard import Guard
+from zrun.watch.objects import devices
+from zrun.watch.rank.context import RankContext
+
+_MAX_POSTPONED_S: Final = 30.0
+"""Once a save has delayed a snapshot for this long, later saves make their own copy if there is memory for it."""
+_ALLOCATING_S: Final = 0.005
+"""A snapshot whose slot took longer to prepare has allocated it, so its cost is not typical."""
+
+
+class NoMemoryTier:
+    """Stands in for MemoryTier if snapshots are off, or some rank has no slots."""
+
+    def before_checkpoint(self, *_: object, **__: object) -> tuple[None, None]:
+        return None, None
+
+    def is_due(self, _step: int) -> bool:
+        return False
+
+    def step_done(self, *_: object, **__: object) -> None: ...
+
+    before_step = snapshot_now = supersede = leave = finish = step_done
+
+
+class MemoryTier:
+    """`files`: those of the ranks on this node. `in_memory`: the step `resumed` was restored from them."""
+
+    def __init__(
+        self,
+        context: RankContext,
+        train_state: TrainState,
+        checkpoints: Checkpointer,
+        origin: Origin,
+        resumed: int,
+        *,
+        files: Mapping[int, SnapshotPaths],
+        in_memory: bool,
+    ) -> None:
+        self._context = context
+        self._train_state = train_state
+        self._checkpoints = checkpoints
+        node = this_node(origin.world_size)
+        own = files[origin.rank]
+        threads = copy_threads(checkpoints.cores)
+        self._node_ranks = len(node.ranks)
+        self._cadence = MemoryCadence(context.settings.memory_every, resumed, node.nodes)
+        self._exchange = SnapshotExchange(checkpoints.consensus, self._node_ranks, resumed)
+        self._snapshots = Snapshots({rank: one.snapshots for rank, one in files.items()}, origin, threads, resumed)
+        self._guard = Guard("taking snapshots in memory", context.warn)
+        self._overlap = SnapshotOverlap(train_state, context.warn, wanted=context.settings.memory_overlap)
+        self._warned: set[str] = set()
+        self._copying = False
+        self._captured: Capture | None = None
+        """The state of the step just done, if a snapshot has captured it."""
+        self._inherited = resumed if in_memory and node.nodes == 1 else None
+        """The step that an earlier attempt left in memory. Tracking would overwrite a part of it.
+
+        On several nodes it is snapshotted again, because only the current attempt's snapshots are mirrored.
+        """
+        self._lends = context.settings.memory_every == "auto"
+        """Whether saves write from a snapshot. That can delay later ones, so an explicit interval rules it out."""
+        self._verify_at: float = resumed + WARMUP_STEPS + 1
+        """From then on, a capture reveals what tracking misses. One is made even if no snapshot is affordable."""
+        self._postponed_at: float | None = None
+        self._slots_lock = threading.RLock()
+        """Held while the slots are written, discarded or freed. Those that hold `_captured` are never freed."""
+        self._holding = False
+        self._device: torch.device | None = None
+        self._freeing: threading.Thread | None = None
+        slot = Slot(own.fault, [one.fault for one in files.values()])
+        fault_copy = FaultCopy(train_state, own.page, slot, origin, threads)
+        self._responder = FaultResponder(context, fault_copy, slot, lambda: self._copying or self._snapshots.sealing)
+        context.pollers.extend((self._responder.poll, self._watch_budget))
+        context.note(RankEventKind.HOLDS)
+
+    def step_done(self, progress: Progress, cursor: Callable[[], DataCursor], *, accumulating: bool) -> None:
+        """This rank has finished the body of `progress.step`. Collective at the steps of the cadence.
+
+        `cursor` gives the data position on demand. A step that is only `accumulating` gradients cannot be resumed from.
+        """
+        if progress.step == self._inherited:
+            return
+        self._exchange.step_done()
+        if not accumulating and self._responder.tracking and self._inherited is None:
+            with self._context.own_work():
+                self._responder.track_step(lambda fault_copy: fault_copy.step_done(progress, cursor))
+        self._overlap.step_done(due=self._cadence.due(progress.step))
+        if self._cadence.due(progress.step):
+            self._snapshot(replace(progress, cursor=cursor()), Occasion.PERIODIC, accumulating=accumulating)
+
+    def is_due(self, step: int) -> bool:
+        """Return whether `step_done` would try a snapshot. A loop that asks this may skip that call if it would not."""
+        self._exchange.step_done()
+        return self._cadence.due(step)
+
+    def snapshot_now(self, progress: Progress, *, accumulating: bool, last: bool) -> None:
+        """Take a snapshot after a framework's save or `last` step, unless that cannot be afforded. Collective."""
+        if self._captured is None and progress.step != self._inherited:
+            self._snapshot(progress, Occasion.NEEDED if last else Occasion.FRAMEWORK_SAVE, accumulating=accumulating)
+
+    def before_checkpoint(self, progress: Progress, *, accumulating: bool) -> tuple[Capture | None, HostCopy | None]:
+        """Return what the save of the step just done can reuse from its snapshot. Collective.
+
+        No save may be in flight.
+        """
+        self._snapshots.lent()  # notices that the previous save has ended
+        if self._captured is None and self._cadence.due(progress.step, checkpoint=True):
+            self._snapshot(progress, Occasion.NEEDED, accumulating=accumulating)
+        self._overlap.cancel_timing()
+        if self._captured is None or not self._lends:
+            return self._captured, None
+        return self._captured, self._snapshots.lend(progress.step, lambda: not self._checkpoints.wait(0))
+
+    def before_step(self) -> None:
+        """Training continues, so the capture of the previous step is out of date."""
+        self._captured = None
+
+    def supersede(self, step: int) -> None:
+        """The script saves `step` after its loop, and may have changed the state since the step ended."""
+        self._responder.stop_tracking("the loop is over")
+        with in_phase(self._context, Phase.SAVE):
+            self._checkpoints.wait()  # it may be reading a slot
+        with self._slots_lock:
+            self._snapshots.discard(step)
+        self._responder.clear_stale_copy()
+
+    def leave(self) -> None:
+        """The script is raising an exception."""
+        self._snapshots.wait()
+        self._captured = None
+        self._overlap.close()
+        self._responder.close(copy=True)
+
+    def finish(self) -> None:
+        """The Session has ended normally, and no save is in flight."""
+        with self._slots_lock:
+            self._holding = False
+            self._captured = None
+            self._snapshots.release()
+        self._overlap.close()
+        self._responder.close(copy=False)
+
+    def _watch_budget(self, at_boundary: bool) -> None:
+        """A poller. Unpinning can block, so the slots are freed on a thread of their own."""
+        if at_boundary or not self._holding or not allowance.is_wanted_back(RankMemory.SNAPSHOTS):
+            return
+        if not self._guard.disabled and (self._freeing is None or not self._freeing.is_alive()):
+            self._freeing = start_thread(self._guard, self._device, self._free_slots)
+
+    def _free_slots(self) -> None:
+        with self._slots_lock:
+            if self._holding and self._captured is None and not any(self._snapshots.lent()):
+                self._holding = False
+                self._snapshots.free()
+                if self._context.heartbeat is not None:
+                    self._context.heartbeat.forget_copy()
+
+    def _snapshot(self, progress: Progress, occasion: Occasion, *, accumulating: bool) -> None:
+        with self._slots_lock:
+            self._meet_and_copy(progress, occasion, accumulating=accumulating)
+
+    def _meet_and_copy(self, progress: Progress, occasion: Occasion, *, accumulating: bool) -> None:
+        snapshots = self._snapshots
+        step = progress.step
+        in_use = devices.accelerators(self._train_state.parameters().values())
+        self._exchange.await_devices(in_use)
+        self._device = next((device for device in in_use if devices.has_streams(device.type)), None)
+        if snapshots.sealing and (occasion is not Occasion.PERIODIC or self._context.settings.memory_every != "auto"):
+            with in_phase(self._context, Phase.SAVE), self._context.own_work(), self._exchange.pause():
+                snapshots.wait()
+        ready, slot_lent, measured = self._exchange.meet(
+            snapshots,
+            step,
+            accumulating=accumulating,
+            tracking=self._responder.tracking,
+            device_s=self._overlap.cost_s(),
+            last_step=self._context.heartbeat.total() if self._context.heartbeat is not None else 0,
+        )
+        if snapshots.pending is not None and snapshots.pending.torn:
+            self._overlap.give_up(snapshots.pending.error)
+        elif snapshots.pending is not None and snapshots.pending.error:
+            self._warn_once(snapshots.pending.error)
+        if not ready:
+            return
+        if slot_lent:
+            self._postpone(step, measured.node_bytes)
+            return
+        self._postponed_at = None
+        if self._inherited is not None:  # every rank has completed a newer step
+            self._inherited = None
+            self._responder.track(lambda fault_copy: fault_copy.step_done(progress, lambda: progress.cursor))
+        unverified = measured.fallback and step >= self._verify_at
+        if not (self._cadence.allows(step, measured, occasion) or unverified):
+            return
+        if unverified:
+            self._verify_at = math.inf
+        self._copying = True
+        try:
+            with in_phase(self._context, Phase.SAVE), self._context.own_work(), self._exchange.pause():
+                self._capture(progress, measured, occasion)
+        finally:
+            self._copying = False
+
+    def _postpone(self, step: int, node_bytes: float) -> None:
+        self._cadence.postponed(step)
+        self._postponed_at = self._postponed_at or time.perf_counter()
+        if time.perf_counter() - self._postponed_at > _MAX_POSTPONED_S:
+            self._lends &= node_bytes > staging_limit()
+            if self._checkpoints.consensus.rank == 0:
+                reason = f"the save of step {self._checkpoints.in_flight} is slow, and still uses that memory"
+                self._warn_once(reason, kind="delay")
+
+    def _capture(self, progress: Progress, measured: Measurements, occasion: Occasion) -> None:
+        cadence = self._cadence
+        checkpoints = self._checkpoints
+        if measured.cost_s is not None:
+            self._snapshots.confirm()
+            self._responder.clear_stale_copy()
+        try:
+            state = self._captured = checkpoints.capture(self._train_state, progress)
+        except CheckpointError as error:  # the same on every rank
+            cadence.taken(progress.step, measured)
+            if checkpoints.consensus.rank == 0:
+                self._warn_once(str(error))
+            return
+        if not cadence.priced:  # only a capture shows how replicas share their state
+            size = self._guard.wrap(self._snapshots.size_of)(state) or 0
+            cadence.price(*checkpoints.consensus.largest([size, self._node_ranks]))
+        if cadence.allows(progress.step, measured, occasion):
+            cadence.taken(progress.step, measured)
+            if self._lends:  # later saves write from a snapshot, so the initial save's copy would stay unused
+                checkpoints.release_buffers()
+            self._guard.wrap(self._copy)(state)
+        self._responder.track(lambda fault_copy: fault_copy.verify(state))
+
+    def _copy(self, state: Capture) -> None:
+        try:
+            snapshot = self._snapshots.take(state, self._overlap.prepare(self._device))
+        except (CheckpointError, OSError, MemoryError) as error:
+            self._warn_once(str(error))
+        else:
+            self._holding = True
+            if snapshot.setup_s < _ALLOCATING_S:
+                self._overlap.begin_timing()
+            if self._context.heartbeat is not None:
+                self._context.heartbeat.copied(snapshot.step, snapshot.bytes)
+
+    def _warn_once(self, reason: str, kind: str = "failure") -> None:
+        if kind not in self._warned:
+            self._warned.add(kind)
+            self._context.warn(f"no snapshot could be taken in memory, so a restart may repeat more steps: {reason}")
+
+
+def open_memory_tier(
+    context: RankContext,
+    train_state: TrainState,
+    checkpoints: Checkpointer,
+    origin: Origin,
+    resumed: int,
+    *,
+    in_memory: bool,
+) -> MemoryTier | NoMemoryTier:
+    """Call it on every rank, after the restore. Collective."""
+    if context.heartbeat is None or context.settings.memory_every == "off":
+        return NoMemoryTier()
+    ranks = this_node(origin.world_size).ranks
+    files = {rank: paths for rank, paths in find_local_files().items() if rank in ranks}
+    if not all(checkpoints.consensus.numbers(int(origin.rank in files))):
+        return NoMemoryTier()
+    return MemoryTier(context, train_state, checkpoints, origin, resumed, files=files, in_memory=in_memory)

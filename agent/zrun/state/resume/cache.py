@@ -1,0 +1,235 @@
+"""The checkpoints that zrun writes under a framework, although nobody has asked for them, are a cache."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.settings import RankSettings
+from zrun.core.storage.factory import get_storage
+from zrun.core.storage.path import parse_location
+from zrun.core.strings.formatting import format_size
+from zrun.formats.checkpoint import frozen_store, pins, pruning
+from zrun.formats.checkpoint.added_files import describe_added, find_added
+from zrun.formats.checkpoint.manifest import CheckpointInfo, scan
+from zrun.formats.checkpoint.retention import ProtectedSteps, RetentionPolicy, apply_policy
+from zrun.restart.saves.save_interval import LONGEST_S
+from zrun.restart.script_saves import hooks, room
+from zrun.restart.script_saves.extra_saves import extra_saves_of
+from zrun.state.components.progress import SaveOutcome
+from zrun.state.components.train_state import TrainState
+from zrun.state.disk import space
+from zrun.state.disk.write_errors import DiskFullError
+from zrun.state.saves.state_saver import StateSaver
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.metrics import recorder_of
+from zrun.watch.steps.training import training_of
+
+_RESERVED_COPIES: Final = 2
+"""Disk space that must remain for the framework's own saves, in checkpoints."""
+_WRITTEN: Final = "cache-written"
+_REQUESTED: Final = "save-requested"
+_FULL: Final = "disk-full"
+_DELETED: Final = "cache-deleted"
+"""These four are ledger events."""
+_Choice = Callable[[Sequence[CheckpointInfo]], list[CheckpointInfo]]
+
+
+def frugal(settings: RankSettings) -> RankSettings:
+    """Replace the defaults, which suit a script without checkpoints of its own, by one checkpoint that is rare."""
+    settings = replace(settings, resume="auto", save_initial=False, committed=None)
+    if not _sets_interval(settings):
+        settings = replace(settings, save_every_auto=False, save_every_steps=None, save_every_s=LONGEST_S)
+    return settings if _sets_retention(settings) else replace(settings, keep_last=1, keep_every_steps=None)
+
+
+def _sets_interval(settings: RankSettings) -> bool:
+    """A job that an earlier release has submitted shows this only by a value that is not the default."""
+    differs = not settings.save_every_auto and settings.save_every_steps != RankSettings().save_every_steps
+    return settings.save_every_explicit or differs
+
+
+def _sets_retention(settings: RankSettings) -> bool:
+    given = (settings.keep_last, settings.keep_every_steps)
+    usual = RankSettings()
+    return settings.keep_explicit or given != (usual.keep_last, usual.keep_every_steps)
+
+
+class Cache:
+    """Decides whether a timed checkpoint is written, and deletes checkpoints once they are of no use or in the way.
+
+    The cache holds one checkpoint, which may be the only copy of the training. It goes in three cases:
+
+    - A newer one is on disk: zrun's next, or the framework's checkpoint of the last step. Rank 0 deletes it.
+    - The job has succeeded. No rank can know that, so rank 0 only marks it as disposable, and its agent deletes it.
+    - The script has run out of space on the same file system. The rank that notices this deletes it, and the job writes
+      no timed one again.
+
+    Nothing is skipped or deleted if the job sets `checkpoint.dir` or `checkpoint.keep`, or is rolled back. A checkpoint
+    that is pinned, that `zrun save` has requested, or to which someone has added files, is never deleted here. No
+    method is collective.
+    """
+
+    def __init__(self, context: RankContext, saver: StateSaver) -> None:
+        self._context = context
+        self._saver = saver
+        self._directory = parse_location(env.get(env.CHECKPOINT_DIR))
+        settings = context.settings
+        usual = Path(env.get(env.RUN_DIR), "checkpoints")
+        self._enabled = self._directory == usual and not _sets_retention(settings) and settings.rollback_step is None
+        self._guard = Guard("deletion of zrun's own checkpoints", context.warn)
+        self._tracker = hooks.current()
+        self._has_room = True
+        self._copies = 0
+        """How many checkpoints the disk must have room for."""
+        self._needed = 0
+        self._events = {entry["event"] for entry in self._tracker.entries} if self._tracker is not None else set()
+        self._skips = self._enabled and not _sets_interval(settings)
+        """A save of the framework stands in for a timed checkpoint."""
+        self._awaits_first = settings.fresh  # a fresh start lasts until the first checkpoint
+
+    @property
+    def was_deleted(self) -> bool:
+        return _DELETED in self._events
+
+    @property
+    def was_full(self) -> bool:
+        """Whether the disk has been full in any attempt, so that another checkpoint would be in the script's way."""
+        return self._enabled and _FULL in self._events
+
+    def training_begins(self, state: TrainState, keep_last: int) -> None:
+        """zrun's checkpoints must not be what makes the script's own save fail."""
+        room.holders[:] = [room.Holder(Path(str(self._directory)), self._give_way)] if self._enabled else []
+        if self._context.rank != 0:
+            return
+        frozen = self._saver.checkpoints.frozen
+        self._copies = space.Retention(keep_last).copies + _RESERVED_COPIES
+        self._check_room(space.measure(state, self._directory, frozen.spared_bytes if frozen is not None else 0))
+
+    def connect(self) -> None:
+        """Call once the checkpoints have been opened."""
+        checkpoints = self._saver.checkpoints
+        checkpoints.on_end = self.save_ended
+        if self._enabled and checkpoints.frozen is not None:
+            checkpoints.frozen.treat_as_cache(
+                may_store=lambda: not self.was_full,
+                is_requested=lambda step: step in self._requested_steps(),
+            )
+
+    def _check_room(self, found: space.Room) -> None:
+        self._needed = found.needed
+        self._has_room = found.fits(self._copies)
+        if not self.admits(covered=None):
+            lack = f"has {format_size(found.free)} free and needs {format_size(found.needed * self._copies)}"
+            self._context.warn(
+                f"zrun writes no timed checkpoints of this training, because the disk of {self._directory} "
+                f"{'has been full' if self._has_room else lack}; set checkpoint.dir to a larger disk"
+            )
+
+    def admits(self, covered: Callable[[], bool] | None) -> bool:
+        """Whether to write a timed checkpoint. `covered` returns whether the framework has saved since the last one."""
+        if not self._has_room:  # others may have freed space since
+            self._has_room = space.measure_after(self._needed, self._directory).fits(self._copies)
+        all_see_it = not self._saver.checkpoints.unshared  # other nodes may not see the framework's checkpoint
+        skips = self._skips and all_see_it and not self._awaits_first
+        if not self._has_room or self.was_full:
+            return False
+        return not (skips and covered is not None and covered())
+
+    def requested(self, step: int) -> None:
+        """The user has asked for the checkpoint of `step`, unless the supervisor has left its mark."""
+        if self._context.rank == 0 and extra_saves_of(self._context).take_request(step):
+            self._record(_REQUESTED, step=step)
+
+    def save_ended(self, outcome: SaveOutcome) -> None:
+        """Runs on the thread that has written the checkpoint."""
+        trains_on = self._context.rank == 0 and not training_of(self._context).stops.requested()
+        if trains_on and outcome.saved is not None and self._has_room and not self.was_full:
+            self._check_room(space.measure_after(outcome.saved.bytes, self._directory))
+        if not self._enabled or self._context.rank != 0:
+            return
+        if isinstance(outcome.error, DiskFullError):
+            self._record(_FULL)
+        if (saved := outcome.saved) is None:
+            return
+        self._awaits_first = False
+        self._delete(_superseded)  # pruning spares the one that this attempt has resumed from
+        with self._guard:
+            if _WRITTEN not in self._events and saved.step not in self._requested_steps():
+                self._record(_WRITTEN)
+                self._context.say(
+                    f"zrun's checkpoint is in {self._directory} and takes {format_size(saved.bytes)}. It is "
+                    "deleted when the job has succeeded; to keep it, set checkpoint.keep.last=1"
+                )
+
+    def training_ended(self, *, framework_saved: bool) -> None:
+        """On rank 0. `framework_saved`: the framework has a checkpoint of the last step."""
+        if not self._enabled:
+            return
+        disposable: list[int] = []
+        if recorder_of(self._context).finite_loss() is not False:  # otherwise the user may need to go back
+            if framework_saved and not self._saver.checkpoints.unshared:
+                self._delete()
+            with self._guard:
+                disposable = [one.step for one in self._find()]
+        with self._guard:
+            frozen_store.remove_unused(self._directory)
+            for one in scan(self._directory, tensors=False):
+                if added := find_added(one.path):
+                    self._context.say(f"{one.path} stays after the job, because {describe_added(added)}")
+        self._context.note(RankEventKind.DISPOSABLE, pruned=disposable)
+
+    def _give_way(self) -> None:
+        self._record(_FULL)
+        self._saver.checkpoints.abandon()  # a save in progress ends, and removes its files if it fails
+        size = self._delete()
+        with self._guard:
+            size += frozen_store.remove_unused(self._directory)
+        if size:
+            self._context.warn(
+                f"the disk or the quota is full, so zrun has deleted its own checkpoint ({format_size(size)}), and "
+                "writes no more timed ones. A restart resumes from memory or from the script's checkpoint"
+            )
+
+    def _delete(self, choose: _Choice = list) -> int:
+        """Delete those of the chosen checkpoints that belong to the cache, and return their size."""
+        size = 0
+        if not self._enabled:
+            return size
+        with self._guard:
+            for one in self._find(choose):
+                assert one.manifest is not None
+                # Report it first: a rank that is failing may be ended during a long deletion.
+                self._context.note(RankEventKind.PRUNED, pruned=[one.step])
+                size += one.manifest.bytes * pruning.remove(self._directory, one.path)
+            pruning.empty_trash(self._directory)  # another rank may have been first, and still be deleting
+        if size:
+            self._record(_DELETED)
+        return size
+
+    def _find(self, choose: _Choice = list) -> list[CheckpointInfo]:
+        """Return those of the chosen checkpoints that belong to the cache and are not in use. Raises OSError."""
+        found = scan(self._directory, tensors=False)
+        kept = pins.pinned(self._directory, found) | self._requested_steps()
+        store = get_storage(self._directory)
+        # The checkpoints of a Session have no such key.
+        cached = [one for one in choose(found) if one.manifest is not None and "training" in one.manifest.fingerprint]
+        return [
+            one for one in cached if one.step not in kept and not (store.being_read(one.path) or find_added(one.path))
+        ]
+
+    def _requested_steps(self) -> set[int]:
+        entries = self._tracker.ledger.read() if self._tracker is not None else ()
+        return {entry["step"] for entry in entries if entry["event"] == _REQUESTED}
+
+    def _record(self, event: str, **fields: Any) -> None:
+        self._events.add(event)
+        if self._tracker is not None:
+            self._tracker.ledger.append(event, **fields)
+
+
+def _superseded(found: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
+    return [fate.found for fate in apply_policy(found, RetentionPolicy(1), ProtectedSteps()) if not fate.keep]

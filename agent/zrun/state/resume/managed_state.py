@@ -1,0 +1,530 @@
+"""Gives a framework's training loop zrun's own snapshots and checkpoints, although the script has not asked for them.
+
+The tensors are captured by live name, as for a Session, and the framework adds its loop state as an extra. Generators
+are saved and never seeded, and nothing is written to the framework's folders, so an undisturbed run is unchanged.
+
+A job has one sequence of states, which belongs to its newest training. An earlier one that a restarted script repeats
+is left to the framework's own checkpoints.
+
+An error switches this saving off for the rest of the training. The rank then disconnects from the others, so that they
+do the same and none waits for it. The next training connects them again. Only a restore cannot fail that way: the
+framework has loaded nothing, and the tensors may be half overwritten. It ends the attempt, and the next one does
+without that state.
+"""
+
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from enum import Enum
+from pathlib import Path
+from typing import Any, Final
+
+import torch.distributed as dist
+
+from zrun.core import env
+from zrun.core.diagnosis.error_codes import NOT_RESTORABLE
+from zrun.core.diagnosis.risks import NOT_RESUMED, ResumeRiskError
+from zrun.core.errors import CheckpointError
+from zrun.core.hooks.patches import is_disabled
+from zrun.core.hooks.table import FEATURES
+from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
+from zrun.restart.resume import settings
+from zrun.restart.resume.chooser import NEWEST, Candidate, Origin
+from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints, TrainingMatch
+from zrun.restart.resume.source import Saved
+from zrun.restart.saves.extra_saver import ExtraSaver
+from zrun.restart.saves.save_adapter import SaveAdapter
+from zrun.restart.script_saves import hooks, room
+from zrun.restart.verify.verification import verifier_of
+from zrun.state.attributes.attribute_state import AttributeState
+from zrun.state.components import rng
+from zrun.state.components.train_state import TrainState
+from zrun.state.resume.state_sequence import StateSequence, Use, reject_earlier_states, rejected_before
+from zrun.state.saves.state_saver import DiskPolicy
+from zrun.state.tensors.reader import FrozenMissingError
+from zrun.watch.errors.phases import in_phase
+from zrun.watch.guard import Guard, summarize
+from zrun.watch.rank import consensus, sigterm
+from zrun.watch.rank.context import current_rank
+from zrun.watch.rank.parallelism import strategy_of
+from zrun.watch.steps.framework import framework_steps_of
+from zrun.watch.steps.saver import Saver, SaveStatus
+from zrun.watch.steps.training import training_of
+
+_SESSION: Final = "zrun.state.session.session"
+_STATE: Final = Path("zrun")
+"""Stands for zrun's own state among the framework's checkpoints, whose paths are absolute."""
+
+
+@dataclass(frozen=True, slots=True)
+class Parts:
+    """What a training consists of. Each is given as to Session."""
+
+    model: Any
+    optimizers: Any
+    schedulers: Any
+    scaler: Any
+    extras: Mapping[str, Any]
+    attribute_state: AttributeState
+    """One of the extras."""
+
+
+class _Stage(Enum):
+    """Where a ManagedTraining is. It only moves down this list."""
+
+    READY = "the framework sets the training up"
+    RUNNING = "it is among the Training's savers"
+    OFF = "it is not wanted, has stepped aside or failed, or the training has ended"
+
+
+class ManagedTraining(Saver, DiskPolicy):
+    """The saver of zrun's own state for one `train()` or `fit()` call on one rank.
+
+    The framework's adapter creates it and calls its methods on every rank, in this order:
+
+        offer, accept           by `choose_source`, before the framework loads a checkpoint
+        start                   once the optimizers exist, before FrameworkSteps.on_train_begin
+        verify                  after the script's hooks for the start of training
+        restore_generators      where the loop continues after a resume
+        safe_point              after each step
+        finish                  after the last step
+        close                   in any case
+
+    The methods do nothing unless it is `active`. `world_size` is the framework's.
+    """
+
+    def __init__(self, checkpoints: FrameworkCheckpoints, world_size: int) -> None:
+        self.guard: Guard = Guard.calling(self._fail)
+        """Also for the adapter's own code: an error on one rank switches the saving off on all."""
+        self._checkpoints = checkpoints
+        self._context = current_rank()
+        self._training = training_of(self._context)
+        self._sequence = self._context.part(StateSequence)
+        self._saver = self._sequence.saver
+        self._extra_saver: ExtraSaver | None = None
+        self._id = ""
+        self._match = TrainingMatch.BEGINS
+        self._saved: Saved | None = None
+        """What `start` restores."""
+        self._reason = NEWEST
+        """Why that is preferred to the framework's checkpoint."""
+        self._generators: dict[str, Any] | None = None
+        self._state: TrainState | None = None
+        self._attribute_state: AttributeState | None = None
+        self._done = 0
+        """The framework's step at the last safe point."""
+        self._offset = 0
+        """The job's step minus the framework's."""
+        self._framework_saved = False
+        self._safe_points = 0
+        self._due_at = 0
+        """The framework's step when the previous timed checkpoint was due."""
+
+        self._report_ignored_resume()
+        is_available = self._is_wanted() and self._sequence.use is Use.FREE
+        self._stage = _Stage.READY if is_available else _Stage.OFF
+        if self.active and _SESSION in sys.modules:
+            self.step_aside("the script imports Session, which may need the job's checkpoints later")
+        if self.active and not world_size == _group_size() == self._context.world_size:
+            self.step_aside("the framework does not train on all ranks together")
+        if self.active:
+            with self.guard:
+                self._sequence.recover()
+
+    @property
+    def active(self) -> bool:
+        return self._stage is not _Stage.OFF and not self._training.has_stopped
+
+    @property
+    def _is_running(self) -> bool:
+        """After a stop this is false, but the sequence stays taken until the rank has gone."""
+        return self._stage is _Stage.RUNNING and not self._training.has_stopped
+
+    def _is_wanted(self) -> bool:
+        context = self._context
+        if context.heartbeat is None or context.settings.observe or self._training.uses_session:
+            return False
+        tracks = not is_disabled(FEATURES["checkpoint-tracking"], context.settings.disable_hooks)
+        return tracks and context.settings.resume != "never" and bool(env.get(env.CHECKPOINT_DIR))
+
+    def _report_ignored_resume(self) -> None:
+        resume = self._context.settings.resume
+        if resume not in {"auto", "never"} and _SESSION not in sys.modules:
+            self._context.report_risk(
+                NOT_RESUMED,
+                f"checkpoint.resume is ignored, so this training does not start from {resume}",
+                "A path there applies only to Session. Pass a checkpoint of the framework as resume_from_checkpoint "
+                "(Trainer) or ckpt_path (Lightning).",
+            )
+
+    # Before the first step
+
+    def offer(self) -> Candidate | None:
+        """Return zrun's newest state if this training continues it. Collective."""
+        if self.active:
+            with self.guard:
+                return self._offer()
+        return None
+
+    def _offer(self) -> Candidate | None:
+        sequence = self._sequence
+        is_leader = self._context.rank == 0
+        ranks = sequence.open()
+        values = sequence.newest.run_state if sequence.newest is not None else {}
+        owner = values.get("training")
+        if is_leader and owner == self._checkpoints.id and sequence.settings.rollback_step is not None:
+            self._checkpoints.roll_back()
+        match = self._checkpoints.match(owner) if is_leader else None
+        self._id, match = ranks.broadcast_from_rank_zero([self._checkpoints.id, match])
+        if match is None:
+            self.step_aside("the training could not be identified")
+            return None
+
+        self._match = TrainingMatch(match)
+        if owner == self._id and self._match is TrainingMatch.CONTINUES:
+            return Candidate(_STATE, values["step"], Origin.STATE, values["attempt"])
+        if self._match is TrainingMatch.REPEATS:
+            self._stage = _Stage.OFF
+        elif self._match is TrainingMatch.PRECEDES:
+            self.step_aside("its saved state belongs to another training of this job")
+        elif is_leader and self._match is TrainingMatch.ABANDONS:
+            self._context.report_risk(
+                NOT_RESUMED,
+                f"a restart began a training that does not match the one that zrun saved at step {values['step']}",
+                "Keep the model and the learning rate the same in every attempt, and give each training of a script "
+                "its own output directory.",
+            )
+        elif is_leader and owner == self._id:  # the script asks for another starting point
+            reject_earlier_states()
+        return None
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return every rank's JSON value. Collective."""
+        return self._sequence.open().gather(value)
+
+    def accept(self, reason: str) -> Saved:
+        """Have `start` restore the state that `offer` has returned, and return its position."""
+        assert self._sequence.newest is not None
+        values = self._sequence.newest.run_state
+        self._saved = Saved(values["step"], values["position"])
+        self._reason = reason
+        return self._saved
+
+    def start(self, build: Callable[[], Parts], done: int, make_adapter: Callable[[], SaveAdapter] | None) -> None:
+        """Restore the accepted state, if any, and join the Training's savers. Collective.
+
+        Args:
+            build: Collects the training's objects.
+            done: The framework's step.
+            make_adapter: Returns the framework's own save, which follows zrun's for a request. None if a callback
+                makes that save.
+
+        Raises:
+            CheckpointError: If the state cannot be restored. zrun then restarts the attempt.
+
+        """
+        if self._saved is not None:
+            self._resume(self._saved, build)
+        elif self.active:
+            with self.guard:
+                self._adopt(build, done)
+        if self.active and self._state is not None:
+            with self.guard:
+                self._run(self._state, make_adapter)
+        self._report_lost_state()
+
+    def _run(self, state: TrainState, make_adapter: Callable[[], SaveAdapter] | None) -> None:
+        sequence = self._sequence
+        self._due_at = self._done
+        sequence.cache.training_begins(state, sequence.settings.keep_last)
+        self._saver.start_snapshots(None)
+        self._saver.policy = self
+        self._saver.after_snapshot = self._snapshot_frameworks_save
+        sequence.newest = None
+        sequence.use = Use.TAKEN
+        self._stage = _Stage.RUNNING
+        self._training.add_saver(self, first=True)
+        if make_adapter is not None:
+            self._extra_saver = ExtraSaver(self._context, make_adapter, after=self)
+            self._training.add_saver(self._extra_saver)
+        sigterm.hold_handler(self._context)  # the first read may take long
+
+    def _attach(self, build: Callable[[], Parts]) -> tuple[TrainState, str]:
+        """Return the state and its strategy. Raises CheckpointError on every rank if any cannot build it."""
+        context = self._context
+        problem = None
+        state = TrainState()
+        strategy = ""
+        try:
+            parts = build()
+            streams = rng.RngState(context.settings.seed, context.rank)
+            state = TrainState(parts.model, parts.optimizers, parts.schedulers, parts.scaler, parts.extras, streams)
+            strategy = strategy_of(parts.model, parts.optimizers)
+            self._attribute_state = parts.attribute_state
+            if self._saved is None:
+                parts.attribute_state.state_dict()
+                problem = parts.attribute_state.unsavable_reason
+        except Exception as error:
+            problem = _describe(error)
+        if problems := self._sequence.open().problems(problem):
+            raise CheckpointError(next(iter(problems.values())))
+        self._saver.attach(state)
+        self._state = state
+        return state, strategy
+
+    def _adopt(self, build: Callable[[], Parts], done: int) -> None:
+        try:
+            state, strategy = self._attach(build)
+        except CheckpointError as error:
+            self.step_aside(str(error))
+            return
+        self._checkpoints.optimizers_built({} if done else _settings_of(state), restored=False)
+        self._move_to(done, done)
+        self._saver.adopt({"training": self._id}, strategy, self._context.rank)
+        self._saver.save_initial(None)
+
+    def _move_to(self, done: int, job_step: int) -> None:
+        self._sequence.continue_after(job_step)
+        self._offset = self._sequence.step - done
+        self._done = done
+
+    def _resume(self, saved: Saved, build: Callable[[], Parts]) -> None:
+        context = self._context
+        with self.restoring():
+            if not self.active:
+                raise CheckpointError("zrun's saving was switched off before it could restore")
+            state, strategy = self._attach(build)
+            self._checkpoints.optimizers_built(_settings_of(state), restored=True)
+            restored = self._saver.restore({"training": self._id}, None, strategy, context.rank)
+        if restored is None or restored.run_state["step"] != saved.step:
+            raise CheckpointError(
+                f"zrun's state of step {saved.step} turned out to be unusable",
+                hint="the next attempt resumes from the one before it",
+            )
+        self._generators = rng.capture()
+        self._sequence.values = restored.run_state
+        self._move_to(saved.step, restored.step)
+        self._saver.save_initial(restored)
+        if (tracker := hooks.current()) is not None:
+            tracker.resumed_elsewhere()
+        message = f"resuming from zrun's state of step {saved.step}"
+        if context.rank == 0 and self._reason == NEWEST:
+            context.say_in_log(message)
+        elif context.rank == 0:
+            context.say(f"{message}, because {self._reason}")
+
+    @contextmanager
+    def restoring(self) -> Iterator[None]:
+        """Surround code without which the resume is wrong. An error ends the attempt, and the next avoids it."""
+        try:
+            yield
+        except (ResumeRiskError, FrozenMissingError):  # these end the job, and keep the state
+            raise
+        except Exception as error:
+            may_pass = isinstance(error, CheckpointError) and error.code not in NOT_RESTORABLE
+            is_transient = (may_pass and self._training.has_restored) or consensus.is_lost_peer(error)
+            if not is_transient:
+                reject_earlier_states()
+            raise CheckpointError(
+                f"zrun could not restore its own state: {_describe(error)}",
+                hint="the next attempt resumes from the newest state or checkpoint that is usable",
+            ) from None  # the report would take the cause's code, which rules a restart out
+
+    def from_rank_zero(self, value: Any) -> Any:
+        """Share a restored JSON value that only rank 0 has saved. Collective."""
+        return self._sequence.open().broadcast_from_rank_zero(value)
+
+    def verify(self) -> None:
+        """After a resume, check that the script's hooks for the start of training have left the state as restored."""
+        verifier_of(self._context).check_restored(after_hooks=True)
+
+    def _report_lost_state(self) -> None:
+        """Report a training that begins at step 0, although zrun had saved more of it."""
+        context = self._context
+        starts_over = self.active and self._match is TrainingMatch.CONTINUES and self._sequence.step == 0
+        had_state = context.settings.committed or rejected_before() > 1 or self._sequence.cache.was_deleted
+        if starts_over and had_state:
+            context.report_risk(
+                NOT_RESUMED,
+                f"a restart began training at step 0, because zrun's state in {env.get(env.CHECKPOINT_DIR)} is "
+                "missing or unusable",
+                "Check that checkpoint.dir is mounted, and see the warnings of the previous attempt. zrun deletes its "
+                "checkpoint when the job succeeds or the disk is full; to keep it, set checkpoint.keep.last=1.",
+            )
+
+    def restore_generators(self) -> None:
+        """Undo the draws that the framework and its callbacks have made since `start` restored the generators."""
+        if self._generators is not None:
+            rng.apply(self._generators)
+            self._generators = None
+
+    # Steps
+
+    def safe_point(self, step: int, locate: Callable[[], tuple[dict[str, Any], bool]]) -> None:
+        """Record the loop's position after the framework's `step`, and end the step. See `Training.end_step`.
+
+        Collective. Only the first call for a step counts.
+
+        Args:
+            step: The framework's last completed step.
+            locate: Returns the position, and whether the framework has saved this step. The position has the JSON
+                values that the loop needs before `start`, with the number of completed epochs as `epoch`.
+
+        """
+        if not self._is_running or step <= self._done:
+            return
+        with self.guard:
+            position, self._framework_saved = locate()
+            self._advance(step, position)
+        if self._extra_saver is not None:
+            self._extra_saver.step = None if self._framework_saved else step
+        framework_steps_of(self._context).on_safe_point(step)
+
+    def _advance(self, step: int, position: dict[str, Any]) -> None:
+        self._done = step
+        self._sequence.step = step + self._offset
+        self._sequence.values = {
+            "training": self._id,
+            "attempt": self._context.attempt,
+            "step": step,
+            "position": position,
+        }
+
+    # As a Saver and a DiskPolicy
+
+    def begin_step(self) -> None:
+        self._saver.begin_step()
+
+    def snapshot(self, *, last: bool) -> None:
+        if self._is_running and self._can_save_attributes():
+            self._saver.snapshot(last=last)
+
+    def _can_save_attributes(self) -> bool:
+        """Examine them after 1, 2, 4, ... steps, so that a loss is reported early even if snapshots are rare."""
+        assert self._attribute_state is not None
+        self._safe_points += 1
+        if self._safe_points.bit_count() == 1:
+            with suppress(CheckpointError):
+                self._attribute_state.state_dict()
+        reason = self._attribute_state.unsavable_reason
+        if reason is not None:
+            self._context.warn(_notice(f"of this: {reason}"))
+            self._switch_off()
+        return reason is None
+
+    def _snapshot_frameworks_save(self) -> None:
+        """Snapshot a step that the framework has saved, so that a restart does not need that checkpoint."""
+        if self._framework_saved:
+            self._saver.snapshot_now(last=False)
+
+    def save_requested(self) -> None:
+        self._sequence.cache.requested(self._training.step)
+
+    def save(self, request: StopKind, *, last: bool) -> SaveStatus:
+        return self._saver.save(request, last=last)
+
+    def on_any_rank(self, own: bool) -> bool:
+        return self._saver.on_any_rank(own)
+
+    def wants_timed_save(self) -> bool:
+        before = self._due_at
+        self._due_at = self._done
+        is_admitted = self._sequence.cache.admits(covered=lambda: self._checkpoints.newest_step() > before)
+        return not self._sequence.open().on_any_rank(not is_admitted)
+
+    def has_room(self) -> bool:
+        return not self._sequence.open().on_any_rank(self._sequence.cache.was_full)
+
+    # After the last step
+
+    def interrupted(self) -> bool:
+        """Return whether a stop was requested, so that a loop that has ended early may not be finished. Collective."""
+        if self.active:
+            with self.guard:
+                is_asked = self._training.stops.requested() or self._context.has_flag(Flag.TERM_SEEN)
+                return self._sequence.open().on_any_rank(is_asked)
+        return False
+
+    def finish(self, step: int, position: dict[str, Any]) -> None:
+        """Take a last snapshot, so that a fault after the training does not repeat it. Collective."""
+        if not self._is_running:
+            return
+        saver = self._saver
+        with self.guard:
+            if step > self._done:
+                self._advance(step, position)
+                self._framework_saved = False
+                saver.checkpoints.finish()  # it may be reading the slot
+                saver.snapshot(last=True)
+                saver.snapshot_now(last=True)
+                saver.save_for_retry()
+            saver.finish()
+            if not self.interrupted() and self._context.rank == 0:  # after a stop, only the disk is left
+                with in_phase(self._context, Phase.SAVE):
+                    self._sequence.cache.training_ended(framework_saved=self._checkpoints.newest_step() >= step)
+            self._release()
+
+    def close(self) -> None:
+        """Let go of the script's objects. This starts no collective, because one rank may have raised."""
+        was_running = self._is_running
+        self._release()
+        if was_running:
+            room.make_room(sys.exc_info()[1])  # now, because the script may catch the error
+            with suppress(Exception), in_phase(self._context, Phase.SAVE):
+                self._saver.leave()
+        self._attribute_state = None
+        if self._state is not None:
+            self._state = None
+            self._saver.attach(TrainState())
+
+    def _release(self) -> None:
+        if self._is_running:
+            self._sequence.use = Use.FREE
+        if self._saver.policy is self:
+            self._saver.policy = DiskPolicy()
+            self._saver.after_snapshot = None
+        self._training.remove_saver(self)
+        if self._extra_saver is not None:
+            self._training.remove_saver(self._extra_saver)
+            self._extra_saver = None
+        self._stage = _Stage.OFF
+
+    # Failures
+
+    def step_aside(self, reason: str) -> None:
+        """Leave this training to the framework's checkpoints, with one notice. Call it on every rank."""
+        if self.active and self._context.rank == 0:
+            self._context.warn(_notice(f"of this: {reason}"))
+        self.close()
+
+    def _fail(self, error: Exception) -> None:
+        """Switch the saving off. A lost peer gets no notice: it has given its own, or its failure ends the attempt."""
+        if self._stage is _Stage.OFF:
+            return
+        if not consensus.is_lost_peer(error):
+            self._context.warn(_notice(f"of an error ({summarize(error)})"))
+        self._switch_off()
+
+    def _switch_off(self) -> None:
+        consensus.disconnect()
+        self.close()
+
+
+def _settings_of(state: TrainState) -> dict[str, str]:
+    return settings.of_groups(group for optimizer in state.optimizers.values() for group in optimizer.param_groups)
+
+
+def _notice(cause: str) -> str:
+    return (
+        f"zrun takes no snapshots of this training, and cannot save it at a stop, because {cause.rstrip('.')}. "
+        "A restart resumes from the newest checkpoint that exists"
+    )
+
+
+def _describe(error: Exception) -> str:
+    return str(error) if isinstance(error, CheckpointError) else f"{type(error).__name__}: {error}"
+
+
+def _group_size() -> int:
+    return dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1

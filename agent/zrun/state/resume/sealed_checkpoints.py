@@ -1,0 +1,328 @@
+"""The framework-independent part of exact resume, which each framework's callback drives.
+
+It derives random numbers from (seed, rank, step), restores DDP's bucket layout, saves for a request, and
+seals a checkpoint with checksums once every rank has written its part. With `rng: stream`, random
+state is left to the framework.
+
+Random numbers are derived because a framework's checkpoint has no generators of loader workers. A seal is stored with
+its checkpoint, because the framework rotates and copies those.
+"""
+
+import functools
+import time
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from zrun.core import env
+from zrun.core.errors import CheckpointError
+from zrun.core.field_effects import Script
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import Phase, StopKind
+from zrun.formats.checkpoint import seal
+from zrun.formats.checkpoint.seal import Seal
+from zrun.restart.resume import chooser, rank_files, renamed_weights
+from zrun.restart.resume.chooser import Candidate, DefectCheck, Origin, Selection, Source
+from zrun.restart.resume.model_changes import NOT_RESTORED, ModelChanges
+from zrun.restart.saves.save_adapter import SaveAdapter, save_extra
+from zrun.restart.script_saves import hooks
+from zrun.restart.script_saves.extra_saves import extra_saves_of
+from zrun.restart.verify.verification import verifier_of
+from zrun.state.components import rng
+from zrun.state.components.ddp_buckets import BucketOrder
+from zrun.state.loaders.batch_seeding import get_seeder
+from zrun.watch.errors.phases import in_phase
+from zrun.watch.guard import Guard
+from zrun.watch.rank.consensus import Consensus
+from zrun.watch.rank.context import current_rank
+from zrun.watch.rank.script_kinds import script_kinds_of
+from zrun.watch.steps.framework import framework_steps_of
+from zrun.watch.steps.saver import Saver, SaveStatus
+from zrun.watch.steps.training import training_of
+
+
+class SealedCheckpoints(Saver):
+    """The saver of ZrunCallback and Resumable. Create it and call its methods on every rank, in the same order.
+
+    The framework can save only at certain points of its loop, which may precede the safe point. So the callback asks
+    `is_requested` there, has the framework save, and seals the checkpoint with `saved`. At the safe point, this saver
+    only tells the Training how that went.
+    """
+
+    def __init__(self) -> None:
+        self.context = current_rank()
+        distributed = dist.is_available() and dist.is_initialized()
+        self.rank = dist.get_rank() if distributed else 0
+        self.world_size = dist.get_world_size() if distributed else 1
+        self.consensus = Consensus(self.rank, self.world_size, lasting=True)  # it must outlive a failed ManagedTraining
+        self.seed = 0
+        self.derived = self.context.settings.rng == "derived"
+        script_kinds_of(self.context).add(Script.SEALED)
+        self._seeder = get_seeder()
+        self._training = training_of(self.context)
+        self._bucket_orders: list[BucketOrder] = []
+        self._sealed_step: int | None = None
+        """The job's step of the newest sealed checkpoint."""
+        self._models: list[ModelChanges] = []
+        self._guard = Guard("saving of module flags and non-persistent buffers", self.context.warn)
+
+    # Resume
+
+    def choose(self, own: Source, requested: Source | None, find_defect: DefectCheck, *, reader: bool) -> Selection:
+        """Select this job's checkpoint in `own`, or else any job's in `requested`, and rename the damaged newer ones.
+
+        Rank 0's candidates count, and every rank must find the chosen one complete. `find_defect` checks a checkpoint
+        without a seal. A `reader` verifies every byte instead of only sizes: set it on one rank per file system.
+
+        Raises:
+            CheckpointError: If there are candidates but none is complete, so that a job never starts over by accident.
+
+        """
+        verifier_of(self.context).use_model(None)  # forget the script's previous training
+        job = env.get(env.JOB)
+        asked = requested.candidates if requested is not None else []
+        lists = [[[str(one.path), one.step] for one in some] for some in (own.candidates if job else [], asked)]
+        listed, request = (
+            {Path(path): step for path, step in some} for some in self.consensus.broadcast_from_rank_zero(lists)
+        )
+        foreign = {path for paths in self.consensus.gather(_foreign(listed, job)) for path in paths}
+        candidates = [
+            Candidate(path, step, Origin.JOB if path in listed and str(path) not in foreign else Origin.OTHER)
+            for path, step in (listed | request).items()
+        ]
+        chosen = chooser.select(candidates, list(request), functools.partial(self._inspect, find_defect, reader=reader))
+        if chosen.path is None and chosen.skipped:
+            source = requested or own
+            defects = "; ".join(f"{Path(one['path']).name}: {one['reason']}" for one in chosen.skipped)
+            raise CheckpointError(f"checkpoints exist in {source.place}, but none is complete ({defects})", source.hint)
+        for text in chooser.rename_skipped(chosen) if self.rank == 0 else ():
+            self.context.warn(text)
+        if chosen.path is not None:
+            hooks.expect_resume(chosen.path, functools.partial(renamed_weights.reload, chosen.path))
+        self.barrier()
+        return chosen
+
+    def _inspect(self, find_defect: DefectCheck, candidate: Candidate, *, reader: bool) -> Candidate:
+        sealed = None
+
+        def check(path: Path) -> str | None:
+            nonlocal sealed
+            sealed = seal.read(path)
+            return find_defect(path) if sealed is None else seal.find_mismatch(path, sealed, deep=reader)
+
+        problems = self.consensus.problems(chooser.inspected(check, candidate).defect)
+        defect = "; ".join(f"rank {rank}: {text}" for rank, text in problems.items())
+        return replace(candidate, defect=defect or None, seal=sealed)
+
+    def take_seed(self, chosen: Selection, seed: int) -> None:
+        """Use the checkpoint's seed, or else `seed`. Call before creating an iterator, because workers prefetch."""
+        facts = chosen.seal.facts if chosen.seal is not None else {}
+        self.seed = int(facts.get("seed", seed))
+
+    def begin(self, chosen: Selection, models: list[Any]) -> dict[str, Any]:
+        """Call after loading and before the first step. Returns the metadata in the checkpoint's seal."""
+        facts = chosen.seal.facts if chosen.seal is not None else {}
+        self._bucket_orders = [BucketOrder(model) for model in models if isinstance(model, DistributedDataParallel)]
+        saved_buckets = facts.get("arrivals", [])
+        for index, order in enumerate(self._bucket_orders):
+            for text in (
+                order.obstacle(),
+                order.resume(saved_buckets[index]) if index < len(saved_buckets) else None,
+            ):
+                if text:
+                    self.warn(text)
+        if chosen.seal is not None and chosen.seal.world_size != self.world_size:
+            self.warn(
+                f"saved by {chosen.seal.world_size} ranks, resumed by {self.world_size}: the framework decides "
+                "which samples come next, and losses will differ from an uninterrupted run"
+            )
+        if not self._training.uses_session:
+            self._training.add_saver(self)
+        return facts
+
+    def track_models(self, chosen: Selection, models: Callable[[], list[ModelChanges]]) -> None:
+        """Call after `begin`. Restores what the framework's checkpoint omits, and saves it from now on."""
+        digests = chosen.seal.facts.get("rank_files", []) if chosen.seal is not None else []
+        rank = self.rank % len(digests) if digests else 0
+        if chosen.path is None or not digests or digests[rank] is None:
+            with self._guard:
+                self._models = models()
+            return
+        self._models = models()
+        try:
+            saved = rank_files.read(chosen.path, rank, digests[rank])
+        except (OSError, CheckpointError) as error:
+            what = f"the module flags and non-persistent buffers of {chosen.path} cannot be restored: {error}"
+            self.context.report_risk(NOT_RESTORED, what, "Copy the hidden .zrun-rank files along with a checkpoint.")
+            return
+        for model, changes in zip(self._models, saved, strict=True):
+            model.restore(changes)
+
+    def note(self, chosen: Selection, step: int, total: int | None) -> None:
+        """Report the resume step to the agent."""
+        path = str(chosen.path) if chosen.path is not None else None
+        source: dict[str, Any] = {"tier": "disk" if path else None, "checkpoint": path, "skipped": chosen.skipped}
+        self.context.note(RankEventKind.SESSION, resumed_step=step, total_steps=total, **source)
+        env.put(env.RESUME_STEP, str(step))
+
+    def warn(self, text: str) -> None:
+        if self.rank == 0:
+            self.context.warn(text)
+
+    # Random numbers
+
+    def begin_epoch(self, epoch: int, loader: Any = None) -> None:
+        """Seed the epoch's shuffle, including Accelerate's generator if `loader` has one. Call before shuffling."""
+        if self.derived and self._seeder is not None:
+            self._seeder.begin_epoch(self.seed, epoch)
+            generator = getattr(loader, "synchronized_generator", None)
+            if generator is not None:
+                generator.manual_seed(torch.initial_seed())  # just seeded, equally on all ranks
+
+    def skipping(self, batches: int) -> AbstractContextManager[None]:
+        """Make map-style iterators created in this context skip their first `batches` without reading them."""
+        return self._seeder.skipping(batches) if self._seeder is not None else nullcontext()
+
+    def seed_step(self, step: int) -> None:
+        """Seed the step. Call after reading its batch and before the forward pass."""
+        if self.derived:
+            rng.seed_step(self.seed, self.rank, step)
+
+    def end(self) -> None:
+        """Stop seeding and tracking after the training loop."""
+        if self._seeder is not None:
+            self._seeder.off()
+        self._models = []
+        self._bucket_orders = []
+        verifier_of(self.context).use_model(None)
+        self._training.remove_saver(self)
+
+    # Stop and save requests
+
+    def is_requested(self) -> bool:
+        """Return whether a stop or save request needs a checkpoint of the completed step. Call after each step."""
+        return self in self._training.savers and self._training.pending_request() is not StopKind.NONE
+
+    def end_step(self, step: int, *, last: bool = False) -> None:
+        """Make this the safe point of the framework's `step`, unless zrun's own state is saved at a later one.
+
+        Raises:
+            SystemExit: See `Training.end_step`.
+
+        """
+        if self._training.savers == [self]:
+            framework_steps_of(self.context).on_safe_point(step, last=last)
+
+    def save_requested(self) -> None:
+        if self.rank == 0:
+            extra_saves_of(self.context).take_request(self._training.step)
+
+    def save(self, request: StopKind, *, last: bool) -> SaveStatus:  # noqa: ARG002 - the framework has saved by now
+        return SaveStatus.SAVED if self._sealed_step == self._training.step else SaveStatus.NOT_SAVED
+
+    def on_any_rank(self, own: bool) -> bool:
+        return self.consensus.on_any_rank(own)
+
+    # Saves
+
+    def save_for_request(self, adapter: SaveAdapter, step: int) -> None:
+        """Have the framework make an extra save, which ends in a call of `saved` unless it fails. Collective."""
+        outcome = save_extra(adapter, step, self.on_any_rank)
+        if outcome.problem:
+            self.context.note(RankEventKind.SAVE_FAILED, step=step, error=outcome.problem, path="", disk_full=False)
+
+    def barrier(self) -> None:
+        """Wait for all ranks."""
+        self.consensus.numbers(0)
+
+    def saved(self, checkpoint: Path, step: int, own: Any = None, *, writer: bool, started_at: float) -> None:
+        """Seal and report a checkpoint that all ranks have written.
+
+        Args:
+            checkpoint: The file or directory.
+            step: The framework's step number.
+            own: A JSON value to store for this rank.
+            writer: Whether this rank writes the seal. Set it on one rank per file system.
+            started_at: The monotonic time at which the save started.
+
+        """
+        with in_phase(self.context, Phase.SAVE):
+            facts = {
+                "seed": self.seed,
+                "arrivals": [order.state() for order in self._bucket_orders],
+                "ranks": self.consensus.gather(own),
+            }
+            digests, failures = zip(*self.consensus.gather(self._write_changes(checkpoint)), strict=True)
+            if any(digests):
+                facts["rank_files"] = list(digests)
+            problem = failures[self.rank]
+            sealed = None
+            if writer and not any(failures):
+                try:
+                    sealed = seal.close(
+                        checkpoint,
+                        job=env.get(env.JOB) or "local",
+                        attempt=self.context.attempt,
+                        step=step,
+                        world_size=self.world_size,
+                        facts=facts,
+                    )
+                except OSError as error:
+                    problem = f"{error.filename or checkpoint}: {error.strerror or error}"
+            answers = self.consensus.gather([problem, sealed is not None])
+        problems = [text for text, _ in answers if text is not None]
+        if problems:
+            text = "; ".join(problems)
+            self.context.note(RankEventKind.SAVE_FAILED, step=step, error=text, path=str(checkpoint), disk_full=False)
+            self.warn(f"cannot write checksums for {checkpoint.name}, so it cannot be verified later: {text}")
+        elif self.rank == 0 and sealed is not None:
+            self._report_saved(checkpoint, sealed, started_at)
+        if not problems and any(made for _, made in answers):
+            self._sealed_step = self._training.step
+
+    def _write_changes(self, checkpoint: Path) -> tuple[str | None, str | None]:
+        """Return the digest of this rank's file, if it needs one, and the error that kept it from being written."""
+        changes = [self._guard.wrap(model.capture)() or {} for model in self._models]
+        try:
+            return rank_files.write(checkpoint, self.rank, changes) if any(changes) else None, None
+        except OSError as error:
+            return None, str(error)
+
+    def _report_saved(self, checkpoint: Path, sealed: Seal, started_at: float) -> None:
+        seconds = time.monotonic() - started_at
+        step = self.context.heartbeat.step() if self.context.heartbeat is not None else sealed.step
+        self.context.note(
+            RankEventKind.CHECKPOINT,
+            step=step,
+            batch=None,
+            path=str(checkpoint),
+            bytes=sealed.bytes,
+            seconds=seconds,
+            blocked_s=seconds,
+            pruned=[],
+        )
+
+
+def _foreign(paths: Iterable[Path], job: str) -> list[str]:
+    found = []
+    for path in paths:
+        with suppress(CheckpointError, OSError):  # it may be this job's, so it is reported as damaged
+            if (sealed := seal.read(path)) is None or sealed.job != job:
+                found.append(str(path))
+    return found
+
+
+def ddp_of(model: Any) -> list[Any]:
+    """Return the model's DistributedDataParallel wrapper, also inside torch.compile, as a list of at most one."""
+    seen = model
+    while isinstance(seen, torch.nn.Module):
+        if isinstance(seen, DistributedDataParallel):
+            return [seen]
+        seen = getattr(seen, "_orig_mod", None)
+    return []

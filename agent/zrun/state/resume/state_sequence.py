@@ -1,0 +1,109 @@
+"""The job's one sequence of zrun's own states, which the framework trainings of a process use in turn."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from enum import Enum
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.batches.data_cursor import DataCursor
+from zrun.restart.script_saves import hooks
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
+from zrun.state.resume.cache import Cache, frugal
+from zrun.state.saves.state_saver import StateSaver
+from zrun.watch.rank import tree
+from zrun.watch.rank.consensus import Consensus
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import training_of
+
+_REJECTED: Final = "state-rejected"
+"""A ledger event: the states of all earlier attempts must not be restored."""
+
+
+class Use(Enum):
+    """Whether a training can take the sequence."""
+
+    FREE = "yes"
+    TAKEN = "not while another one trains, after it has stopped, or after a captured loop"
+
+
+class StateSequence:
+    """States are numbered by the job's step, which continues across trainings, and belong to the newest training.
+
+    It is the Position of its StateSaver: the training that has taken it keeps `values` up to date.
+    """
+
+    def __init__(self, context: RankContext) -> None:
+        self.settings = frugal(context.settings)
+        self.saver = StateSaver(context, self)
+        self.cache = Cache(context, self.saver)
+        self.step = 0
+        self.values: dict[str, Any] = {}
+        """What a state holds besides tensors: its training's id, the attempt, and the framework's step and position."""
+        self.newest: Progress | None = None
+        """What earlier attempts have left, until a training of this one takes over."""
+        self.use = Use.FREE
+        self._context = context
+        self._ranks: Consensus | None = None
+
+    def open(self) -> Consensus:
+        """Find the newest state at the first call, which is collective. Return the ranks' exchange."""
+        context = self._context
+        if self._ranks is None:
+            self._ranks = Consensus(context.rank, context.world_size)
+            if (tracker := hooks.current()) is not None:
+                tracker.ignored.append(Path(env.get(env.CHECKPOINT_DIR)).resolve())
+            self.saver.open(TrainState(), context.rank, context.world_size, self.settings)
+            self.cache.connect()
+            newest = self.saver.checkpoints.preview() if context.attempt > 1 else None
+            is_usable = newest is not None and newest.run_state.get("attempt", 0) >= rejected_before()
+            self.newest = None if self._ranks.on_any_rank(not is_usable) else newest
+        return self._ranks
+
+    def recover(self) -> None:
+        """Before a training, connect the ranks again if an error has ended the saving of an earlier one. Collective.
+
+        An error leaves the ranks at different points, so everything that exchanges values among them is made anew.
+        """
+        if self._ranks is None:
+            return
+        rank = self._context.rank
+        world_size = self._context.world_size
+        if not Consensus(rank, world_size, lasting=True).on_any_rank(tree.has_disconnected()):
+            return
+        tree.reconnect()
+        self._ranks = Consensus(rank, world_size)
+        self.saver.open(TrainState(), rank, world_size, replace(self.settings, rollback_step=None))
+        self.cache.connect()
+        if self._ranks.on_any_rank(self.newest is None):
+            self.newest = None
+
+    def continue_after(self, job_step: int) -> None:
+        """Move to `job_step`, or stay at the job's step if an earlier training of this process has got further."""
+        training = training_of(self._context)
+        self.step = max(training.step, job_step)
+        training.continue_after(self.step)
+
+    def progress(self) -> Progress:
+        return Progress(self.step, run_state=dict(self.values))
+
+    def cursor_later(self) -> Callable[[], DataCursor]:
+        return DataCursor
+
+    def completed_epochs(self) -> int:
+        return int(self.values.get("position", {}).get("epoch", 0))
+
+
+def reject_earlier_states() -> None:
+    """Keep later attempts from restoring what earlier ones have saved."""
+    if (tracker := hooks.current()) is not None:
+        tracker.ledger.append(_REJECTED)
+
+
+def rejected_before() -> int:
+    """Return the first attempt whose states may be restored."""
+    tracker = hooks.current()
+    entries = tracker.entries if tracker is not None else ()
+    return max((entry["attempt"] for entry in entries if entry["event"] == _REJECTED), default=1)

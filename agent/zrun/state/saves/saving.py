@@ -1,0 +1,499 @@
+"""Restores and saves zrun's own checkpoints, and reports them to the agent.
+
+All ranks request a save between two steps. It is written in the background, and the next save waits for it. A failed
+save is reported at once and training continues, until FAILURES_IN_A_ROW saves have failed.
+"""
+
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.errors import CheckpointError, UsageError
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import Phase, RankMemory
+from zrun.core.ipc.settings import RankSettings
+from zrun.core.storage.path import parse_location
+from zrun.core.strings.formatting import format_list
+from zrun.restart.saves.cadence import EverySeconds, EverySteps
+from zrun.restart.saves.save_interval import SaveInterval
+from zrun.state import first_node
+from zrun.state.checkpointer import Checkpointer
+from zrun.state.components.export_info import describe_models
+from zrun.state.components.progress import Progress, RestoreResult, SaveOutcome, SaveResult
+from zrun.state.components.replicas import Divergence
+from zrun.state.components.train_state import TrainState
+from zrun.state.components.verified_state import Capture, HostCopy
+from zrun.state.disk import space
+from zrun.state.disk.space import Retention
+from zrun.state.disk.write_errors import DiskFullError
+from zrun.state.memory.memory_tier import MemoryTier, NoMemoryTier, open_memory_tier
+from zrun.state.saves import stages
+from zrun.state.saves.frozen_saves import FrozenSaves
+from zrun.state.snapshot.slot import Origin
+from zrun.state.tensors import allowance
+from zrun.watch.errors.phases import in_phase
+from zrun.watch.rank import groups
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.metrics import recorder_of
+from zrun.watch.steps.training import training_of
+
+FAILURES_IN_A_ROW: Final = 3
+"""After this many consecutive failed saves the ranks raise, because further training would be lost."""
+_SLOW: Final = 2.0
+"""Warn when a save takes this many times the checkpoint interval."""
+_WAITED_S: Final = 1.0
+"""Do not warn before training has waited this long for saves in total."""
+_WARN_EVERY_S: Final = 30.0
+_LATE: Final = 2
+_ABANDONED_AFTER_S: Final = 10.0
+"""How long a save in progress may take after training has raised. It is then abandoned."""
+_AWAITED_BYTES: Final = 32 << 20
+"""The first step waits for an initial checkpoint of up to this size per rank, which takes no time worth saving."""
+_HELD_S: Final = 10.0
+"""A larger one is written after the first step, or after this long: a step that compiles or hangs must not delay it."""
+
+Reusable = Callable[[], tuple[Capture | None, HostCopy | None]]
+"""Returns what a snapshot of the step to save has already captured and copied. Collective."""
+
+
+class NoCheckpoints:
+    """Stands in for CheckpointManager if the job has no checkpoint directory."""
+
+    on_end: Callable[[SaveOutcome], object] | None = None
+    unshared = False
+    frozen: FrozenSaves | None = None
+
+    def preview(self) -> Progress | None: ...
+
+    def detect_stages(self, data_rank: int) -> bool | None: ...
+
+    def restore(self, *_: object) -> RestoreResult:
+        return RestoreResult(None, None)
+
+    def memory(self, _resumed: int) -> NoMemoryTier:
+        return NoMemoryTier()
+
+    def due(self, step: int) -> bool | None: ...
+
+    def agreed(self, **_: bool) -> bool:
+        return True
+
+    def save(self, *_: object) -> bool:
+        return False
+
+    attach = adopt = initial = save_now = save_again = skip = finish = abandon = save
+
+
+class CheckpointManager:
+    """One rank's checkpoints in `directory`. The rank and world size are those of the default process group."""
+
+    def __init__(
+        self,
+        context: RankContext,
+        train_state: TrainState,
+        directory: str,
+        rank: int,
+        world_size: int,
+        settings: RankSettings | None = None,
+    ) -> None:
+        self._context = context
+        self._training = training_of(context)
+        settings = settings or context.settings
+        self._settings = settings
+        self.on_end: Callable[[SaveOutcome], object] | None = None
+        """Called in the background once the outcome of a save has been reported."""
+        self._claimed = False
+        self._train_state = train_state
+        self._rank = rank
+        self._fingerprint: dict[str, Any] = {}
+        self._saved_step: int | None = None
+        self._begins = True
+        """The job has no checkpoint of its own: it begins at step 0, from a snapshot, or from another run's."""
+        self._from_other_run = False
+        self._in_memory = False
+        self._failures = 0
+        self._last_error: CheckpointError | None = None
+        self._requested_at = time.monotonic()
+        self._cadence_s = 0.0
+        """Training time from the last request to the moment at which the next save was due."""
+        self._slowest = _SLOW
+        self._waited_s = 0.0
+        self._job = env.get(env.JOB) or "local"
+        self._memory_only = False
+        """The state is sharded over nodes that share no directory, so there are only snapshots."""
+        self._directory = parse_location(directory)
+        self._diverged = False
+        self._interval = SaveInterval(world_size, max(0, context.attempt - 1))
+        self._previewed: Progress | None = None
+        self._stage: tuple[int, int] | None = None
+        self._checkpoints = Checkpointer(
+            self._directory,
+            job=self._job,
+            name=env.get(env.NAME) or "local",
+            attempt=context.attempt,
+            rank=rank,
+            world_size=world_size,
+            seed=settings.seed,
+            fresh=settings.fresh,
+            allow_changed=settings.allow_changed,
+            warn=context.warn,
+            keep_last=settings.keep_last,
+            keep_every_steps=settings.keep_every_steps,
+            on_end=self._report_outcome,
+            committed=settings.committed,
+            on_divergence=self._report_divergence,
+            on_misfit=self._report_misfit,
+            aborted=groups.aborted.is_set,
+            finite_loss=recorder_of(context).finite_loss,
+        )
+        self.frozen = FrozenSaves(context, self._checkpoints)
+        self._retention: Retention | None = None
+        """Set on rank 0 of a Session, until it has warned that these checkpoints will not fit."""
+        if settings.rollback_step is not None and not self._training.has_restored:
+            self._checkpoints.roll_back(settings.rollback_step)
+        self._consensus, self.unshared = self._checkpoints.consensus, self._checkpoints.unshared
+        self._training_thread = threading.get_ident()
+        allowance.connect(context.heartbeat)
+        context.pollers.append(self._watch_budget)
+        self._cadence: EverySteps | EverySeconds = EverySteps(settings.save_every_steps)
+        if every_s := self._interval.seconds if settings.save_every_auto else settings.save_every_s:
+            self._cadence = EverySeconds(every_s, self._consensus.broadcast_from_rank_zero)
+
+    def take_over(self, previous: "CheckpointManager") -> None:
+        """Replace a manager of this process, whose connections are closed."""
+        self._claimed = previous._claimed  # noqa: SLF001 - of this class
+        self._previewed = previous._previewed  # noqa: SLF001
+        self._checkpoints.take_over(previous._checkpoints)  # noqa: SLF001
+
+    def _watch_budget(self, _at_boundary: bool) -> None:
+        """A poller that frees the staging buffers between steps, if the node's memory budget wants them back."""
+        if allowance.is_wanted_back(RankMemory.STAGING) and threading.get_ident() == self._training_thread:
+            self._checkpoints.release_buffers()
+
+    def preview(self) -> Progress | None:
+        """What `restore` is expected to return, without loading anything. Collective."""
+        if not self._training.has_restored:
+            self._previewed = self._checkpoints.preview(self._settings.resume)
+        return self._previewed
+
+    def detect_stages(self, data_rank: int) -> bool:
+        """Return whether ranks hold different parts of the model. Collective; call it before `restore`."""
+        if self._consensus.world_size > 1:
+            index, count = stages.find_stage(self._train_state, data_rank, self._consensus)
+            self._stage = (index, count) if count > 1 else None
+        return self._stage is not None
+
+    def _load(self) -> RestoreResult:
+        """Checkpoints of a whole model, and those of zrun 0.1.0, have no stage in their names."""
+        by_stage = self._previewed is None or self._previewed.strategy == stages.STRATEGY
+        if self._stage is not None and by_stage:
+            self._train_state.set_stage(*self._stage)
+        found = self._checkpoints.restore(self._train_state, self._settings.resume, self._fingerprint)
+        if self._stage is not None and not by_stage:
+            self._train_state.set_stage(*self._stage)
+        if found.progress is not None and found.progress.step:
+            stages.isolate_shape_inference()
+        return found
+
+    def restore(self, fingerprint: dict[str, Any], total: int | None) -> RestoreResult:
+        """Load the newest state that all ranks agree on, if any, and fence off older attempts. Collective.
+
+        Raises CheckpointError on rank 0 if the disk has no space for one checkpoint.
+        """
+        context = self._context
+        settings = self._settings
+        if self._training.saves_for_framework and not self._claimed:
+            raise UsageError(
+                "Session was imported after Trainer or Lightning had begun to use this job's checkpoints",
+                "import Session at the top of the script, so that zrun leaves them to it",
+            )
+        if self._training.has_restored:
+            raise UsageError(
+                "another Session of this script has already trained, and a job can checkpoint only one Session",
+                "run each training as a separate job, or combine them in one loop",
+            )
+        self._training.has_restored = True
+        self._fingerprint = fingerprint
+        self.frozen.set_up(self._train_state)
+        found = self._load()
+        if (progress := found.progress) is not None:
+            self._begins = not found.own
+            self._in_memory = found.tier == "memory"
+            self._from_other_run = found.tier == "disk" and not found.own
+            self._saved_step = progress.step if found.tier == "disk" and found.own else None
+        if self._rank == 0:
+            keep = Retention(settings.keep_last, settings.keep_every_steps, total)
+            resumed = progress is not None
+            fits = space.check(self._train_state, self._directory, keep, resumed=resumed, warn=context.warn)
+            self._retention = keep if fits and self._training.uses_session else None
+        self._claim(progress.step if progress else 0)
+        self.frozen.begin(restored=progress is not None, from_scratch=True)
+        return found
+
+    def attach(self, train_state: TrainState) -> None:
+        """Save and restore `train_state` from now on. No save may be in flight."""
+        self.frozen.end()
+        self._train_state = train_state
+        self._stage = None
+
+    def adopt(self, fingerprint: dict[str, Any], step: int) -> None:
+        """In the place of `restore`: continue from the live state, which is that of `step`. Collective."""
+        self._fingerprint = fingerprint
+        self._in_memory = False
+        if self._stage is not None:
+            self._train_state.set_stage(*self._stage)
+        self._claim(step)
+        self.frozen.set_up(self._train_state)
+        self.frozen.begin(restored=False, from_scratch=step == 0)
+
+    def _claim(self, step: int) -> None:
+        if not self._claimed:
+            self._checkpoints.claim(step)
+            self._claimed = True
+            self._training.saves_for_framework = "training" in self._fingerprint
+
+    def memory(self, resumed: int) -> MemoryTier | NoMemoryTier:
+        """The memory tier that goes with these checkpoints. Call it after `restore`. Collective."""
+        context = self._context
+        fingerprint = self._fingerprint | {"seed": context.settings.seed}
+        origin = Origin(
+            self._job,
+            context.attempt,
+            self._rank,
+            self._consensus.world_size,
+            fingerprint,
+            export=describe_models(self._train_state.models),
+            finite_loss=recorder_of(context).finite_loss,
+            frozen=self.frozen.note,
+        )
+        return open_memory_tier(
+            context, self._train_state, self._checkpoints, origin, resumed, in_memory=self._in_memory
+        )
+
+    def _report_divergence(self, diverged: list[Divergence]) -> None:
+        """Report the first difference only: the difference spreads to other tensors as training continues."""
+        if self._diverged:
+            return
+        self._diverged = True
+        more = f" (and {len(diverged) - 1} more)" if len(diverged) > 1 else ""
+        self._context.report_risk(
+            "replicas-diverged",
+            f"replicated weights have diverged: {diverged[0]}{more}",
+            "each rank's weights are now saved separately; look for code that changes weights on some ranks only "
+            "or skips gradient synchronization, and if there is none, test the hardware of these ranks",
+        )
+
+    def _report_misfit(self, misfits: list[str]) -> None:
+        if not self._training.uses_session:  # its audit reports this
+            self._context.report_risk(
+                "model-changed",
+                f"a restarted script could not load zrun's state, because {format_list(misfits, 3)} during training",
+                "Give the model its final parameters before the training begins. Until then, a restart needs a "
+                "checkpoint of the framework.",
+            )
+
+    def initial(self, progress: Progress) -> None:
+        """Save the starting state. Collective.
+
+        Large state is only copied now, and written once the first step no longer needs the cores. The exception is
+        another run's checkpoint, which may be gone by the next attempt.
+
+        Raises CheckpointError if a Session could never save.
+        """
+        self._memory_only = self.unshared and progress.strategy not in first_node.REPLICATED
+        if self._memory_only:
+            error = first_node.refusal()
+            if self._training.uses_session:
+                raise error
+            self._warn_on_rank_zero(f"{error}. Its snapshots survive a crash, but not a preemption: {error.hint}")
+        if not (self._begins and self._settings.save_initial):
+            return
+        with in_phase(self._context, Phase.SAVE):
+            if not self._request(progress, hold_s=_HELD_S):
+                return
+            if self._from_other_run or max(self._consensus.numbers(self._checkpoints.staged_bytes)) <= _AWAITED_BYTES:
+                self._settle()
+
+    def due(self, step: int) -> bool:
+        """Return whether a periodic save is due. Call once at the end of each step, on every rank."""
+        if self._memory_only:
+            return False
+        settings = self._settings
+        self._checkpoints.start_writing()
+        self.frozen.step_done()
+        self._interval.step_done(step)
+        if settings.save_every_auto:
+            return self._cadence.due(step) or EverySteps(settings.keep_every_steps).due(step)
+        if warning := self._interval.warning(settings.save_every_steps, self._fingerprint.get("total_steps")):
+            self._warn_on_rank_zero(warning)
+        return self._cadence.due(step)
+
+    def skip(self) -> None:
+        """The periodic save that is due will not be made."""
+        self._cadence.saved()
+        self._interval.save_skipped()
+
+    def agreed(self, *, ready: bool, late: bool) -> bool:
+        """Return whether all ranks are `ready` to save this step, or any is too `late` to wait. Collective."""
+        with in_phase(self._context, Phase.SAVE):
+            votes = self._consensus.numbers(_LATE if late else int(not ready))
+            return _LATE in votes or not any(votes)
+
+    def save(self, progress: Progress, reusable: Reusable | None = None) -> None:
+        """Start a background save of the completed step. Call on all ranks at the same step.
+
+        If one more failure would reach FAILURES_IN_A_ROW, wait for the result.
+
+        Raises:
+            CheckpointError: On every rank, if too many consecutive saves have failed.
+
+        """
+        with in_phase(self._context, Phase.SAVE):
+            if self._request(progress, reusable) and self._failures >= FAILURES_IN_A_ROW - 1:
+                self._settle()
+        if self._failures >= FAILURES_IN_A_ROW:
+            error = self._last_error
+            raise CheckpointError(
+                f"{self._failures} saves in a row failed, the last one of step {progress.step}: {error}",
+                hint=error.hint if error is not None else "",
+                code=error.code if error is not None else None,
+                failed_ranks=error.failed_ranks if error is not None else (),
+            )
+
+    def save_now(self, progress: Progress, reusable: Reusable | None = None) -> bool:
+        """Save the completed step, wait, and return whether it succeeded. Call on all ranks at the same step."""
+        with in_phase(self._context, Phase.SAVE):
+            self._request(progress, reusable)
+            self._settle()
+        return self._saved_step == progress.step
+
+    def save_again(self, progress: Progress) -> bool:
+        """Like `save_now`, even if the step is already saved: the script may have changed its state since."""
+        self.finish()
+        self._saved_step = None
+        return self.save_now(progress)
+
+    def finish(self) -> None:
+        """Wait for the save in progress, if any, and free its copy of the state."""
+        with in_phase(self._context, Phase.SAVE):
+            self._settle()
+            self._checkpoints.release_buffers()
+
+    def abandon(self) -> None:
+        """After an exception, wait briefly for the save in progress, which needs the other ranks to finish."""
+        checkpoints = self._checkpoints
+        if checkpoints.in_flight is not None and not checkpoints.wait(_ABANDONED_AFTER_S):
+            self._context.warn(f"the save of step {checkpoints.in_flight} did not finish in time and was abandoned")
+
+    def _request(self, progress: Progress, reusable: Reusable | None = None, hold_s: float = 0.0) -> bool:
+        """Start a save. Return False if the step is already saved or its state cannot be saved."""
+        checkpoints = self._checkpoints
+        step = progress.step
+        if self._memory_only:
+            self._report_failure(step, first_node.refusal())
+            return False
+        self._cadence_s = time.monotonic() - self._requested_at
+        waited_s = self._settle(due=step) if checkpoints.in_flight != step else 0.0
+        if step in (self._saved_step, checkpoints.in_flight):
+            return False
+        self._requested_at = time.monotonic()
+        self._cadence.saved()
+        if self._rank == 0:
+            self._context.note(RankEventKind.SAVE_REQUESTED, step=step, batch=progress.batch, waited_s=waited_s)
+        plan = self.frozen.plan(step)
+        # A snapshot would copy the frozen tensors, and the save would wait for their digests.
+        state, copy = reusable() if reusable is not None and not plan.omit_frozen else (None, None)
+        try:
+            checkpoints.request(self._train_state, progress, self._fingerprint, state, copy, hold_s=hold_s, plan=plan)
+        except CheckpointError as error:
+            self._count_failure(error)
+            self._report_failure(step, error)
+            return False
+        return True
+
+    def _settle(self, due: int | None = None) -> float:
+        """Wait for the save in progress and record its result. Return the seconds by which it delayed step `due`."""
+        checkpoints = self._checkpoints
+        begun = time.monotonic()
+        while not checkpoints.wait(_WARN_EVERY_S):
+            self._warn_on_rank_zero(
+                f"training is waiting for the save of step {checkpoints.in_flight}, which {checkpoints.doing} "
+                f"(started {time.monotonic() - self._requested_at:.0f} s ago)"
+            )
+        saved = None
+        try:
+            saved = checkpoints.settle()
+        except CheckpointError as error:
+            self._count_failure(error)
+        else:
+            if saved is not None:
+                self._saved_step = saved.step
+                self._failures = 0
+        if due is None:
+            return 0.0
+        waited_s = time.monotonic() - begun
+        self._waited_s += waited_s
+        self._warn_if_slow(saved)
+        return waited_s
+
+    def _count_failure(self, error: CheckpointError) -> None:
+        self._failures += 1
+        # The error's traceback would keep the script's variables alive.
+        self._last_error = CheckpointError(str(error), error.hint, code=error.code, failed_ranks=error.failed_ranks)
+
+    def _report_outcome(self, outcome: SaveOutcome) -> None:
+        """Report the outcome of a save. Runs on the background thread."""
+        saved = outcome.saved
+        if isinstance(outcome.error, CheckpointError):
+            self._report_failure(outcome.step, outcome.error)
+        elif saved is not None and self._rank == 0:
+            self._interval.save_done(outcome.blocked_s, saved.seconds)
+            self._context.note(
+                RankEventKind.CHECKPOINT,
+                step=saved.step,
+                batch=outcome.batch,
+                path=str(saved.path),
+                bytes=saved.bytes,
+                seconds=saved.seconds,
+                blocked_s=outcome.blocked_s,
+                pruned=saved.pruned,
+            )
+            self._check_room(saved.bytes)
+        if self.on_end is not None:
+            self.on_end(outcome)
+
+    def _check_room(self, saved_bytes: int) -> None:
+        if self._retention is not None:
+            room = space.measure_after(saved_bytes, self._directory)
+            if shortage := space.describe_shortage(room, self._directory, self._retention):
+                self._retention = None
+                self._context.warn(shortage)
+
+    def _report_failure(self, step: int, error: CheckpointError) -> None:
+        hint = f" ({error.hint})" if error.hint else ""
+        self._context.note(
+            RankEventKind.SAVE_FAILED,
+            step=step,
+            error=f"{error}{hint}",
+            path=str(self._directory),
+            disk_full=isinstance(error, DiskFullError),
+        )
+        self._context.print_warning(f"the save at step {step} failed; training continues: {error}{hint}")
+
+    def _warn_if_slow(self, saved: SaveResult | None) -> None:
+        """Warn about slow saves once, and again whenever they become 50% slower."""
+        if saved is None or self._waited_s < _WAITED_S or saved.seconds <= self._slowest * self._cadence_s:
+            return
+        self._slowest = 1.5 * saved.seconds / self._cadence_s
+        where = f"the disk of {self._directory}" if isinstance(self._directory, Path) else str(self._directory)
+        self._warn_on_rank_zero(
+            f"{where} is slow: the save of step {saved.step} took {saved.seconds:.1f} s, "
+            f"the next one was due after {self._cadence_s:.1f} s; training has waited {self._waited_s:.1f} s for saves"
+        )
+
+    def _warn_on_rank_zero(self, text: str) -> None:
+        if self._rank == 0:
+            self._context.warn(text)

@@ -1,0 +1,308 @@
+"""Restores a rank's state, and saves it between steps: in snapshots, and in zrun's own checkpoints.
+
+It knows nothing of Session, of data or of random numbers, so any training loop can use it. On every rank, call:
+
+    open                                        once the training state exists
+    restore, save_initial, start_snapshots      before the first step, and then add it to the Training's savers
+    finish, or leave after an exception
+
+A save or stop that is due is pending until a step ends in which no rank is accumulating gradients, because those are
+not saved. A stop waits for such a step until half of its time is gone.
+
+The checkpoints and the memory tier live as long as the process, because the rank's pollers refer to them. They get the
+training state only as a weak proxy, so the script's objects go with this object, or at the next `attach`.
+"""
+
+import time
+import weakref
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, Protocol
+
+from zrun.core import env
+from zrun.core.batches.data_cursor import DataCursor
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import StopKind
+from zrun.core.ipc.settings import RankSettings
+from zrun.restart.saves.cadence import EveryEpochs
+from zrun.restart.verify.verification import verifier_of
+from zrun.state.components.accumulation import Accumulation
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
+from zrun.state.memory.memory_tier import MemoryTier, NoMemoryTier
+from zrun.state.saves import stages
+from zrun.state.saves.saving import CheckpointManager, NoCheckpoints
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.sigterm import handed_over
+from zrun.watch.steps.saver import Saver, SaveStatus
+from zrun.watch.steps.training import training_of
+
+_MAX_ACCUMULATED_STEPS: Final = 1000
+"""After this many consecutive gradient accumulation steps, a save no longer waits for an optimizer step."""
+
+
+class Position(Protocol):
+    """Where the training loop is, between two steps."""
+
+    step: int
+    """The last completed step."""
+
+    def progress(self) -> Progress:
+        """The loop's own state, without cursor and strategy."""
+
+    def cursor_later(self) -> Callable[[], DataCursor]:
+        """Return a function that builds the cursor of the current data position on demand."""
+
+    def completed_epochs(self) -> int:
+        """Equal on all ranks. Called only if `checkpoint.every` is in epochs."""
+
+
+class DiskPolicy:
+    """Limits the saves that nobody has asked for. This one allows all. Its answers must be equal on all ranks."""
+
+    def wants_timed_save(self) -> bool:
+        """Return whether to write the periodic checkpoint that is due."""
+        return True
+
+    def has_room(self) -> bool:
+        """Return whether to write the step before a failing one to disk, and not only to memory."""
+        return True
+
+
+class StateSaver(Saver):
+    """The saver of zrun's own state. Until `open`, and without a checkpoint directory, it saves nothing."""
+
+    def __init__(self, context: RankContext, position: Position) -> None:
+        self.checkpoints: CheckpointManager | NoCheckpoints = NoCheckpoints()
+        self.policy = DiskPolicy()
+        self.after_snapshot: Callable[[], object] | None = None
+        """Called at each safe point, before any save."""
+        self.save_due = False
+        """A save is pending. The loop may set it, on every rank in the same step."""
+        self._context = context
+        self._position = position
+        self._memory: MemoryTier | NoMemoryTier = NoMemoryTier()
+        self._accumulation = Accumulation(TrainState())
+        self._accumulated_steps = 0
+        """The number of consecutive steps that only accumulated gradients."""
+        self._every_epochs = EveryEpochs(None, position.completed_epochs)
+        self._stop_by: float | None = None
+        """Set when a stop is pending. Ranks stop at the next resumable step, or at any step after this Unix time."""
+        self._rank = 0
+        self._strategy = ""
+        self._from_disk = False
+        self._asked_at: int | None = None
+        """The last step for which `save_is_due` has advanced the schedules."""
+        self._state: Callable[[], TrainState | None] = lambda: None
+
+    # Before the first step
+
+    def open(self, train_state: TrainState, rank: int, world_size: int, settings: RankSettings | None = None) -> None:
+        """Open the job's checkpoints, with `settings` in the place of the job's if given. Collective.
+
+        The rank and world size are those of the default process group. A second call replaces closed connections.
+        """
+        self._rank = rank
+        self._state = weakref.ref(train_state)
+        if directory := env.get(env.CHECKPOINT_DIR):
+            lent = weakref.proxy(train_state)
+            checkpoints = CheckpointManager(self._context, lent, directory, rank, world_size, settings)
+            if isinstance(self.checkpoints, CheckpointManager):
+                checkpoints.take_over(self.checkpoints)
+            self.checkpoints = checkpoints
+        self.save_due = False
+        self._accumulation = Accumulation(train_state)
+
+    def attach(self, train_state: TrainState) -> None:
+        """Replace the state that `open` got, before the first step, or after `finish` or `leave`."""
+        self._accumulation.close()
+        self._accumulation = Accumulation(train_state)
+        self._accumulated_steps = 0
+        self._memory = NoMemoryTier()
+        self._state = weakref.ref(train_state)
+        self.checkpoints.attach(weakref.proxy(train_state))
+
+    def adopt(self, fingerprint: dict[str, Any], strategy: str, data_rank: int) -> None:
+        """Continue from the live state, which is already that of the position. Call it in the place of `restore`."""
+        self._strategy = stages.STRATEGY if self.checkpoints.detect_stages(data_rank) else strategy
+        self.checkpoints.adopt(fingerprint, self._position.step)
+
+    def restore(self, fingerprint: dict[str, Any], total: int | None, strategy: str, data_rank: int) -> Progress | None:
+        """Load the newest state that matches `fingerprint`, if any. The caller then moves to its position."""
+        self._strategy = stages.STRATEGY if self.checkpoints.detect_stages(data_rank) else strategy
+        began_at = time.monotonic()
+        found = self.checkpoints.restore(fingerprint, total)
+        step = found.progress.step if found.progress else 0
+        self._from_disk = found.tier == "disk"
+        self._context.note(
+            RankEventKind.SESSION,
+            resumed_step=step,
+            seconds=time.monotonic() - began_at,
+            total_steps=total,
+            tier=found.tier if found.progress else None,
+            checkpoint=str(found.path) if found.progress and found.path is not None else None,
+            skipped=[{"path": str(item["path"]), "reason": item["reason"]} for item in found.skipped],
+        )
+        env.put(env.RESUME_STEP, str(step))
+        if step:
+            verifier_of(self._context).restored(self._state(), step)
+        return found.progress
+
+    def save_initial(self, restored: Progress | None) -> None:
+        """Start the schedule of checkpoints, and write the first one if the job has none."""
+        self._every_epochs = EveryEpochs(self._context.settings.save_every_epochs, self._position.completed_epochs)
+        self.checkpoints.initial(self._progress() if restored is None else replace(restored, strategy=self._strategy))
+
+    def start_snapshots(self, restored: Progress | None) -> None:
+        """Open the memory tier. A step from disk gets no snapshot, which would delay training and protect no work."""
+        self._memory = self.checkpoints.memory(self._position.step)
+        if restored is not None and not self._from_disk:
+            self._update_memory_tier()
+
+    # Steps
+
+    def begin_step(self) -> None:
+        self._memory.before_step()
+
+    def snapshot_is_due(self) -> bool:
+        """For a loop that comes to its safe point only on demand. It asks this and `save_is_due` at every step."""
+        return self._memory.is_due(self._position.step)
+
+    def save_is_due(self) -> bool:
+        """Return whether a save is pending, or is due after this step. Collective."""
+        self.save_due |= self._timed_save_is_due()
+        self._asked_at = self._position.step
+        return self.save_due
+
+    def snapshot(self, *, last: bool) -> None:
+        self._accumulated_steps = self._accumulated_steps + 1 if self._accumulation.under_way() else 0
+        if not self.accumulating:
+            self._context.boundary = self._position.step
+        for name in self._accumulation.unprotected:
+            self._context.report_risk(
+                "inexact-resume",
+                f"{name} keeps gradients across steps in which another optimizer runs, and gradients are not saved",
+                "Accumulate within one step of run.steps(), or call zero_grad() if these gradients are not needed.",
+            )
+        if not last:
+            self._update_memory_tier()
+        if self.after_snapshot is not None:
+            self.after_snapshot()
+        if not last:
+            self.save_for_retry()
+
+    def snapshot_now(self, *, last: bool) -> None:
+        """Take a snapshot even if none was due. A short job with a large state cannot afford any."""
+        self._memory.snapshot_now(self._progress(), accumulating=self.accumulating, last=last)
+
+    def save_for_retry(self) -> None:
+        """Save and wait, if an earlier attempt raised an exception after this step. Collective.
+
+        The exception is likely to recur, and the job then fails with all but the failing step saved.
+        """
+        if self._position.step != self._context.settings.save_at or handed_over(self._context):
+            return
+        if not self._may_save():
+            return
+        self.checkpoints.finish()  # a save in progress may be reading the slot
+        self.snapshot_now(last=True)
+        if self.policy.has_room():
+            progress = self._progress()
+            self.checkpoints.save_now(progress, partial(self._memory.before_checkpoint, progress, accumulating=False))
+
+    def save(self, request: StopKind, *, last: bool) -> SaveStatus:
+        """Start a checkpoint if one is due or requested. For a stop and for the `last` step, wait for it."""
+        stopping = request is StopKind.STOP
+        if stopping and self._stop_by is None:
+            self._stop_by = training_of(self._context).stops.halfway()
+        if self._timed_save_is_due() or request is not StopKind.NONE:
+            self.save_due = True
+        if last:
+            self.save_last()
+            return SaveStatus.SAVED
+        if not self.save_due:
+            return SaveStatus.NOT_SAVED
+        if not self._may_save():
+            return SaveStatus.POSTPONED
+
+        self.save_due = False
+        progress = self._progress()
+        reusable = partial(self._memory.before_checkpoint, progress, accumulating=self.accumulating)
+        if not stopping:
+            self.checkpoints.save(progress, reusable)
+            return SaveStatus.SAVED
+        saved = self.checkpoints.save_now(progress, reusable)
+        self.finish()
+        self._memory = NoMemoryTier()
+        return SaveStatus.SAVED if saved else SaveStatus.NOT_SAVED
+
+    def _timed_save_is_due(self) -> bool:
+        """Advance both schedules, and return whether one of them has a save that the policy wants."""
+        if self._asked_at == self._position.step:
+            return False
+        by_step_or_time = self.checkpoints.due(self._position.step)
+        by_epoch = self._every_epochs.due()
+        if not (by_step_or_time or by_epoch):
+            return False
+        if self.policy.wants_timed_save():
+            return True
+        self.checkpoints.skip()
+        return False
+
+    def on_any_rank(self, own: bool) -> bool:
+        return not self.checkpoints.agreed(ready=not own, late=False) or own
+
+    # After the last step
+
+    def save_last(self) -> None:
+        """Save the last step and wait. It gets no snapshot: a job that resumed from one would end without saving."""
+        self.save_due = False
+        if not handed_over(self._context):
+            self.checkpoints.save_now(self._progress())
+
+    def save_again(self) -> None:
+        """Save after the loop and wait. The state may have changed since the last step, so older copies are dropped."""
+        if not handed_over(self._context):
+            self._memory.supersede(self._position.step)
+            self.checkpoints.save_again(self._progress())
+
+    def finish(self) -> None:
+        """Wait for the save in progress."""
+        self._accumulation.close()
+        self.checkpoints.finish()
+        self._memory.finish()
+
+    def leave(self, *, wait: bool = False) -> None:
+        """Keep what can be kept without a collective. Without `wait`, the save in progress gets only a short time."""
+        self._accumulation.close()
+        self._memory.leave()
+        if wait:
+            self.checkpoints.finish()
+        else:
+            self.checkpoints.abandon()
+
+    @property
+    def accumulating(self) -> bool:
+        """Whether the last step only accumulated gradients."""
+        return self._accumulated_steps > 0
+
+    def _progress(self) -> Progress:
+        return replace(self._position.progress(), cursor=self._position.cursor_later()(), strategy=self._strategy)
+
+    def _update_memory_tier(self) -> None:
+        progress = self._position.progress()
+        progress.strategy = self._strategy
+        self._memory.step_done(progress, self._position.cursor_later(), accumulating=self.accumulating)
+
+    def _may_save(self) -> bool:
+        """Whether no rank is accumulating gradients, or one cannot wait any longer. Collective."""
+        stop_is_overdue = self._stop_by is not None and time.time() >= self._stop_by
+        late = stop_is_overdue or self._accumulated_steps >= _MAX_ACCUMULATED_STEPS
+        may = self.checkpoints.agreed(ready=not self.accumulating, late=late)
+        if may and self.accumulating and self._rank == 0:
+            self._context.warn(
+                f"step {self._position.step} is saved although no optimizer has stepped for "
+                f"{self._accumulated_steps} steps: resuming from it loses the accumulated gradients"
+            )
+        return may

@@ -1,0 +1,48 @@
+"""The objects that a script passes to Session, and what follows from them."""
+
+from dataclasses import dataclass
+from typing import Any
+
+from zrun.core.errors import UsageError
+from zrun.state.components.rng import RngState
+from zrun.state.components.train_state import TrainState
+from zrun.state.session.feeder import Feeder
+from zrun.watch.objects.wrappers import each
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.mesh import DataParallel, UnknownLayoutError, from_mesh, infer
+
+
+@dataclass(frozen=True, slots=True)
+class Components:
+    model: Any
+    optimizer: Any
+    scheduler: Any
+    scaler: Any
+    extras: dict[str, Any]
+    mesh: Any
+    feeder: Feeder
+
+    def train_state(self, streams: RngState | None) -> TrainState:
+        return TrainState(
+            self.model, self.optimizer, self.scheduler, self.scaler, self.extras, streams, self.feeder.source
+        )
+
+    def find_replica(self, context: RankContext, rank: int, world_size: int) -> DataParallel:
+        """Return the model replica that this rank belongs to, which selects its samples and seeds. Collective."""
+        if self.mesh is not None:
+            return from_mesh(self.mesh)
+        has_data = self.feeder.source is not None
+        matters = has_data or context.settings.rng != "stream"  # otherwise the script assigns samples and seeds
+        try:
+            if world_size > 1:
+                return infer(each(self.model), compare_models=has_data)
+        except UnknownLayoutError as error:
+            if rank == 0 and matters:
+                context.warn(
+                    f"{error}. Each rank gets its own samples and seeds, which is wrong if ranks hold parts of "
+                    f"one model; {error.hint}"
+                )
+        except UsageError:
+            if matters:
+                raise
+        return DataParallel(rank, world_size)

@@ -1,0 +1,397 @@
+"""Connects a Session to the script's own DataLoader.
+
+The position is an epoch and a batch within it. To resume, the sampler and the generators are reset to their state at
+the start of that epoch, which reproduces its order, and the consumed batches are skipped.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from zrun.core import env
+from zrun.core.batches.batch_id import BatchId, batch_digest, ordinal_of
+from zrun.core.batches.data_cursor import DataCursor
+from zrun.core.errors import UsageError
+from zrun.restart.verify.results import FoundRisk, Risk, stream_differs
+from zrun.state.components import rng
+from zrun.state.components.progress import Progress
+from zrun.state.data import passes
+from zrun.state.data.loader import Share
+from zrun.state.data.order_state import OrderState
+from zrun.state.data.passes import EpochPlan, IndexedPass, StreamPass
+from zrun.state.data.sampler_state import has_state_dict, inner_streams
+from zrun.state.data.seeding import (
+    GlobalSeeds,
+    GlobalStates,
+    current_seeds,
+    current_states,
+    preserve_states,
+    sample_seed,
+)
+from zrun.state.session.feeder import Feeder
+from zrun.watch.objects.digests import sampled_digest
+from zrun.watch.objects.indices import describe_indices
+from zrun.watch.rank.consensus import Consensus
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.mesh import DataParallel
+
+_KNOWN_LOADERS: Final = ("torch.", "torchdata.")
+
+
+class DataLoaderFeeder(Feeder):
+    """Reads a DataLoader, or an iterable dataset of batches such as a WebLoader. It is its own DataSource.
+
+    Between epochs it has no `_pass`. The first `read` of an epoch records the epoch's `_origin`, or returns to a saved
+    one, and opens a pass. `end_epoch` drops it. A checkpoint therefore holds the origin only inside an epoch.
+    """
+
+    kind = "dataloader"
+    has_epochs = repeats = True
+
+    def __init__(self, context: RankContext, loader: Any) -> None:
+        self._layers = passes.layers(loader)
+        if not self._layers:
+            raise UsageError(
+                f"data is a {type(loader).__qualname__}",
+                "pass a DataLoader or a zrun.worker.Loader, or omit data and restore its position yourself",
+            )
+        *wrappers, inner = self._layers
+        if not getattr(inner, "in_order", True):
+            raise UsageError("in_order=False is not supported", "remove it: exact resume requires a fixed batch order")
+        super().__init__(context)
+        self.source = self
+        self._loader: Any = loader
+        self._base = base = passes.unwrap(loader)
+        self.dataset: Any = base.dataset if isinstance(base, DataLoader) else base
+        self._iterable = isinstance(self.dataset, IterableDataset)
+        self.sampler = self.dataset if self._iterable else getattr(base, passes.sampler_attribute(base))
+        self._stateful = base is loader and has_state_dict(loader) and has_state_dict(self.dataset)
+        self._custom = isinstance(base, DataLoader) and not type(base).__iter__.__module__.startswith(_KNOWN_LOADERS)
+        direct = base is inner or (type(inner).__name__ == "DataLoaderShard" and not getattr(inner, "skip_batches", 0))
+        direct &= passes.length_of(loader) in (None, passes.length_of(inner))  # otherwise a wrapper regroups batches
+        self._indexed = direct and not (self._iterable or self._stateful or self._custom)
+        self._order = OrderState(inner, self.sampler, wrappers)
+        self._length = passes.length_of(loader)
+        self.epoch = self.batch_index = 0
+        self._begun = -1
+        """The last epoch that `before_step` has begun."""
+        self._ordinal = 0
+        self._quarantined: frozenset[str] = frozenset()
+        self._inherited: list[str] = []
+        self._pass: IndexedPass | StreamPass | None = None
+        self._origin: dict[str, Any] = {}
+        """The generators and the OrderState at the start of the epoch."""
+        self._saved: dict[str, Any] = {}
+        """Restored state that the next pass continues from."""
+        self._expected: list[int] | None = None
+        """The position and digest of the batch that was next when the state was saved, until it has been seen."""
+        self._script_rng: GlobalStates | None = None
+        self._compared = False
+        self._seeds = GlobalSeeds(0, 0, 0)
+        """Represents the script's own seeding. Each epoch's seeds are derived from it."""
+        self.recent_epochs: list[int] = []
+        """The values that the dataset may have from set_epoch(), which the audit ignores."""
+
+    @property
+    def length(self) -> int | None:
+        return self._length
+
+    @property
+    def position(self) -> tuple[int, int]:
+        return self.epoch, self.batch_index
+
+    def attach(self, replica: DataParallel, rank: int, world_size: int, *, epoch_loop: bool) -> dict[str, Any]:
+        self._in_lockstep = self._indexed or epoch_loop
+        """All ranks end an epoch at the same step."""
+        self._seeds = current_seeds()._replace(torch=torch.initial_seed() % (1 << 63))
+        self._replica = replica
+        self._ranks = Consensus(rank, world_size)
+        self._layout = [world_size, replica.size, self.length]
+        if not self._indexed:
+            self._layout += [getattr(self._base, name, None) for name in ("num_workers", "batch_size")]
+        own = getattr(self.dataset, "fingerprint", None)
+        kind = type(self.dataset)
+        size = "stream" if self._iterable else passes.length_of(self.dataset)
+        name = str(own()) if callable(own) else f"{kind.__module__}.{kind.__qualname__}:{size}"
+        seeds = sampled_digest([torch.initial_seed(), self._order.state_dict()["generators"]])
+        names, lengths, all_seeds = zip(*self._ranks.gather([name, self.length, seeds]), strict=True)
+        if len(set(lengths)) > 1 and self._indexed:
+            raise UsageError(
+                f"the DataLoader has different lengths on different ranks: {sorted(set(lengths), key=str)}",
+                "all ranks must run the same steps; use a DistributedSampler, or truncate to the shortest",
+            )
+        self._fingerprint = names[0]
+        self._seeded_equally = len(set(all_seeds)) == 1
+        if self._custom:
+            self._risk(f"{type(self._base).__name__} overrides __iter__ and may keep state", "use a plain DataLoader")
+        elif not self._indexed and getattr(self._base, "persistent_workers", False):
+            self._risk("persistent workers carry a stream's state across epochs", "set persistent_workers=False")
+        return {"data": self._fingerprint, "order": self.kind}
+
+    def _risk(self, what: str, hint: str) -> None:
+        self._context.report_risk(Risk.INEXACT_RESUME, what, hint)
+
+    # Saving and restoring
+
+    def components(self) -> dict[str, Any]:
+        """The objects to audit for unsaved state."""
+        restored = self._iterable or self._stateful
+        return {"dataset": None if restored else self.dataset, "collate_fn": getattr(self._base, "collate_fn", None)}
+
+    def sampler_state(self) -> dict[str, Any]:
+        """Saved for each rank, whereas only rank 0's cursor is. Streams may end their epochs at different steps."""
+        own = {"rank": {"cursor": self.cursor(), "seeds": list(self._seeds)}}
+        if self._pass is None:
+            return own | (self._saved or {"order": self._order.state_dict()})
+        order = self._order.state_dict() if self._indexed else None
+        return own | {"order": order, "origin": self._origin, **self._pass.state_dict()}
+
+    def load_sampler_state(self, state: dict[str, Any]) -> None:
+        self._saved = state
+
+    def cursor(self) -> DataCursor:
+        return {
+            "ordinal": self._ordinal,
+            "epoch": self.epoch,
+            "batch_index": self.batch_index,
+            "dataloader": {"fingerprint": self._fingerprint, "layout": self._layout, "length": self.length},
+            "job": env.get(env.JOB),
+            "inherited": self._inherited,
+            "skip": sorted(self._quarantined),
+        }
+
+    def cursor_later(self) -> Callable[[], DataCursor]:
+        return self.cursor().copy
+
+    def seek(self, progress: Progress | None) -> None:
+        cursor = progress.cursor if progress is not None else DataCursor()
+        self._inherited = (
+            cursor.get("inherited", []) if cursor.get("job") == env.get(env.JOB) else cursor.get("skip", [])
+        )
+        self._quarantined = frozenset({*self._context.settings.quarantined, *self._inherited})
+        if progress is None:
+            return
+        own = self._saved.pop("rank", None)
+        if own is not None and own["cursor"]["dataloader"]["layout"][:2] == self._layout[:2]:  # the same ranks
+            cursor = own["cursor"]
+        self.skipped = list(progress.quarantined)
+        self._ordinal = cursor.get("ordinal", progress.step)
+        self.epoch = cursor.get("epoch", progress.step // self.length if self.length else 0)
+        before = cursor.get("dataloader")
+        if before is None or before["fingerprint"] != self._fingerprint:
+            self._saved = {}
+            if progress.step and self._ranks.rank == 0:
+                self._context.warn(f"the checkpoint has no position in this data, so epoch {self.epoch} starts over")
+            return
+        self.batch_index = cursor["batch_index"]
+        if before["layout"] != self._layout:
+            self._rescale(before["length"])
+        elif own is not None:
+            self._seeds = GlobalSeeds(*own["seeds"])
+        if self._indexed and self.epoch and self._base.persistent_workers:
+            with preserve_states():  # starting workers draws a seed, which only the first epoch may do
+                passes.start_workers(self._loader)
+        if self._saved:
+            self._order.load_state_dict(self._saved.get("origin", self._saved)["order"])
+        if not self.batch_index:
+            self._saved = {}
+
+    def _rescale(self, length: int | None) -> None:
+        """Continue at the same fraction of the epoch, rounded down. The saved state may be another rank's."""
+        saved = self._saved
+        self._saved = {}
+        if saved:
+            origin = saved.get("origin", saved)
+            generators = origin["order"]["generators"] if self._seeded_equally else []
+            self._saved = {"order": origin["order"] | {"attributes": {}, "generators": generators}}
+        if self.batch_index or (self._ordinal and not self._in_lockstep):
+            self.batch_index = self.batch_index * (self.length or 0) // length if length and self._indexed else 0
+            self._risk(
+                f"the number of ranks or the DataLoader's settings changed, so epoch {self.epoch} continues at batch "
+                f"{self.batch_index} and may repeat or omit samples",
+                "use a zrun.worker.Loader, whose batches do not depend on the number of ranks",
+            )
+
+    # Reading
+
+    def begin_epoch(self, number: int) -> None:
+        if hasattr(self.dataset, "set_epoch"):
+            self.recent_epochs = [*self.recent_epochs[-1:], number]
+        if self._context.settings.rng != "stream":
+            rng.seed_step(self._seeds.torch, 0, -2 - self.epoch)  # for accelerators
+            self._seeds.derive(self.epoch, 0).apply()
+
+    def completed_epochs(self) -> int:
+        return self.epoch if self._in_lockstep else min(self._ranks.numbers(self.epoch))
+
+    def require_equal_steps(self, step: int) -> None:
+        if not self._indexed and len(steps := set(self._ranks.numbers(step))) > 1:
+            raise UsageError(
+                f"the ranks ended epoch {self.epoch} at different steps: {sorted(steps)}",
+                "`break` after a fixed number of batches, or use run.steps()",
+            )
+
+    def before_step(self) -> None:
+        """Pass a new epoch to samplers and datasets, on behalf of a script that has no epoch loop."""
+        if self._begun == self.epoch:
+            return
+        self._begun = self.epoch
+        self.begin_epoch(self.epoch)
+        found = list(self._layers)
+        for owner in found:
+            inner = [getattr(owner, name, None) for name in ("batch_sampler", "sampler", "dataset")]
+            if not hasattr(owner, "set_epoch"):
+                inner += [one for name, one in inner_streams(owner).items() if name != "dataset"]
+            found += [one for one in inner if one is not None and all(one is not known for known in found)]
+            if callable(getattr(owner, "set_epoch", None)):
+                owner.set_epoch(self.epoch)
+
+    def after_step(self, step: int) -> None:
+        if not self.has_next(self.epoch):
+            self.end_epoch(self.epoch, step)
+
+    def _batch_id(self, position: int) -> BatchId:
+        digest = batch_digest(
+            self._fingerprint, self._context.settings.seed, [self._replica.size, self.epoch, position]
+        )
+        return BatchId(self.epoch, self._ordinal - self.batch_index + position + 1, digest)
+
+    def upcoming(self) -> BatchId:
+        position = self.batch_index
+        while (name := self._batch_id(position)).is_in(self._quarantined):
+            position += 1
+        return name
+
+    def read(self, step: int) -> Share | None:
+        """Return the next batch, or None if the rest of a resumed epoch is quarantined."""
+        with self._isolated():
+            self._pass = self._pass or self._open()
+            try:
+                batch = self._pass.read()
+            finally:
+                self._record_samples(step)
+        if self._expected is not None and self._expected[0] <= self.batch_index:
+            self._expected = None
+            self._other_data().report(self._context)
+        self._pass_quarantined(step)
+        if batch is passes.END:
+            if not self.batch_index:
+                raise UsageError(f"the DataLoader yields no batch in epoch {self.epoch}", "give every rank some data")
+            return None
+        if not self._compared:
+            self._compare_ranks(self._pass, batch)
+        name = self._batch_id(self.batch_index)
+        self._advance()
+        return Share(name, batch, [batch], [1.0], 0, 1.0)
+
+    def _record_samples(self, step: int) -> None:
+        """For `zrun batches`."""
+        record = self._context.batch_record
+        indices = getattr(self._pass, "current", None)
+        if record is not None and indices is not None and (samples := describe_indices(indices)):
+            record.write(str(self.upcoming()), samples=samples, step=step)
+
+    def _other_data(self) -> FoundRisk:
+        if self._iterable:
+            return stream_differs(self.dataset, f"in epoch {self.epoch}")
+        what = f"after the resume, the DataLoader yields other data in epoch {self.epoch} than it did before"
+        return FoundRisk(Risk.BATCH_DIFFERS, what, "seed every shuffle by the epoch")
+
+    def _advance(self) -> None:
+        self._ordinal += 1
+        self.batch_index += 1
+
+    def _pass_quarantined(self, step: int) -> None:
+        while self._quarantined and (name := self._batch_id(self.batch_index)).is_in(self._quarantined):
+            end = self._pass.end if isinstance(self._pass, StreamPass) else self.length
+            if end is not None and self.batch_index >= end:  # the ordinal belongs to the next epoch
+                return
+            self._record_skipped(str(name), step)
+            self._advance()
+
+    def _look_ahead(self, epoch: int) -> bool:  # noqa: ARG002
+        assert self._pass is not None
+        with self._isolated():
+            return self._pass.has_next()
+
+    def end_epoch(self, epoch: int, step: int) -> None:
+        self._pass_quarantined(step + 1)
+        self.close()
+        if self._stateful and hasattr(self.dataset, "_starting_state_dict"):
+            # A Hugging Face stream would start later epochs at the restored position.
+            self.dataset.load_state_dict(None)
+        self.epoch = epoch + 1
+        self.batch_index = 0
+        self._pass = None
+        self._saved = {}
+
+    def close(self) -> None:
+        if self._pass is not None:
+            self._pass.close()
+
+    @contextmanager
+    def _isolated(self) -> Iterator[None]:
+        """With `rng: stream`, keep the seeding of reads from affecting the script's random numbers."""
+        self._script_rng = current_states() if self._context.settings.rng == "stream" else None
+        yield
+        if self._script_rng is not None:
+            self._script_rng.apply()
+
+    def _open(self) -> IndexedPass | StreamPass:
+        saved = self._saved
+        self._saved = {}
+        if vars(self._base).get("_initial_iter_for_state_dict"):
+            self._base.load_state_dict({})  # discards the iterator that an early state_dict() has created
+        if resumed := "origin" in saved:
+            self._origin = saved["origin"]
+            self._order.load_state_dict(self._origin["order"])
+            rng.apply(self._origin["rng"])
+        else:
+            self._origin = {"order": self._order.state_dict(), "rng": rng.capture(devices=False)}
+        self._expected = saved.get("next")
+
+        def on_order(complete: bool) -> None:
+            if resumed and complete:  # the script may have changed the sampler since the start of the epoch
+                self._order.load_state_dict(saved["order"] | {"counters": []})
+            if not resumed and self._script_rng is not None:  # shuffling consumes random numbers, as without zrun
+                self._script_rng = current_states()
+
+        first = self._batch_id(0).ordinal
+        positions = (ordinal_of(name) - first for name in self._quarantined)
+        quarantined = frozenset(at for at in positions if self._batch_id(at).is_in(self._quarantined))
+        seed = partial(sample_seed, sample_seed(self._context.settings.seed, -1, self._replica.rank), self.epoch)
+        order_seeds = current_seeds().derive(self.epoch, 1)
+        plan = EpochPlan(self.batch_index, quarantined, seed, order_seeds, on_order, self._on_pass)
+        if self._indexed:
+            return IndexedPass(self._loader, plan)
+        return StreamPass(self._loader, plan, stateful=self._stateful, saved=saved.get("loader"))
+
+    def _on_pass(self, position: int, content: Any) -> None:
+        if position < self.batch_index:
+            self._context.progressed()
+        if (
+            self._expected is not None
+            and self._expected[0] == position
+            and self._expected[1] == sampled_digest(content)
+        ):
+            self._expected = None
+
+    def _compare_ranks(self, current: IndexedPass | StreamPass, batch: Any) -> None:
+        """Check once that the sampler splits the data by data-parallel rank. Collective."""
+        self._compared = True
+        if not self._indexed:
+            return
+        following = current.state_dict()["next"]
+        seen = self._ranks.gather([self._replica.rank, following and following[1], sampled_digest(batch)])
+        if len({(replica, indices) for replica, indices, _ in seen}) > self._replica.size:
+            raise UsageError(
+                "the DataLoader gives different samples to ranks that hold parts of one model replica",
+                "pass the data-parallel size and rank to the sampler: DistributedSampler(num_replicas=..., rank=...)",
+            )
+        identical = following and len({(indices, content) for _, indices, content in seen}) == 1
+        if identical and self._replica.size > 1 and self._ranks.rank == 0:
+            self._context.warn("all ranks train on the same batches; give the DataLoader a DistributedSampler")

@@ -1,0 +1,225 @@
+"""The `for epoch: for batch:` loop of `Session.epochs`, which can resume in the middle of an epoch.
+
+The last step of an epoch is completed when the inner loop ends, but its safe point comes only after the rest of the
+outer loop's body. Validation and a scheduler step there are thus part of that step.
+"""
+
+import linecache
+from collections.abc import Iterator
+from copy import deepcopy
+from types import FrameType
+from typing import Any
+
+import torch
+
+from zrun.core.errors import UsageError
+from zrun.core.ipc.heartbeat import Phase
+from zrun.restart.verify.results import Risk
+from zrun.state.components import rng
+from zrun.state.components.train_state import TrainState
+from zrun.state.session.call_sites import CallSite, only_iterates_batches, only_tests_batch_index
+from zrun.state.session.loop import END_OF_DATA, Loop, Stage
+from zrun.state.session.run_state import RunState
+from zrun.watch.rank.context import RankContext
+
+
+class EpochLoop:
+    """Drives a Loop. If the script has no `with` block, it also enters and exits that Loop."""
+
+    def __init__(self, loop: Loop) -> None:
+        self._loop = loop
+        self._batches: Iterator[Any] | None = None
+        """What `batches` will return in the current epoch."""
+        self._exits = False
+        self.count = ResumedCount(loop.context, resumed=False)
+
+    def epochs(self, epochs: int | range) -> Iterator[int]:
+        loop = self._loop
+        numbers = epochs if isinstance(epochs, range) else range(epochs)
+        if not loop.components.feeder.has_epochs:
+            raise UsageError(
+                "epochs() requires a DataLoader, or a Loader with a length",
+                "pass it as Session(data=...), or use steps()",
+            )
+        loop.require_unused("epochs")
+        if loop.stage is Stage.CREATED:
+            loop.run_state.report_early_reads()
+            loop.enter()
+            self._exits = True
+        try:
+            loop.start(None, len(numbers))
+            yield from self._run_epochs(numbers)
+        except BaseException as error:
+            self._leave(error)
+            raise
+        self._leave(None)
+
+    def batches(self, caller: FrameType) -> Iterator[Any]:
+        batches = self._batches
+        self._batches = None
+        if batches is None:
+            raise UsageError("batches() must be called once per epoch, inside `for epoch in run.epochs(…):`")
+        check_enumerate(self._loop.context, caller)
+        self.count.batches_call = caller.f_code.co_filename, caller.f_lineno
+        length = self._loop.feeder.length
+        return batches if length is None else SizedBatches(batches, length)
+
+    def _run_epochs(self, numbers: range) -> Iterator[int]:
+        loop = self._loop
+        feeder = self._loop.feeder
+        while (epoch := feeder.position[0]) < len(numbers) and feeder.upcoming() is not None:
+            before = loop.step
+            resumed = feeder.position[1] > 0
+            self._batches = self._run_batches(
+                epoch, RepeatedPrologue(loop.context, loop.train_state, loop.run_state) if resumed else None
+            )
+            self.count = ResumedCount(loop.context, resumed=resumed)
+            feeder.begin_epoch(numbers[epoch])
+            try:
+                yield numbers[epoch]
+            except GeneratorExit:
+                if loop.step > before and not loop.in_step and loop.stage is Stage.LOOPING:
+                    feeder.end_epoch(epoch, loop.step)  # for a save after early stopping
+                raise
+            if self._batches is not None:
+                raise UsageError(
+                    f"epoch {numbers[epoch]} ended without a call of run.batches()",
+                    "replace `for batch in loader` with `for batch in run.batches()`",
+                )
+            if loop.in_step:  # the script left the inner loop early
+                loop.complete_step(self.count.check)
+            feeder.require_equal_steps(loop.step)
+            feeder.end_epoch(epoch, loop.step)
+            last = epoch + 1 == len(numbers) or feeder.upcoming() is None
+            if loop.step > before:
+                loop.training.end_step(last=last)
+            elif last:
+                loop.saver.save_again()
+
+    def _run_batches(self, epoch: int, repeated: "RepeatedPrologue | None") -> Iterator[Any]:
+        loop = self._loop
+        context = self._loop.context
+        try:
+            if repeated is not None:
+                repeated.undo()
+            del repeated  # it holds copies of tensors
+            more = (upcoming := loop.feeder.upcoming()) is not None and upcoming.epoch == epoch
+            if context.phase()[0] is Phase.EVAL:
+                context.enter_phase(Phase.STEP)
+            while more and (batch := loop.begin_step()) is not END_OF_DATA:
+                yield batch
+                loop.complete_step(self.count.check)
+                if more := loop.feeder.has_next(epoch):
+                    loop.training.end_step(last=False)
+        except (Exception, SystemExit) as error:
+            self._leave(error)
+            raise
+        context.enter_phase(Phase.EVAL)
+
+    def _leave(self, error: BaseException | None) -> None:
+        self._loop.leave()
+        exits = self._exits
+        self._exits = False
+        if exits and isinstance(error, GeneratorExit):
+            self._loop.exit_unsure()
+        elif exits:
+            self._loop.exit(error)
+
+
+class RepeatedPrologue:
+    """Undoes the effects of the code between the two `for` lines, which runs again when an epoch is resumed.
+
+    The restored state already includes them, so a scheduler would step twice and a running metric would be reset.
+    """
+
+    def __init__(self, context: RankContext, train_state: TrainState, state: RunState) -> None:
+        self._context = context
+        self._train_state = train_state
+        self._state = state
+        self._values = deepcopy(state.values)
+        self._stateful = [(one, _copied(one.state_dict())) for one in train_state.stateful.values()]
+        self._groups = [_copied(group | {"params": None}) for group in self._live_groups()]
+        self._versions = self._live_versions()
+        self._rng = rng.capture() if context.settings.rng == "stream" else None
+
+    def _live_groups(self) -> list[dict[str, Any]]:
+        return [group for optimizer in self._train_state.optimizers.values() for group in optimizer.param_groups]
+
+    def _live_versions(self) -> list[int]:
+        return [one._version for one in self._train_state.parameters().values() if not one.is_inference()]  # noqa: SLF001
+
+    def undo(self) -> None:
+        if self._versions != self._live_versions() or len(self._groups) != len(self._live_groups()):
+            self._context.report_risk(
+                Risk.INEXACT_RESUME,
+                "the code before run.batches() changes weights or parameter groups, and ran twice in the resumed epoch",
+                "run it only `if run.batch_index == 0`",
+            )
+        for owner, state in self._stateful:
+            owner.load_state_dict(state)
+        for group, saved in zip(self._live_groups(), self._groups, strict=False):
+            for key in saved.keys() - {"params"}:
+                if isinstance(group.get(key), torch.Tensor):
+                    group[key].detach().copy_(saved[key])
+                else:
+                    group[key] = saved[key]
+        self._state.assign(self._values)
+        if self._rng is not None:
+            rng.apply(self._rng)
+
+
+def _copied(value: Any) -> Any:
+    """Unlike deepcopy, this accepts tensors that are part of an autograd graph."""
+    if isinstance(value, torch.Tensor):
+        return value.detach().clone()
+    if type(value) is dict:
+        return {key: _copied(item) for key, item in value.items()}
+    return type(value)(map(_copied, value)) if type(value) in {list, tuple} else deepcopy(value)
+
+
+class SizedBatches:
+    """Its length is that of the whole epoch, even after a resume, because schedules are computed from it."""
+
+    def __init__(self, batches: Iterator[Any], length: int) -> None:
+        self._batches = batches
+        self._length = length
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._batches
+
+    def __next__(self) -> Any:
+        return next(self._batches)
+
+    def __len__(self) -> int:
+        return self._length
+
+
+class ResumedCount:
+    """Checks, after the first step of a resumed epoch, that the script does not count its batches from 0."""
+
+    def __init__(self, context: RankContext, *, resumed: bool) -> None:
+        self._context = context
+        self._due = resumed
+        self.batches_call: CallSite = ("", 0)
+        self.index_reads: set[CallSite] = set()
+
+    def check(self) -> None:
+        due = self._due
+        self._due = False
+        if due and all(map(only_tests_batch_index, self.index_reads)) and not only_iterates_batches(self.batches_call):
+            self._context.report_risk(
+                Risk.INEXACT_RESUME,
+                "the job resumed in the middle of an epoch, so any code that counts run.batches() restarts at 0",
+                "start the count at run.batch_index, or write `for batch in run.batches()`",
+            )
+
+
+def check_enumerate(context: RankContext, caller: FrameType) -> None:
+    """Report `enumerate(run.batches())`, which counts from 0 in a resumed epoch."""
+    code = caller.f_code
+    if "batch_index" not in code.co_names and "enumerate(" in linecache.getline(code.co_filename, caller.f_lineno):
+        context.report_risk(
+            Risk.INEXACT_RESUME,
+            "enumerate(run.batches()) restarts at 0 when the job resumes in the middle of an epoch",
+            "write enumerate(run.batches(), run.batch_index)",
+        )

@@ -1,0 +1,123 @@
+"""Connects a Session to its Loader: restores the data position, skips quarantined batches and records both."""
+
+from collections.abc import Callable, Generator
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, cast
+
+import torch
+
+from zrun.core import env
+from zrun.core.batches.batch_id import BatchId, ordinal_of
+from zrun.core.batches.data_cursor import DataCursor
+from zrun.core.host import atomic_files
+from zrun.core.run_dir import RunFolder
+from zrun.state.components import rng
+from zrun.state.components.progress import Progress
+from zrun.state.data.loader import Loader, Share
+from zrun.state.data.seeding import preserve_states
+from zrun.state.session.feeder import Feeder
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.mesh import DataParallel
+
+_MAX_WARNINGS: Final = 10
+
+
+class LoaderFeeder(Feeder):
+    """The position is the Loader's own. The Loader moves from one epoch to the next by itself."""
+
+    def __init__(self, context: RankContext, loader: Loader) -> None:
+        super().__init__(context)
+        self.source = self.loader = loader
+        self.has_epochs = loader.kind != "stream"
+        self._inherited: list[str] = []
+        self._ended = -1
+        self._shares: Generator[Share, None, None] | None = None
+
+    def attach(self, replica: DataParallel, rank: int, world_size: int, *, epoch_loop: bool) -> dict[str, Any]:  # noqa: ARG002
+        loader = self.loader
+        self._rank = rank
+        self._script_seed = torch.initial_seed()
+        loader.attach(replica.rank, replica.size, self._context.settings.seed)
+        if self._rank == 0:
+            for remark in loader.remarks():
+                self._context.warn(remark)
+        return {"data": loader.fingerprint(), "global_batch": loader.global_batch, "order": loader.order}
+
+    def seek(self, progress: Progress | None) -> None:
+        """Skip the batches that this job has quarantined, and those inherited from another run's checkpoint."""
+        cursor = progress.cursor if progress is not None else DataCursor()
+        known = cursor.get("data") or {}
+        if progress is not None:
+            self.skipped = list(progress.quarantined)
+            own = cursor.get("job") == env.get(env.JOB)
+            self._inherited = list(cursor.get("inherited", []) if own else known.get("skip", []))
+        ordered = self._context.settings.quarantined
+        for batch in sorted({*self._inherited} - {*ordered})[:_MAX_WARNINGS] if self._rank == 0 else ():
+            self._context.warn(f"batch {batch} is skipped: the run that wrote this checkpoint had quarantined it")
+        done = cursor.get("ordinal", progress.step if progress is not None else 0)
+        self.loader.seek(done, {*ordered, *self._inherited}, known.get("ended", ()))
+        self._write_data_file()
+
+    def cursor_later(self) -> Callable[[], DataCursor]:
+        return partial(self._cursor, self.loader.done)
+
+    def _cursor(self, done: int) -> DataCursor:
+        return {**self.loader.cursor(done), "job": env.get(env.JOB), "inherited": self._inherited}
+
+    @property
+    def length(self) -> int | None:
+        return len(self.loader) if self.has_epochs else None
+
+    @property
+    def position(self) -> tuple[int, int]:
+        if length := self.length:
+            return divmod(self.loader.done, length)
+        return self.loader.epochs_ended, self.loader.done - sum(batches for batches, _ in self.loader.facts().ended)
+
+    def upcoming(self) -> BatchId | None:
+        return self.loader.upcoming()
+
+    def begin_epoch(self, number: int) -> None:  # noqa: ARG002
+        """The script's own seed decides whether its random numbers between epochs are the same on all ranks."""
+        if self._context.settings.rng != "stream":
+            rng.seed_step(self._script_seed, 0, -2 - self.position[0])
+
+    def end_epoch(self, epoch: int, step: int) -> None:
+        end = (epoch + 1) * len(self.loader)
+        if self.loader.done < end:
+            skip = self.loader.facts().skip
+            for batch in skip:
+                if self.loader.done < ordinal_of(batch) <= end:
+                    self._record_skipped(batch, step + 1)
+            self.close()
+            self.loader.seek(end, skip)
+
+    def close(self) -> None:
+        shares = self._shares
+        self._shares = None
+        if shares is not None:
+            shares.close()
+
+    def read(self, step: int) -> Share | None:
+        self._shares = self._shares or cast("Generator[Share, None, None]", iter(self.loader))
+        # A Loader without workers reseeds this process, which must not affect the script's RNG streams.
+        with preserve_states() if self._context.settings.rng == "stream" else nullcontext():
+            share = next(self._shares, None)
+        for batch in share.skipped if share is not None else ():
+            self._record_skipped(str(batch), step)
+        self._write_data_file()
+        return share
+
+    def _write_data_file(self) -> None:
+        """Write the run's `data.json` for `zrun batches`, at the start and after each epoch of a stream."""
+        run = env.get(env.RUN_DIR)
+        ended = self.loader.epochs_ended
+        if self._rank != 0 or not run or ended == self._ended:
+            return
+        self._ended = ended
+        try:
+            atomic_files.write_json(RunFolder(Path(run)).data, self.loader.facts().to_dict())
+        except OSError as error:  # not fatal: each checkpoint has the same information
+            self._context.warn(f"cannot write data.json, which `zrun batches` needs: {error}")

@@ -1,0 +1,289 @@
+"""The life of a Session and of each of its steps. session.py explains how they fit together."""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from enum import IntEnum
+from typing import Any, Final
+
+from zrun.core.batches.batch_id import BatchId
+from zrun.core.batches.data_cursor import DataCursor
+from zrun.core.errors import UsageError
+from zrun.core.ipc.heartbeat import Flag, Phase
+from zrun.formats.metrics.losses import LOSS
+from zrun.restart.losses import LossMonitor, NoLossMonitor
+from zrun.restart.script_saves.hooks import session_begins
+from zrun.state.audit.session import Audit, NoAudit
+from zrun.state.components import rng
+from zrun.state.components.progress import Progress
+from zrun.state.data.loader import Loader, Share
+from zrun.state.saves.state_saver import StateSaver
+from zrun.state.session.components import Components
+from zrun.state.session.feeder import Feeder
+from zrun.state.session.run_state import RunState
+from zrun.watch.errors import report
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.device_steps import DeviceSteps
+from zrun.watch.rank.groups import ensure_group
+from zrun.watch.rank.metrics import recorder_of
+from zrun.watch.rank.parallelism import inspect_model, strategy_of
+from zrun.watch.rank.reports import Reports
+from zrun.watch.steps.training import Source, training_of
+
+END_OF_DATA: Final = object()
+"""Returned instead of a batch when the feeder has none."""
+
+
+class Stage(IntEnum):
+    CREATED = 0
+    ENTERED = 1
+    LOOPING = 2
+    LEFT = 3
+
+
+class Loop:
+    """Runs the steps of `Session.steps`, as the source of the rank's Training. EpochLoop drives the same methods."""
+
+    def __init__(self, context: RankContext, components: Components) -> None:
+        self.context = context
+        self.components = components
+        self.training = training_of(context)
+        self.stage = Stage.CREATED
+        self.step = 0
+        self.share: Share | None = None
+        """The current batch."""
+        self.weight = 1.0
+        self.in_step = False
+        """Set while the script has the step's batch."""
+        self.run_state = RunState(context)
+        self.saver = StateSaver(context, self)
+        self.feeder = Feeder(context)
+        """The script's data takes its place when the loop starts. So do the audit and the loss monitor."""
+        self._audit: Audit | NoAudit = NoAudit()
+        self._losses: LossMonitor | NoLossMonitor = NoLossMonitor()
+        self._reports = Reports(self._publish_metrics)
+        self._metrics = recorder_of(context)
+
+    # Before the first step
+
+    def enter(self) -> None:
+        """Create the process groups, and record the training state as it is before any step. Collective."""
+        context = self.context
+        self.rank, self._world_size = ensure_group(context.rank, context.world_size, self.components.model)
+        session_begins()
+        self.training.use_session()
+        self._rng = rng.RngState(context.settings.seed, self.rank)
+        self.train_state = self.components.train_state(self._rng if context.settings.rng == "stream" else None)
+        self.saver.open(self.train_state, self.rank, self._world_size)
+        self.stage = max(self.stage, Stage.ENTERED)
+        self._preview()
+
+    def _preview(self) -> None:
+        self.run_state.preview(self.saver.checkpoints.preview())
+
+    def require_unused(self, method: str) -> None:
+        if self.stage >= Stage.LOOPING:
+            raise UsageError(
+                f"{method}() can be called only once per Session",
+                "for an epoch loop, use run.epochs() and run.batches()",
+            )
+
+    def start(self, total: int | None, epochs: int | None = None) -> None:
+        """Attach the data and restore the newest state, for a run of `total` steps or of `epochs`. Collective."""
+        context = self.context
+        given = self.components
+        settings = context.settings
+        self.stage = Stage.LOOPING
+        strategy = strategy_of(given.model, given.optimizer)
+        if context.first_steps is not None:
+            context.first_steps.parallelism = inspect_model(given.model, given.optimizer, self._world_size)
+        replica = given.find_replica(context, self.rank, self._world_size)
+        self._rng.rank = replica.rank
+        # Between epochs, other loaders' reads are progress.
+        context.has_loader = isinstance(given.feeder.source, Loader) and epochs is None
+        self.feeder = given.feeder
+        fingerprint = {"seed": settings.seed, "total_steps": total, "rng": settings.rng}
+        fingerprint |= self.feeder.attach(replica, self.rank, self._world_size, epoch_loop=epochs is not None)
+        if epochs is not None:
+            fingerprint["total_epochs"] = epochs
+            total = epochs * self.feeder.length if self.feeder.length else None
+        if context.heartbeat is not None and total is not None:
+            context.heartbeat.set_total(total)
+        self._resume(fingerprint, total, strategy)
+
+    def _resume(self, fingerprint: dict[str, Any], total: int | None, strategy: str) -> None:
+        context = self.context
+        settings = context.settings
+        if settings.on_bad_loss != "off":
+            self._losses = LossMonitor(context, self.rank, self._world_size)
+        restored = self.saver.restore(fingerprint, total, strategy, self._rng.rank)
+        if restored is not None:
+            self.step = restored.step
+            context.data_position_unknown = self.feeder.source is None and restored.step > 0
+        self.run_state.restore(restored)
+        self.feeder.seek(restored)
+        self.saver.save_initial(restored)
+        if self.training.has_restored:  # otherwise nothing is ever saved
+            self._audit = Audit(context, self.train_state, self.rank, self._world_size, self.step)
+        self.saver.start_snapshots(restored)
+        self.saver.after_snapshot = self._audit_step
+        self.training.begin(Source.SESSION, self.step)
+        self.training.add_saver(self.saver)
+        if context.heartbeat is not None:
+            context.device_steps = DeviceSteps(self.components.model, self.step, settings.sync_steps, context.warn)
+
+    # Steps
+
+    def steps(self, total: int | None) -> Iterator[Any]:
+        if self.stage is Stage.CREATED:
+            raise UsageError("steps() must be called inside `with Session(…) as run:`")
+        self.require_unused("steps")
+        self.start(total)
+        feeder = self.feeder
+        try:
+            while total is None or self.step < total:
+                feeder.before_step()
+                if (batch := self.begin_step()) is not END_OF_DATA:
+                    yield batch
+                    self.complete_step()
+                    feeder.after_step(self.step)
+                    self.training.end_step(last=total is not None and self.step >= total)
+                elif feeder.repeats:
+                    feeder.end_epoch(feeder.position[0], self.step)
+                else:  # the previous step has turned out to be the last
+                    self.saver.save_last()
+                    return
+        finally:
+            self.leave()
+
+    def begin_step(self) -> Any:
+        """Publish the next step and its batch id, read the batch, and seed the step. Return what the script gets."""
+        context = self.context
+        step = self.step + 1
+        began_at = time.monotonic() - self.feeder.read_ahead_s
+        upcoming = self.feeder.upcoming()
+        if upcoming is None and self.feeder.source is not None:
+            return END_OF_DATA
+        self.training.begin_step(step, upcoming, began_at=began_at)
+        self.step = step
+        self.weight = 1.0
+        batch = step if upcoming is None else self._read(upcoming)
+        if batch is END_OF_DATA:
+            self.step -= 1
+            return batch
+        if context.settings.rng != "stream":
+            rng.seed_step(context.settings.seed, self._rng.rank, step)
+        if context.device_steps is not None:
+            context.device_steps.begin_step(step)
+        self.in_step = True
+        self._audit.step_begun(step, batch)
+        return batch
+
+    def _read(self, upcoming: BatchId) -> Any:
+        context = self.context
+        context.raise_flag(Flag.IN_LOADER)
+        if context.faults is not None:
+            context.faults.before_read(self.step, upcoming)
+        share = self.feeder.read(self.step)
+        context.lower_flag(Flag.IN_LOADER)
+        if share is None:
+            return END_OF_DATA
+        if share.batch_id != upcoming:  # the prediction can be wrong at the end of a stream's epoch
+            context.begin_step(self.step, share.batch_id, time.time())
+        self.share = share
+        self.weight = share.weight
+        return share.data
+
+    def complete_step(self, check: Callable[[], object] | None = None) -> None:
+        """Count the step whose batch the script has just used, unless `check` or the loss monitor raises."""
+        self.in_step = False
+        if check is not None:
+            check()
+        self._reports.flush(wait=self._losses.active or self.context.trace is not None)
+        self._losses.check(self.step)
+        self.training.count_step(self.step)
+
+    def _audit_step(self) -> None:
+        with self.context.own_work():
+            self._audit.step_done(self.step, self.run_state.values)
+
+    # The Position that StateSaver saves
+
+    def progress(self) -> Progress:
+        return Progress(
+            self.step, batch=self.batch_id, run_state=dict(self.run_state.values), quarantined=[*self.feeder.skipped]
+        )
+
+    def cursor_later(self) -> Callable[[], DataCursor]:
+        return self.feeder.cursor_later()
+
+    def completed_epochs(self) -> int:
+        return self.feeder.completed_epochs()
+
+    # Called by the script
+
+    @property
+    def batch_id(self) -> str | None:
+        return str(self.share.batch_id) if self.share is not None else None
+
+    def save(self) -> None:
+        if self.stage in {Stage.CREATED, Stage.LOOPING}:
+            self.saver.save_due = True
+        else:
+            self.saver.save_again()
+
+    def report(self, metrics: dict[str, Any]) -> None:
+        if self.context.heartbeat is not None or self._losses.active:
+            self._reports.add(self.step, metrics)
+            self._reports.flush(wait=self.stage is not Stage.LOOPING)
+
+    def _publish_metrics(self, step: int, values: dict[str, Any]) -> None:
+        self._audit.reported(step, values)
+        self._losses.record(values)
+        if self.context.trace is not None:
+            self.context.trace.record_metrics(values)
+        self._metrics.record(step, values)
+        self._metrics.watch(step, values, announce=not (self._losses.active and LOSS in values))  # or it is an incident
+
+    def _flush_computed_reports(self) -> None:
+        """After an error, the device may never finish, or may raise when it is asked."""
+        with suppress(RuntimeError):
+            self._reports.flush(wait=False)
+
+    # After the last step
+
+    def leave(self) -> None:
+        """The script has left the loop, for any reason."""
+        self.stage = Stage.LEFT
+        self.training.remove_saver(self.saver)
+        self.feeder.close()
+
+    def exit(self, error: BaseException | None) -> None:
+        """The script has left the `with` block."""
+        context = self.context
+        saver = self.saver
+        self.training.remove_saver(self.saver)
+        if error is not None and report.is_failure(error):
+            # Report now, because the script's cleanup may be slow. The report is final once the script has ended.
+            report.send(context, error, final=False)
+            self._flush_computed_reports()
+            saver.leave()
+        elif self.stage is not Stage.CREATED:
+            if error is None and saver.save_due and self.stage >= Stage.LOOPING:  # it left the loop early
+                self.stage = Stage.LEFT
+                saver.save_due = False
+                saver.save_again()
+            saver.finish()
+            self._reports.flush(wait=True)
+            if context.trace is not None:
+                context.trace.record_final_state(self.step, *self.train_state.flatten())
+        context.enter_phase(Phase.EXIT)
+        self._audit.close(failed=error is not None)
+
+    def exit_unsure(self) -> None:
+        """Exit after either a `break` or an exception: start no collective, and keep the phase for an error report."""
+        if self.saver.save_due and not self.saver.accumulating and self.rank == 0:
+            self.context.warn("the loop ended before the requested save; after a `break`, call run.save() again")
+        self._flush_computed_reports()
+        self.saver.leave(wait=not self.in_step)
+        self._audit.close(failed=True)

@@ -1,0 +1,65 @@
+"""Replays one global batch in a single process, for `zrun batches --replay`, which sets ZRUN_REPLAY.
+
+The script runs up to its loop, processes the whole batch and exits. Nothing is restored or saved.
+"""
+
+import json
+import pdb  # noqa: T100 - handing a batch over to a debugger is what this file is for
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+from zrun.core import env
+from zrun.core.batches.batch_id import BatchId, any_batch_at
+from zrun.core.diagnosis import user_code
+from zrun.core.diagnosis.user_code import UserCode
+from zrun.formats.batches.index import skipped_before
+from zrun.state.data.loader import Loader
+from zrun.state.session.loop import END_OF_DATA, Loop
+
+
+class ReplayLoop(Loop):
+    """The request names the `batch`, a stream's `ended` epochs, and whether to `debug` the script's loop with pdb."""
+
+    def _preview(self) -> None:
+        self._request = json.loads(env.get(env.REPLAY))
+
+    def _resume(self, *_: Any) -> None:
+        """Seek to the batch. Exits the script if the id is wrong."""
+        loader = self.feeder.source
+        batch = BatchId.parse(self._request["batch"])
+        if not isinstance(loader, Loader):
+            raise SystemExit("zrun: there is no batch to replay: this Session has no Loader")
+        left_out = {*self.context.settings.quarantined} - {str(batch), any_batch_at(batch.ordinal)}
+        loader.seek(batch.ordinal - 1, left_out, self._request["ended"])
+        if (found := loader.batch_id(batch.ordinal)) != batch:
+            raise SystemExit(  # the mistake is on the command line, so the script's traceback would not help
+                f"zrun: batch {batch.ordinal} now has the id {found}, not {batch}\n"
+                "  check the id, or restore the data, order, seed and global batch size of the original run"
+            )
+        self.step = batch.ordinal - 1 - skipped_before(batch.ordinal, left_out)
+
+    def begin_step(self) -> Any:
+        """Announce the batch, and with `debug` break at the script's next line."""
+        batch = super().begin_step()
+        if batch is not END_OF_DATA and self.share is not None:
+            text = f"zrun: step {self.step}, batch {self.batch_id}, {self.share.samples} samples, in one process"
+            print(text, file=sys.stderr, flush=True)
+            if self._request["debug"]:
+                pdb.Pdb().set_trace(_user_frame(sys._getframe(2)))  # noqa: SLF001
+        return batch
+
+    def complete_step(self, check: Callable[[], object] | None = None) -> None:  # noqa: ARG002
+        raise SystemExit(0)
+
+
+def _user_frame(frame: FrameType | None) -> FrameType | None:
+    """Return the innermost user frame, skipping wrappers such as a progress bar."""
+    script = getattr(sys.modules.get("__main__"), "__file__", None)
+    users = UserCode((user_code.folder(Path(script).parent),) if script else ())
+    found = frame
+    while found is not None and not users.has(found.f_code.co_filename):
+        found = found.f_back
+    return found or frame

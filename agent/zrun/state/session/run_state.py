@@ -1,0 +1,80 @@
+"""`run.state`: filled on entering the Session, and set to the restored values when the loop begins."""
+
+from collections import deque
+from typing import Any
+
+from zrun.state.components.progress import Progress
+from zrun.state.session.call_sites import CallSite, only_writes_state
+from zrun.state.tensors.values import encode
+from zrun.watch.rank.context import RankContext
+
+
+class RunState:
+    """The model is restored only when the loop begins, so on entry the values come from a preview of that restore."""
+
+    def __init__(self, context: RankContext) -> None:
+        self._context = context
+        self.values: dict[str, Any] = {}
+        self.accessed = False
+        """The script has asked for `values`."""
+        self._previewed: Any = {}
+        self.early_uses: set[CallSite] = set()
+        """Where the script asked for `values` before the Session was entered."""
+
+    def report_early_reads(self) -> None:
+        """The preview is collective, so it cannot run on demand when one rank reads a value."""
+        if not all(map(only_writes_state, self.early_uses)):
+            self._context.report_risk(
+                "inexact-resume",
+                "run.state is read before run.epochs() restores it, so a resumed job gets the initial values there",
+                "read it inside the loop, or use `with Session(…) as run:`",
+            )
+
+    def preview(self, progress: Progress | None) -> None:
+        """Add the values that the job is expected to resume with."""
+        if progress is not None:
+            self._previewed = encode(progress.run_state, "run.state")
+            _assign(self.values, self.values | progress.run_state, set())
+
+    def assign(self, values: dict[str, Any]) -> None:
+        _assign(self.values, values, set())
+
+    def restore(self, progress: Progress | None) -> None:
+        """Replace the values by the restored ones, which already include what the script did before its loop."""
+        restored = progress.run_state if progress is not None else {}
+        if self.accessed and encode(restored, "run.state") != self._previewed:
+            self._context.report_risk(
+                "run-state-replaced",
+                f"the job resumed at step {progress.step if progress else 0}, but before the loop run.state held "
+                "other values, because the newest saved state could not be read",
+                "read run.state inside the loop, or restart the job",
+            )
+        if progress is not None:
+            _assign(self.values, restored, set())
+        else:
+            for key in self._previewed:
+                self.values.pop(key, None)
+
+
+def _assign(target: Any, source: Any, used: set[int]) -> Any:
+    """Give `target` the content of `source` in place, so that the script's references to containers stay valid."""
+    # One default container may stand in several places that have different contents by now.
+    if target is source or id(target) in used:
+        return source
+    used.add(id(target))
+    if isinstance(target, dict) and isinstance(source, dict) and isinstance(target, type(source)):
+        items = [(key, _assign(target.get(key), value, used)) for key, value in source.items()]
+        target.clear()
+        for key, value in items:
+            target[key] = value
+    elif isinstance(target, (list, deque)) and type(target) is type(source):
+        merged = [_assign(old, new, used) for old, new in zip(target, source, strict=False)]
+        merged += list(source)[len(target) :]
+        target.clear()
+        target.extend(merged)
+    elif isinstance(target, set) and isinstance(source, set):
+        target.clear()
+        target.update(source)
+    else:
+        return source
+    return target

@@ -1,0 +1,227 @@
+"""Measures the share of a step in which the rank's GPU waits for other ranks. A straggler waits least.
+
+The host only enqueues a device collective, so the wait is on the training stream. In one step out of eleven, each call
+that can make that stream wait is put between two timed events. They are read once they are complete, so nothing
+synchronizes. A wait that is not seen counts as work, which can hide a straggler but makes no rank look fast.
+
+torch's own timings (TORCH_NCCL_ENABLE_TIMING) are not used. Neither NCCL backend can turn them off again, and torch
+warns that they can hang its watchdog. They also measure the wrong thing: an overlapped collective of a rank that is
+barely ahead lasts until its peer arrives, while that rank keeps computing.
+"""
+
+import math
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from statistics import median
+from typing import Any, Final
+
+import torch
+
+from zrun.core import env
+from zrun.core.diagnosis.device_errors import device_error_code
+from zrun.core.hooks import dynamo
+from zrun.core.hooks.patches import Patches
+from zrun.core.hooks.table import Kind
+from zrun.watch.collectives import recorder
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+EVERY_STEPS: Final = 11
+"""A prime, so that the samples do not keep meeting the script's logging or evaluation."""
+_BUDGET: Final = 0.001
+"""The share of the training time that sampling may cost the host. Samples are taken less often to stay within it."""
+_SAMPLES: Final = 3
+"""Their median is published, so that one unusual step changes nothing."""
+_MAX_EVENTS: Final = 8192
+_BACKWARD: Final = "autograd._engine_run_backward"
+_BROADCAST: Final = "distributed._broadcast_coalesced"
+_WAIT_EVENT: Final = "cuda.Stream.wait_event"
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    # With a single hardware queue, a timed event keeps communication and computation from overlapping.
+    if env.get("CUDA_DEVICE_MAX_CONNECTIONS") != "1":
+        rank.step_listeners.append(dynamo.hidden(DeviceWaits(patches, rank).step_done))
+
+
+class DeviceWaits:
+    """Waits for the first collective on a GPU, and only then attaches its hooks. From there on it cycles:
+
+    idle        Until the step `_next_at` has ended. The hooks pass every call on unchanged.
+    sampling    For one step. `_events[:_used]` holds the step's start, then the start and the end of each wait.
+    reading     The step's end has been recorded too, and the device has not reached it yet.
+
+    A graph capture or a device error abandons the sample.
+    """
+
+    def __init__(self, patches: Patches, rank: RankContext) -> None:
+        self._patches, self._rank = patches, rank
+        self._guard = Guard("measuring the GPU's waits", self._disable)
+        self._device: torch.device | None = None
+        self._next_at = 0
+        self._stream: Any = None
+        """The training stream while sampling, and None otherwise."""
+        self._thread = 0
+        self._events: list[Any] = []
+        self._used = self._depth = 0
+        self._cost_s = 0.0
+        self._shares: deque[float] = deque(maxlen=_SAMPLES)
+
+    def step_done(self, step: int) -> None:
+        if step >= self._next_at:
+            self._run(partial(self._advance, step))
+
+    def _run(self, action: Callable[[], None]) -> None:
+        if self._guard.disabled or self._rank.child:
+            return
+        started = time.thread_time()
+        with self._guard:
+            try:
+                if self._device is not None and self._is_capturing():
+                    self._abandon()
+                else:
+                    action()
+            except RuntimeError as error:
+                if device_error_code(str(error)) is None:
+                    raise
+                self._abandon()  # the script's next device call raises it
+        self._cost_s += time.thread_time() - started
+
+    def _is_capturing(self) -> bool:
+        """Asking about another GPU than the rank's could create a context there."""
+        assert self._device is not None
+        with torch.cuda.device(self._device):
+            return torch.cuda.is_current_stream_capturing()
+
+    def _advance(self, step: int) -> None:
+        if self._device is None:
+            self._attach()
+            self._next_at = step + (1 if self._device is not None else min(step, EVERY_STEPS))
+        elif self._stream is not None:
+            if self._depth:  # a wait is still open: the step ended inside a hook or a callback
+                self._abandon()
+            self._record()
+            self._stream = None
+            if not self._used:
+                self._next_at = step + EVERY_STEPS
+        elif not self._used:
+            self._stream, self._thread = torch.cuda.current_stream(self._device), threading.get_ident()
+            self._depth, self._cost_s = 0, 0.0
+            self._record()
+        elif self._events[self._used - 1].query():
+            self._read(step)
+
+    def _attach(self) -> None:
+        device = recorder.collective_device()
+        if device is None or device.type != "cuda":
+            return
+        self._device = device
+        self._publish(None)
+        self._patches.around(_BACKWARD, self._around_backward)
+        self._patches.around(_BROADCAST, self._timed)
+        for target in set(self._patches.targets(Kind.WRAPPER)) - {_BACKWARD, _BROADCAST}:
+            self._patches.on_lookup(target, self._choose_stream_wait if target == _WAIT_EVENT else self._choose)
+
+    def _read(self, step: int) -> None:
+        started = time.thread_time()
+        first, *waits, last = self._events[: self._used]
+        self._used = 0
+        step_ms = first.elapsed_time(last)
+        waited_ms = sum(begin.elapsed_time(end) for begin, end in zip(waits[::2], waits[1::2], strict=True))
+        if step_ms > 0:
+            self._shares.append(min(1.0, waited_ms / step_ms))
+        if len(self._shares) == _SAMPLES:
+            self._publish(median(self._shares))
+        cost_ms = 1e3 * (self._cost_s + time.thread_time() - started)
+        affordable = math.ceil(cost_ms / (_BUDGET * max(step_ms, 1.0))) if len(self._shares) == _SAMPLES else 0
+        self._next_at = step + max(EVERY_STEPS, affordable) - 2  # sampling and reading have taken two steps
+
+    def _record(self) -> None:
+        if self._used == _MAX_EVENTS:
+            self._guard.disabled = True  # such a step cannot be measured cheaply
+            self._disable("")
+        if self._stream is None:
+            return
+        if self._used == len(self._events):
+            self._events.append(torch.cuda.Event(enable_timing=True))  # type: ignore[no-untyped-call]
+        self._events[self._used].record(self._stream)
+        self._used += 1
+
+    def _abandon(self) -> None:
+        self._stream, self._used = None, 0
+
+    def _disable(self, warning: str) -> None:
+        self._abandon()
+        self._publish(None)
+        if warning:
+            self._rank.warn(warning)
+
+    def _publish(self, share: float | None) -> None:
+        if self._rank.heartbeat is not None:
+            self._rank.heartbeat.put_device_wait(share)
+
+    # The hooks
+
+    def _is_sampling(self) -> bool:
+        """Autograd's threads work for the training thread, which waits meanwhile. Other threads hold nothing up."""
+        return self._stream is not None and (
+            threading.get_ident() == self._thread or torch._C._current_graph_task_id() != -1  # noqa: SLF001 - no public name
+        )
+
+    def _choose(self, method: Any) -> Any:
+        return dynamo.wrap(method, self._timed) if self._is_sampling() else None
+
+    def _choose_stream_wait(self, method: Any) -> Any:
+        is_sampling = self._is_sampling() and getattr(method, "__self__", None) == self._stream
+        return dynamo.wrap(method, self._timed) if is_sampling else None
+
+    def _timed(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if not self._is_sampling():
+            return call(*args, **kwargs)
+        self._begin_wait()
+        try:
+            return call(*args, **kwargs)
+        finally:
+            self._end_wait()
+
+    def _begin_wait(self) -> None:
+        self._depth += 1
+        if self._depth == 1:
+            self._run(self._record)
+
+    def _end_wait(self) -> None:
+        self._depth -= 1
+        if not self._depth:
+            self._run(self._record)
+
+    def _around_backward(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """DDP and FSDP wait for their gradients in the engine's final callbacks. Ours is queued before theirs."""
+        begun: list[bool] = []
+        hooks = Patches(self._patches.feature)
+
+        def begin() -> None:
+            if not begun:
+                begun.append(True)
+                self._begin_wait()
+
+        def queue(_gradients: object) -> None:
+            torch.autograd.Variable._execution_engine.queue_callback(dynamo.hidden(begin))  # noqa: SLF001 - as DDP does
+
+        def watch() -> None:
+            root = getattr(args[0][0], "grad_fn", None) if args and args[0] else None
+            compiled = getattr(sys.modules.get("torch._dynamo.compiled_autograd"), "compiled_autograd_enabled", False)
+            if root is not None and not compiled:
+                hooks.register("autograd.graph.Node.register_prehook", root, queue)
+
+        if self._is_sampling():
+            self._run(watch)
+        try:
+            return run(*args, **kwargs)
+        finally:
+            hooks.remove()
+            if begun:
+                self._end_wait()

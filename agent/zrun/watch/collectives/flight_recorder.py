@@ -1,0 +1,69 @@
+"""Dumps torch's flight recorders when the agent asks: which collectives were enqueued, started and finished."""
+
+import contextlib
+import json
+import sys
+import threading
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+_TOO_LARGE: Final = 32 << 20
+_DUMP_FUNCTIONS: Final = ("_dump_fr_trace_json", "_dump_nccl_trace_json")
+"""gloo and NCCL record into separate buffers. torch 2.6 has only NCCL's, and a CPU build never has that one."""
+_NCCL2_BUFFERS: Final = ("nccl", "nccl2", "nccl-lazy")
+"""With torch's new NCCL backend, the first function takes the name of a backend, each of which has its own buffer."""
+
+
+class FlightDump:
+    """A poller. The dump runs on its own thread, because NCCL's queries the device and can block."""
+
+    def __init__(self, rank: RankContext, path: Path) -> None:
+        self._rank = rank
+        self._path = path
+        self._answered = 0
+        self._guard = Guard("flight recorder dump", rank.warn)
+        self.thread: threading.Thread | None = None
+
+    def poll(self, at_boundary: bool) -> None:
+        asked = self._rank.heartbeat.flight_asked() if self._rank.heartbeat is not None else 0
+        if at_boundary or asked == self._answered or (self.thread is not None and self.thread.is_alive()):
+            return
+        self._answered = asked
+        if "zrun.watch.collectives.recorder" not in sys.modules:  # the script has not imported torch
+            self._write()
+            return
+        from zrun.watch.collectives import recorder
+        from zrun.watch.device.threads import start_thread
+
+        self.thread = start_thread(self._guard, recorder.collective_device(), self._write)
+
+    def _write(self) -> None:
+        unfinished = self._path.with_suffix(".flight-tmp")
+        unfinished.write_text(json.dumps(_dump()))
+        unfinished.chmod(0o600)
+        unfinished.replace(self._path)
+
+
+def _dump() -> dict[str, Any]:
+    """All buffers merged into one dump in torch's format."""
+    module = sys.modules.get("torch._C._distributed_c10d")
+    texts = [getattr(module, name)() for name in _DUMP_FUNCTIONS if hasattr(module, name)]
+    with contextlib.suppress(AttributeError, TypeError):
+        texts += [getattr(module, _DUMP_FUNCTIONS[0])(backend=name) for name in _NCCL2_BUFFERS]
+    if not texts:
+        return {"entries": [], "unavailable": "this torch build has no flight recorder"}
+    if sum(map(len, texts)) > _TOO_LARGE:
+        return {"entries": [], "unavailable": "the dump is larger than 32 MiB"}
+    merged: dict[str, Any] = {"entries": []}
+    for text in texts:
+        for key, value in json.loads(text).items():
+            if key == "entries":
+                merged[key] += value or []
+            elif isinstance(value, dict):
+                merged[key] = (merged.get(key) or {}) | value
+            else:
+                merged[key] = value or merged.get(key, value)
+    return merged

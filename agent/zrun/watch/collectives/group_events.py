@@ -1,0 +1,51 @@
+"""Reports this rank's process groups and their timeouts to the agent.
+
+Unused groups are included, because a deadlock across groups can occur in the very first collective.
+"""
+
+import sys
+import time
+import zlib
+from typing import Final
+
+from zrun.core.hooks.patches import Patches
+from zrun.core.ipc.events import RankEventKind
+from zrun.watch.collectives.group_timeouts import GroupTimeouts
+from zrun.watch.rank.context import RankContext
+
+_RECHECK_S: Final = 2.0
+"""A script can change a timeout or replace a group without changing the number of groups."""
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    groups = GroupReporter(rank)
+    groups.timeouts.install(patches)
+    rank.pollers.append(groups.poll)
+
+
+class GroupReporter:
+    """A poller that reports new groups and changed timeouts."""
+
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+        self.timeouts = GroupTimeouts(rank)
+        self._reported: dict[str, tuple[float, float]] = {}
+        self._count = 0
+        self._checked_at = 0.0
+
+    def poll(self, _at_boundary: bool) -> None:
+        module = sys.modules.get("torch.distributed.distributed_c10d")
+        names = module._world.pg_names if module is not None else {}  # noqa: SLF001 - torch has no public list
+        now = time.monotonic()
+        if len(names) == self._count and now - self._checked_at < _RECHECK_S:
+            return
+        groups = names.copy()  # the script may create another one meanwhile
+        for group, name in groups.items():
+            timeouts = self.timeouts.of(group)
+            if self._reported.get(name) != timeouts:
+                self._reported[name] = timeouts
+                code, whole = zlib.crc32(name.encode()), group.size() == self._rank.world_size
+                self._rank.note(
+                    RankEventKind.GROUP, code=code, name=name, whole=whole, timeout_s=timeouts[0], limit_s=timeouts[1]
+                )
+        self._count, self._checked_at = len(groups), now

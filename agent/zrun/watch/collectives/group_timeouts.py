@@ -1,0 +1,69 @@
+"""Gives process groups created without a timeout one that fires only after zrun's own limits.
+
+It also remembers the timeout that each group would have under torchrun: the default of `watchdog.collective`.
+"""
+
+import contextlib
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, Final
+
+from zrun.core.hooks.dynamo import Observation
+from zrun.core.hooks.patches import Patches
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+_MARGIN_S: Final = 120.0
+"""For zrun to collect evidence and end the ranks."""
+
+
+class GroupTimeouts:
+    def __init__(self, rank: RankContext) -> None:
+        self._settings = rank.settings
+        self._guard = Guard("collective timeout hook", rank.warn)
+        self._replaced: dict[float, float] = {}
+        """A timeout that zrun chose -> torch's default, which it replaced."""
+        self._created: dict[str, float] = {}
+        self._longest_s = 0.0
+
+    def install(self, patches: Patches) -> None:
+        """Hook the two private functions through which every public way of creating a group passes."""
+        choose = self._guard.wrap(self._choose)
+
+        def default_timeout(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            default = original(*args, **kwargs)
+            return choose(default) or default
+
+        patches.around("_get_default_timeout", default_timeout)
+        patches.observe("_new_process_group_helper", self._record, self._guard)
+
+    def of(self, group: Any) -> tuple[float, float]:
+        """(The group's actual timeout, its timeout under torchrun); zeros if unknown."""
+        actual = _configured_s(group) or self._created.get(group.group_name, 0.0)
+        return actual, self._replaced.get(actual, actual)
+
+    def _choose(self, default: timedelta) -> timedelta:
+        default_s, settings = default.total_seconds(), self._settings
+        if settings.longest_wait_s is None:  # only torch will end a hang
+            return timedelta(seconds=settings.collective_s or default_s)
+        seconds = round(max(settings.longest_wait_s, self._longest_s, default_s) + _MARGIN_S)
+        while self._replaced.setdefault(seconds, default_s) != default_s:
+            seconds += 1  # a distinct value per default, because a split group only inherits the number
+        return timedelta(seconds=seconds)
+
+    def _record(self, *args: Any, **kwargs: Any) -> Observation:
+        result, error = yield
+        if error is None and hasattr(group := result[0], "group_name"):  # a rank outside the group gets a placeholder
+            (timeout,) = (one for one in (*args, *kwargs.values()) if isinstance(one, timedelta))
+            self._created[group.group_name] = timeout.total_seconds()
+            self._longest_s = max(self._longest_s, self.of(group)[1])
+
+
+def _configured_s(group: Any) -> float:
+    """The shortest timeout among the group's backends; 0.0 if none exposes its options."""
+    found: list[float] = []
+    with contextlib.suppress(AttributeError, RuntimeError):
+        for device in group._device_types:  # noqa: SLF001 - no public accessor
+            options = group._get_backend(device).options  # noqa: SLF001
+            found.append(options._timeout.total_seconds())  # noqa: SLF001
+    return min(found, default=0.0)

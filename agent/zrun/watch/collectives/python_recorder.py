@@ -1,0 +1,195 @@
+"""The Python collective recorder, used until recorder.cpp is built. It costs about 15 µs per call.
+
+A kernel at the BackendSelect key (below autograd, above every backend) records the entry, redispatches and holds the
+Work. The rank leaves the collective when the Work completes. This is checked at the next collective, at the end of a
+step and every 50 ms, so a rank in `work.wait()` counts as inside. A Work that cannot report completion counts as
+complete when the rank moves on. Nothing is recorded while another thread holds the GIL. Each group's collectives are
+left in order, but apart from those of other groups, which may stay pending for long.
+
+A device collective is left as soon as it is enqueued, and its Work is never touched: see device_watch/markers.py. An
+error in the recorder disables it and never reaches the script.
+"""
+
+import threading
+import zlib
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import library as operators_of_torch
+
+from zrun.core.hooks import dynamo
+from zrun.core.hooks.patches import Patches
+from zrun.core.ipc.group_position import POINT_TO_POINT
+from zrun.core.ipc.heartbeat import OP_CODE, OPS
+from zrun.watch.collectives.operators import ASYNC_NAMES, OPERATORS
+from zrun.watch.device.markers import Markers
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+
+class Recorder:
+    """Registers the recording kernels and tracks this rank's pending collectives."""
+
+    def __init__(self, patches: Patches, rank: RankContext) -> None:
+        from torch._C._distributed_c10d import ProcessGroup, Work
+
+        self._rank = rank
+        self._guard = Guard("collective recorder", self._disable)
+        self.markers = Markers()
+        self._group = ProcessGroup.unbox
+        self._work = Work.unbox
+        self._names: dict[str, int] = {}
+        self._inside: dict[tuple[int, bool], deque[_PendingCollective]] = {}
+        """By group, with sends and receives apart. No queue is empty."""
+        self._blind: dict[tuple[int, int], bool] = {}
+        # Shared by the main thread, the autograd threads and the watcher.
+        self._lock = threading.Lock()
+        key = torch._C.DispatchKey.BackendSelect  # noqa: SLF001
+        self._below = torch._C._dispatch_keyset_full_after(key)  # noqa: SLF001
+        library: Any = operators_of_torch.Library("c10d", "IMPL")  # type: ignore[no-untyped-call]
+        self._library = library  # freeing it would unregister the kernels
+        for name, shown in OPERATORS.items():
+            if patches.uses(f"ops.c10d.{name}"):
+                kernel = dynamo.hidden(self._kernel(getattr(torch.ops.c10d, name).default, OP_CODE[shown]))
+                library.impl(name, kernel, "BackendSelect", with_keyset=True)
+
+    def _kernel(self, operator: Any, op: int) -> Callable[..., Any]:
+        kinds = [str(argument.type) for argument in operator._schema.arguments]  # noqa: SLF001
+        at = next(index for index, kind in enumerate(kinds) if kind.endswith("ProcessGroup"))
+        names = [argument.name for argument in operator._schema.arguments]  # noqa: SLF001
+        async_index = next((index for index, name in enumerate(names) if name in ASYNC_NAMES), None)
+        redispatch, below, guard = operator.redispatch, self._below, self._guard
+
+        def kernel(keys: Any, *arguments: Any, **kwargs: Any) -> Any:
+            inside = result = None
+            if not guard.disabled:
+                with guard:
+                    group = self._group(_argument(arguments, kwargs, at, names[at]))
+                    is_async = (
+                        True if async_index is None else _argument(arguments, kwargs, async_index, names[async_index])
+                    )
+                    inside = self._enter(op, group, arguments[:at], blocking=is_async is False)
+            try:
+                result = redispatch(keys & below, *arguments, **kwargs)
+            finally:
+                if inside is not None:
+                    with guard:
+                        self._on_return(inside, result[-1] if isinstance(result, tuple | list) and result else result)
+            return result
+
+        return kernel
+
+    def _disable(self, warning: str) -> None:
+        with self._lock:
+            self._inside.clear()
+            if self._rank.heartbeat is not None:
+                self._rank.heartbeat.stop_recording()
+        self._rank.warn(warning)
+
+    def _enter(self, op: int, group: Any, tensors: tuple[Any, ...], *, blocking: bool) -> "_PendingCollective | None":
+        """None if the call is not recorded, as in a forked child."""
+        heartbeat = self._rank.heartbeat
+        if heartbeat is None:
+            return None
+        name = group.group_name
+        code = self._names.get(name)
+        if code is None:
+            code = self._names[name] = zlib.crc32(name.encode())
+        size = _bytes_in(tensors[0])
+        device = _accelerator_of(tensors[0]) or _accelerator_of(tensors[1:])  # gather has outputs only on its root
+        if device is not None and group._get_backend_name() == "gloo":  # noqa: SLF001 - gloo always runs on the host
+            device = None
+        paired = OPS[op] in POINT_TO_POINT
+        if not paired:
+            self.markers.enqueue(code, op, size, device)
+        with self._lock:
+            self._leave(at_boundary=True)
+            sequence = heartbeat.enter_collective(op, code, size, blocking=blocking and device is None)
+            inside = _PendingCollective(sequence, op, code, on_device=device is not None)
+            self._inside.setdefault((code, paired), deque()).append(inside)
+        return inside
+
+    def _on_return(self, inside: "_PendingCollective", work: Any) -> None:
+        """Record that the backend has returned. `work` is None if it returned no Work or raised."""
+        work = None if work is None or inside.on_device else self._work(work)
+        if work is not None:  # a synchronous call may return a boxed null Work
+            kind = (inside.op, inside.group)
+            if kind not in self._blind:
+                self._blind[kind] = _is_blind(work)
+            inside.blind = self._blind[kind]
+        inside.work = work
+        inside.returned = True
+        if work is None:
+            self.poll(at_boundary=False)
+
+    def _leave(self, *, at_boundary: bool) -> None:
+        """Mark completed collectives as left, up to the first pending one of each group."""
+        heartbeat = self._rank.heartbeat
+        if heartbeat is None:
+            return
+        for key, queue in list(self._inside.items()):
+            while queue and queue[0].is_over(at_boundary=at_boundary):
+                left = queue.popleft()
+                heartbeat.leave_collective(left.sequence)
+            if not queue:
+                del self._inside[key]
+
+    def poll(self, at_boundary: bool) -> None:
+        """Check for completed collectives, unless another thread is already doing so."""
+        with self._guard:
+            if self._inside and self._lock.acquire(blocking=False):
+                try:
+                    self._leave(at_boundary=at_boundary)
+                    if self._inside and self._rank.heartbeat is not None:
+                        self._rank.heartbeat.show_oldest(queue[0].sequence for queue in self._inside.values())
+                finally:
+                    self._lock.release()
+
+
+class _PendingCollective:
+    """One collective that this rank has entered."""
+
+    __slots__ = ("blind", "group", "on_device", "op", "returned", "sequence", "work")
+
+    def __init__(self, sequence: int, op: int, group: int, *, on_device: bool) -> None:
+        self.on_device = on_device
+        self.sequence = sequence
+        self.op = op
+        self.group = group
+        self.returned = self.blind = False
+        self.work: Any = None
+
+    def is_over(self, *, at_boundary: bool) -> bool:
+        """`at_boundary`: the rank is at another collective, or at the end of a step or phase."""
+        if not self.returned:
+            return False
+        return self.work is None or (self.blind and at_boundary) or bool(self.work.is_completed())
+
+
+def _is_blind(work: Any) -> bool:
+    """Detect a Work that never reports completion, such as gloo's reduce-scatter in torch 2.13. It has no future."""
+    try:
+        work.get_future()
+    except RuntimeError:
+        return True
+    return False
+
+
+def _argument(arguments: tuple[Any, ...], kwargs: dict[str, Any], at: int, name: str) -> Any:
+    return arguments[at] if at < len(arguments) else kwargs.get(name, True)
+
+
+def _accelerator_of(tensors: Any) -> torch.device | None:
+    while isinstance(tensors, list | tuple) and tensors:
+        tensors = tensors[0]
+    if not isinstance(tensors, torch.Tensor) or tensors.is_cpu or tensors.is_meta:
+        return None
+    return tensors.device
+
+
+def _bytes_in(tensors: Any) -> int:
+    if isinstance(tensors, torch.Tensor):
+        return tensors.nbytes if tensors.layout is torch.strided else 0
+    return sum(map(_bytes_in, tensors)) if isinstance(tensors, list | tuple) else 0

@@ -1,0 +1,110 @@
+"""Connects pdb's prompt to the user's terminal, and pauses the watchdog while it is open.
+
+`breakpoint()`, `pdb.post_mortem()` and `torch.distributed.breakpoint()` all prompt through `Pdb.interaction`.
+"""
+
+import io
+import secrets
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.hooks.patches import Patches
+from zrun.core.ipc.debugger import DEBUGGER_PHASE, UNATTENDED_S, DebugChannel
+from zrun.core.ipc.heartbeat import Phase
+from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
+from zrun.watch.observers import Observers
+from zrun.watch.rank.context import RankContext
+
+_POLL_S: Final = 0.03
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    if not env.get(env.RUN_DIR):
+        return
+    observers = Observers(patches, rank)
+    channel: DebugChannel | None = None
+
+    def interaction(original: Callable[..., Any], debugger: Any, *args: Any, **kwargs: Any) -> Any:
+        nonlocal channel
+        if rank.heartbeat is None:  # a forked child
+            return original(debugger, *args, **kwargs)
+        with ExitStack() as stack:
+            with observers.guard:
+                if channel is None:
+                    channel = DebugChannel(Path(env.get(env.RUN_DIR)), rank.attempt, rank.rank, terminal=False)
+                    print(f"zrun: entering the debugger; `zrun debug {env.get(env.JOB)}` attaches", file=sys.stderr)
+                pause = stack.enter_context(_watchdog_paused(rank.heartbeat))
+                if debugger.use_rawinput:  # otherwise it has its own streams, as a remote debugger does
+                    stack.enter_context(_redirected(debugger, TerminalStream(channel, pause)))
+                    stack.callback(observers.call_guarded, channel.send, left=True)
+            return original(debugger, *args, **kwargs)
+
+    patches.around("Pdb.interaction", interaction)
+
+
+@contextmanager
+def _watchdog_paused(heartbeat: HeartbeatWriter) -> Iterator[Callable[[], None]]:
+    """Yields a function that pauses again, since a command such as `model.eval()` enters another phase."""
+    previous = heartbeat.phase()
+
+    def pause() -> None:
+        nonlocal previous
+        if heartbeat.phase() != (Phase.OWN, DEBUGGER_PHASE):
+            previous = heartbeat.phase()
+            heartbeat.enter_phase(Phase.OWN, DEBUGGER_PHASE)
+
+    pause()
+    try:
+        yield pause
+    finally:
+        heartbeat.enter_phase(*previous)
+
+
+@contextmanager
+def _redirected(debugger: Any, stream: Any) -> Iterator[None]:
+    previous = sys.stdin, sys.stdout, sys.stderr, debugger.stdin, debugger.stdout
+    sys.stdin = sys.stdout = sys.stderr = debugger.stdin = debugger.stdout = stream
+    try:
+        yield
+    finally:
+        sys.stdin, sys.stdout, sys.stderr, debugger.stdin, debugger.stdout = previous
+
+
+class TerminalStream(io.TextIOBase):
+    """The attached terminal as a text file."""
+
+    encoding = "utf-8"
+
+    def __init__(self, channel: DebugChannel, before_read: Callable[[], None]) -> None:
+        self._channel = channel
+        self._before_read = before_read
+        self._log = sys.stderr
+
+    def write(self, text: str, /) -> int:
+        self._channel.send(text=text)
+        return len(text)
+
+    def readline(self, _size: int = -1, /) -> str:  # type: ignore[override]
+        self._before_read()
+        request = secrets.token_hex(8)
+        self._channel.send(request=request)
+        try:
+            return self._wait_for_reply(request)
+        finally:
+            self._channel.send(request="")
+
+    def _wait_for_reply(self, request: str) -> str:
+        attached_at = time.monotonic()
+        while time.monotonic() - attached_at < UNATTENDED_S:
+            for message in self._channel.receive():
+                attached_at = time.monotonic()
+                if message.get("reply") == request:
+                    return str(message["line"])
+            time.sleep(_POLL_S)
+        print(f"zrun: no terminal attached for {UNATTENDED_S / 60:g} minutes; quitting the debugger", file=self._log)
+        return ""

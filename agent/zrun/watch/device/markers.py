@@ -1,0 +1,82 @@
+"""Tracks which collectives the device has reached, for the Python recorder. recorder.cpp does the same natively.
+
+The host only enqueues a device collective. A marker is an event recorded on the caller's stream just before it, so
+the marker completes once the device could start the collective. Work objects are not used: synchronous calls have
+none, and holding one keeps its tensors allocated.
+"""
+
+import threading
+from collections import defaultdict, deque
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import torch
+
+from zrun.core.ipc.device_status import DevicePosition
+from zrun.watch.objects.devices import is_capturing, record_event
+
+_MAX_MARKERS: Final = 1024
+"""Markers per group. CUDA's launch queue stops a host before it is this far ahead."""
+
+
+@dataclass(slots=True)
+class _Marker:
+    event: Any
+    stream: Any
+    before: DevicePosition
+    """The device's position on the group until the event completes."""
+
+
+@dataclass(slots=True)
+class _Group:
+    newest: DevicePosition | None = None
+    markers: deque[_Marker] = field(default_factory=deque)
+
+
+class Markers:
+    """Training threads call `enqueue`, and the monitor calls the rest. No device call is made under the lock."""
+
+    def __init__(self) -> None:
+        self._groups: dict[int, _Group] = defaultdict(_Group)
+        self._device: torch.device | None = None
+        self._lock = threading.Lock()
+
+    def enqueue(self, code: int, op: int, size: int, device: torch.device | None) -> None:
+        """Count a collective on group `code`, and record a marker unless it runs on the host (`device` is None)."""
+        with self._lock:
+            group = self._groups[code]
+            before = group.newest or DevicePosition(code, 0, 0, 0, 0)
+            sequence = before.sequence + 1
+            group.newest = DevicePosition(code, sequence, op, size, before.op_since if op == before.op else sequence)
+        if device is None:
+            return
+        stream = torch.accelerator.current_stream(device)
+        if is_capturing(stream):
+            return
+        with self._lock:
+            oldest = group.markers.popleft() if len(group.markers) >= _MAX_MARKERS else None
+        reusable = oldest is not None and oldest.stream.device == stream.device
+        event = record_event(stream.device, oldest.event if oldest is not None and reusable else None)
+        with self._lock:
+            group.markers.append(_Marker(event, stream, before))
+            self._device = stream.device
+
+    def device(self) -> torch.device | None:
+        """The device of the newest marker."""
+        return self._device
+
+    def positions(self) -> list[DevicePosition] | None:
+        """The device's position on each group that has markers; None during a graph capture."""
+        with self._lock:
+            groups = [(group.newest, list(group.markers)) for group in self._groups.values() if group.markers]
+        if any(map(is_capturing, {marker.stream for _, markers in groups for marker in markers})):
+            return None
+        positions = []
+        for newest, markers in groups:
+            assert newest is not None
+            pending = next((marker for marker in markers if not marker.event.query()), None)
+            # If even the oldest retained marker is pending, the true position is unknown.
+            known = pending is not markers[0] or len(markers) < _MAX_MARKERS
+            position = pending.before if pending is not None and known else newest
+            positions.append(position._replace(pending=pending is not None))
+        return positions

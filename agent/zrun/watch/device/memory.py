@@ -1,0 +1,75 @@
+"""Publishes the GPU memory that torch has allocated, for the agent's growth detector.
+
+The driver's figure would not do: torch's cache grows with every longer batch and is never given back.
+"""
+
+import time
+from typing import Final
+
+import torch
+
+from zrun.core.hooks.patches import Patches
+from zrun.core.ipc.heartbeat import GpuMemory
+from zrun.watch.rank.context import RankContext
+
+_INTERVAL_S: Final = 0.5
+_READINGS_PER_AGE: Final = 30
+"""A young training is read more often, because a fast leak ends it within seconds."""
+_READINGS_PER_SEARCH: Final = 20
+
+
+class GpuMemoryReader:
+    """A poller that reads the allocator's counters on the host, and never waits for the device.
+
+    It reads between steps, when activations are gone. On the watcher thread it would also hold the GIL while it waits
+    for the allocator's lock, which a hung rank may never release.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+        self._began: float | None = None
+        self._due = 0.0
+        self._readings = 0
+        self._fullest: int | None = None
+        self._limits: dict[int, int] = {}
+
+    def poll(self, at_boundary: bool) -> None:
+        if not at_boundary or (now := time.monotonic()) < self._due:
+            return
+        heartbeat = self._rank.heartbeat
+        if heartbeat is None or not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]  # torch's
+            self._due = now + _INTERVAL_S
+            return
+        if self._began is None or not heartbeat.step():
+            self._began = now
+        self._due = now + min(_INTERVAL_S, (now - self._began) / _READINGS_PER_AGE)
+        self._readings += 1
+        if self._fullest is None or self._readings % _READINGS_PER_SEARCH == 0:
+            devices = list(range(torch.cuda.device_count()))
+        else:
+            devices = [self._fullest]
+        found = {device: memory for device in devices if (memory := self._read(device)) is not None}
+        if found:
+            self._fullest = min(found, key=lambda device: found[device].limit - found[device].peak)
+            heartbeat.put_gpu_memory(found[self._fullest])
+
+    def _read(self, device: int) -> GpuMemory | None:
+        """Return None if the rank does not use this device."""
+        allocated = torch.cuda.memory_stats_as_nested_dict(device).get("allocated_bytes", {}).get("all", {})
+        if not allocated.get("peak"):
+            return None
+        if device not in self._limits:
+            self._limits[device] = _find_limit(device)
+        return GpuMemory(allocated["current"], allocated["peak"], self._limits[device])
+
+
+def _find_limit(device: int) -> int:
+    total = torch.cuda.get_device_properties(device).total_memory
+    # Asking for a device's fraction makes it the current one, and may call the driver, which a graph capture forbids.
+    can_ask = device == torch.cuda.current_device() and not torch.cuda.is_current_stream_capturing()
+    fraction = torch.cuda.get_per_process_memory_fraction(device) if can_ask else 1.0
+    return int(total * fraction)
+
+
+def install(_patches: Patches, rank: RankContext) -> None:
+    rank.pollers.append(GpuMemoryReader(rank).poll)

@@ -1,0 +1,84 @@
+"""Publishes the device's position in the heartbeat while the host makes no progress. It queries nothing otherwise."""
+
+import time
+from typing import Any, Final, Protocol
+
+import torch
+
+from zrun.core.hooks.patches import is_on
+from zrun.core.ipc.device_status import DevicePosition, DeviceStatus
+from zrun.core.ipc.heartbeat import Flag
+from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
+from zrun.watch.device.abort import abort_communicators
+from zrun.watch.device.threads import start_thread
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+_INTERVAL_S: Final = 0.25
+_HOST_STILL_S: Final = 0.5
+
+
+class MarkerSource(Protocol):
+    """See markers.Markers."""
+
+    def device(self) -> torch.device | None: ...
+
+    def positions(self) -> list[DevicePosition] | None: ...
+
+
+class DeviceMonitor:
+    """A poller that starts the monitor thread after the first device collective, and the abort thread on request."""
+
+    def __init__(self, rank: RankContext, markers: MarkerSource) -> None:
+        self._rank = rank
+        self._markers = markers
+        self._started = self._aborting = False
+        self._status: DeviceStatus | None = None
+        self._probe: Any = None
+
+    def poll(self, at_boundary: bool) -> None:
+        rank, heartbeat = self._rank, self._rank.heartbeat
+        if at_boundary or heartbeat is None or (device := self._markers.device()) is None:
+            return
+        if not self._started:
+            self._started = True
+            if is_on("communicator-abort"):
+                heartbeat.raise_flag(Flag.DEVICE_COLLECTIVES)
+            if is_on("device-monitor"):
+                start_thread(Guard("device monitor", rank.warn), device, lambda: self._run(heartbeat, device))
+        if heartbeat.abort_asked() and not self._aborting and is_on("communicator-abort"):
+            self._aborting = True
+            start_thread(Guard("communicator abort", rank.warn), device, lambda: abort_communicators(rank))
+
+    def _run(self, heartbeat: HeartbeatWriter, device: torch.device) -> None:
+        module = torch.get_device_module(device)
+        try:
+            while not self._rank.over:
+                if time.monotonic() - heartbeat.host_moved_at() >= _HOST_STILL_S and not self._aborting:
+                    module.set_device((self._markers.device() or device).index)
+                    self._sample(heartbeat, module)
+                time.sleep(_INTERVAL_S)
+        finally:
+            heartbeat.put_device_status(None)
+
+    def _sample(self, heartbeat: HeartbeatWriter, module: Any) -> None:
+        host_moved_at, now = heartbeat.host_moved_at(), time.monotonic()
+        positions = self._markers.positions()
+        if positions is None:
+            self._status = None
+            heartbeat.put_device_status(None)
+            return
+        status = self._status
+        if status is None or status.host_moved_at != host_moved_at:
+            status = DeviceStatus(host_moved_at, moved_at=0.0, pending_since=now, positions=positions)
+        elif status.positions != positions:
+            status = DeviceStatus(host_moved_at, moved_at=now, pending_since=now, positions=positions)
+        elif not status.has_pending_marker and self._probe.query():
+            status = status._replace(pending_since=now)
+        self._status = status
+        heartbeat.put_device_status(status)
+        if status.pending_since == now and not status.has_pending_marker:
+            # A probe shows whether the device still advances after its last marker. It goes to the default stream,
+            # which is never captured. Unlike torch.Event, the module's Event releases the GIL if the queue is full.
+            self._probe = module.Event()
+            self._probe.record()

@@ -1,0 +1,43 @@
+"""Removes zrun's hooks from a traceback where they only passed a call on, so that it reads as it does without zrun.
+
+The frames of a hook stay if the exception came from the hook's own work, because they then explain it.
+"""
+
+from itertools import pairwise
+from types import CodeType, TracebackType
+from typing import Final
+
+from zrun.core.hooks import dynamo
+from zrun.watch.guard import Guard
+
+_HOOK_ENTRIES: Final = (dynamo.wrap(print, print).__code__, dynamo.observed(print, print, Guard("", print)).__code__)
+"""All wrappers share this code, and have the function that they wrap in the variable `original`."""
+
+
+def remove_from(error: BaseException) -> None:
+    """Change the traceback of `error` in place."""
+    kept: list[TracebackType] = []
+    entry = error.__traceback__
+    while entry is not None:
+        if wrapped := _wrapped_call(entry):
+            entry = wrapped
+        else:
+            kept.append(entry)
+            entry = entry.tb_next
+    for outer, inner in pairwise(kept):
+        outer.tb_next = inner
+    error.with_traceback(kept[0] if kept else None)
+
+
+def _wrapped_call(entry: TracebackType) -> TracebackType | None:
+    """If `entry` enters a hook that led straight to the function that it wraps, return that function's entry."""
+    if entry.tb_frame.f_code not in _HOOK_ENTRIES:
+        return None
+    wrapped: CodeType | None = getattr(entry.tb_frame.f_locals.get("original"), "__code__", None)
+    inner = entry.tb_next
+    while inner is not None and inner.tb_frame.f_code is not wrapped:
+        is_ours = str(inner.tb_frame.f_globals.get("__name__")).startswith("zrun.")
+        if not is_ours:
+            return None
+        inner = inner.tb_next
+    return inner

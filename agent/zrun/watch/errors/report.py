@@ -1,0 +1,367 @@
+"""Builds and sends a rank's error report: the root of the exception chain and its location in the user's code.
+
+The agent decides whether a report counts, which it does if the rank then dies or stalls.
+"""
+
+import _thread
+import builtins
+import contextlib
+import itertools
+import json
+import signal
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Final
+
+import zrun.core
+from zrun.core import env
+from zrun.core.diagnosis import user_code
+from zrun.core.diagnosis.error_codes import NOT_RESTORABLE
+from zrun.core.diagnosis.user_code import UserCode
+from zrun.core.errors import CheckpointError, ZrunError
+from zrun.core.hooks.patches import Patches
+from zrun.core.host.private_files import write_text
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import Flag
+from zrun.core.strings.text import shorten_strings
+from zrun.watch.errors import own_exit, remote, samples
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext, current_rank
+from zrun.watch.rank.sigterm import EndedByAgent
+
+LONGEST_MESSAGE: Final = 4_000
+LONGEST_TRACEBACK: Final = 64 << 10
+"""In characters. A longer traceback keeps its beginning, which has the root exception, and its end."""
+
+
+_INTERRUPTIONS: Final = 20
+_LOADER_DEATH: Final = "DataLoader worker"
+_REAPED_S: Final = 1.0
+"""The longest wait between a broken connection and the kernel reporting that the peer process is dead."""
+_RAISED_IN: Final = "_zrun_raised_in"
+_HANDLED: Final = "_zrun_handled"
+_SERIAL: Final = "_zrun_serial"
+_serials: Final = itertools.count(1)
+
+
+_ZRUN_DIRS: Final = tuple(
+    user_code.folder(Path(package).parent) for package in (*zrun.core.__path__, str(Path(__file__).parents[1]))
+)
+
+
+def serial_of(error: BaseException) -> int:
+    """Identify an exception without keeping it alive. Its id() would not do: the next one often gets that address."""
+    key = f"{_SERIAL}_{id(error)}"  # copies of an exception share its attributes
+    serial: int = vars(error).setdefault(key, next(_serials))
+    return serial
+
+
+def chain(error: BaseException) -> list[BaseException]:
+    """Return the exception chain, root first and `error` last.
+
+    It omits wrappers that only carry a remote traceback, and exceptions from earlier steps in whose except clause the
+    script has continued training.
+    """
+    found: list[BaseException] = []
+    step: BaseException | None = error
+    while step is not None and not (found and _carries_text(step)) and not any(step is seen for seen in found):
+        found.append(step)
+        if type_name(step) == "bdb.BdbQuit":  # the user ended the script, whatever it was handling
+            break
+        if sys.version_info >= (3, 11) and isinstance(step, builtins.BaseExceptionGroup):
+            step = step.exceptions[0]
+        else:
+            around = None if step.__suppress_context__ else step.__context__
+            step = step.__cause__ or (None if getattr(around, _HANDLED, False) else around)
+    return found[::-1]
+
+
+def _carries_text(error: BaseException) -> bool:
+    """Detect the `__cause__` in which a process pool stores its worker's traceback."""
+    return type(error).__name__ in {"RemoteTraceback", "_RemoteTraceback"}
+
+
+def _frames(trace: TracebackType | None) -> Iterator[tuple[str, int]]:
+    while trace is not None:
+        yield trace.tb_frame.f_code.co_filename, trace.tb_lineno
+        trace = trace.tb_next
+
+
+def where(errors: list[BaseException]) -> str | None:
+    """Return file:line of the innermost user frame of the first exception that has one, or else of a non-zrun frame."""
+    for error in errors:
+        frames = [*_frames(error.__traceback__), *_remote_frames(error)]
+        if isinstance(error, SyntaxError) and error.filename:
+            frames.append((error.filename, error.lineno or 0))
+        if theirs := user_line(frames):
+            return theirs
+    others = [frame for frame in _frames(errors[0].__traceback__) if not frame[0].startswith(_ZRUN_DIRS)]
+    return _short(others[-1]) if others else None
+
+
+def user_line(frames: list[tuple[str, int]]) -> str | None:
+    """Return file:line of the innermost user frame. `frames` are ordered outermost first."""
+    script = getattr(sys.modules.get("__main__"), "__file__", None)
+    users = UserCode((user_code.folder(Path(script).parent),) if script else (), _ZRUN_DIRS)
+    theirs = users.innermost(frames)
+    return None if theirs is None else _short(theirs)
+
+
+def _from_worker(error: BaseException) -> remote.RemoteFailure | None:
+    """Extract the error that torch re-raised from another process.
+
+    Its type may differ from that of `error`, because some types cannot be constructed from a message alone.
+    """
+    return remote.parse(_text(error)) if error.args else None
+
+
+def _remote_frames(error: BaseException) -> list[tuple[str, int]]:
+    if error.__cause__ is not None and _carries_text(error.__cause__):
+        return remote.frames_in(_text(error.__cause__))
+    found = _from_worker(error)
+    return found.frames if found else []
+
+
+def _short(place: tuple[str, int]) -> str:
+    try:
+        return user_code.format_location(place, Path.cwd())
+    except OSError:  # the working directory was removed
+        return f"{place[0]}:{place[1]}"
+
+
+def type_name(error: BaseException) -> str:
+    kind = type(error)
+    return (
+        kind.__qualname__ if kind.__module__ in {"builtins", "__main__"} else f"{kind.__module__}.{kind.__qualname__}"
+    )
+
+
+def _text(error: BaseException) -> str:
+    try:
+        return str(error)
+    except BaseException as second:  # a broken __str__ must not prevent the report
+        return f"<{type_name(second)} in __str__>"
+
+
+def exit_code_of(error: BaseException) -> int:
+    """Return Python's exit code for an uncaught `error`."""
+    if isinstance(error, SystemExit):
+        if error.code is None:
+            return 0
+        return error.code & 0xFF if isinstance(error.code, int) else 1
+    return 130 if isinstance(error, KeyboardInterrupt) else 1
+
+
+def describe(error: BaseException) -> dict[str, Any]:
+    """Return the fields of an error report. `exception` is None for a plain SystemExit."""
+    errors = chain(error)
+    root = errors[0]
+    trace = "".join(traceback.format_exception(error))
+    worker = _from_worker(root)
+    name, message = (worker.exception, worker.message) if worker else (type_name(root), _text(root))
+    if isinstance(root, SystemExit):
+        message = "" if isinstance(root.code, int) else message
+    if isinstance(root, ZrunError) and root.hint and root.code not in NOT_RESTORABLE:  # the verdict has their hint
+        message = f"{message} ({root.hint})"
+    return {
+        "exception": None if isinstance(root, SystemExit) else name,
+        "message": shorten_strings(message.lstrip(), LONGEST_MESSAGE) or None,
+        "where": where(errors),
+        "traceback": shorten_strings(trace, LONGEST_TRACEBACK),
+        "exit_code": exit_code_of(error),
+        **_error_details(root),
+        **samples.describe(errors),
+    }
+
+
+def _error_details(error: BaseException) -> dict[str, Any]:
+    if isinstance(error, CheckpointError):
+        return {"code": error.code, "failed_ranks": error.failed_ranks, "changed_keys": error.changed_keys}
+    return {"code": error.code} if isinstance(error, ZrunError) else {}
+
+
+def _describe_safely(error: BaseException) -> dict[str, Any]:
+    """Like `describe`, with a minimal fallback if memory is exhausted or the exception's own code fails."""
+    try:
+        found = describe(error)
+    except Exception as second:
+        found = {
+            "exception": type_name(error),
+            "message": f"<{type_name(second)} while formatting the exception>",
+            "where": None,
+            "traceback": None,
+            "exit_code": exit_code_of(error),
+        }
+    death = _loader_death(chain(error))
+    if death and death not in str(found["traceback"]):
+        found["traceback"] = f"{found['traceback'] or ''}\nRuntimeError: {death}\n"
+    return {**found, "exception": "RuntimeError", "message": death} if death else found
+
+
+def _loader_death(errors: list[BaseException]) -> str:
+    """Describe the death of a DataLoader worker that first surfaced as a broken connection.
+
+    torch reports a death only once, by raising wherever the main thread is, so the exit code is the reliable source.
+    """
+    files = "".join(file for file, _ in _frames(errors[0].__traceback__))
+    broken = isinstance(errors[0], ConnectionError | EOFError | FileNotFoundError)
+    if not (broken and "/torch/utils/data/" in files and "/multiprocessing/" in files):
+        return ""
+    if said := next((text for one in errors if _LOADER_DEATH in (text := _text(one))), ""):
+        return said
+    children = vars(sys.modules["multiprocessing.process"])["_children"]  # `active_children` drops the dead ones
+    workers = [child for child in list(children) if child.daemon]
+    until = time.monotonic() + _REAPED_S
+    while workers and time.monotonic() < until:
+        for worker in workers:
+            if code := worker.exitcode:
+                how = f"is killed by signal: {signal.strsignal(-code)}" if code < 0 else f"exited with code {code}"
+                return f"{_LOADER_DEATH} (pid {worker.pid}) {how}."
+        time.sleep(0.005)
+    return ""
+
+
+def is_failure(error: BaseException) -> bool:
+    """Return False for exit code 0, for a command's own status, and for an end by the agent with no earlier error."""
+    return exit_code_of(error) != 0 and not isinstance(chain(error)[0], EndedByAgent) and not is_own_exit(error)
+
+
+def is_own_exit(error: BaseException) -> bool:
+    """Whether a command with zrun in front of it ends with a status that it has chosen."""
+    rank = current_rank()
+    if not rank.passes_status or any(isinstance(one, EndedByAgent) for one in chain(error)):
+        return False
+    has_stepped = rank.heartbeat is not None and rank.heartbeat.completed() > 0
+    return own_exit.is_chosen(chain(error), exit_code_of(error), has_stepped=has_stepped)
+
+
+def has_origin(error: BaseException) -> bool:
+    return hasattr(chain(error)[0], _RAISED_IN)
+
+
+def record_origin(rank: RankContext, error: BaseException) -> dict[str, Any]:
+    """Return the phase, step, batch, collective and time at which `error` was first seen.
+
+    The result is cached on the root exception, so phases entered during unwinding do not change it. The root counts as
+    handled once the rank has begun a later step.
+    """
+    heartbeat = rank.heartbeat
+    reached = heartbeat.step() if heartbeat else None
+    root = chain(error)[0]
+    cached: dict[str, Any] | None = getattr(root, _RAISED_IN, None)
+    if cached is not None and cached["reached"] == reached:
+        return cached
+    if cached is not None and root is not error and not getattr(root, _HANDLED, False):
+        setattr(root, _HANDLED, True)
+        return record_origin(rank, error)
+    phase, own = rank.phase()
+    place = {
+        "at": time.time(),
+        "phase": own or phase.label,
+        "step": reached - 1 if reached and rank.ahead else reached,
+        "reached": reached,
+        "batch": heartbeat.batch() if heartbeat else None,
+        "collective": heartbeat.collective() if heartbeat else None,
+        "device_step": rank.device_steps.finished if rank.device_steps else None,
+        "boundary": rank.boundary,
+    }
+    try:
+        setattr(root, _RAISED_IN, place)
+    except Exception:  # noqa: S110 - a user's exception class may reject attributes
+        pass
+    return place
+
+
+def send(rank: RankContext, error: BaseException, *, final: bool) -> None:
+    """Send an error report: `final` once the exception has left the script, and preliminary while it unwinds."""
+    rank.reported_error, rank.over = serial_of(error), rank.over or final
+    if rank.notes is None:
+        return
+    rank.note(RankEventKind.ERROR_REPORT, **record_origin(rank, error), **_describe_safely(error), final=final)
+    if final:
+        rank.raise_flag(Flag.ERROR_REPORT)
+
+
+def investigate(rank: RankContext, error: BaseException) -> None:
+    """Search for the bad sample behind an error that is known to end the script, and add it to the report."""
+    if samples.has_postponed(errors := chain(error)):
+        send(rank, error, final=False)  # the search may be slow, or may crash
+        samples.investigate(errors)
+        send(rank, error, final=False)
+
+
+def retry_if_interrupted(callback: Callable[[], None]) -> None:
+    """Run the reporting callback, and retry if a signal handler raises."""
+    for turn in range(_INTERRUPTIONS):
+        with contextlib.suppress(Exception):
+            if turn:  # cancel the script's timer, whose handler may keep raising
+                signal.setitimer(signal.ITIMER_REAL, 0)
+            callback()
+            return
+
+
+def send_final(rank: RankContext, error: BaseException, before: Callable[[], None]) -> None:
+    """Run `before`, then send the final error report, both on a separate thread.
+
+    A signal handler can raise anywhere in the main thread: torch's for a dead DataLoader worker, an alarm or Ctrl-C.
+    """
+    rank.over = True
+    retry_if_interrupted(lambda: investigate(rank, error))  # on this thread, to which the dataset may be bound
+
+    begun, done = threading.Lock(), threading.Event()
+
+    def write_once() -> None:
+        if begun.acquire(blocking=False):
+            try:
+                before()
+                send(rank, error, final=True)
+            finally:
+                done.set()
+
+    def write_on_thread() -> None:
+        try:
+            if not begun.locked():  # a Thread whose start() is interrupted may end without having run
+                _thread.start_new_thread(write_once, ())
+            done.wait()
+        except Exception as second:
+            if "start new thread" not in _text(second):
+                raise
+
+    retry_if_interrupted(write_on_thread)
+    write_once()  # in case no thread could be started
+
+
+def write_error_file(error: BaseException) -> None:
+    """Write the error file of torch's `@record`, unless the script has already written it."""
+    path = env.get("TORCHELASTIC_ERROR_FILE")
+    if not path or isinstance(error, SystemExit) or Path(path).exists():
+        return
+    callstack = "".join(traceback.format_exception(error))
+    extra = {"py_callstack": callstack, "timestamp": str(int(time.time()))}
+    try:
+        write_text(
+            Path(path),
+            json.dumps({"message": {"message": f"{type(error).__name__}: {error}", "extraInfo": extra}}),
+        )
+    except Exception:  # noqa: S110 - a full disk or a broken __str__ must not hide the error itself, printed next
+        pass
+
+
+def install_thread_hook(patches: Patches, rank: RankContext) -> None:
+    """Report an uncaught exception in one of the script's threads, which is the root cause if the process then dies."""
+
+    @Guard("thread error reporting", rank.warn).wrap
+    def report(error: BaseException, name: str) -> None:
+        rank.note(RankEventKind.THREAD_ENDED, **record_origin(rank, error), **_describe_safely(error), thread=name)
+
+    def excepthook(original: Callable[[threading.ExceptHookArgs], object], ended: threading.ExceptHookArgs) -> None:
+        if ended.exc_value is not None and not isinstance(ended.exc_value, SystemExit) and not rank.child:
+            report(ended.exc_value, ended.thread.name if ended.thread is not None else "")
+        original(ended)
+
+    patches.around("excepthook", excepthook)

@@ -1,0 +1,120 @@
+"""The watcher thread, which checks every 50 ms for an exception in flight in the main thread.
+
+It also handles what cannot wait for the main thread: SIGTERM, stack dump requests and the rank's pollers. An idle poll
+holds the GIL only briefly and never modifies the script's state.
+"""
+
+import contextlib
+import select
+import threading
+import time
+from types import CodeType
+from typing import Final
+
+from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.core.ipc.debugger import DEBUGGER_PHASE
+from zrun.core.ipc.events import RankEventKind
+from zrun.watch.errors import report, unwinding
+from zrun.watch.errors.unwinding import Outcome
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.sigterm import SigtermHandler
+from zrun.watch.rank.stack_dumps import StackDumper
+
+_EVERY_S: Final = 0.05
+_STOP_S: Final = 1.0
+_AGAIN_S: Final = 0.02
+"""The delay before a new exception is checked again. Most are handled by then."""
+
+
+class Watcher:
+    """Reports an exception seen in two consecutive polls, and later whether it is fatal or was handled.
+
+    It holds no reference to an exception between polls, because frames keep tensors alive.
+    """
+
+    def __init__(
+        self, rank: RankContext, term: SigtermHandler, script: CodeType, stacks: StackDumper | None = None
+    ) -> None:
+        """`script`: the code of the function that calls the script."""
+        self._rank = rank
+        self._term = term
+        self._script = script
+        self._stacks = stacks
+        self._main = threading.main_thread().ident or 0
+        self._last = 0
+        self._leaving = self._catching = 0
+        self._analyzed: tuple[int, ...] = ()
+        self._wait_s = _EVERY_S
+        self._thread = threading.Thread(target=self._run, name="zrun-watcher", daemon=True)
+        self._stopping = False
+
+    def start(self) -> None:
+        if unwinding.LIMITATION and self._rank.rank == 0:
+            self._rank.warn(unwinding.LIMITATION)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """End the thread before Python's teardown, which would abort the process if it found the thread in C++ code."""
+        self._stopping = True
+        self._term.wake()
+        self._thread.join(_STOP_S)
+
+    def _run(self) -> None:
+        rank = self._rank
+        wait = Guard("signal watcher", rank.warn).wrap(self._wait_for_signals)
+        dump = Guard("stack dumper", rank.warn).wrap(self._dump_stacks)
+        look = Guard("exception watcher", rank.warn).wrap(self._check_exception)
+        while not self._stopping:
+            signals = wait()
+            if signals is None:
+                time.sleep(self._wait_s)
+            rank.beat()
+            dump(signals or b"")
+            with contextlib.suppress(ResumeRiskError):  # already reported: the coordinator ends the job
+                rank.poll(at_boundary=False)
+            look()
+
+    def _dump_stacks(self, signals: bytes) -> None:
+        if self._stacks is not None:
+            self._stacks.look(signals)
+
+    def _wait_for_signals(self) -> bytes:
+        select.select([self._term.pipe], [], [], self._wait_s)
+        return self._term.look()
+
+    def _check_exception(self) -> None:
+        error = unwinding.in_flight(self._main)
+        if isinstance(error, GeneratorExit):
+            return  # a generator was closed, perhaps by `break`, which may hide another exception
+        if self._rank.over or self._rank.catches_errors or (error is not None and not report.is_failure(error)):
+            error = None
+        if error is not None and self._rank.phase()[1] == DEBUGGER_PHASE:
+            error = None  # a breakpoint in an except clause: the rank must live until the user continues
+        seen = 0 if error is None else report.serial_of(error)
+        fresh, self._last = seen != self._last, seen
+        self._wait_s = _AGAIN_S if fresh and seen else _EVERY_S
+        if fresh:
+            return
+        if error is not None:
+            self._report_exception(error)
+        elif self._rank.reported_error and not self._rank.over:
+            self._rank.reported_error = self._leaving = self._catching = 0
+            self._rank.note(RankEventKind.HANDLED)
+
+    def _report_exception(self, error: BaseException) -> None:
+        serial = report.serial_of(error)
+        if self._rank.reported_error != serial:
+            report.send(self._rank, error, final=False)
+            self._leaving = self._catching = 0
+        position = (serial, *unwinding.position_of(error))
+        if self._leaving != serial and self._analyzed != position:
+            self._analyzed = position
+            outcome = unwinding.predict_safely(error, self._main, self._script)
+            if outcome is Outcome.LEAVES and not self._rank.over:
+                self._leaving = serial
+                report.investigate(self._rank, error)
+                self._rank.note(RankEventKind.LEAVING)
+            elif outcome is Outcome.CAUGHT and self._catching != serial and not self._rank.over:
+                self._catching = serial
+                self._rank.note(RankEventKind.CAUGHT)

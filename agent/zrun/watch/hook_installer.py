@@ -1,0 +1,144 @@
+"""Installs each feature of the hook table once the script has imported its module. This does not import torch."""
+
+import importlib
+import re
+import sys
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
+from types import ModuleType
+from typing import Final
+
+from zrun.core import env
+from zrun.core.hooks import dynamo, patches
+from zrun.core.hooks.table import FEATURES, SUPPORTED, Feature
+from zrun.core.ipc.heartbeat import Flag
+from zrun.watch.guard import Guard, summarize
+from zrun.watch.process.import_hooks import when_imported
+from zrun.watch.rank.context import RankContext
+
+_NO_STEPS: Final = "steps is off, so hangs are not detected until a framework or Session reports a step"
+_RESTORED: Final = {
+    "torch": "torch",
+    "transformers.trainer": "transformers",
+    "lightning.pytorch.trainer.trainer": "lightning",
+    "pytorch_lightning.trainer.trainer": "lightning",
+    "accelerate.accelerator": "accelerate",
+    "deepspeed.runtime.engine": "deepspeed",
+}
+"""The modules whose state zrun restores, each with its library in SUPPORTED."""
+_DUMP_FILE_RENAMED_IN: Final = (2, 8)
+_installed: list[patches.Patches] = []
+
+
+def install(rank: RankContext) -> None:
+    """Call once in a monitored rank, before the script is loaded."""
+    _configure(rank)
+    check = Guard("checking the libraries' versions", rank.warn)
+    when_imported("torch", check.wrap(lambda torch: adapt_to_torch(getattr(torch, "__version__", ""))))
+    for name, library in _RESTORED.items():
+        _when_loaded(name, check.wrap(partial(warn_if_untested, rank, library)))
+    _install_on_import(rank, FEATURES.values())
+    if not patches.is_on("steps") and rank.rank == 0:
+        rank.warn(_NO_STEPS)
+    rank.pollers.append(_UnseenSteps(rank).poll)
+
+
+def install_in_worker(worker: RankContext, names: Collection[str]) -> None:
+    """Install the named features in a process that the script has started.
+
+    A forked one has its rank's hooks. It loses those that are replaced, and those of frameworks, which need a rank.
+    """
+    for inherited in reversed(_installed):
+        if inherited.feature.name in names or inherited.feature.library not in ("python", "torch"):
+            inherited.remove()
+    _installed.clear()
+    _configure(worker)
+    _install_on_import(worker, [FEATURES[name] for name in names])
+
+
+def _configure(rank: RankContext) -> None:
+    intervening = [name for name, feature in FEATURES.items() if feature.intervenes and rank.settings.observe]
+    patches.configure({*rank.settings.disable_hooks, *intervening}, rank.warn)
+    when_imported("torch", Guard("hiding hooks from torch.compile", rank.warn).wrap(lambda _: dynamo.connect()))
+
+
+def _install_on_import(rank: RankContext, features: Iterable[Feature]) -> None:
+    for feature in features:
+        for name in feature.modules if feature.installer else ():
+            _when_loaded(name, partial(_install_and_remember, rank, feature))
+
+
+def _when_loaded(name: str, call: Callable[[ModuleType], object]) -> None:
+    """Wait for a module and also for its package, which `call` may import."""
+    # megatron is only a namespace, which has no code whose end could be awaited.
+    package = ".".join(name.split(".")[: 2 if name.startswith("megatron.") else 1])
+    when_imported(package, lambda _: when_imported(name, call))
+
+
+def _install_and_remember(rank: RankContext, feature: Feature, module: ModuleType) -> None:
+    if (acquired := install_feature(rank, feature, module)) is not None:
+        _installed.append(acquired)
+
+
+def install_feature(rank: RankContext, feature: Feature, module: ModuleType) -> patches.Patches | None:
+    """Install all of a feature, or else nothing of it. A forked child is not monitored, and gets nothing."""
+    acquired = None
+
+    def failed(error: Exception) -> None:
+        if acquired is not None:
+            acquired.remove()
+        patches.switch_off(feature.name, f"of an error ({summarize(error)})")
+
+    with Guard.calling(failed):
+        if feature.installer and not rank.child and (acquired := patches.acquire(feature.name, module)):
+            path, _, function = feature.installer.partition(":")
+            getattr(importlib.import_module(f"zrun.{path}"), function)(acquired, rank)
+            return acquired
+    return None
+
+
+class _UnseenSteps:
+    """A poller that suspends hang detection while nothing can report a step. The setup limit would end the job."""
+
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+        self._suspended = False
+
+    def poll(self, _at_boundary: bool) -> None:
+        rank = self._rank
+        if rank.heartbeat is None:
+            return
+        sees_steps = rank.heartbeat.completed() or rank.has_flag(Flag.USES_SESSION) or patches.is_on("steps")
+        if not sees_steps:
+            self._suspended = True
+            rank.raise_flag(Flag.REPLACED)
+        elif self._suspended:
+            self._suspended = False
+            rank.lower_flag(Flag.REPLACED)
+
+
+def _release(version: str) -> tuple[int, ...]:
+    """`2.17.0.dev20270101+cu132` -> (2, 17). Empty if the version has another form."""
+    found = re.match(r"(\d+)\.(\d+)", version)
+    return tuple(map(int, found.groups())) if found else ()
+
+
+def warn_if_untested(rank: RankContext, library: str, module: ModuleType) -> None:
+    """Warn once per job if the minor version of the module's package is outside the tested ones."""
+    version = getattr(sys.modules[module.__name__.partition(".")[0]], "__version__", "")
+    oldest, newest = SUPPORTED[library]
+    is_untested = _release(version) and not _release(oldest) <= _release(version) <= _release(newest)
+    if is_untested and rank.rank == 0 and rank.attempt <= 1 and not rank.child:
+        patches.warn_once(
+            f"the version of {library}",
+            f"{library} {version} is outside the versions that this zrun was tested with ({oldest} to {newest}), so "
+            "zrun may miss its errors or resume it inexactly; check your job with `zrun drill`",
+        )
+
+
+def adapt_to_torch(version: str) -> None:
+    """Give an old torch the variable that it reads."""
+    release = _release(version)
+    current, deprecated = env.FLIGHT_DUMP_FILES
+    if release and release < _DUMP_FILE_RENAMED_IN and env.get(current) and not env.get(deprecated):
+        env.put(deprecated, env.get(current))

@@ -1,0 +1,82 @@
+"""The adapter for one FullyShardedDataParallel wrapper. Nested wrappers have their own.
+
+It yields the names, shapes and values of torch's get_state_dict(), but reads the flat shards in place. That function
+would gather and copy the state on the device at every snapshot, and step an optimizer that has no state yet.
+"""
+# ruff: noqa: SLF001 - FSDP1 keeps the layout of its flat parameters private
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any, Final
+
+import torch
+from torch import nn
+from torch.utils.weak import WeakIdKeyDictionary
+
+from zrun.watch.objects.engines.adapter import EngineAdapter, Partition, Segment
+
+_placeholders: Final[Any] = WeakIdKeyDictionary()
+"""By flat parameter: empty stand-ins for the parameters that FSDP deletes without `use_orig_params`."""
+
+
+class Fsdp1Adapter(EngineAdapter):
+    name = "fsdp1"
+    wrapped = "_fsdp_wrapped_module"
+
+    def __init__(self, engine: Any) -> None:
+        super().__init__(engine)
+        self._handle = engine._handle
+        self._flat: Any = self._handle.flat_param if self._handle is not None else None
+
+    def unsupported(self) -> str | None:
+        if self._flat is not None and any(one is not None for one in self._flat._param_extensions):
+            return "FullyShardedDataParallel around tensor parallelism (fully_shard is supported)"
+        return None
+
+    def parameters(self) -> Iterator[tuple[nn.Module, str, nn.Parameter | None]]:
+        flat = self._flat
+        if flat is None:
+            return
+        yield self.engine.module, "_flat_param", None
+        primary = {}
+        for info, parameter in zip(flat._param_infos, self._originals(), strict=True):
+            if flat._params is None:
+                parameter.requires_grad = flat.requires_grad
+            primary[info.module, info.param_name] = parameter
+            yield info.module, info.param_name, parameter
+        for tied in flat._shared_param_infos:
+            yield tied.module, tied.param_name, primary[tied.prim_module, tied.prim_param_name]
+
+    def weights(self) -> Iterator[Partition]:
+        flat = self._flat
+        if flat is None:
+            return
+        layout = zip(self._originals(), flat._shapes, flat._shard_param_infos, flat._strides, strict=True)
+        segments = [
+            Segment(parameter, shape, at.intra_param_start_idx, at.numel_in_shard, at.offset_in_shard, strides)
+            if at.in_shard
+            else Segment(parameter, shape, 0, 0)
+            for parameter, shape, at, strides in layout
+        ]
+        if flat._params is None:
+            yield Partition(flat, segments)
+        elif self._handle.uses_sharded_strategy:  # the optimizer holds each parameter's view of the flat shard
+            yield from (Partition(one.parameter, [replace(one, offset=0)]) for one in segments)
+
+    def after_load(self) -> None:
+        flat, handle = self._flat, self._handle
+        if flat is None:
+            return
+        if flat._params is None:
+            flat.requires_grad = self._originals()[0].requires_grad
+        # After an evaluation, FSDP would reuse the weights that it gathered before the load.
+        if hasattr(flat, "_full_param_padded") and not handle.needs_unshard():
+            handle.reshard(free_unsharded_flat_param=True)
+            handle._prefetched = False
+
+    def _originals(self) -> list[nn.Parameter]:
+        flat = self._flat
+        if flat._params is None and flat not in _placeholders:
+            empty = torch.empty(0, dtype=flat.dtype, device=flat.device)
+            _placeholders[flat] = [nn.Parameter(empty) for _ in flat._param_infos]
+        return list(flat._params or _placeholders[flat])

@@ -1,0 +1,58 @@
+"""Converts ranges of flattened parameters to rectangular shards.
+
+Checkpoints thus hold every tensor in its original shape, and load at any world size and under any other strategy.
+"""
+
+import math
+from collections.abc import Iterator, Sequence
+
+import torch
+
+from zrun.core.errors import CheckpointError
+from zrun.watch.objects.engines.adapter import Segment
+from zrun.watch.objects.shards import Replication, Shard
+
+Box = tuple[tuple[int, ...], tuple[int, ...]]
+"""Offsets and sizes."""
+
+
+def shards_of(name: str, tensor: torch.Tensor, segment: Segment) -> list[Shard]:
+    """Return views of the segment's elements in `tensor`. An empty segment gives one empty shard."""
+    shape = tuple(segment.shape)
+    plain = tensor.detach()
+    if not segment.length:
+        return [Shard(name, shape, (0,) * len(shape), plain.new_empty([0] * max(1, len(shape))), Replication.OWN)]
+    for first, size in ((segment.start, math.prod(shape)), (segment.offset, plain.numel())):
+        if not 0 <= first < first + segment.length <= size:
+            raise CheckpointError(f"{name}: a segment of {segment.length} elements at {first} exceeds the size {size}")
+    flat = plain.permute(_memory_order(plain.stride())).view(-1)
+    order = _memory_order(segment.strides) if segment.strides else list(range(len(shape)))
+    back = [order.index(axis) for axis in range(len(shape))]
+    shards, at = [], segment.offset
+    for offsets, sizes in _boxes(tuple(shape[axis] for axis in order), segment.start, segment.start + segment.length):
+        local = flat.narrow(0, at, math.prod(sizes)).view(sizes).permute(back)
+        shards.append(Shard(name, shape, tuple(offsets[axis] for axis in back), local, Replication.OWN))
+        at += local.numel()
+    return shards
+
+
+def _memory_order(strides: Sequence[int]) -> list[int]:
+    return sorted(range(len(strides)), key=lambda axis: -strides[axis])
+
+
+def _boxes(shape: tuple[int, ...], start: int, stop: int) -> Iterator[Box]:
+    """Cover the row-major range [start, stop) in order: the end of a row, whole rows, and the start of a row."""
+    if not shape:
+        yield (), ()
+        return
+    inner = shape[1:]
+    width = math.prod(inner)
+    while start < stop:
+        row, column = divmod(start, width)
+        if not column and (rows := (stop - start) // width):
+            yield (row, *(0 for _ in inner)), (rows, *inner)
+            start += rows * width
+        else:
+            count = min(stop - start, width - column)
+            yield from (((row, *at), (1, *sizes)) for at, sizes in _boxes(inner, column, column + count))
+            start += count

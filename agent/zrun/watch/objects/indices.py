@@ -1,0 +1,33 @@
+"""Describes the indices that a sampler yields for one batch."""
+
+import json
+from typing import Any, Final
+
+import torch
+
+from zrun.state.data.seeding import SeededRequest
+
+
+def describe_indices(indices: Any) -> str | None:
+    """Return what a sampler has yielded as a list in JSON, or None if it is not plain data in host memory."""
+    try:
+        text = _encode(indices)
+    except (TypeError, ValueError):
+        return None
+    return text if text.startswith("[") else f"[{text}]"
+
+
+class _Encoder(json.JSONEncoder):
+    def default(self, o: Any) -> Any:
+        if isinstance(o, SeededRequest):
+            return o.indices
+        if type(o).__module__ == "numpy" or (isinstance(o, torch.Tensor) and o.is_cpu):
+            return o.tolist()
+        if isinstance(o, range):
+            return list(o)
+        if isinstance(o, slice):
+            return f"{o.start}:{o.stop}"
+        raise TypeError
+
+
+_encode: Final = _Encoder(separators=(",", ":")).encode

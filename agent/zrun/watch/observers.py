@@ -1,0 +1,90 @@
+"""Hooks that only observe when a function starts and ends. The function keeps its result and its exceptions."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from zrun.core.hooks.dynamo import Observation, Observer
+from zrun.core.hooks.patches import Patches
+from zrun.core.ipc.heartbeat import Phase
+from zrun.watch.errors import report
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.framework import framework_steps_of
+from zrun.watch.steps.optimizers import optimizer_steps_of
+from zrun.watch.steps.training import training_of
+
+
+class Observers:
+    """The observers of one feature. They share a guard, so the first error disables them all."""
+
+    def __init__(self, patches: Patches, rank: RankContext) -> None:
+        self.rank = rank
+        self.training = training_of(rank)
+        self.optimizers = optimizer_steps_of(rank)
+        self.framework = framework_steps_of(rank)
+        self.guard = Guard(patches.feature.name, rank.warn)
+        self._patches = patches
+
+    def uses(self, target: str) -> bool:
+        """Return whether the feature's hook on `target` is on."""
+        return self._patches.uses(target)
+
+    def attach(self, target: str, observer: Observer) -> None:
+        """Observe the target under the feature's guard. See `Patches.observe`."""
+        self._patches.observe(target, observer, self.guard)
+
+    def in_phase(self, phase: Phase, name: str, /, *_: Any, **__: Any) -> Observation:
+        """Observe a call as a phase, in the training thread only. Entering the current phase counts as progress."""
+        rank = self.rank
+        if not self.training.in_training_thread():
+            return
+        before = rank.phase()
+        if before == (phase, name):
+            rank.progressed()
+        else:
+            rank.enter_phase(phase, name)
+        _result, error = yield
+        try:
+            if error is not None:
+                report.record_origin(rank, error)
+        finally:
+            if before != (phase, name) and not rank.over:
+                rank.enter_phase(*before)
+
+    def as_phase(self, target: str, phase: Phase, name: str = "") -> None:
+        """Report calls of the target as a phase."""
+        self.attach(target, partial(self.in_phase, phase, name))
+
+    def observe(
+        self,
+        target: str,
+        before: Callable[..., None] | None = None,
+        after: Callable[..., None] | None = None,
+    ) -> None:
+        """Call `before` and `after` around the target, with its arguments. `after` follows only if it has returned."""
+
+        def observer(*args: Any, **kwargs: Any) -> Observation:
+            if before is not None:
+                before(*args, **kwargs)
+            _, error = yield
+            if after is not None and error is None:
+                after(*args, **kwargs)
+
+        self.attach(target, observer)
+
+    def ignore_steps(self, target: str) -> None:
+        """Do not count the optimizer steps within the target, which are not training."""
+
+        def ignore(*_: Any, **__: Any) -> Observation:
+            self.optimizers.ignore_steps = True
+            yield
+            self.optimizers.ignore_steps = False
+
+        self.attach(target, ignore)
+
+    def call_guarded(self, observer: Callable[..., object], /, *args: Any, **kwargs: Any) -> None:
+        """Call `observer` under the guard."""
+        if not self.guard.disabled:
+            with self.guard:
+                observer(*args, **kwargs)

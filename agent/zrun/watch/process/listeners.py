@@ -1,0 +1,24 @@
+"""Tells the agent which sockets the script binds, so that an idle server is not taken for a hung rank."""
+
+import os
+import socket
+from typing import Any
+
+from zrun.core.hooks.patches import Patches
+from zrun.core.ipc.events import RankEventKind
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    def bound(_event: str, args: tuple[Any, ...]) -> None:
+        one, address = args
+        if one.type == socket.SOCK_STREAM and one.fileno() >= 0 and not _of_multiprocessing(address):
+            rank.note(RankEventKind.BOUND, inode=os.fstat(one.fileno()).st_ino)
+
+    patches.listen(Guard("tracking of servers", rank.warn).wrap(bound))
+
+
+def _of_multiprocessing(address: object) -> bool:
+    """It listens in order to pass descriptors, such as those of a DataLoader's tensors."""
+    return isinstance(address, str) and ("/pymp-" in address or address.startswith("\0listener-"))

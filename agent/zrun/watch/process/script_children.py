@@ -1,0 +1,168 @@
+"""Detects a script that trains in child processes (mp.spawn, multiprocessing, a nested launcher), and stops them.
+
+Their steps are not visible, so hang detection is suspended while they run, with a warning. The workers that
+multiprocessing starts are registered by spawned/starts.py. Any other child is recognized from /proc.
+"""
+
+import os
+import signal
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from zrun.core.host import procfs, syscalls
+from zrun.core.host.procfs import PROC, Proc, list_or_empty, read_or_empty
+from zrun.core.ipc.heartbeat import Flag
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+_INTERVAL_S: Final = 1.0
+_GROUP_THREADS: Final = ("pt_gloo", "gloo_", "pt_nccl")
+"""Name prefixes of the threads that a process group starts."""
+_TORCH_JOIN: Final = ("torch.multiprocessing.spawn", "join")
+_WAITS: Final = {
+    _TORCH_JOIN,
+    ("multiprocessing.process", "join"),
+    ("subprocess", "wait"),
+    ("subprocess", "communicate"),
+}
+_WARNING: Final = (
+    "the script runs torch in child processes, so only crashes are watched while they run: steps and hangs are not. "
+    "To have them watched, make the script run its training function in each rank, with RANK and WORLD_SIZE from the "
+    "environment, and start no processes itself"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Worker:
+    proc: Proc
+    by_torch: bool
+    """mp.spawn has started it, so it is there to train. Any other may be a helper."""
+
+
+workers: Final[list[Worker]] = []
+"""The newest generation of this rank's workers."""
+
+
+def living_workers() -> list[Worker]:
+    return [worker for worker in tuple(workers) if procfs.is_alive(worker.proc)]
+
+
+def has_group_or_session(rank: RankContext) -> bool:
+    c10d = sys.modules.get("torch.distributed.distributed_c10d")
+    is_initialized = getattr(c10d, "is_initialized", None)  # the import may be in progress
+    return rank.has_flag(Flag.USES_SESSION) or (is_initialized is not None and bool(is_initialized()))
+
+
+class ScriptChildren:
+    """A poller. It only looks at a rank that does not train itself.
+
+    `have_stepped` tells whether any of the registered workers has taken a step.
+    """
+
+    def __init__(self, rank: RankContext, have_stepped: Callable[[], bool]) -> None:
+        self._rank = rank
+        self._have_stepped = have_stepped
+        self._next_look = 0.0
+        self._trainers: list[Proc] = []
+        self._newest_worker: Worker | None = None
+        self._warned = False
+
+    def poll(self, at_boundary: bool) -> None:
+        newest = next(iter(workers[-1:]), None)
+        if at_boundary or (time.monotonic() < self._next_look and newest is self._newest_worker):
+            return
+        self._newest_worker = newest
+        before = self._trainers
+        self._trainers = self._find_trainers()
+        self._next_look = time.monotonic() + _INTERVAL_S
+        if self._trainers:
+            self._rank.raise_flag(Flag.REPLACED)
+            self._rank.raise_flag(Flag.UNWATCHED)
+            if not self._warned:
+                self._warned = True
+                self._rank.warn(_WARNING)
+        elif before:
+            self._rank.progressed()
+            self._rank.lower_flag(Flag.REPLACED)
+
+    def _find_trainers(self) -> list[Proc]:
+        if _trains_itself(self._rank):
+            return []
+        known = [proc for proc in self._trainers if procfs.is_alive(proc)]
+        registered = [worker.proc for worker in living_workers() if worker.by_torch or self._have_stepped()]
+        return known or registered or _training_children()
+
+
+class Termination:
+    """Passes SIGTERM on to the processes in which the script trains, once. Their own children are left to them."""
+
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+        self._guard = Guard("stopping of the script's workers", rank.warn)
+        self._lock = threading.RLock()  # a second signal may interrupt the handler
+        self._signalled: set[Proc] | None = None
+
+    def terminate(self) -> None:
+        """The signal handler and the watcher thread both call this."""
+        with self._lock, self._guard:
+            if self._signalled is not None:
+                return
+            self._signalled = set()
+            command = self._rank.command
+            is_launching = command is not None and (command.has_launched() or command.running())
+            if not (is_launching or _trains_itself(self._rank)):  # a launch is a job, which is stopped as one
+                self._signalled = {*(worker.proc for worker in living_workers()), *_training_children()}
+            for proc in self._signalled:
+                syscalls.send(proc.pid, signal.SIGTERM, proc.started)
+
+    def have_ended(self) -> bool:
+        return not any(map(procfs.is_alive, self._signalled or ()))
+
+
+def _trains_itself(rank: RankContext) -> bool:
+    if rank.heartbeat is None or has_group_or_session(rank):
+        return True
+    # A script may try out its model before it spawns the workers.
+    return bool(rank.heartbeat.completed()) and not (workers and _TORCH_JOIN in _main_thread_calls())
+
+
+def _main_thread_calls() -> set[tuple[str | None, str]]:
+    if threading.current_thread() is threading.main_thread():
+        frame = sys._getframe()  # noqa: SLF001 - a signal handler must not read the frames of other threads
+    else:
+        frame = sys._current_frames().get(threading.main_thread().ident or 0)  # type: ignore[assignment]  # noqa: SLF001
+    return {(one.f_globals.get("__name__"), one.f_code.co_name) for one, _ in traceback.walk_stack(frame)}
+
+
+def _training_children() -> list[Proc]:
+    """Return the topmost descendants that have a process group, or use torch while the script waits."""
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # reaps nothing
+    except ChildProcessError:
+        return []
+    calls = _main_thread_calls()
+    in_loader = any(module == "torch.utils.data.dataloader" for module, _ in calls)  # joins its workers after an epoch
+    waiting = bool(calls & _WAITS) and not in_loader
+    return list(_topmost(os.getpid(), _uses_torch if waiting else _has_group))
+
+
+def _topmost(parent: int, trains: Callable[[int], bool]) -> Iterator[Proc]:
+    for pid in procfs.children(parent):
+        if not trains(pid):
+            yield from _topmost(pid, trains)
+        elif (stat := procfs.read_stat(pid)) is not None:
+            yield stat.proc
+
+
+def _uses_torch(pid: int) -> bool:
+    return "libtorch_python" in read_or_empty(PROC / str(pid) / "maps")
+
+
+def _has_group(pid: int) -> bool:
+    tasks = list_or_empty(PROC / str(pid) / "task")
+    return any(read_or_empty(task / "comm").startswith(_GROUP_THREADS) for task in tasks)

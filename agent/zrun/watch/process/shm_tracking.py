@@ -1,0 +1,45 @@
+"""Records the named resources that a rank or its forked children create, so that the shim can clean up after a kill.
+
+These are shared memory segments and multiprocessing's socket directories, which DataLoader workers use to pass tensors.
+The module does not import torch.
+
+A leaked segment holds memory until the node reboots. `shm_open` is wrapped, because only
+`multiprocessing.shared_memory` calls it. `tempfile.mkdtemp` is not, because every library calls it; the audit event
+`socket.bind` shows the only directory of interest.
+"""
+
+import contextlib
+import functools
+import os
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.hooks.dynamo import Observation
+from zrun.core.hooks.patches import Patches
+from zrun.core.ipc.shm_registry import SegmentRecord, register_segment
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+PLACE: Final = Path("/dev/shm")  # noqa: S108 - the kernel's own place for shared memory
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    folder, guard = Path(env.get(env.SHM_DIR)), Guard("shared memory tracking", rank.warn)
+    patches.observe("shm_open", functools.partial(_shm_open, folder), guard)
+    patches.listen(guard.wrap(functools.partial(_before_bind, folder)))
+
+
+def _before_bind(folder: Path, _event: str, args: tuple[Any, ...]) -> None:
+    if isinstance(address := args[1], str) and (directory := Path(address).parent).name.startswith("pymp-"):
+        with contextlib.suppress(OSError):
+            register_segment(folder, SegmentRecord(str(directory), directory.stat().st_ino))
+
+
+def _shm_open(folder: Path, path: str, flags: int, *_: Any, **__: Any) -> Observation:
+    name = path.lstrip("/")
+    if flags & os.O_CREAT and (flags & os.O_EXCL or not (PLACE / name).exists()):
+        handle, error = yield
+        if error is None:
+            with contextlib.suppress(OSError):  # the attempt may be over, its folder gone
+                register_segment(folder, SegmentRecord(name, os.fstat(handle).st_ino))

@@ -1,0 +1,252 @@
+"""Records a plain loop's loss from the scalars that it calls `backward()` on.
+
+The value of an update is the sum of those scalars since the previous update, which is what its gradient belongs to.
+For a loop that divides by the number of its accumulation steps, that is the mean loss. The name says where it is from:
+
+    backward_loss           The first update of a step.
+    backward_loss_2, ...    Further updates of the step that have backward passes of their own, as in a GAN.
+    scaled_backward_loss    A loss scaler is in use, and the scalar is not directly its result. It may have overflowed.
+
+A backward pass that is part of a compiled graph or a CUDA graph runs no Python, and is not recorded.
+"""
+
+import math
+import weakref
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final
+
+import torch
+
+from zrun.core.diagnosis.device_errors import device_error_code
+from zrun.core.hooks.patches import Patches
+from zrun.core.hooks.table import Kind
+from zrun.core.ipc.heartbeat import Phase
+from zrun.formats.metrics.losses import BACKWARD_LOSS
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.metrics import recorder_of
+from zrun.watch.rank.reports import Reports, is_readable
+from zrun.watch.steps.optimizers import is_capturing, optimizer_steps_of
+from zrun.watch.steps.training import Source, training_of
+
+_SCALED: Final = f"scaled_{BACKWARD_LOSS}"
+_WRITE_AFTER_S: Final = 0.5
+"""A rank that is killed loses the values of this long."""
+_MAX_SCALED: Final = 16
+"""The number of losses that a script may scale before it calls `backward()` on the first."""
+
+
+class BackwardLoss:
+    """Turns backward passes into one value per update.
+
+    A device's scalar goes into the queue `_reports` as a copy, and each update adds an empty report as an end mark. The
+    queue delivers them in order once the device has computed them, and the sum is formed on the host. So the host
+    never waits, and no tensor of the script is kept.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+        self._training = training_of(rank)
+        self._steps = optimizer_steps_of(rank)
+        self._recorder = recorder_of(rank)
+        self._guard = Guard("recording the loss", rank.warn)
+        self._reports = Reports(self._deliver)
+        self._scalers: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._unscaled: deque[tuple[weakref.ref[torch.Tensor], torch.Tensor]] = deque(maxlen=_MAX_SCALED)
+        """The latest results of a scaler, each with the detached loss that it was given."""
+        self.passes = 0
+        """The backward passes of a plain loop's training."""
+        self._in_backward = False
+        self._open_at: int | None = None
+        """The number of optimizer calls at the first scalar that has no end mark yet."""
+        self._update_began_at: int | None = None
+        """The number of optimizer calls at the start of the latest update. It is current while a closure runs."""
+        self._sum = 0.0
+        self._sum_is_scaled = False
+        self._recorded_step = 0
+        self._updates_in_step = 0
+
+    # The hooks
+
+    def backward(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Wrap `torch.autograd.backward`."""
+        roots = args[0] if args else kwargs.get("tensors")
+        return self._run_backward(original, args, kwargs, lambda _: roots)
+
+    def engine_backward(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Wrap DeepSpeed's `backward`. It returns the loss divided for accumulation, but without the loss scale."""
+        return self._run_backward(original, args, kwargs, self._as_unscaled)
+
+    def scale(self, original: Callable[..., Any], scaler: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Wrap a method that returns a loss times the loss scale."""
+        scaled = original(scaler, *args, **kwargs)
+        self._guarded(self._remember_unscaled, scaled, next(iter((*args, *kwargs.values())), None))
+        return scaled
+
+    def create_scaler(self, original: Callable[..., None], scaler: Any, /, *args: Any, **kwargs: Any) -> None:
+        """Wrap the constructor of GradScaler, because a call of `scale` in compiled code is not seen."""
+        original(scaler, *args, **kwargs)
+        self._guarded(self._scalers.add, scaler)
+
+    def begin_update(self, _optimizer: object) -> None:
+        self._update_began_at = self._steps.calls
+
+    def end_step(self, step: int) -> None:
+        if self._open_at is not None:
+            self._guarded(self._end_update, step)
+
+    def poll(self, at_boundary: bool) -> None:
+        """Deliver what is ready at the end of a step or phase, and everything at the end of the script.
+
+        Between those, the watcher's thread calls it, and does the writing.
+        """
+        is_over = self._rank.over
+        if at_boundary and (is_over or self._reports.is_pending):
+            self._guarded(self._flush)
+        if is_over or not at_boundary:
+            self._recorder.flush(older_than_s=0.0 if is_over else _WRITE_AFTER_S)
+
+    # Collecting the scalars
+
+    def _run_backward(
+        self, original: Callable[..., Any], args: Any, kwargs: Any, find_roots: Callable[[Any], Any]
+    ) -> Any:
+        if self._in_backward:  # activation checkpointing, or the pass within an engine's
+            return original(*args, **kwargs)
+        self._in_backward = True
+        try:
+            result = original(*args, **kwargs)
+        finally:
+            self._in_backward = False
+        self._guarded(lambda: self._add(find_roots(result)))
+        return result
+
+    def _guarded(self, action: Callable[..., object], *args: Any) -> None:
+        if self._guard.disabled or self._rank.child:
+            return
+        with self._guard:
+            try:
+                action(*args)
+            except RuntimeError as error:
+                if device_error_code(str(error)) is None:  # otherwise the script's next device call raises it
+                    raise
+
+    def _is_plain_training(self) -> bool:
+        if self._training.source is not Source.OPTIMIZERS or not self._training.in_training_thread():
+            return False
+        is_traced = torch._C._len_torch_dispatch_stack() > 0  # noqa: SLF001 - no public name
+        return self._rank.phase()[0] is not Phase.EVAL and not is_traced and not is_capturing()
+
+    def _remember_unscaled(self, scaled: Any, loss: Any) -> None:
+        if isinstance(scaled, list | tuple) and isinstance(loss, list | tuple):
+            for pair in zip(scaled, loss, strict=False):
+                self._remember_unscaled(*pair)
+        elif isinstance(scaled, torch.Tensor) and _is_loss(loss) and self._is_plain_training():
+            self._unscaled.append((weakref.ref(scaled), loss.detach()))
+
+    def _as_unscaled(self, loss: Any) -> Any:
+        self._remember_unscaled(loss, loss)
+        return loss
+
+    def _add(self, roots: Any) -> None:
+        if not self._is_plain_training():
+            return
+        self.passes += 1
+        self._end_later_update()
+        calls = self._steps.calls
+        in_closure = self._update_began_at == calls and not self._uses_scaler()  # a scaler allows no closure
+        if in_closure and self._open_at is not None:  # L-BFGS computes the same loss again
+            return
+        for root in roots if isinstance(roots, list | tuple) else (roots,):
+            if _is_loss(root):
+                self._submit(0, self._describe(root))
+                self._open_at = calls
+
+    def _describe(self, root: torch.Tensor) -> dict[str, torch.Tensor]:
+        for scaled, loss in self._unscaled:
+            if scaled() is root:
+                return {BACKWARD_LOSS: loss}
+        return {_SCALED if self._uses_scaler() else BACKWARD_LOSS: root}
+
+    def _uses_scaler(self) -> bool:
+        return bool(self._scalers) and any(getattr(scaler, "_scale", None) is not None for scaler in self._scalers)
+
+    def _end_later_update(self) -> None:
+        """End the sum of an update that has not completed a step, because another optimizer had done that."""
+        if self._open_at not in (None, self._steps.calls):
+            self._end_update(self._training.step)
+
+    def _end_update(self, step: int) -> None:
+        self._open_at = None
+        self._update_began_at = None
+        self._unscaled.clear()
+        self._submit(step, {})
+
+    def _submit(self, step: int, scalars: dict[str, torch.Tensor]) -> None:
+        if not self._reports.is_pending and all(scalar.is_cpu for scalar in scalars.values()):
+            self._deliver(step, {name: scalar.item() for name, scalar in scalars.items()})
+            return
+        self._reports.add(step, scalars)
+        self._reports.flush(wait=False)
+
+    def _flush(self) -> None:
+        if is_capturing():
+            return
+        if self._rank.over:
+            self._end_later_update()
+            self._reports.flush(wait=True)
+        elif self._training.in_training_thread():
+            self._reports.flush(wait=False)
+
+    # Recording the sums
+
+    def _deliver(self, step: int, values: dict[str, float]) -> None:
+        if values:
+            self._sum += sum(values.values())
+            self._sum_is_scaled |= _SCALED in values
+            return
+        may_have_overflowed = self._sum_is_scaled and math.isinf(self._sum)
+        if step and not may_have_overflowed:
+            self._record(step, _SCALED if self._sum_is_scaled else BACKWARD_LOSS, self._sum)
+        self._sum = 0.0
+        self._sum_is_scaled = False
+
+    def _record(self, step: int, name: str, value: float) -> None:
+        self._updates_in_step = self._updates_in_step + 1 if step == self._recorded_step else 1
+        self._recorded_step = step
+        values = {name if self._updates_in_step == 1 else f"{name}_{self._updates_in_step}": value}
+        self._recorder.record_later(step, values)
+        self._recorder.watch(step, values)
+
+
+def _is_loss(value: object) -> bool:
+    if type(value) is torch.Tensor and value.is_cpu:
+        return value.numel() == 1 and value.is_floating_point()
+    return isinstance(value, torch.Tensor) and value.is_floating_point() and is_readable(value)
+
+
+_installed: list[BackwardLoss] = []
+
+
+def count_passes() -> int:
+    """Return how many backward passes a plain loop has trained with. It stays 0 while the feature is off."""
+    return _installed[0].passes if _installed else 0
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    loss = BackwardLoss(rank)
+    _installed[:] = [loss]
+    patches.around("autograd.backward", loss.backward)
+    patches.around("amp.GradScaler.__init__", loss.create_scaler)
+    patches.around("amp.GradScaler.scale", loss.scale)
+    training_of(rank).update_listeners.append(loss.begin_update)
+    rank.step_listeners.append(loss.end_step)
+    rank.pollers.append(loss.poll)
+
+
+def install_scaling(patches: Patches, _rank: RankContext) -> None:
+    """Follow another library's loss scaling, in its methods `scale` and `backward`."""
+    for loss in _installed:
+        for target in patches.targets(Kind.WRAPPER):
+            patches.around(target, loss.scale if target.endswith(".scale") else loss.engine_backward)

@@ -1,0 +1,100 @@
+"""Finds the sample that has made a whole batch raise, as in `collate_fn`, by reading its samples again.
+
+Reading changes a dataset that has a generator or a cache of its own. So the search waits until the error is known to
+end the script, and an error that the script catches costs nothing.
+"""
+
+# ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final
+
+import torch
+from torch.utils.data import DataLoader
+
+from zrun.core.hooks.dynamo import Observation
+from zrun.core.hooks.patches import Patches
+from zrun.watch.errors import samples
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps import reads
+from zrun.watch.steps.reads import OwnRequests, PassRecord, ReadListener
+
+_FEWEST_FOR_MISFIT: Final = 3
+"""Of two samples that do not fit together, either may be the odd one."""
+_WORKER_TIMEOUT_S: Final = 60
+
+
+@dataclass(frozen=True)
+class FailedBatch:
+    """A batch that has raised, and what is needed to read it again without its iterator."""
+
+    indices: list[int]
+    dataset: Any
+    collate_fn: Callable[..., Any]
+    is_batched: bool
+    worker_options: dict[str, Any]
+    """The arguments of a DataLoader with one worker. Empty if the rank reads the samples itself."""
+
+    def search(self, error: BaseException) -> None:
+        """Read each sample alone, and then in pairs, and mark the error. No sample is named if all of them fail."""
+        failing = [index for (index,) in self._failing([[index] for index in self.indices], error)]
+        failing = failing or self._find_misfit(error)
+        if failing and (len(failing) < len(self.indices) or len(self.indices) == 1):
+            samples.mark(error, failing[0])
+
+    def _find_misfit(self, error: BaseException) -> list[int]:
+        """Return the one sample that cannot be collated with the others, such as a grey image among colour ones."""
+        if len(set(self.indices)) < _FEWEST_FOR_MISFIT:
+            return []
+        first, *others = dict.fromkeys(self.indices)
+        clashing = [index for _, index in self._failing([[first, index] for index in others], error)]
+        suspects = [first] if clashing == others else clashing
+        if len(suspects) != 1 or self._failing([[index for index in self.indices if index not in suspects]], error):
+            return []
+        return suspects
+
+    def _failing(self, requests: list[list[int]], error: BaseException) -> list[list[int]]:
+        """Return the requests that raise like `error`. Any other exception ends the search."""
+        order: dict[str, Any] = {"batch_sampler": OwnRequests(requests)}
+        if not self.is_batched:
+            order = {"sampler": OwnRequests(index for (index,) in requests), "batch_size": None}
+        options = order | self.worker_options
+        batches = iter(DataLoader(self.dataset, collate_fn=self.collate_fn, generator=torch.Generator(), **options))
+        failing = []
+        for request in requests:
+            try:
+                next(batches)
+            except Exception as again:
+                if type(again) is not type(error) or not samples.is_from_dataset(again):
+                    raise
+                failing.append(request)
+        next(batches, None)  # ends the worker
+        return failing
+
+
+def _postpone_search(batches: Any, record: PassRecord) -> Observation:
+    _, error = yield
+    if error is None or isinstance(error, StopIteration) or record.is_stream:
+        return
+    indices = samples.batch_of(error)
+    options = {}
+    if samples.is_from_unhooked_worker(error):  # a worker that is not forked takes too long to start
+        indices = samples.as_numbers(record.indices)
+    elif batches._num_workers:  # the dataset may work only after `worker_init_fn`
+        options = {
+            "num_workers": 1,
+            "multiprocessing_context": "fork",
+            "worker_init_fn": batches._worker_init_fn,
+            "timeout": _WORKER_TIMEOUT_S,
+        }
+    if indices:
+        failed = FailedBatch(indices, batches._dataset, batches._collate_fn, batches._auto_collation, options)
+        samples.postpone(error, failed.search)
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    samples.install(patches)
+    if not rank.settings.observe:
+        reads.listen(patches, rank, ReadListener(Guard(patches.feature.name, rank.warn), observe=_postpone_search))

@@ -1,0 +1,96 @@
+"""Tracks and times batch reads, and corrects the step count for steps that are skipped or are not training."""
+
+import functools
+from typing import Any
+
+from zrun.core.hooks.dynamo import Observation
+from zrun.core.hooks.patches import Patches
+from zrun.core.ipc.heartbeat import Flag
+from zrun.core.ipc.time_account import Part
+from zrun.watch.observers import Observers
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps import reads
+from zrun.watch.steps.reads import PassRecord, ReadListener
+from zrun.watch.timing.reads import ReadTimer
+
+
+def install_data_loader(patches: Patches, rank: RankContext) -> None:
+    observers = Observers(patches, rank)
+    reads.listen(patches, rank, ReadListener(observers.guard, observe=functools.partial(_read, observers)))
+
+
+def install_read_times(patches: Patches, rank: RankContext) -> None:
+    if rank.heartbeat is None:
+        return
+    observers = Observers(patches, rank)
+    timer = ReadTimer(rank.heartbeat.time, observers.guard)
+    reads.listen(patches, rank, ReadListener(observers.guard, observe=functools.partial(_time_read, timer)))
+    observers.attach("DataLoader.__iter__", functools.partial(_time_start, observers, timer))
+
+
+def install_grad_scaler(patches: Patches, rank: RankContext) -> None:
+    observers = Observers(patches, rank)
+    observers.attach("GradScaler.step", functools.partial(_scaler_step, observers))
+
+
+def install_state_initialization(patches: Patches, rank: RankContext) -> None:
+    Observers(patches, rank).ignore_steps("_init_optim_state")
+
+
+def _read(observers: Observers, batches: Any, record: PassRecord) -> Observation:
+    """Mark the rank as waiting for its loader, and count each batch as progress."""
+    rank = observers.rank
+    if rank.data_position_unknown and record.in_training_thread and not record.is_evaluation:
+        _warn_if_restarted(rank, batches)
+    if rank.has_loader or not record.in_training_thread:
+        return
+    if not observers.training.uses_session:
+        observers.optimizers.on_batch_read(is_exhausted=_is_exhausted(batches))
+    rank.raise_flag(Flag.IN_LOADER)
+    yield
+    rank.lower_flag(Flag.IN_LOADER)
+    rank.progressed()
+
+
+def _time_start(observers: Observers, timer: ReadTimer, loader: Any) -> Observation:
+    """Charge `iter(loader)` to the rank's time account."""
+    workers = getattr(loader, "num_workers", 0)
+    if observers.training.in_training_thread() and timer.begin(Part.WORKERS if workers else Part.DATA):
+        yield
+        timer.end(workers, persistent=getattr(loader, "persistent_workers", False))
+
+
+def _time_read(timer: ReadTimer, batches: Any, record: PassRecord) -> Observation:
+    """Charge a read to the time account. The first waits for the workers' start, and the last one for their end."""
+    workers = getattr(batches, "_num_workers", 0)
+    at_the_edge = workers and (not getattr(batches, "_num_yielded", 1) or not getattr(batches, "_tasks_outstanding", 1))
+    if record.in_training_thread and timer.begin(Part.WORKERS if at_the_edge else Part.DATA):
+        yield
+        timer.end(workers, persistent=getattr(batches, "_persistent_workers", False))
+
+
+def _warn_if_restarted(rank: RankContext, batches: Any) -> None:
+    """Warn once if a resumed script restarts its DataLoader, which repeats some samples and omits others."""
+    rank.data_position_unknown = False
+    if rank.rank == 0 and getattr(batches, "_num_yielded", 1) == 0:
+        rank.warn(
+            "training resumed from a saved step, but its DataLoader starts at the first batch, so data may be "
+            "read twice; pass a zrun.worker.Loader to Session, or skip to the step that steps() yields"
+        )
+
+
+def _is_exhausted(batches: Any) -> bool:
+    """Return whether the iterator is known to be exhausted, which requires a length."""
+    try:
+        return bool(batches._num_yielded >= len(batches._index_sampler))  # noqa: SLF001 - no public API
+    except Exception:  # an iterable dataset, or a sampler without a length
+        return False
+
+
+def _scaler_step(observers: Observers, scaler: Any, optimizer: Any, *_: Any, **__: Any) -> Observation:
+    """Count a step even if GradScaler skips it because gradients overflowed."""
+    steps = observers.optimizers
+    calls = steps.calls
+    _result, error = yield
+    if error is None and steps.calls == calls and scaler.is_enabled() and not steps.guard.disabled:
+        steps.after_step(optimizer)

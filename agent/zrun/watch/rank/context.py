@@ -1,0 +1,335 @@
+"""The per-process context of a rank: its heartbeat, event writer and settings.
+
+The bootstrap initializes it, and other code gets it from `current_rank()`. It is a singleton because file descriptors,
+signal handlers and the heartbeat belong to the process. A forked child, such as a DataLoader worker, detaches from it
+so that it cannot report as the rank. Without an agent, reporting does nothing. This module must not import torch.
+"""
+
+import contextlib
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import CodeType
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from zrun.core import env
+from zrun.core.batches.batch_id import BatchId
+from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.core.host.private_files import open_append
+from zrun.core.ipc import meetings
+from zrun.core.ipc.command_folder import CommandFolder
+from zrun.core.ipc.events import RankEventFields, RankEventKind, RankEventWriter
+from zrun.core.ipc.heartbeat import Flag, Phase, heartbeat_path, wake_path
+from zrun.core.ipc.heartbeat_writer import HeartbeatWriter, StopRequest
+from zrun.core.ipc.settings import RankSettings
+from zrun.core.ipc.time_account import Part
+from zrun.formats.batches.records import RecordWriter
+from zrun.formats.logs.marks import encode_mark
+from zrun.watch.guard import Guard
+from zrun.watch.rank.marked_stream import MarkedStream
+from zrun.watch.rank.observers import BatchObserver, DeviceProgress, StepProfiler, StepTracer
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+_Part = TypeVar("_Part")
+
+
+@dataclass
+class RankContext:
+    """The state of this rank. `heartbeat` and `notes` are None without an agent and in a forked child."""
+
+    rank: int
+    world_size: int
+    attempt: int
+    settings: RankSettings
+    heartbeat: HeartbeatWriter | None = None
+    notes: RankEventWriter | None = None
+    spools: dict[int, MarkedStream] = field(default_factory=dict)
+    """The channels behind fd 1 and 2. Step markers are never written to other files."""
+    stderr_spool: Path | None = None
+    """Warnings go here directly. The console gets them from the job's status, and they are not the script's output."""
+    has_loader: bool = False
+    """The Session has a Loader, and reports its own waits for data."""
+    data_position_unknown: bool = False
+    """A Session without a Loader has resumed after step 0, so the script must restore the data position."""
+    pollers: list[Callable[[bool], None]] = field(default_factory=list)
+    """Periodic checks. Their argument `at_boundary` is True at the end of each step and phase, and False when the
+    watcher thread calls them, every 50 ms."""
+    step_listeners: list[Callable[[int], None]] = field(default_factory=list)
+    """Called on the training thread with each completed step. What they raise reaches the script."""
+    script_caller: CodeType | None = None
+    """The code of the function that calls the script, where the user's stack ends."""
+    reported_error: int = 0
+    """The serial number of the last reported exception, or 0 once it was handled. Prevents duplicate reports."""
+    catches_errors: bool = False
+    """zrun sees any exception before it ends the script: in a save that it has asked for, or while a launch runs."""
+    passes_status: bool = False
+    """The script is a command with zrun in front of it, so an exit status that it chooses is no failure."""
+    over: bool = False
+    """The script has ended, so later exceptions are not reported."""
+    child: bool = False
+    """A forked child of the rank."""
+    spawned: bool = False
+    """A worker that the script has started. It is no rank, and only its saves are followed."""
+    trace: StepTracer | None = None
+    """Set in a drill."""
+    faults: BatchObserver | None = None
+    """Set in a drill that injects faults into this rank."""
+    first_steps: StepProfiler | None = None
+    """Set until the first steps have been measured."""
+    device_steps: DeviceProgress | None = None
+    """Set by Session."""
+    ahead: bool = False
+    """The heartbeat already shows the next step, but the script is still finishing the previous one."""
+    boundary: int | None = None
+    """The last step after which zrun could have saved. If the script now raises, the next attempt saves there."""
+    names_batches: bool = False
+    """A Session gives each step its batch id. Otherwise `show_batch` does."""
+    batch_record: RecordWriter | None = None
+    """Takes the samples of the batches of the script's own DataLoader."""
+    rereading: bool = False
+    """The batches that are being read only return a loader to its position, and are not trained on."""
+    command: CommandFolder | None = None
+    """Set if zrun takes over the launches that the script makes."""
+    _shown: BatchId | None = None
+    _marked: tuple[int, str] = (0, "")
+    """The step and the batch of the last marker in the output."""
+    _risks: set[tuple[str, str]] = field(default_factory=set)
+    _parts: dict[object, Any] = field(default_factory=dict)
+
+    def part(self, create: "Callable[[RankContext], _Part]") -> _Part:
+        """Return this rank's one instance of a class, which is created with the context at its first use."""
+        if create not in self._parts:
+            self._parts[create] = create(self)
+        part: _Part = self._parts[create]
+        return part
+
+    def note(self, kind: RankEventKind, **fields: "Unpack[RankEventFields]") -> None:
+        if self.notes is not None:
+            self.notes.write(kind, **fields)
+
+    def warn(self, message: str) -> None:
+        """Send a warning to the agent and add it to the log. Never raises."""
+        self.note(RankEventKind.WARNING, message=message)
+        self.print_warning(message)
+
+    def say(self, message: str) -> None:
+        """Print a message of zrun among the script's output. Never raises.
+
+        The marker before it lets the console and the log begin a new line, if the script has left one unfinished.
+        """
+        is_marked = sys.stderr is sys.__stderr__ and 2 in self.spools and self.spools[2].is_connected
+        _print(message, encode_mark(*self._marked, time.time()).decode() if is_marked else "")
+
+    def print_warning(self, message: str) -> None:
+        """Print a warning about something that the agent learns from another event."""
+        self._log(f"warning: {message}")
+
+    def say_in_log(self, message: str) -> None:
+        """Like `say`, for something that the job's state also tells. It stays out of the command's own stderr."""
+        self._log(message, encode_mark(*self._marked, time.time()).decode())
+
+    def _log(self, message: str, mark: str = "") -> None:
+        if self.stderr_spool is None:
+            _print(message)
+            return
+        with contextlib.suppress(OSError), os.fdopen(open_append(self.stderr_spool), "ab") as spool:
+            spool.write(f"{mark}zrun: {message}\n".encode(errors="backslashreplace"))
+
+    def report_risk(self, code: str, what: str, hint: str) -> None:
+        """Report, once, a reason why a resumed job may differ from an uninterrupted one.
+
+        Args:
+            code: A stable identifier of the kind of risk.
+            what: The finding. Equal findings of several ranks or attempts are shown once.
+            hint: What the user can do about it.
+
+        Raises:
+            ResumeRiskError: If `checkpoint.strict` is set.
+
+        """
+        if (code, what) not in self._risks:
+            self._risks.add((code, what))
+            self.note(RankEventKind.RESUME_RISK, code=code, what=what, hint=hint)
+            if self.notes is None:  # no launcher will print it
+                _print(f"resume risk [{code}]: {what}\n  {hint}")
+        if self.settings.strict:
+            raise ResumeRiskError(what, hint)
+
+    def count_risks(self) -> int:
+        """Return how many different risks this rank has reported."""
+        return len(self._risks)
+
+    def has_flag(self, flag: Flag) -> bool:
+        return self.heartbeat is not None and self.heartbeat.has_flag(flag)
+
+    def raise_flag(self, flag: Flag) -> None:
+        if self.heartbeat is not None:
+            self.heartbeat.raise_flag(flag)
+
+    def lower_flag(self, flag: Flag) -> None:
+        if self.heartbeat is not None:
+            self.heartbeat.lower_flag(flag)
+
+    def enter_phase(self, phase: Phase, name: str = "") -> None:
+        self.poll(at_boundary=True)
+        if self.heartbeat is not None:
+            self.heartbeat.enter_phase(phase, name)
+
+    def phase(self) -> tuple[Phase, str]:
+        return self.heartbeat.phase() if self.heartbeat is not None else (Phase.SETUP, "")
+
+    def progressed(self) -> None:
+        if self.heartbeat is not None:
+            self.heartbeat.progressed()
+
+    @contextlib.contextmanager
+    def own_work(self) -> Iterator[None]:
+        """Charge the block to zrun in the rank's time account."""
+        keeper = self.heartbeat.time if self.heartbeat is not None else None
+        mark = keeper.mark() if keeper is not None else 0.0
+        yield
+        if keeper is not None:
+            keeper.charge(Part.ZRUN, mark)
+
+    def beat(self) -> None:
+        if self.heartbeat is not None:
+            self.heartbeat.beat()
+
+    def begin_step(self, step: int, batch: BatchId | None, at: float) -> None:
+        """Publish the start of `step`. `at` is the Unix time for the step marker in the output."""
+        self.ahead = False
+        self.names_batches |= batch is not None
+        if self.heartbeat is not None:
+            self.heartbeat.begin_step(step, batch)
+        self.mark_step(step, batch, at)
+
+    def show_batch(self, batch: BatchId | None) -> None:
+        """Attribute the following output and failures to a batch that was observed, or to none."""
+        if batch != self._shown and self.heartbeat is not None:
+            self._shown = batch
+            self.heartbeat.begin_step(self.heartbeat.step(), batch or BatchId(0, 0, 0))
+            self.mark_step(max(0, self.heartbeat.step() - self.ahead), None, time.time())
+
+    def announce_step(self, step: int) -> None:
+        """Show `step` as the next one in the heartbeat. Its output marker is written when it really starts."""
+        if self.heartbeat is not None:
+            self.ahead = True
+            self.heartbeat.begin_step(step, None)
+
+    def mark_step(self, step: int, batch: BatchId | None, at: float) -> None:
+        """Write a marker that attributes the following output to `step`."""
+        if not self.spools:
+            return
+        batch = batch or (None if self.names_batches else self._shown)
+        marked = (step, str(batch) if batch else "")
+        if marked != self._marked:
+            self._marked = marked
+            marker = encode_mark(*marked, at)
+            done = None
+            for stream in self.spools.values():
+                # stdout and stderr may share one channel.
+                if stream.identity != done and stream.mark(marker):
+                    done = stream.identity
+
+    def poll(self, *, at_boundary: bool) -> None:
+        """Call the pollers. One that fails is removed, with a warning."""
+        for poller in tuple(self.pollers):
+            try:
+                poller(at_boundary)
+            except Exception:
+                # A guard for each call would cost more than most pollers do.
+                with Guard(f"monitor {getattr(poller, '__qualname__', type(poller).__name__)}", self.warn):
+                    raise
+                with contextlib.suppress(ValueError):  # it has failed in the other thread too
+                    self.pollers.remove(poller)
+
+    def stop_request(self) -> StopRequest | None:
+        return self.heartbeat.stop_request() if self.heartbeat is not None else None
+
+    def forget(self) -> None:
+        """Detach a forked child from the rank."""
+        self.child = True
+        self.heartbeat = None
+        if self.notes is not None:
+            self.notes.forget()
+        self.notes = None
+        self.spools = {}
+        self.stderr_spool = None
+        self.trace = self.faults = self.first_steps = self.device_steps = None
+        self.batch_record = None
+        self.pollers.clear()
+        self.step_listeners.clear()
+
+
+def _print(message: str, mark: str = "") -> None:
+    try:
+        sys.stderr.write(f"{mark}zrun: {message}\n")
+        sys.stderr.flush()
+    except (OSError, ValueError, AttributeError):
+        pass  # stderr is closed, full or None
+
+
+_here: list[RankContext] = []
+
+
+def current_rank() -> RankContext:
+    """Return this process's context. Without the bootstrap, it is built from torchrun's variables and has no agent."""
+    if not _here:
+        _here.append(_from_environment())
+    return _here[0]
+
+
+@contextlib.contextmanager
+def _in_meeting() -> Iterator[None]:
+    """Show the watchdog that this rank waits for the others. Arriving and leaving count as progress."""
+    rank = current_rank()
+    rank.poll(at_boundary=True)
+    rank.progressed()
+    rank.raise_flag(Flag.MEETING)
+    try:
+        yield
+    finally:
+        rank.progressed()
+        rank.lower_flag(Flag.MEETING)
+
+
+meetings.observers.append(_in_meeting)
+
+
+def _from_environment() -> RankContext:
+    return RankContext(
+        rank=int(env.get(env.ADDED_RANK) or env.get("RANK") or 0),
+        world_size=int(env.get("WORLD_SIZE") or 1),
+        attempt=int(env.get(env.ATTEMPT) or 0),
+        settings=RankSettings.from_json(env.get(env.SETTINGS)),
+    )
+
+
+def arm() -> tuple[RankContext, Path | None]:
+    """Map the heartbeat and open the event file. The bootstrap calls this once.
+
+    Returns:
+        The context, and the spool directory if there is one.
+
+    Raises:
+        OSError, ValueError: If the agent's heartbeat file is missing or invalid.
+
+    """
+    rank = current_rank()
+    shm = env.get(env.SHM_DIR)
+    folder = env.get(env.SPOOL_DIR) or env.get(env.ATTEMPT_DIR)
+    os.register_at_fork(after_in_child=rank.forget)
+    if shm:
+        path = heartbeat_path(Path(shm), rank.rank)
+        rank.heartbeat = HeartbeatWriter(path)
+        env.put(env.HEARTBEAT, str(path))
+    if folder:
+        wake = wake_path(Path(shm)) if shm else None
+        rank.notes = RankEventWriter(Path(folder) / f"rank-{rank.rank}.notes", wake)
+        rank.batch_record = RecordWriter(Path(folder), rank.rank)
+    return rank, Path(folder) if folder else None

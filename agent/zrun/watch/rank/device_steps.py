@@ -1,0 +1,94 @@
+"""Tracks which steps the accelerator has finished, so that a device error can be traced to its batch.
+
+The host runs ahead of the device, so a failed kernel may surface many steps later. One event per step bounds the
+range of steps that can have caused it. The next attempt synchronizes after each step of that range, which makes the
+error surface in its own step. Events are queried only on the training thread between steps, never during a capture.
+"""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import torch
+
+from zrun.core.diagnosis.device_errors import device_error_code
+from zrun.core.hooks.patches import is_on
+from zrun.watch.guard import Guard
+from zrun.watch.objects.devices import record_event, synchronize
+from zrun.watch.objects.wrappers import each
+
+MAX_PENDING: Final = 256
+"""Further steps get no event, which only widens the range."""
+
+
+class DeviceSteps:
+    """The progress of the device that holds the model.
+
+    Args:
+        model: A module, or a list or mapping of modules.
+        step: The step that training resumes after.
+        sync_steps: The first and last step to synchronize, or empty.
+        warn: Called if an error disables tracking.
+
+    """
+
+    def __init__(self, model: Any, step: int, sync_steps: Sequence[int], warn: Callable[[str], None]) -> None:
+        self.finished = step
+        """The newest step whose kernels are known to have succeeded."""
+        # The step before the range must have finished too.
+        self._synchronized = range(sync_steps[0] - 1, sync_steps[1] + 1) if sync_steps else range(0)
+        self._pending: deque[tuple[int, torch.Event]] = deque()
+        self._guard = Guard("device step tracking", warn)
+        self._device = self._guard.wrap(_find_device)(model, in_use=bool(sync_steps)) if is_on("device-steps") else None
+
+    def end_step(self, step: int) -> None:
+        """Call after the step's body. In a synchronized step, raises the error of a kernel that failed."""
+        self._observe(self._advance, step)
+
+    def begin_step(self, step: int) -> None:
+        """Call just before the step's body: the previous step may have finished while the batch was loading."""
+        if self._pending:
+            self._observe(lambda *_: self._poll(), step)
+
+    def _observe(self, action: Callable[[torch.device, int], None], step: int) -> None:
+        if self._device is None or self._guard.disabled:
+            return
+        device_error = None
+        with self._guard:
+            try:
+                action(self._device, step)
+            except RuntimeError as error:
+                if device_error_code(str(error)) is None:
+                    raise
+                device_error = error
+        # In other steps the error is left for the script's next device call to raise.
+        if device_error is not None and step in self._synchronized:
+            raise device_error
+
+    def _advance(self, device: torch.device, step: int) -> None:
+        if step in self._synchronized:
+            synchronize([device])
+        stream = torch.accelerator.current_stream(device)
+        if step in self._synchronized or stream.query():
+            self.finished = step
+            self._pending.clear()
+            return
+        self._poll()
+        if len(self._pending) < MAX_PENDING:
+            self._pending.append((step, record_event(device)))
+
+    def _poll(self) -> None:
+        while self._pending and self._pending[0][1].query():
+            self.finished = self._pending.popleft()[0]
+
+
+def _find_device(model: Any, *, in_use: bool) -> torch.device | None:
+    """Prefer the model's device: touching the default device could create a context on another rank's GPU.
+
+    `in_use` says that the job is known to use an accelerator, even if its parameters are offloaded.
+    """
+    modules = [m for m in each(model) if isinstance(m, torch.nn.Module)]
+    device = next((p.device for m in modules for p in m.parameters() if p.device.type not in {"cpu", "meta"}), None)
+    if device is None and in_use and torch.accelerator.is_available():
+        return torch.accelerator.current_stream().device
+    return device

@@ -1,0 +1,39 @@
+"""Creates the default process group if the script has not."""
+
+import atexit
+import threading
+from itertools import islice
+from typing import Any
+
+import torch.distributed as dist
+
+from zrun.watch.objects.wrappers import each
+from zrun.watch.rank.tree import leak_group
+
+aborted = threading.Event()
+"""Set before zrun aborts this rank's communicators. Device state may hold unreduced data from then on."""
+
+
+def _on_accelerator(models: Any) -> bool:
+    """Return whether any model has its first parameter on CUDA."""
+    return any(first.is_cuda for model in each(models) for first in islice(model.parameters(), 1))
+
+
+def ensure_group(rank: int, world_size: int, models: Any) -> tuple[int, int]:
+    """Return the rank and world size in the default group. A group created here is destroyed at exit. Collective."""
+    if not dist.is_available():
+        return 0, 1
+    if not dist.is_initialized():
+        backend = "cpu:gloo,cuda:nccl" if _on_accelerator(models) and dist.is_nccl_available() else "gloo"
+        if world_size > 1:
+            dist.init_process_group(backend)
+        else:  # a single process may have no MASTER_ADDR or MASTER_PORT
+            dist.init_process_group(backend, store=dist.HashStore(), rank=rank, world_size=1)  # type: ignore[attr-defined]
+        atexit.register(_destroy_group)
+    leak_group(dist.group.WORLD)  # a DDP model may be its last owner
+    return dist.get_rank(), dist.get_world_size()
+
+
+def _destroy_group() -> None:
+    if dist.is_initialized():
+        dist.destroy_process_group()

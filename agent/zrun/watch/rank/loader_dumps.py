@@ -1,0 +1,55 @@
+"""Has each DataLoader worker dump its stacks on request; see `stack_dumps.serve_in_worker`.
+
+A forked worker is set up by a fork handler. Any other is set up as it unpickles its Process object.
+"""
+
+import contextlib
+import os
+import threading
+from collections.abc import Callable
+from typing import Any, Final
+
+from zrun.core.hooks.patches import Patches
+from zrun.watch.rank import stack_dumps
+from zrun.watch.rank.context import RankContext
+
+_SET_UP: Final = f"""
+try:
+    import runpy
+    runpy.run_path({stack_dumps.__file__!r}, run_name={stack_dumps.IN_WORKER!r})
+except Exception:
+    pass
+"""
+"""A worker may be unable to import zrun, and must start whatever happens."""
+_starting = threading.local()
+"""`loader` is true while this thread starts a loader's worker."""
+
+
+class _SetsUpOnUnpickling:
+    def __reduce__(self) -> tuple[Any, ...]:
+        return exec, (_SET_UP, {})
+
+
+def install(patches: Patches, _rank: RankContext) -> None:
+    patches.around("BaseProcess.start", _start)
+    os.register_at_fork(after_in_child=_after_fork)
+
+
+def _start(original: Callable[..., Any], process: Any, /) -> Any:
+    target = getattr(process, "_target", None)
+    if getattr(target, "__name__", "") != stack_dumps.WORKER_LOOP:
+        return original(process)
+    _starting.loader = True
+    vars(process)["_zrun_stacks"] = _SetsUpOnUnpickling()
+    try:
+        return original(process)
+    finally:
+        _starting.loader = False
+        del vars(process)["_zrun_stacks"]
+
+
+def _after_fork() -> None:
+    if getattr(_starting, "loader", False):
+        _starting.loader = False  # the worker never returns from `start`, and may fork again
+        with contextlib.suppress(Exception):  # no descriptor or thread is left
+            stack_dumps.serve_in_worker()

@@ -1,0 +1,189 @@
+"""Determines a rank's data-parallel rank, which selects its samples and seeds.
+
+Ranks that hold parts of one model replica (tensor, pipeline or context parallelism) must get the same ones. This module
+imports no part of torch that the script has not.
+"""
+
+import gc
+import math
+import re
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+from zlib import crc32
+
+import torch.distributed as dist
+from torch import nn
+
+from zrun.core.errors import UsageError
+from zrun.watch.objects.wrappers import fsdp_groups
+from zrun.watch.rank.consensus import Consensus
+
+_DATA: Final = re.compile(r"(dp|ddp|fsdp|hsdp|data|batch|replica|replicate|shard)(_?(parallel|replicate|shard))?")
+_MODEL: Final = re.compile(r"tp|pp|mp|cp|sp|(tensor|pipe|pipeline|model|context|sequence)(_parallel)?")
+_HINT: Final = (
+    "name the ranks that get different samples: pass Session(mesh=...) the data-parallel process group "
+    '(dist.group.WORLD for all ranks), or a DeviceMesh with dimension names such as "dp", "tp" and "pp"'
+)
+
+Axis = tuple[int, ...]
+"""The global ranks along one dimension of parallelism, including this rank."""
+
+
+class UnknownLayoutError(UsageError):
+    """Nothing shows that ranks share a model replica. They may train independent models, as in an ensemble."""
+
+
+@dataclass(frozen=True, slots=True)
+class DataParallel:
+    """This rank belongs to model replica `rank` of `size`."""
+
+    rank: int
+    size: int
+
+
+def from_mesh(mesh: Any) -> DataParallel:
+    """Interpret `Session(mesh=...)`: a DeviceMesh with named dimensions, or the data-parallel process group."""
+    if isinstance(mesh, dist.ProcessGroup):
+        return DataParallel(mesh.rank(), mesh.size())
+    if not hasattr(mesh, "mesh_dim_names") or mesh.get_coordinate() is None:
+        raise UsageError(f"mesh must be a DeviceMesh or process group that includes this rank, not {mesh!r}", _HINT)
+    axes = _axes(mesh)
+    for name, _ in axes:
+        if not (_DATA.fullmatch(name) or _MODEL.fullmatch(name)):
+            which = f"the mesh dimension {name!r}" if name else "an unnamed mesh dimension"
+            raise UsageError(f"cannot tell whether {which} is data parallel", _HINT)
+    if mesh.size() < dist.get_world_size() and not any(_DATA.fullmatch(n.lower()) for n in mesh.mesh_dim_names or ()):
+        raise UsageError("the mesh covers only some ranks and has no data-parallel dimension", _HINT)
+    return _position([axis for name, axis in axes if _DATA.fullmatch(name)])
+
+
+def infer(models: Iterable[Any], *, compare_models: bool) -> DataParallel:
+    """Derive the layout from the models' wrappers, their DTensors and the script's pipeline stages.
+
+    Args:
+        models: The models that are trained.
+        compare_models: Check that models without any sign of parallelism are alike on all ranks. Collective.
+
+    Raises:
+        UsageError: If the layout is ambiguous.
+
+    """
+    models = list(models)
+    world_size = dist.get_world_size()
+    for model in models:
+        if isinstance(group := getattr(model, "data_parallel_group", None), dist.ProcessGroup):  # as in DeepSpeed
+            return from_mesh(group)
+    modules = [module for model in models if isinstance(model, nn.Module) for module in model.modules()]
+    wrappers = [found for module in modules for found in _wrappers(module)]
+    layouts = {(p.device_mesh, p.placements) for p in _parameters(modules) if hasattr(p, "placements")}
+    split = {frozenset(_ranks(stage.group)) for stage in pipeline_stages() if stage.group_size > 1}
+    if not (wrappers or layouts or split):
+        if compare_models:
+            _require_equal_models(modules)
+        return DataParallel(dist.get_rank(), world_size)
+
+    meshes = [mesh for _, mesh in wrappers if mesh is not None] + [mesh for mesh, _ in layouts]
+    named = list(dict.fromkeys(item for mesh in dict.fromkeys(meshes) for item in _axes(_root(mesh))))
+    averaged = max((axes for axes, _ in wrappers), key=_size, default=[])
+    peers = {rank for axis in averaged for rank in axis} - {dist.get_rank()}
+    split |= {frozenset(axis) for name, axis in named if _MODEL.fullmatch(name)}
+    if any(peers & ranks for ranks in split):  # as with context parallelism inside FSDP
+        raise UsageError("gradients are averaged over ranks that also seem to share one model replica", _HINT)
+    if _size(averaged) == world_size:
+        return _position(averaged)
+    split |= {frozenset(axis) for layout in layouts for axis in _sharded_axes(*layout) if peers.isdisjoint(axis)}
+    replica = math.prod(map(len, split))
+    for axes in (averaged, [axis for name, axis in named if _DATA.fullmatch(name)]):
+        if _size(axes) * replica == world_size:
+            return _position(axes)
+    raise (UsageError if replica > 1 else UnknownLayoutError)(
+        f"cannot tell which of the {world_size} ranks are data parallel: the model averages gradients over "
+        f"{_size(averaged)} and is split over {replica} by tensor or pipeline parallelism",
+        _HINT,
+    )
+
+
+def state_axes(models: Iterable[nn.Module]) -> set[Axis]:
+    """The dimensions along which wrappers and DTensors shard or replicate this rank's parameters."""
+    modules = [module for model in models for module in model.modules()]
+    meshes = {one.device_mesh for one in _parameters(modules) if hasattr(one, "placements")}
+    wrapped = {axis for module in modules for axes, _ in _wrappers(module) for axis in axes}
+    return wrapped | {axis for mesh in meshes for _, axis in _axes(mesh)}
+
+
+def _size(axes: Sequence[Axis]) -> int:
+    return math.prod(map(len, axes))
+
+
+def _position(axes: Sequence[Axis]) -> DataParallel:
+    if _size(axes) == dist.get_world_size():
+        return DataParallel(dist.get_rank(), dist.get_world_size())
+    index = 0
+    for axis in axes:
+        index = index * len(axis) + axis.index(dist.get_rank())
+    return DataParallel(index, _size(axes))
+
+
+def _ranks(group: Any) -> Axis:
+    return tuple(dist.get_process_group_ranks(group or dist.group.WORLD))
+
+
+def _axis(mesh: Any, dimension: int) -> tuple[str, Axis]:
+    line = tuple(slice(None) if at == dimension else index for at, index in enumerate(mesh.get_coordinate()))
+    return mesh.mesh_dim_names[dimension].lower() if mesh.mesh_dim_names else "", tuple(mesh.mesh[line].tolist())
+
+
+def _axes(mesh: Any) -> list[tuple[str, Axis]]:
+    """The name and ranks of each dimension that has more than one rank."""
+    return [_axis(mesh, at) for at in range(mesh.ndim) if mesh.size(at) > 1 and mesh.get_coordinate() is not None]
+
+
+def _sharded_axes(mesh: Any, placements: Sequence[Any]) -> Iterator[Axis]:
+    """The dimensions that shard a parameter, unless their names suggest data or expert parallelism."""
+    for dimension, placement in enumerate(placements if mesh.get_coordinate() is not None else ()):
+        name, axis = _axis(mesh, dimension)
+        if not (placement.is_replicate() or _DATA.match(name) or name.startswith(("ep", "expert"))):
+            yield axis
+
+
+def _root(mesh: Any) -> Any:
+    """The mesh that `mesh` was sliced from. torch has no public accessor."""
+    if hasattr(mesh, "_get_root_mesh"):
+        return mesh._get_root_mesh()  # noqa: SLF001
+    return sys.modules["torch.distributed.device_mesh"]._mesh_resources.get_root_mesh(mesh)  # noqa: SLF001
+
+
+def _parameters(modules: Iterable[nn.Module]) -> Iterator[Any]:
+    return (parameter for module in modules for parameter in module.parameters(recurse=False))
+
+
+def _wrappers(module: Any) -> Iterator[tuple[list[Axis], Any]]:
+    """If DDP or FSDP manages `module`: the dimensions over which it averages gradients, and its mesh if any."""
+    own = vars(module)
+    if isinstance(module, nn.parallel.DistributedDataParallel):
+        yield [_ranks(module.process_group)], own.get("device_mesh")
+    elif "sharding_strategy" in own and "process_group" in own:  # FSDP1
+        groups = (own.get("_inter_node_pg"), own["process_group"])
+        yield [_ranks(group) for group in groups if group is not None], own.get("_device_mesh")
+    else:
+        for group in fsdp_groups(module):
+            yield [axis for _, axis in _axes(group.mesh_info.mesh)], group.mesh_info.mesh
+
+
+def pipeline_stages() -> list[Any]:
+    """A module has no reference to its stage, so search the heap, if the script has imported torch's pipelining."""
+    base = getattr(sys.modules.get("torch.distributed.pipelining.stage"), "_PipelineStageBase", None)
+    if base is None:
+        return []
+    kinds = [base]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    return [one for one in gc.get_referrers(*kinds) if type(one) in kinds and hasattr(one, "group_size")]
+
+
+def _require_equal_models(modules: Sequence[nn.Module]) -> None:
+    shapes = [tuple(one.shape) for one in _parameters(modules) if not nn.parameter.is_lazy(one)]
+    if len(set(Consensus(dist.get_rank(), dist.get_world_size()).numbers(crc32(repr(shapes).encode())))) > 1:
+        raise UnknownLayoutError("the ranks hold different models, which may be the stages of one pipeline", _HINT)

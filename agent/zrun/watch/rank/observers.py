@@ -1,0 +1,48 @@
+"""Interfaces of the optional components that observe a rank's steps.
+
+The implementations import RankContext, so RankContext refers to them only through these protocols.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Protocol
+
+from zrun.core.batches.batch_id import BatchId
+
+if TYPE_CHECKING:
+    from zrun.watch.rank.parallelism import Parallelism
+
+
+class StepTracer(Protocol):
+    """Records each step of a drill. Implemented in trace.py."""
+
+    def record_metrics(self, metrics: Mapping[str, Any]) -> None: ...
+
+    def record_losses(self, step: int, losses: Mapping[str, float]) -> None: ...
+
+    def record_step(self, step: int, batch: str | None, *, session: bool) -> None: ...
+
+    def record_final_state(self, step: int, shards: Sequence[Any], values: Mapping[str, Any]) -> None: ...
+
+
+class BatchObserver(Protocol):
+    """Is called before a batch is read, and may raise. Implemented in fault_injection.py."""
+
+    def before_read(self, step: int, batch: BatchId) -> None: ...
+
+
+class StepProfiler(Protocol):
+    """Measures step time and memory. Implemented in first_steps.py."""
+
+    parallelism: "Parallelism | None"
+
+    def record_step(self, step_s: float) -> None: ...
+
+
+class DeviceProgress(Protocol):
+    """Tracks the newest step that the accelerator has finished. Implemented in device_steps.py."""
+
+    finished: int
+
+    def begin_step(self, step: int) -> None: ...
+
+    def end_step(self, step: int) -> None: ...

@@ -1,0 +1,242 @@
+"""Records a few steps with torch.profiler when the agent asks, for `zrun profile`."""
+
+import _thread
+import atexit
+import contextlib
+import json
+import os
+import resource
+import signal
+import threading
+import time
+import warnings
+import weakref
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.hooks import dynamo
+from zrun.core.hooks.patches import Patches
+from zrun.core.hooks.table import Kind
+from zrun.core.ipc import profiles
+from zrun.core.ipc.heartbeat import Phase
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+LONGEST_S: Final = 60.0
+MOST_BYTES: Final = 1 << 30
+"""The profiler holds every event in memory, so a recording ends once the process's peak has grown by this much."""
+_END_SIGNAL: Final = signal.SIGRTMIN + 6
+"""Only simulated, to reach the main thread between two steps without interrupting a system call."""
+_START: Final = "profiler.profile.start"
+_STOP: Final = "profiler.profile.stop"
+
+
+def _peak_bytes() -> int:
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
+
+
+@dataclass(slots=True)
+class _Recording:
+    request: int
+    profile: Any
+    thread: int = field(default_factory=threading.get_ident)
+    began_at: float = field(default_factory=time.monotonic)
+    peak_bytes: int = field(default_factory=_peak_bytes)
+    steps: int = 0
+    must_end: str = ""
+    """Why it has to end early, as another thread has found."""
+    ended: threading.Event = field(default_factory=threading.Event)
+
+
+class Profiler:
+    """Starts torch's profiler at the end of a step, and stops it at the end of a later one.
+
+    torch's profiler belongs to the thread that started it, and a process can have only one. So the script's own always
+    wins: a request is refused while that is open, and a recording ends just before the script opens it. The watcher
+    thread has a recording ended if it grows too long or large, as when an evaluation follows. Starting and stopping
+    have phases of their own, so the watchdog does not take the pauses for a hang. An error only fails the request.
+    """
+
+    def __init__(self, torch: Any, rank: RankContext, folder: Path) -> None:
+        self._torch = torch
+        self._rank = rank
+        self._folder = folder
+        self._guard = Guard("profiling", rank.warn)
+        self._last_request = 0
+        self._recording: _Recording | None = None
+        self._scripts_profiles: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._switching = threading.RLock()
+        """Held while zrun starts or stops its profiler."""
+        self._is_switching = False
+        self._advance_hidden = dynamo.hidden(self._guard.wrap(self._advance))
+        self._end_hidden = dynamo.hidden(self._guard.wrap(self._end))
+
+    def end_step(self, _step: int) -> None:
+        heartbeat = self._rank.heartbeat
+        request = heartbeat.profile_asked() if heartbeat is not None else 0
+        if request != self._last_request or self._recording is not None:
+            self._advance_hidden(request)
+
+    def _advance(self, request: int) -> None:
+        recording = self._recording
+        if self._is_capturing():
+            return
+        if recording is None:
+            self._last_request = request
+            if request:
+                self._begin(request)
+        elif recording.thread == threading.get_ident():
+            recording.steps += 1
+            if recording.steps >= profiles.steps_of(recording.request):
+                self._end("")
+            elif recording.must_end:
+                self._end(recording.must_end)
+
+    def _begin(self, request: int) -> None:
+        torch = self._torch
+        with self._paused("starting the profiler"):
+            if self._script_is_profiling():
+                self._answer(request, "refused", why="the script's own profiler is active")
+                return
+            activities = [torch.profiler.ProfilerActivity.CPU]
+            if torch.cuda.is_initialized():
+                activities.append(torch.profiler.ProfilerActivity.CUDA)
+            profile = None
+            with self._failing(request):
+                profile = torch.profiler.profile(activities=activities)
+                profile.__enter__()
+                self._recording = _Recording(request, profile)
+            if self._recording is None:
+                with contextlib.suppress(Exception):  # it may have started halfway
+                    profile.__exit__(None, None, None)  # type: ignore[union-attr]
+                return
+            atexit.register(self._end_at_exit)
+            if threading.current_thread() is threading.main_thread():
+                signal.signal(_END_SIGNAL, self._end_between_steps)
+            self._answer(request, "recording")
+
+    def _end(self, why: str) -> None:
+        """Stop the recording, if this thread has one, and write its trace."""
+        recording = self._recording
+        if recording is None or recording.thread != threading.get_ident():
+            return
+        self._recording = None
+        if recording.ended.is_set():
+            return  # the signal's handler came in between
+        with self._paused("writing the profile"), self._failing(recording.request):
+            atexit.unregister(self._end_at_exit)
+            seconds = time.monotonic() - recording.began_at
+            try:
+                recording.profile.__exit__(None, None, None)
+                recording.profile.export_chrome_trace(str(profiles.trace_path(self._folder, self._rank.rank)))
+            finally:
+                recording.ended.set()
+            self._answer(recording.request, "done", why=why, steps=recording.steps, seconds=seconds)
+
+    def _end_at_exit(self) -> None:
+        self._end_hidden("the script has ended")
+
+    def _end_between_steps(self, *_: object) -> None:
+        recording = self._recording
+        # After a backward pass, torch restores the thread's state, and the profiler with it.
+        in_backward = self._torch._C._current_graph_task_id() != -1  # noqa: SLF001 - no public API
+        if recording is not None and recording.must_end and not (in_backward or self._is_capturing()):
+            self._end_hidden(recording.must_end)
+
+    def poll(self, at_boundary: bool) -> None:
+        """On the watcher thread, have the recording ended if it has reached a limit."""
+        recording = self._recording
+        if recording is None or at_boundary or self._rank.heartbeat is None:
+            return
+        if self._rank.heartbeat.profile_asked() != recording.request:
+            recording.must_end = "the request was withdrawn"
+        elif time.monotonic() - recording.began_at > LONGEST_S:
+            recording.must_end = f"a recording lasts at most {LONGEST_S:g} s"
+        elif _peak_bytes() - recording.peak_bytes > MOST_BYTES:
+            recording.must_end = "the rank's memory grew too much"
+        if recording.must_end and signal.getsignal(_END_SIGNAL) == self._end_between_steps:
+            _thread.interrupt_main(_END_SIGNAL)  # type: ignore[arg-type]  # a real-time signal has no name
+
+    def after_fork(self) -> None:
+        """A forked loader worker would collect events for ever."""
+        recording = self._recording
+        self._recording = None
+        self._switching = threading.RLock()
+        if recording is not None:
+            self._torch.autograd._enable_record_function(False)  # noqa: SLF001 - stopping would call into the device
+
+    # The script's own profiler
+
+    def give_way(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """End the recording before the script opens a profiler."""
+        with self._switching:
+            recording = None if self._is_switching else self._recording
+        if recording is not None:
+            recording.must_end = "the script has started its own profiler"
+            self._end_hidden(recording.must_end)
+            recording.ended.wait(LONGEST_S)  # if the script does so on another thread
+        return original(*args, **kwargs)
+
+    def script_starts(self, original: Callable[..., Any], profile: Any, /) -> Any:
+        result = self.give_way(original, profile)
+        if not self._is_switching:
+            self._scripts_profiles.add(profile)
+        return result
+
+    def script_stops(self, original: Callable[..., Any], profile: Any, /) -> Any:
+        self._scripts_profiles.discard(profile)
+        return original(profile)
+
+    def _script_is_profiling(self) -> bool:
+        """A profiler with a schedule counts from its start, although it records only in some steps."""
+        autograd = self._torch.autograd
+        on_any_thread = getattr(autograd.profiler, "_is_profiler_enabled", False)
+        return bool(self._scripts_profiles or on_any_thread or autograd._profiler_enabled())  # noqa: SLF001
+
+    # Helpers
+
+    def _is_capturing(self) -> bool:
+        cuda = self._torch.cuda
+        return bool(cuda.is_initialized() and cuda.is_current_stream_capturing())
+
+    @contextlib.contextmanager
+    def _paused(self, name: str) -> Iterator[None]:
+        """Show the block as a phase of its own, unless the script has ended."""
+        heartbeat = None if self._rank.over else self._rank.heartbeat
+        before = self._rank.phase()
+        with self._switching, warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            self._is_switching = True
+            if heartbeat is not None:
+                heartbeat.enter_phase(Phase.OWN, name)
+            try:
+                yield
+            finally:
+                self._is_switching = False
+                if heartbeat is not None:
+                    heartbeat.enter_phase(*before)
+
+    def _failing(self, request: int) -> Guard:
+        """Return a guard that turns an error into the request's answer."""
+        return Guard("torch's profiler", lambda warning: self._answer(request, "failed", why=warning))
+
+    def _answer(self, request: int, state: str, **fields: object) -> None:
+        path = profiles.answer_path(self._folder, self._rank.rank)
+        with contextlib.suppress(OSError):  # the agent gives up waiting
+            path.write_text(json.dumps({"request": request, "state": state, **fields}))
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    folder = env.get(env.SPOOL_DIR) or env.get(env.ATTEMPT_DIR)
+    if not folder:
+        return
+    profiler = Profiler(patches.module, rank, Path(folder))
+    special = {_START: profiler.script_starts, _STOP: profiler.script_stops}
+    for target in patches.targets(Kind.WRAPPER):
+        patches.around(target, special.get(target, profiler.give_way))
+    os.register_at_fork(after_in_child=profiler.after_fork)
+    rank.step_listeners.append(profiler.end_step)
+    rank.pollers.append(profiler.poll)

@@ -1,0 +1,69 @@
+"""Turns the values of `run.report()` into numbers without making the host wait for the accelerator."""
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from zrun.watch.objects.devices import has_streams, record_event
+from zrun.watch.objects.shards import is_sharded
+
+
+@dataclass(frozen=True, slots=True)
+class _Report:
+    step: int
+    values: dict[str, Any]
+    copied: list[torch.Event]
+
+
+class Reports:
+    """Calls `deliver(step, values)` in the order of reporting, once the device has computed the values."""
+
+    def __init__(self, deliver: Callable[[int, dict[str, Any]], None]) -> None:
+        self._deliver = deliver
+        self._pending: deque[_Report] = deque()
+
+    @property
+    def is_pending(self) -> bool:
+        return bool(self._pending)
+
+    def add(self, step: int, metrics: Mapping[str, Any]) -> None:
+        """Take the values as they are now. Copies from a device are enqueued on its current stream."""
+        values: dict[str, Any] = {}
+        devices: set[torch.device] = set()
+        for name, value in metrics.items():
+            scalar = _device_scalar(value)
+            if scalar is None:
+                values[name] = value.item() if hasattr(value, "item") else value
+            else:
+                values[name] = scalar.to("cpu", non_blocking=True)  # into pinned memory
+                devices.add(scalar.device)
+        self._pending.append(_Report(step, values, [record_event(device) for device in devices]))
+
+    def flush(self, *, wait: bool) -> None:
+        """Deliver the reports that are ready, or with `wait` all of them."""
+        while self._pending and (wait or all(event.query() for event in self._pending[0].copied)):
+            report = self._pending.popleft()
+            if wait:
+                for event in report.copied:
+                    event.synchronize()
+            numbers = {name: value.item() for name, value in report.values.items() if isinstance(value, torch.Tensor)}
+            self._deliver(report.step, report.values | numbers)
+
+
+def is_readable(tensor: torch.Tensor) -> bool:
+    """Whether `Reports` can take the tensor's one element without a wait or a collective."""
+    on_host = type(tensor.detach()) is torch.Tensor and tensor.is_cpu and tensor.numel() == 1
+    return on_host or _device_scalar(tensor) is not None
+
+
+def _device_scalar(value: Any) -> torch.Tensor | None:
+    """The plain one-element accelerator tensor behind `value`, if there is one."""
+    if not isinstance(value, torch.Tensor) or not has_streams(value.device.type) or value.numel() != 1:
+        return None
+    plain = value.detach()
+    if is_sharded(plain) and all(placement.is_replicate() for placement in plain.placements):
+        plain = plain.to_local()
+    return plain if type(plain) is torch.Tensor else None

@@ -1,0 +1,64 @@
+"""Finds out what kind of script a rank runs, and warns of the job fields that have no effect on it."""
+
+import sys
+from typing import Final
+
+from zrun.core.field_effects import Script, find_warnings
+from zrun.watch.rank.context import RankContext
+
+_WARM_UP_STEPS: Final = 25
+"""A script may take some steps of its own before it starts a Session or a framework."""
+_LOOP_MODULES: Final = (
+    "zrun.state.session.session",
+    "transformers.trainer",
+    "lightning.pytorch",
+    "pytorch_lightning",
+    "torchtitan",
+    "megatron.training",
+)
+
+
+class ScriptKinds:
+    """Collects the kinds as their loops begin, and warns once: after the first step, or else at the script's end.
+
+    A script is a plain loop if it takes steps without having named a kind, and unwatched if it takes none.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+        self._kinds = Script(0)
+        self._steps = 0
+        self._has_warned = rank.rank != 0 or not rank.settings.limited_fields
+
+    def watch(self) -> None:
+        """Follow the script. Call it before that is loaded."""
+        if not self._has_warned:
+            self._rank.step_listeners.append(self._count_step)
+
+    def add(self, kind: Script) -> None:
+        self._kinds |= kind
+
+    def _count_step(self, _step: int) -> None:
+        if self._has_warned:
+            return
+        self._steps += 1
+        may_warm_up = self._steps <= _WARM_UP_STEPS and any(name in sys.modules for name in _LOOP_MODULES)
+        if self._kinds or not may_warm_up:
+            self.warn()
+
+    def warn(self) -> None:
+        """Warn, unless that was done. The launches of a command are jobs of their own, and warn by themselves."""
+        rank = self._rank
+        if self._has_warned or rank.child:
+            return
+        if not self._steps and rank.command is not None and rank.command.has_launched():
+            return
+        self._has_warned = True
+        plain = Script.PLAIN | Script.CAPTURED if rank.settings.capture_loop else Script.PLAIN
+        kinds = self._kinds or (plain if self._steps else Script.UNWATCHED)
+        for warning in find_warnings(rank.settings.limited_fields, kinds):
+            rank.warn(warning)
+
+
+def script_kinds_of(rank: RankContext) -> ScriptKinds:
+    return rank.part(ScriptKinds)

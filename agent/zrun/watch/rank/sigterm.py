@@ -1,0 +1,216 @@
+"""Handles SIGTERM in a rank, and gives the script's own handlers their turn.
+
+The agent announces its own SIGTERM in the control block, and the rank then exits. Any other SIGTERM is a scheduler's
+request to preempt the job. The rank reports it and continues training, even during the preemption, because a scheduler
+may signal every process more than once.
+
+If the script installs its own handler, this module never ends the rank. An unannounced SIGTERM is still reported, so
+that the other ranks' handlers run too. Python handlers do not run during a collective, so the watcher thread also reads
+signals from a wakeup pipe.
+
+The agent signals only the rank. If the script trains in child processes, the rank passes the agent's SIGTERM on to
+them, and waits for them before it exits, so that they can save.
+
+While zrun saves for the script, a handler comes second. `hold_handler` keeps a scheduler's SIGTERM from it, and once
+the stop step is saved, every rank calls `hand_over` with the signal that caused the stop. The loop then goes on, since
+most handlers only set a flag for it. zrun saves nothing more, so the job resumes from the stop step whatever the script
+does with the rest of its grace period.
+"""
+
+import _signal  # type: ignore[import-not-found]  # CPython's own
+import contextlib
+import ctypes
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable
+from types import FrameType
+from typing import Final, Protocol
+
+from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
+from zrun.watch.rank.context import RankContext
+
+_UNWIND_S: Final = 1.0
+"""How long the main thread gets to run its handler before the default action ends the process."""
+_POLL_S: Final = 0.02
+
+
+class EndedByAgent(SystemExit):
+    """Raised in the main thread when the agent ends the rank; not a failure of the script."""
+
+    def __init__(self) -> None:
+        super().__init__(128 + signal.SIGTERM)
+
+
+class Workers(Protocol):
+    """The child processes in which the script trains, if any."""
+
+    def terminate(self) -> None: ...
+
+    def have_ended(self) -> bool: ...
+
+
+class SigtermHandler:
+    """Create and arm it in the main thread, before the script runs."""
+
+    def __init__(self, rank: RankContext, workers: Workers) -> None:
+        self._rank = rank
+        self._workers = workers
+        self._unwinding = self._blocked = False
+        self._end_at: float | None = None
+        self.pipe, self._inlet = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+
+    def arm(self) -> None:
+        signal.set_wakeup_fd(self._inlet, warn_on_full_buffer=False)
+        signal.signal(signal.SIGTERM, self.handle)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # torchrun was started with it blocked
+        os.register_at_fork(before=self._block, after_in_parent=self._unblock, after_in_child=self._disarm)
+
+    def wake(self) -> None:
+        """Wake the thread that waits on the pipe."""
+        with contextlib.suppress(OSError):  # the pipe is full, or the script has closed it
+            os.write(self._inlet, b"\0")
+
+    def ignore(self) -> None:
+        """Call before Python's teardown, which would restore the default action and let a scheduler cut it short."""
+        if self._ours():
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
+
+    def _ours(self) -> bool:
+        return signal.getsignal(signal.SIGTERM) == self.handle
+
+    def _block(self) -> None:
+        """Block SIGTERM during a fork, until the child has reset its handler."""
+        self._blocked = signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+
+    def _unblock(self) -> None:
+        if self._blocked:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
+
+    def _disarm(self) -> None:
+        """In a forked child, restore the default action and detach from the wakeup pipe."""
+        if self._ours():
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        if threading.current_thread() is threading.main_thread():
+            signal.set_wakeup_fd(-1)
+        self._unblock()
+
+    def handle(self, _signal: int, _frame: FrameType | None) -> None:
+        """The Python handler: runs in the main thread as soon as that is not inside native code."""
+        if _passed_to_launch(self._rank):
+            return
+        # After the hand-over, a handler may restore this one and repeat the signal, to get the default action.
+        if not _end_ordered(self._rank) and not (handed_over(self._rank) and self._ours()):
+            _ask_preemption(self._rank)
+            return
+        self._unwinding = True
+        self._workers.terminate()
+        while not self._workers.have_ended():  # the agent kills them all when the time for the stop is up
+            time.sleep(_POLL_S)
+        raise EndedByAgent
+
+    def look(self) -> bytes:
+        """Handle SIGTERM on the watcher thread. Return the signals received since the last call, one byte each."""
+        try:
+            seen = os.read(self.pipe, 512)
+        except BlockingIOError:
+            seen = b""
+        if signal.SIGTERM in seen and not _passed_to_launch(self._rank):
+            if not _end_ordered(self._rank):
+                _ask_preemption(self._rank)
+            else:
+                self._workers.terminate()
+                if self._ours():
+                    self._end_at = self._end_at or time.monotonic() + _UNWIND_S
+        is_overdue = self._end_at is not None and not self._unwinding and time.monotonic() >= self._end_at
+        if is_overdue and self._workers.have_ended():
+            # The main thread is stuck in native code. Only it may call signal.signal, so use libc instead.
+            ctypes.CDLL(None).signal(signal.SIGTERM.value, None)
+            os.kill(os.getpid(), signal.SIGTERM)
+        rank = self._rank
+        has_trained = rank.has_flag(Flag.USES_SESSION) and _left_the_loop(rank)
+        is_ending = rank.reported_error or rank.has_flag(Flag.STOPPED_SAFE)
+        if has_trained and not is_ending and awaited_signal(rank):
+            hand_over(rank)  # there will be no stop step
+        return seen
+
+
+class _HeldHandler:
+    """Stands in for the script's handler of SIGTERM, and calls it unless zrun has yet to save."""
+
+    def __init__(self, rank: RankContext, handler: Callable[[int, FrameType | None], object]) -> None:
+        self._rank = rank
+        self._handler = handler
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        rank = self._rank
+        if rank.has_flag(Flag.STOPS_AT_STEP) and not (handed_over(rank) or _end_ordered(rank) or _left_the_loop(rank)):
+            _ask_preemption(rank)
+        else:
+            self._handler(number, frame)
+
+
+def hold_handler(rank: RankContext) -> None:
+    """Call at the start of each step that can end in a stop, since a script may install its handler at any time."""
+    # signal.getsignal takes ten times as long, because it tries to convert the handler to an enum.
+    if rank.heartbeat is None or _is_ours(_signal.getsignal(signal.SIGTERM)):
+        return
+    if (handler := scripts_handler(signal.SIGTERM)) is None:
+        return
+    if threading.current_thread() is threading.main_thread():
+        signal.signal(signal.SIGTERM, _HeldHandler(rank, handler))
+
+
+def _is_ours(handler: object) -> bool:
+    return isinstance(handler, _HeldHandler) or isinstance(getattr(handler, "__self__", None), SigtermHandler)
+
+
+def awaited_signal(rank: RankContext) -> int:
+    """Return the signal that caused the requested stop if the script has a handler for it, or else 0."""
+    if (request := rank.stop_request()) is None or request.kind is not StopKind.STOP:
+        return 0
+    number = request.signal or (signal.SIGTERM if rank.has_flag(Flag.TERM_SEEN) else 0)
+    return number if number and scripts_handler(number) is not None else 0
+
+
+def hand_over(rank: RankContext) -> None:
+    """Leave the end of this rank to the script, and run its handler if it has one. Raises what the handler raises."""
+    number = awaited_signal(rank)
+    rank.raise_flag(Flag.HANDED_OVER)
+    rank.raise_flag(Flag.STOPPED_SAFE)
+    if number and rank.rank == 0:
+        rank.say(f"passing {signal.Signals(number).name} to the script's handler")
+    if number:
+        signal.pthread_kill(threading.main_thread().ident or 0, number)
+
+
+def handed_over(rank: RankContext) -> bool:
+    return rank.has_flag(Flag.HANDED_OVER)
+
+
+def scripts_handler(number: int) -> Callable[[int, FrameType | None], object] | None:
+    handler = signal.getsignal(number)
+    built_in = handler is signal.default_int_handler or isinstance(getattr(handler, "__self__", None), SigtermHandler)
+    return handler if callable(handler) and not built_in else None
+
+
+def _passed_to_launch(rank: RankContext) -> bool:
+    """While a job runs below the script, that one has to end first (worker/command/host.py)."""
+    return rank.command is not None and rank.command.relay(signal.SIGTERM)
+
+
+def _left_the_loop(rank: RankContext) -> bool:
+    return rank.phase()[0] in {Phase.EXIT, Phase.DONE}
+
+
+def _end_ordered(rank: RankContext) -> bool:
+    request = rank.stop_request()
+    return request is not None and request.kind is StopKind.END
+
+
+def _ask_preemption(rank: RankContext) -> None:
+    if not handed_over(rank):
+        rank.raise_flag(Flag.TERM_SEEN)
+        if rank.notes is not None:
+            rank.notes.poke()

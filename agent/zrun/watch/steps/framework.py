@@ -1,0 +1,84 @@
+"""The source of steps for a library's adapter, which knows the library's loop and its step number."""
+
+import time
+
+from zrun.core.field_effects import Script
+from zrun.core.ipc.events import RankEventKind
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.script_kinds import script_kinds_of
+from zrun.watch.steps.training import Source, training_of
+
+
+class FrameworkSteps:
+    """Passes a framework's events to the Training, in the job's step numbers.
+
+    Each training of a script counts from 0, but the job's count goes on. Under a Session, the methods do nothing.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+        self._training = training_of(rank)
+        self._offset = 0
+        self._begun = 0
+        self.has_begun = False
+        """Whether a framework has entered its loop in this process."""
+
+    @property
+    def _is_source(self) -> bool:
+        return self._training.source is Source.FRAMEWORK
+
+    def on_train_begin(self, done: int, total: int | None, kind: Script = Script.TRAINER) -> None:
+        """Record that a framework of this `kind` enters its loop after `done` of `total` steps."""
+        script_kinds_of(self._rank).add(kind)
+        self.has_begun = True
+        if self._training.uses_session:
+            return
+        self._offset = max(0, self._training.step - done)
+        self._begun = 0
+        job_done = done + self._offset
+        job_total = total + self._offset if total else None
+        if job_total and self._rank.heartbeat is not None:
+            self._rank.heartbeat.set_total(job_total)
+        self._rank.note(RankEventKind.SESSION, resumed_step=job_done, total_steps=job_total)
+        self._training.begin(Source.FRAMEWORK, job_done)
+
+    def on_step_begin(self, step: int) -> None:
+        """Begin `step`, or another micro-batch of it."""
+        self._training.before_update(None)
+        if not self._is_source:
+            return
+        if step == self._begun:
+            self._rank.progressed()
+        else:
+            self._begun = step
+            self._training.begin_step(step + self._offset, began_at=time.monotonic())
+
+    def completes(self, step: int) -> bool:
+        """Return whether `on_step_end(step)` would count a step."""
+        return self._is_source and step + self._offset > self._training.step
+
+    def on_step_end(self, step: int) -> None:
+        """Record that `step` steps are complete. The number stays the same while gradients accumulate."""
+        if not self._is_source:
+            return
+        if self.completes(step):
+            self._training.count_step(step + self._offset)
+        else:
+            self._rank.progressed()
+
+    def on_safe_point(self, step: int, *, last: bool = False) -> None:
+        """Let the savers act on the completed `step`. See `Training.end_step`. Collective."""
+        if self.completes(step):
+            self._training.count_step(step + self._offset)
+        if not self._training.uses_session:
+            self._training.end_step(last=last)
+
+    def on_train_end(self) -> None:
+        """Record that the framework has left its loop."""
+        if self._is_source:
+            self._training.end()
+
+
+def framework_steps_of(rank: RankContext) -> FrameworkSteps:
+    """Return the rank's source for frameworks."""
+    return rank.part(FrameworkSteps)

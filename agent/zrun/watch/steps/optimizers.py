@@ -1,0 +1,226 @@
+"""The source of steps for a script that uses neither Session nor a framework, so that the watchdog works for any.
+
+Only outermost calls of `optimizer.step()` count, because ZeroRedundancyOptimizer steps an inner optimizer. With several
+optimizers, the one that steps most often defines the step. An empty step before the first real one, which only creates
+the optimizer's state, does not count.
+
+While another source reports the steps, the hooks still show progress, and still know which optimizers train.
+"""
+
+import contextlib
+import sys
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from zrun.core.hooks.patches import Patches
+from zrun.core.hooks.table import AFTER_STEP, BEFORE_STEP
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import Phase
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import AFTER_TRAINING, Source, training_of
+
+_NOT_TRAINING: Final = {Phase.EVAL, Phase.SAVE}
+"""Phases whose batches are not training batches."""
+
+
+class OptimizerSteps:
+    """Follows the optimizers of a process in rounds: a step is complete when an optimizer steps a second time.
+
+    The next step begins with the next read of a batch. Until then the heartbeat already shows it, but the script's
+    output still belongs to the completed one. In a loop that reads no DataLoader, it begins at once.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self.calls = 0
+        """The number of optimizer.step() calls, including nested ones."""
+        self.evaluating = False
+        """Phase EVAL was entered by model.eval(), and ends when training continues."""
+        self.evaluations = 0
+        """How many of those have ended."""
+        self.ignore_steps = False
+        """Ignore optimizer steps, because they are not training."""
+        self.guard = Guard("step counter", rank.warn)
+        self.awaits_load: Callable[[], bool] | None = None
+        """Returns whether an earlier attempt has left a checkpoint that the script has not read yet."""
+        self._rank = rank
+        self._training = training_of(rank)
+        self._tried: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._empty = False
+        self._inside: list[weakref.ref[Any]] = []
+        self._round: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._marked = 0
+        """The step to which the script's output belongs."""
+        self._batch_read = False
+        """A batch was read for the current step."""
+
+    @property
+    def _is_source(self) -> bool:
+        return self._training.source is Source.OPTIMIZERS
+
+    def training_ended(self) -> bool:
+        """Return whether steps were done, but no optimizer or framework loop remains."""
+        return self._training.step > 0 and self._is_source and not self._round
+
+    def poll(self, at_boundary: bool) -> None:
+        """Detect the end of a training loop, which often frees its optimizer."""
+        heartbeat = self._rank.heartbeat
+        if at_boundary or heartbeat is None or self._rank.over or self.guard.disabled or not self.training_ended():
+            return
+        phase, _ = heartbeat.phase()
+        if phase is Phase.STEP or (self.evaluating and phase is Phase.EVAL):  # no train() will end it
+            self.evaluating = False
+            heartbeat.enter_phase(Phase.OWN, AFTER_TRAINING)
+
+    def on_batch_read(self, *, is_exhausted: bool = False) -> None:
+        """Begin the next step, because the training thread is about to read a batch.
+
+        After a read that `is_exhausted`, the epoch ends, or else a loader that reads ahead hands out its last batch.
+        The next step then begins only with its update.
+        """
+        if not self._is_source or self._rank.phase()[0] in _NOT_TRAINING:
+            return
+        self._batch_read = True
+        if self._rank.ahead and not is_exhausted:
+            self._begin_next()
+
+    def before_step(self, optimizer: Any) -> None:
+        """Note that `optimizer.step()` has been called."""
+        if self.ignore_steps:
+            return
+        self._unwind(optimizer)  # if its last step raised, its end was never seen
+        if not self._inside:
+            self._empty = self._is_empty(optimizer)
+            if not self._empty:
+                self._training.before_update(optimizer)
+            if self._rank.ahead and optimizer in self._round:
+                self._begin_next()
+        self._inside.append(weakref.ref(optimizer))
+
+    def after_step(self, optimizer: Any) -> None:
+        """Note that `optimizer.step()` has returned, and count a step if this completes one."""
+        if self.ignore_steps:
+            return
+        self.calls += 1
+        if not self._inside:  # GradScaler has skipped the update
+            self._training.before_update(optimizer)
+        self._unwind(optimizer)
+        if self._inside:
+            return
+        if self._empty:
+            self._empty = False
+            return
+        if self._training.uses_session:
+            self._round.add(optimizer)  # to know which model is in training
+        else:
+            self._rank.progressed()
+        self.end_evaluation()
+        if self._is_source:
+            self._count(optimizer)
+
+    def _is_empty(self, optimizer: Any) -> bool:
+        """Return whether this is an optimizer's first step, and has no gradients other than zeros.
+
+        A warm-up starts at a rate of 0 too, but has gradients.
+        """
+        if self._training.step or not self._is_source or optimizer in self._tried:
+            return False
+        self._tried.add(optimizer)
+        with contextlib.suppress(Exception):  # an unusual optimizer or tensor
+            if is_capturing():
+                return False
+            groups = optimizer.param_groups
+            gradients = [one.grad for group in groups for one in group["params"] if one.grad is not None]
+            awaits_load = self.awaits_load is not None and self.awaits_load()
+            if awaits_load or (gradients and not any(group["lr"] for group in groups)):
+                return not any(getattr(one, "_local_tensor", one).any() for one in gradients)
+        return False
+
+    def continue_from(self, done: int, *, after_warm_up: bool = False) -> None:
+        """Adopt the count of the checkpoint that the script has loaded, before its first step or `after_warm_up`."""
+        step = self._training.step
+        begins = done >= step if after_warm_up else not step
+        if done and begins and self._is_source:
+            if self._rank.batch_record is not None:
+                self._rank.batch_record.renumber(step + 1, done + 1)
+            self._training.continue_after(done)
+            self._rank.note(RankEventKind.SESSION, resumed_step=done, total_steps=None)
+
+    def end_evaluation(self) -> None:
+        """Leave the phase that `model.eval()` has entered, if any."""
+        if self.evaluating:
+            self.evaluating = False
+            self.evaluations += 1
+            self._rank.enter_phase(Phase.STEP)
+
+    def _unwind(self, optimizer: Any) -> None:
+        """Pop `optimizer` and the optimizers nested in it from the stack of running steps."""
+        outer = []
+        for inside in self._inside:
+            running = inside()
+            if running is optimizer:
+                break
+            if running is not None:
+                outer.append(inside)
+        self._inside = outer
+
+    def _count(self, optimizer: Any) -> None:
+        """Count a step when an optimizer repeats: each live optimizer steps once per round."""
+        if self._round and optimizer not in self._round:
+            self._round.add(optimizer)
+            return
+        if len(self._round) != 1:
+            self._round = weakref.WeakSet([optimizer])  # atomic: the watcher checks whether it is empty
+        self._training.count_step(self._training.step + 1)
+        if not self._batch_read:  # no batch read will mark the start of the next step
+            self._begin_next()
+            return
+        self._batch_read = False
+        step = self._training.step
+        if self._marked < step:
+            self._marked = step
+            self._rank.mark_step(step, None, time.time())
+        self._rank.announce_step(step + 1)
+
+    def _begin_next(self) -> None:
+        self._marked = self._training.step + 1
+        self._training.begin_step(self._marked)
+
+    def stepping(self) -> list[Any]:
+        """Return the optimizers that step once in each step."""
+        return list(self._round)
+
+    def optimized(self) -> Iterator[list[Any]]:
+        """Yield the parameters of each optimizer that has stepped."""
+        for optimizer in self.stepping():
+            groups = getattr(optimizer, "param_groups", ())
+            yield [parameter for group in groups for parameter in group.get("params", ())]
+
+
+def is_capturing() -> bool:
+    """Return whether a CUDA graph is being captured, which a wait for the device would break."""
+    cuda = getattr(sys.modules.get("torch"), "cuda", None)
+    return bool(cuda is not None and cuda.is_initialized() and cuda.is_current_stream_capturing())
+
+
+def optimizer_steps_of(rank: RankContext) -> OptimizerSteps:
+    """Return the rank's source for optimizers."""
+    return rank.part(OptimizerSteps)
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    """Count the steps of all optimizers, also of existing ones."""
+    steps = optimizer_steps_of(rank)
+    count = steps.guard.wrap(steps.after_step)
+    progressed = Guard("progress reporting", rank.warn).wrap(rank.progressed)
+
+    def after_step(optimizer: Any) -> None:
+        count(optimizer)
+        if steps.guard.disabled:  # without progress, the watchdog would end a healthy job
+            progressed()
+
+    patches.on_step(BEFORE_STEP, steps.guard.wrap(steps.before_step))
+    patches.on_step(AFTER_STEP, after_step)
+    rank.pollers.append(steps.poll)

@@ -1,0 +1,239 @@
+"""The one owner of the reads from torch's DataLoader. It changes nothing itself, and imports none of its listeners.
+
+`Reads` wraps two methods of torch's iterator, once each and only while a feature listens:
+
+    a request   `_next_index` takes one batch's indices from the sampler. With workers, requests run ahead of the reads.
+    a read      `__next__` hands one batch to the script.
+
+It keeps a `PassRecord` for each iterator, which says which batch is being read and whether it can be training data. A
+feature calls `listen` with a `ReadListener`. The listeners nest like wrappers, in the order of `ORDER`: the first is
+called first before a read or request, and last after it.
+"""
+
+# ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes
+
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final
+
+import torch
+from torch.utils.data import IterableDataset
+
+from zrun.core.hooks.dynamo import Observation
+from zrun.core.hooks.patches import Patches
+from zrun.core.ipc.heartbeat import Phase
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import Training, training_of
+
+ORDER: Final = (
+    "loop-passes",  # after a resume it serves batches without a read, which the others must not count
+    "batch-seeding",  # it hides the indices in a seeded request, so the others must have seen them
+    "loader-workers",
+    "batch-ids",
+    "read-times",
+    "bad-samples",  # it replaces indices, so that those above record what is really read
+    "data-loader",
+    "failing-sample",  # it finds the sample that bad-samples then reports
+)
+_READ: Final = "_BaseDataLoaderIter.__next__"
+_REQUEST: Final = "_BaseDataLoaderIter._next_index"
+_Outcome = tuple[Any, BaseException | None]
+"""The batch or the exception of a read."""
+
+
+class OwnRequests(list[Any]):
+    """The sampler of a loader that zrun reads for itself. No listener hears of its reads."""
+
+
+@dataclass(slots=True, eq=False)
+class PassRecord:
+    """The current pass of one iterator. It must not refer to the iterator, which would keep the workers alive."""
+
+    is_stream: bool
+    is_ignored: bool
+    in_training_thread: bool = False
+    is_evaluation: bool = True
+    """Gradients are off, or the rank is in the phase `eval`. Only the other reads can be training data."""
+    indices: Any = None
+    """The indices of the batch that is being read, or was just read. None for a stream, and while they are unknown."""
+    in_workers: dict[int, Any] = field(default_factory=dict)
+    """The indices of the batches that the script has yet to receive from workers, by torch's number for them."""
+    skip: int = 0
+    """Set by `prepare`: the number of batches to drop from the sampler before this request."""
+    is_empty: bool = False
+    """Set by `prepare`: the pass ends without asking the sampler."""
+    parts: dict[type, Any] = field(default_factory=dict)
+    """What the listeners know about the pass, by its class."""
+
+    def note_request(self, batches: Any, indices: Any) -> None:
+        """Record the indices that the iterator is about to load. A listener that replaces them calls this again."""
+        kept = list(indices) if type(indices) is list else indices  # a sampler may reuse its list
+        if hasattr(batches, "_send_idx"):
+            self.in_workers[batches._send_idx] = kept
+        else:
+            self.indices = kept
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ReadListener:
+    """The functions of one feature. They get torch's iterator and its record, and `guard` takes their exceptions."""
+
+    guard: Guard
+    prepare: Callable[[Any, PassRecord], None] | None = None
+    """Called before a request."""
+    request: Callable[[Any, PassRecord, Any], Any] | None = None
+    """Called with the indices of a request. It returns those to load."""
+    observe: Callable[[Any, PassRecord], Observation] | None = None
+    """Runs around a read, as in `Patches.observe`."""
+    serve: Callable[[Callable[[Any], Any], Any], Any] | None = None
+    """Takes the place of a read and of its observers, as in `Patches.around`. It guards itself."""
+
+
+class Reads:
+    """Calls the listeners. There is one per process, because it patches a class of torch.
+
+    Each feature declares in the hook table which of the two methods it needs, so `disable_hooks` applies to it as to
+    any other. The loops over the observers use `try` in the place of `with guard`, which costs two calls.
+    """
+
+    def __init__(self) -> None:
+        self._listeners: dict[ReadListener, tuple[Patches, RankContext]] = {}
+        self._wrappers: dict[str, Patches] = {}
+        self._records: weakref.WeakKeyDictionary[Any, PassRecord] = weakref.WeakKeyDictionary()
+        self._training: Training | None = None
+        self._guard = Guard("following a loader's reads", print)
+        self._preparing: list[tuple[Guard, Callable[..., None]]] = []
+        self._requesting: list[tuple[Guard, Callable[..., Any]]] = []
+        self._observing: list[tuple[Guard, Callable[..., Observation]]] = []
+        self._serving: list[Callable[..., Any]] = []
+
+    def listen(self, patches: Patches, rank: RankContext, listener: ReadListener) -> None:
+        """Call `listener` until the feature's `patches` are removed."""
+        self._listeners[listener] = patches, rank
+        patches.on_remove(partial(self._forget, listener))
+        self._arrange()
+
+    def _forget(self, listener: ReadListener) -> None:
+        del self._listeners[listener]
+        self._arrange()
+
+    def _arrange(self) -> None:
+        """Adapt to the current listeners. The latest one's rank counts, because a forked worker gets its own."""
+        ranks = [rank for _, rank in self._listeners.values()]
+        if ranks and self._training is not training_of(ranks[-1]):
+            self._training = training_of(ranks[-1])
+            self._guard = Guard(self._guard.name, ranks[-1].warn)
+        readers = self._attach(_READ, self._read)
+        requesters = self._attach(_REQUEST, self._request)
+        self._preparing = [(one.guard, one.prepare) for one in requesters if one.prepare]
+        self._requesting = [(one.guard, one.request) for one in reversed(requesters) if one.request]
+        self._observing = [(one.guard, one.observe) for one in readers if one.observe]
+        self._serving = [one.serve for one in reversed(readers) if one.serve]
+
+    def _attach(self, target: str, wrapper: Callable[..., Any]) -> list[ReadListener]:
+        """Return the listeners that use a method, in order. Wrap it if there are any, and otherwise unwrap it."""
+        users = {one: patches for one, (patches, _) in self._listeners.items() if target in patches.targets()}
+        if users and target not in self._wrappers:
+            first = next(iter(users.values()))
+            self._wrappers[target] = Patches(first.feature, first.module)  # it may outlive that feature's own
+            self._wrappers[target].around(target, wrapper)
+        elif not users and target in self._wrappers:
+            self._wrappers.pop(target).remove()
+        return sorted(users, key=lambda one: ORDER.index(users[one].feature.name))
+
+    def _begin_pass(self, batches: Any) -> PassRecord:
+        is_stream = isinstance(getattr(batches, "_dataset", None), IterableDataset)
+        record = PassRecord(is_stream, isinstance(getattr(batches, "_index_sampler", None), OwnRequests))
+        self._records[batches] = record
+        self._classify(record)
+        return record
+
+    def _classify(self, record: PassRecord) -> None:
+        """Decide what the pass is read for. After an error, nothing counts as training data."""
+        record.in_training_thread = False
+        record.is_evaluation = True
+        if self._training is not None and not self._guard.disabled:
+            with self._guard:
+                record.is_evaluation = not torch.is_grad_enabled() or self._training.rank.phase()[0] is Phase.EVAL
+                record.in_training_thread = self._training.in_training_thread()
+
+    def _request(self, original: Callable[[Any], Any], batches: Any) -> Any:
+        record = self._records.get(batches)
+        # Persistent workers keep their iterator for the next pass.
+        if record is None or (getattr(batches, "_send_idx", None) == 0 and not getattr(batches, "_num_yielded", 0)):
+            record = self._begin_pass(batches)
+        if record.is_ignored:
+            return original(batches)
+        record.skip = 0
+        for guard, prepare in self._preparing:
+            if not guard.disabled:
+                with guard:
+                    prepare(batches, record)
+        if record.is_empty:
+            raise StopIteration
+        for _ in range(record.skip):
+            original(batches)
+        indices = original(batches)
+        if not record.is_stream and _READ in self._wrappers:  # only a read takes them out again
+            record.note_request(batches, indices)
+        for guard, request in self._requesting:
+            if not guard.disabled:
+                with guard:
+                    indices = request(batches, record, indices)
+        return indices
+
+    def _read(self, original: Callable[[Any], Any], batches: Any) -> Any:
+        read = partial(self._observe, original)
+        for serve in self._serving:
+            read = partial(serve, read)
+        return read(batches)
+
+    def _observe(self, original: Callable[[Any], Any], batches: Any) -> Any:
+        record = self._records.get(batches) or self._begin_pass(batches)
+        if record.is_ignored:
+            return original(batches)
+        self._classify(record)
+        in_order = getattr(batches, "_in_order", True)
+        record.indices = record.in_workers.get(getattr(batches, "_rcvd_idx", -1)) if in_order else None
+        running: list[tuple[Guard, Observation]] = []
+        outcome: _Outcome = (None, None)
+        try:
+            for guard, observe in self._observing:
+                try:
+                    if not guard.disabled and not next(observation := observe(batches, record), True):
+                        running.append((guard, observation))
+                except Exception as failure:
+                    if not guard.absorbs(failure):
+                        raise
+            outcome = (original(batches), None)
+            return outcome[0]
+        except BaseException as error:
+            outcome = (None, error)
+            raise
+        finally:
+            try:
+                _end_read(batches, record, running, outcome)
+            finally:
+                del outcome  # the exception's traceback refers to this frame
+
+
+def _end_read(batches: Any, record: PassRecord, running: list[tuple[Guard, Observation]], outcome: _Outcome) -> None:
+    """Find which batch the workers have delivered, and finish the observations."""
+    outstanding = getattr(batches, "_task_info", ())
+    for number in list(record.in_workers):
+        if number not in outstanding:
+            record.indices = record.in_workers.pop(number)
+    for guard, observation in reversed(running):
+        try:
+            observation.send(outcome)
+        except StopIteration:
+            pass
+        except Exception as failure:
+            if not guard.absorbs(failure):
+                raise
+
+
+listen: Final = Reads().listen

@@ -1,0 +1,125 @@
+"""The rank's side of the protocol that stops or saves all ranks at one step, without collectives.
+
+The agent proposes a step, raises it if a rank has already passed it, and confirms it once every rank has acknowledged.
+A rank acknowledges a step that it has not passed, and waits at its end for the confirmation. Every rank therefore acts
+at the confirmed step.
+"""
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import Flag, StopKind
+from zrun.core.ipc.heartbeat_writer import StopRequest
+from zrun.watch.rank import sigterm
+from zrun.watch.rank.context import RankContext
+
+_POLL_S: Final = 0.02
+_UNTIMED_S: Final = 30.0
+"""How long a request without a deadline is waited for."""
+
+
+@dataclass(frozen=True, slots=True)
+class StopNotice:
+    """A requested stop.
+
+    Attributes:
+        deadline: The Unix time at which the remaining ranks are terminated.
+        why: The reason, such as who requested the stop or which node is leaving.
+
+    """
+
+    deadline: float
+    why: str
+
+
+class StopHandler:
+    """Answers stop and save requests. `clock` must return Unix time, like the deadline in the control block."""
+
+    def __init__(self, rank: RankContext, clock: Callable[[], float] = time.time) -> None:
+        self._rank = rank
+        self._clock = clock
+        self._obeyed = 0
+
+    def requested(self) -> bool:
+        """Return whether a stop has been requested."""
+        request = self._rank.stop_request()
+        return request is not None and request.kind in (StopKind.STOP, StopKind.END)
+
+    def notice(self) -> StopNotice | None:
+        """Return the requested stop, or None."""
+        request = self._rank.stop_request()
+        heartbeat = self._rank.heartbeat
+        if request is None or heartbeat is None or request.kind not in (StopKind.STOP, StopKind.END):
+            return None
+        return StopNotice(request.deadline, heartbeat.read_stop_reason())
+
+    def halfway(self) -> float:
+        """Return the Unix time halfway between now and the stop deadline."""
+        now = self._clock()
+        notice = self.notice()
+        deadline = notice.deadline if notice is not None and notice.deadline else now + _UNTIMED_S
+        return (now + deadline) / 2
+
+    def on_step_start(self, step: int) -> None:
+        """Acknowledge a request for this step or a later one. Call after publishing `step` in the heartbeat."""
+        sigterm.hold_handler(self._rank)
+        request = self._rank.stop_request()
+        if request is not None and step <= request.step:
+            self._acknowledge(request)
+
+    def on_step_end(self, step: int) -> StopKind:
+        """Return the action that all ranks take after `step`, waiting for the confirmation if necessary."""
+        request = self._rank.stop_request()
+        give_up = 0.0
+        while request is not None and request.step == step and request.sequence != self._obeyed:
+            if request.confirmed:
+                self._obeyed = request.sequence
+                return request.kind
+            self._acknowledge(request)
+            give_up = give_up or (request.deadline or self._clock() + _UNTIMED_S)
+            if self._clock() >= give_up:
+                self._obeyed = request.sequence
+                self._rank.warn(f"the stop at step {step} was not confirmed in time; training continues")
+                break
+            time.sleep(_POLL_S)
+            request = self._rank.stop_request() or self._again()
+        return StopKind.NONE
+
+    def on_steps_end(self, first: int, last: int) -> StopKind:
+        """Like `on_step_end`, for a request that names any step from `first` to `last`."""
+        for step in range(first, last + 1):
+            if (request := self.on_step_end(step)) is not StopKind.NONE:
+                return request
+        return StopKind.NONE
+
+    def script_handles_stop(self) -> bool:
+        """Return whether the script has a handler for the signal that caused the requested stop."""
+        return bool(sigterm.awaited_signal(self._rank))
+
+    def report_stop(self, step: int, *, saved: bool) -> None:
+        """Tell the agent that this rank stops after `step`."""
+        self._rank.note(RankEventKind.STOPPED_AT, step=step, saved=saved)
+
+    def leave(self, *, has_handler: bool) -> None:
+        """End the training after a stop. If the script `has_handler` on any rank, run that instead, and return.
+
+        Raises:
+            SystemExit: With code 0.
+
+        """
+        if not has_handler:
+            self._rank.raise_flag(Flag.STOPPED_SAFE)
+            raise SystemExit(0)
+        sigterm.hand_over(self._rank)
+
+    def _again(self) -> StopRequest | None:
+        """Read the request again, because the control block appears empty while the agent writes it."""
+        time.sleep(_POLL_S)
+        return self._rank.stop_request()
+
+    def _acknowledge(self, request: StopRequest) -> None:
+        if self._rank.heartbeat is not None:
+            self._rank.heartbeat.acknowledge(request.sequence)

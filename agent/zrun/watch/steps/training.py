@@ -1,0 +1,265 @@
+"""Training, the one owner of a rank's step. `Training.end_step` has all that happens at the end of a step.
+
+One *source* tells the Training where the loop is. Of those that are present, the first in this list counts:
+
+    Session             the script's own loop                               session/loop.py
+    FrameworkSteps      Trainer, Lightning or another library's adapter     sources/framework.py
+    OptimizerSteps      any other script, by its calls of optimizer.step()  sources/optimizers.py
+
+The source calls, on every rank:
+
+    begin               once the loop's first step is known
+      begin_step        before a step reads its batch
+      count_step        once the step's update is done
+      end_step          at the *safe point*, where the state can be saved
+    end                 when the loop is over
+
+A framework logs, evaluates and saves between `count_step` and `end_step`. The optimizer hooks know no safe point, so
+their script has no savers, unless `checkpoint.capture_loop` finds one for it (loops/).
+
+*Savers* (saver.py) act at the safe point, in order: zrun's own state first, and then the program's checkpoint. While
+there is one, the rank tells the agent that it stops at a step. Otherwise the agent ends it with a signal.
+
+Invariant: all ranks make the same collective calls in the same order. So every decision at a safe point follows from
+the step number or from values that the ranks have exchanged, and never from one rank's clock or memory alone.
+
+This module must not import torch.
+"""
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from enum import Enum, auto
+from typing import Any, Final
+
+from zrun.core.batches.batch_id import BatchId
+from zrun.core.field_effects import Script
+from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
+from zrun.watch.rank import sigterm
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.script_kinds import script_kinds_of
+from zrun.watch.steps.saver import Saver, SaveStatus
+from zrun.watch.steps.stops import StopHandler
+
+AFTER_TRAINING: Final = "after training"
+"""The phase after a framework has left its loop or all optimizers were freed. It may last long."""
+_OUTSIDE_STEPS: Final = frozenset({Phase.BOOT, Phase.SETUP, Phase.FIRST_STEP, Phase.OWN})
+"""Phases that a completed step ends. One that is completed within an evaluation or a save is part of it."""
+
+
+class Source(Enum):
+    """What reports the steps."""
+
+    OPTIMIZERS = auto()
+    FRAMEWORK = auto()
+    SESSION = auto()
+
+
+class Training:
+    """The steps of one rank, over all trainings of its script. Get it from `training_of`."""
+
+    def __init__(self, rank: RankContext) -> None:
+        self.rank = rank
+        self.source = Source.OPTIMIZERS
+        self.step = 0
+        """The number of completed steps. It continues across the trainings of a script, unless a Session begins."""
+        self.stops = StopHandler(rank)
+        self.savers: list[Saver] = []
+        self.has_stopped = False
+        """The rank has obeyed a stop. If the script's signal handler lets the loop go on, nothing more is saved."""
+        self.update_listeners: list[Callable[[Any], object]] = []
+        """Called with each outermost optimizer before its update, and with None when a framework begins a step."""
+        self.epoch_listeners: list[Callable[[], object]] = []
+        """Called when a loader that the script trains on has reached its end."""
+        self.has_restored = False
+        """zrun's own state has been loaded, if there was any. That happens once in a process."""
+        self.saves_for_framework = False
+        """A training under Trainer or Lightning owns the job's checkpoints."""
+        self.announces_saves = False
+        """A saver reports the script's saves, so they need not be told from its files."""
+        self._request = StopKind.NONE
+        """What the ranks have agreed to do, until the savers have done it."""
+        self._asked_until = 0
+        """The last step for which a request was looked up."""
+        self._ended_step = 0
+        self._began_at: float | None = None
+        """When the current step began, if that is known."""
+        self._thread = threading.get_ident()
+        self._main_thread = threading.main_thread().ident
+
+    @property
+    def uses_session(self) -> bool:
+        return self.source is Source.SESSION
+
+    def in_training_thread(self) -> bool:
+        """Return whether the caller is the main or training thread of a monitored script that is still running."""
+        is_ours = threading.get_ident() in (self._thread, self._main_thread)
+        return is_ours and self.rank.heartbeat is not None and not self.rank.over
+
+    # Before the first step
+
+    def use_session(self) -> None:
+        """Make Session the source for the rest of the process. A stop then waits for its loop."""
+        self.source = Source.SESSION
+        script_kinds_of(self.rank).add(Script.SESSION)
+        self.rank.raise_flag(Flag.USES_SESSION)
+        self.rank.raise_flag(Flag.STOPS_AT_STEP)
+
+    def add_saver(self, saver: Saver, *, first: bool = False) -> None:
+        """Let `saver` act at the end of each step, until `remove_saver`. Call it on every rank."""
+        if not self.savers:
+            self._asked_until = self.step
+        self.savers.insert(0 if first else len(self.savers), saver)
+        self.rank.raise_flag(Flag.STOPS_AT_STEP)
+
+    def remove_saver(self, saver: Saver) -> None:
+        """Undo `add_saver`, if that was called."""
+        if saver not in self.savers:
+            return
+        self.savers.remove(saver)
+        if not self.savers:
+            self._request = StopKind.NONE
+            # After a stop, the agent would otherwise end the rank in the middle of its cleanup.
+            if not (self.has_stopped or self.uses_session):
+                self.rank.lower_flag(Flag.STOPS_AT_STEP)
+
+    def continue_after(self, step: int) -> None:
+        """Count the steps up to `step` as done, because a checkpoint has them."""
+        self.step = step
+        self._asked_until = step
+        self._ended_step = step
+
+    def begin(self, source: Source, done: int) -> None:
+        """Start a loop that `source` reports, after `done` steps of the job."""
+        self.source = source
+        self.continue_after(done)
+        self._thread = threading.get_ident()
+        self._began_at = None
+        self.rank.ahead = False
+        self.rank.enter_phase(Phase.FIRST_STEP)
+
+    # A step
+
+    def begin_step(self, step: int, batch: BatchId | None = None, *, began_at: float | None = None) -> None:
+        """Show `step` in the heartbeat and the output, and acknowledge a request for it.
+
+        `began_at` is the monotonic time of its start. Without it, the step lasts from one update to the next.
+        """
+        self.rank.begin_step(step, batch, time.time())
+        if began_at is not None:
+            self._began_at = began_at
+        if not self.savers:
+            return
+        for saver in self._each_saver():
+            with saver.guard:
+                saver.begin_step()
+        self.stops.on_step_start(step)
+
+    def before_update(self, optimizer: Any) -> None:
+        """Tell the listeners that the weights are about to change. See `update_listeners`."""
+        for listener in self.update_listeners:
+            listener(optimizer)
+
+    def count_step(self, step: int) -> None:
+        """Count `step`, whose update is done, as completed."""
+        rank = self.rank
+        now = time.monotonic()
+        step_s = 0.0 if self._began_at is None else now - self._began_at
+        self._began_at = now
+        self._thread = threading.get_ident()
+
+        phase, _ = rank.phase()
+        # A script that uses Session ends its own phases.
+        if phase is Phase.FIRST_STEP or (phase in _OUTSIDE_STEPS and not self.uses_session):
+            rank.enter_phase(Phase.STEP)
+        if rank.device_steps is not None:
+            rank.device_steps.end_step(step)
+        rank.poll(at_boundary=True)
+
+        self.step = step
+        if rank.heartbeat is not None:
+            rank.heartbeat.complete_step(step, step_s)
+            if rank.first_steps is not None:
+                rank.first_steps.record_step(step_s)
+            if rank.trace is not None:
+                batch = rank.heartbeat.batch() if rank.names_batches else None
+                rank.trace.record_step(step, batch, session=self.uses_session)
+        for listener in rank.step_listeners:
+            listener(step)
+
+    def end_step(self, *, last: bool = False) -> None:
+        """Take a snapshot, save or stop, as due. Call it at the safe point. Collective.
+
+        Only the first call after `count_step` has an effect. After the `last` step, the loop ends normally even if a
+        stop was requested.
+
+        Raises:
+            SystemExit: With code 0, after the save for a stop, because the code after the loop assumes that training
+                has finished. If the script has a handler for the signal that caused the stop, that runs instead.
+
+        """
+        if self.step == self._ended_step:
+            return
+        self._ended_step = self.step
+
+        # Snapshots come first. A request and a save wait for the other ranks, which may be dead by now.
+        for saver in self._each_saver():
+            with saver.guard:
+                saver.snapshot(last=last)
+        if self.has_stopped or sigterm.handed_over(self.rank):
+            return
+
+        request = StopKind.NONE if last else self.pending_request()
+        has_handler = False
+        for saver in self._each_saver():
+            with saver.guard:
+                result = saver.save(request, last=last)
+                if result is SaveStatus.POSTPONED:
+                    return
+                if request is StopKind.STOP and not self.has_stopped:
+                    # The agent learns of the first save at once, because the time may not suffice for the next.
+                    has_handler = saver.on_any_rank(self.stops.script_handles_stop())
+                    self.stops.report_stop(self.step, saved=result is SaveStatus.SAVED)
+                    self.has_stopped = True
+        self._request = StopKind.NONE
+
+        if self.has_stopped:
+            self.stops.leave(has_handler=has_handler)
+
+    def pending_request(self) -> StopKind:
+        """Return what all ranks are asked to do after the completed step, and wait for that to be confirmed.
+
+        A saver that must write before the safe point may call it as early as `count_step`. The request stays pending
+        until `end_step` has served it.
+        """
+        if not self.savers or self.has_stopped:
+            return StopKind.NONE
+        # With several optimizers, one batch takes several steps, and a request may name any of them.
+        first = self._asked_until + 1
+        self._asked_until = self.step
+        asked = self.stops.on_steps_end(first, self.step)
+        if asked is StopKind.SAVE:
+            for saver in self._each_saver():
+                with saver.guard:
+                    saver.save_requested()
+        if asked is not StopKind.NONE and self._request is not StopKind.STOP:
+            self._request = asked
+        return self._request
+
+    def _each_saver(self) -> Iterator[Saver]:
+        """Yield the savers in order. One that fails may remove itself, and others, meanwhile."""
+        for saver in tuple(self.savers):
+            if saver in self.savers:
+                yield saver
+
+    # After the last step
+
+    def end(self) -> None:
+        """Leave a framework's loop. The optimizer hooks count any later steps."""
+        self.source = Source.OPTIMIZERS
+        self.rank.enter_phase(Phase.OWN, AFTER_TRAINING)
+
+
+def training_of(rank: RankContext) -> Training:
+    """Return the rank's Training."""
+    return rank.part(Training)

@@ -1,0 +1,87 @@
+"""Measures how long a rank waits for collectives that run on the host, such as gloo's.
+
+A collective's duration is not its cost: DDP computes on while its buckets are reduced. Only the calls that block count.
+"""
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from zrun.core import env
+from zrun.core.hooks import dynamo
+from zrun.core.hooks.patches import Patches
+from zrun.core.ipc import meetings
+from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
+from zrun.core.ipc.time_account import SEES_WAITS, Part
+from zrun.watch.collectives import recorder
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    if rank.heartbeat is None:
+        return
+    if rank.world_size == 1:
+        rank.heartbeat.time.sees |= SEES_WAITS
+        if not env.get(env.COMMAND):  # a command may add ranks
+            return
+    waits = HostWaits(patches, rank, rank.heartbeat)
+    rank.step_listeners.append(dynamo.hidden(Guard("measuring the waits for other ranks", rank.warn).wrap(waits.look)))
+
+
+class HostWaits:
+    """Attaches its hooks after the first step that has had a collective, unless the collectives run on a device."""
+
+    def __init__(self, patches: Patches, rank: RankContext, heartbeat: HeartbeatWriter) -> None:
+        self._patches = patches
+        self._rank = rank
+        self._heartbeat = heartbeat
+        self._time = heartbeat.time
+        self._thread = 0
+        self._waited_until = 0.0
+
+    def look(self, _step: int) -> None:
+        if self._thread or self._rank.world_size == 1 or not self._heartbeat.collective_entered_at():
+            return
+        self._time.sees &= ~SEES_WAITS  # it was set if this rank began alone
+        self._thread = threading.get_ident()
+        if recorder.collective_device() is None:
+            self._patches.around("distributed.Work.wait", self._timed)
+            self._patches.around("distributed._broadcast_coalesced", self._timed)
+            self._patches.around("autograd._engine_run_backward", self._timed_backward)
+            meetings.observers.append(self._waiting)
+
+    def _counts(self) -> bool:
+        return self._time.counts_waits and threading.get_ident() == self._thread and not self._rank.child
+
+    def _timed(self, wait: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if not self._counts():
+            return wait(*args, **kwargs)
+        mark = self._time.mark()
+        result = wait(*args, **kwargs)
+        self._time.charge(Part.RANKS, mark)
+        self._time.sees |= SEES_WAITS
+        self._waited_until = time.monotonic()
+        return result
+
+    @contextmanager
+    def _waiting(self) -> Iterator[None]:
+        """One of zrun's own exchanges takes as long as the last rank needs to arrive."""
+        mark = self._time.mark()
+        yield
+        if self._counts():
+            self._time.charge(Part.RANKS, mark)
+
+    def _timed_backward(self, run: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """DDP starts its last collective once all gradients are there, and then waits in native code."""
+        began_at = time.monotonic()
+        result = run(*args, **kwargs)
+        if self._counts():
+            entered_at = self._heartbeat.collective_entered_at()
+            if entered_at > max(began_at, self._waited_until):
+                self._waited_until = time.monotonic()
+                self._time.add(Part.RANKS, self._waited_until - entered_at)
+                self._time.sees |= SEES_WAITS
+        return result

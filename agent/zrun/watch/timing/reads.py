@@ -1,0 +1,69 @@
+"""Charges the training thread's reads from DataLoaders to its time account, and finds the loader that costs most."""
+
+import sys
+import traceback
+from collections import Counter
+from typing import Any, Final
+
+from zrun.core.hooks import dynamo
+from zrun.core.ipc.time_account import SEES_READS, LoaderInfo, Part
+from zrun.core.ipc.time_keeper import TimeKeeper
+from zrun.watch.errors.report import user_line
+from zrun.watch.guard import Guard
+from zrun.watch.timing.device_idle import IdleTimer, find_idle_timer
+
+_SAMPLE_EVERY_S: Final = 0.25
+"""The loader and the script's line are looked up each time the rank has waited this long."""
+
+
+class ReadTimer:
+    """Times one read at a time: `begin` ignores a read inside another."""
+
+    def __init__(self, keeper: TimeKeeper, guard: Guard) -> None:
+        self._guard = guard
+        self._keeper = keeper
+        self._part: Part | None = None
+        """That of the read in progress."""
+        self._mark = 0.0
+        self._idle: IdleTimer | None = None
+        self._looked_for_device = False
+        self._unsampled_s = 0.0
+        self._waited_s: Counter[LoaderInfo] = Counter()
+
+    def begin(self, part: Part) -> bool:
+        """Return whether the read is timed, in which case `end` must follow."""
+        if self._part is not None or not self._keeper.counts_waits:
+            return False
+        if not self._looked_for_device:
+            self._looked_for_device = True
+            self._idle = find_idle_timer(self._keeper)
+            self._keeper.sees |= SEES_READS
+            if self._idle is not None:
+                self._keeper.settle = dynamo.hidden(self._guard.wrap(self._idle.settle))
+        if self._idle is not None:
+            self._idle.begin(part)
+        self._part = part
+        self._mark = self._keeper.mark()
+        return True
+
+    def end(self, workers: int, *, persistent: bool) -> None:
+        """The arguments describe the loader that was read."""
+        part = self._part
+        assert part is not None
+        self._part = None
+        seconds = self._keeper.mark() - self._mark
+        if self._idle is None:
+            self._keeper.add(part, seconds)
+        else:
+            self._idle.end(part, seconds)
+        self._unsampled_s += seconds
+        if self._unsampled_s >= _SAMPLE_EVERY_S:
+            self._sample(workers, persistent=persistent)
+
+    def _sample(self, workers: int, *, persistent: bool) -> None:
+        stack: Any = traceback.walk_stack(sys._getframe())  # noqa: SLF001 - the documented way to the current frame
+        frames = [(frame.f_code.co_filename, line) for frame, line in stack]
+        loader = LoaderInfo(user_line(frames[::-1]) or "", workers, persistent)
+        self._waited_s[loader] += self._unsampled_s  # type: ignore[assignment]  # a Counter takes floats too
+        self._unsampled_s = 0.0
+        self._keeper.name_loader(self._waited_s.most_common(1)[0][0])

@@ -1,0 +1,203 @@
+"""Records what a script imports before its first step, and the state of the process at each import.
+
+A library may read anything while it is imported. A standby therefore repeats the recorded imports only as long as its
+own state equals the recorded one (preload.py). Only outermost imports are listed, since they bring the rest.
+"""
+
+import contextlib
+import hashlib
+import json
+import os
+import re
+import secrets
+import sys
+import threading
+import time
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from types import FrameType
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.hooks.patches import acquire
+from zrun.core.host.private_files import write_text
+from zrun.core.host.trust import read_own
+from zrun.core.ipc.rank_secrets import declared_secrets
+from zrun.core.strings.redact import Redactor
+from zrun.watch.guard import Guard
+from zrun.watch.process import own_modules
+from zrun.watch.rank.context import RankContext
+
+FILE: Final = "imports-{}.json"
+"""In the node's directory, by local rank."""
+_WRITE_EVERY_S: Final = 10.0
+"""For a script without steps."""
+_SECRET: Final = re.compile(r"TOKEN(?!IZ)|KEY|SECRET|PASS|CREDENTIAL|AUTH", re.IGNORECASE)
+_LOGIN: Final = re.compile(r"://[^/]*@")
+
+Variables = dict[str, str | None]
+"""Changes to the environment. None means removed."""
+
+
+@dataclass(frozen=True)
+class Import:
+    """An outermost import, and the state before it."""
+
+    module: str
+    packages: str
+    """A digest of the loaded packages that are neither standard nor the user's, and of the import hooks."""
+    process: str
+    """A digest of sys.path, the working directory, the CPU affinity, blocked modules and loaded native libraries."""
+    variables: Variables
+    """Relative to the script's first line."""
+    own: list[str] = field(default_factory=list)
+    """The user's loaded modules and packages."""
+
+
+@dataclass(frozen=True)
+class Record:
+    imports: list[Import] = field(default_factory=list)
+    zrun_modules: list[str] = field(default_factory=list)
+    """What zrun loaded meanwhile, to instrument those imports."""
+    variables: Variables | None = None
+    """As they were after the first step, without secrets."""
+
+    @staticmethod
+    def read(path: Path) -> "Record":
+        """A missing or damaged file gives an empty record, and so does another user's."""
+        try:
+            stored = json.loads(read_own(path))
+            return Record([Import(**one) for one in stored["imports"]], stored["zrun_modules"], stored["variables"])
+        except (OSError, ValueError, TypeError, KeyError):
+            return Record()
+
+
+class ProcessState:
+    """Describes the process relative to this object's creation, so that a rank and a standby can be compared."""
+
+    def __init__(self, script_dir: str | None) -> None:
+        """`script_dir` is an entry of sys.path to ignore, since a standby does not have it."""
+        self._environment = env.snapshot()
+        self._script_dir = script_dir
+        self._libraries: list[str] = []
+        if patches := acquire("standby-libraries"):
+            patches.listen(self._record_library)
+
+    def _record_library(self, _event: str, args: tuple[Any, ...]) -> None:
+        if args[0] and "torch" not in sys.modules:  # later ones include zrun's
+            self._libraries.append(str(args[0]))
+
+    def variables(self) -> Variables:
+        now, before = env.snapshot(), self._environment
+        changed = {name for name, _ in now.items() ^ before.items() if not name.startswith("ZRUN_")}
+        return {name: now.get(name) for name in sorted(changed)}
+
+    def before(self, module: str) -> Import:
+        modules = sys.modules.copy()
+        loaded = {name for name in modules if "." not in name and not is_standard(name)}
+        own = sorted(filter(own_modules.is_user_package, loaded))
+        packages = sorted(loaded.difference(own))
+        finders = sorted({type(one).__qualname__ for one in sys.meta_path if not is_standard(one.__module__)})
+        blocked = sorted(name for name, value in modules.items() if value is None)
+        path = [str(entry) for entry in sys.path if entry != self._script_dir]
+        process = (path, Path.cwd(), sorted(os.sched_getaffinity(0)), sys.getdlopenflags(), blocked, self._libraries)
+        return Import(module, _digest((packages, finders)), _digest(process), self.variables(), own)
+
+
+def is_standard(name: str) -> bool:
+    """Whether the module belongs to Python or zrun."""
+    package = name.partition(".")[0]
+    if package in sys.stdlib_module_names:
+        return package not in own_modules.shadowed
+    return package in {"zrun", "__main__", "__mp_main__"} or package.startswith("_sysconfigdata")
+
+
+def _digest(value: object) -> str:
+    return hashlib.blake2b(ascii(value).encode(), digest_size=8).hexdigest()
+
+
+def is_importing() -> bool:
+    """For a finder: whether the module is about to be loaded, rather than looked up by `importlib.util.find_spec`."""
+    frame: FrameType | None = sys._getframe()  # noqa: SLF001 - a finder gets no other hint
+    while frame is not None and (frame.f_code.co_name != "_find_spec" or "_bootstrap" not in frame.f_code.co_filename):
+        frame = frame.f_back
+    return frame is not None and frame.f_back is not None and frame.f_back.f_code.co_name == "_find_and_load_unlocked"
+
+
+class ImportRecorder:
+    """A finder that finds nothing, and a poller that writes what it has seen. Create it right before the script."""
+
+    def __init__(self, rank: RankContext, path: Path) -> None:
+        self._rank, self._path = rank, path
+        self._state = ProcessState(own_modules.script_dir())
+        self._imports: list[tuple[Import, list[str]]] = []
+        """Each outermost import, with the modules that it imported in turn."""
+        self._zrun_modules: list[str] = []
+        self._written, self._written_at = 0, time.monotonic()
+        self._done = False
+        self._writing = threading.Lock()
+        self._record = Guard("import tracking", rank.warn).wrap(self._record_import)
+        sys.meta_path.insert(0, self)
+
+    def find_spec(self, name: str, _path: object, _target: object = None) -> None:
+        if not self._done:
+            self._record(name)
+
+    def _record_import(self, name: str) -> None:
+        if name.startswith("zrun."):
+            self._zrun_modules.append(name)
+        elif is_standard(name):
+            return
+        elif self._imports and _is_running(self._imports[-1][0].module):
+            self._imports[-1][1].append(name)
+        elif is_importing() and not (self._imports and self._imports[-1][0].module == name):  # finders ask each other
+            with contextlib.suppress(FileNotFoundError):  # the working directory was removed
+                self._imports.append((self._state.before(name), []))
+
+    def poll(self, at_boundary: bool) -> None:
+        """Called by both the watcher thread and the training thread, which writes before a step becomes visible."""
+        heartbeat = self._rank.heartbeat
+        if self._done or heartbeat is None or not self._writing.acquire(blocking=False):
+            return
+        try:
+            self._done = at_boundary and heartbeat.completed() > 0
+            due = at_boundary or time.monotonic() > self._written_at + _WRITE_EVERY_S
+            if self._done or (due and len(self._imports) > self._written):
+                self._written, self._written_at = len(self._imports), time.monotonic()
+                with contextlib.suppress(OSError):  # a full disk: standbys then preload less
+                    self._write()
+        finally:
+            self._writing.release()
+
+    def _write(self) -> None:
+        """Replace the file without an fsync, which would stall the thread."""
+        imports = []
+        for one, nested in self._imports[:]:
+            if without_secrets(one.variables) != one.variables or any(map(own_modules.is_user_module, nested[:])):
+                break
+            if not own_modules.is_user_module(one.module) and not own_modules.is_user_package(
+                one.module.partition(".")[0]
+            ):
+                imports.append(one)
+        final = without_secrets(self._state.variables()) if self._done else None
+        record = Record(imports, [*self._zrun_modules], final)
+        unfinished = self._path.with_name(f".{self._path.name}.{secrets.token_hex(4)}")
+        write_text(unfinished, json.dumps(asdict(record)))
+        unfinished.replace(self._path)
+
+
+def _is_running(name: str) -> bool:
+    """Whether this is an installed module whose import is in progress."""
+    module = sys.modules.get(name)
+    spec = object.__getattribute__(module, "__dict__").get("__spec__") if own_modules.file_of(name) else None
+    return bool(getattr(spec, "_initializing", False)) and not own_modules.is_user_module(name)
+
+
+def without_secrets(variables: Variables) -> Variables:
+    """Leave out the variables that hold a declared secret, or look as if they held another."""
+    declared = Redactor(declared_secrets().values())
+    return {
+        name: value
+        for name, value in variables.items()
+        if not (_SECRET.search(name) or _LOGIN.search(value or "") or declared.finds(value or ""))
+    }

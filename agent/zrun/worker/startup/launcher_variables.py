@@ -1,0 +1,106 @@
+"""Gives a rank the variables that the user's own torchrun command would have given it.
+
+The torchrun that zrun starts has other options, serves a single attempt, and must not read the user's `PET_*`.
+
+The workers of `mp.spawn` would have none of these variables under `python`, unless the script has set them. A script
+may choose the very value that zrun has given, so its assignments are followed, and values are not compared.
+"""
+
+import contextlib
+import json
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.hooks.patches import Patches
+from zrun.watch.rank.context import RankContext
+
+_NCCL_ERRORS: Final = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
+_applied: dict[str, str] = {}
+_scripts_own: dict[str, str | None] = {}
+"""For each of the launcher's variables, the value that the script alone would have given it."""
+
+
+@dataclass(slots=True)
+class Store:
+    """The rendezvous store that zrun hosts for the ranks. `port` is 0 if there is none."""
+
+    address: str = ""
+    port: int = 0
+    is_private: bool = False
+    """The job has a single rank."""
+    generation: int = 0
+    """How many sets of the script's workers have come and gone."""
+
+
+store: Final = Store()
+
+
+def apply(rank: RankContext) -> None:
+    """Call before the script starts. A rank that rank 0 has added keeps what that has given it."""
+    if env.get(env.ADDED_RANK):
+        return
+    restarts = max(0, rank.attempt - 1)
+    env.put("TORCHELASTIC_RESTART_COUNT", str(restarts))
+    env.put("TORCHELASTIC_MAX_RESTARTS", str(max(restarts, rank.settings.max_restarts)))
+    if not rank.settings.torchrun_form:
+        env.put("TORCHELASTIC_RUN_ID", env.get(env.JOB))
+    changes: dict[str, str | None] = json.loads(env.get(env.VARIABLES) or "{}")
+    env.drop(env.VARIABLES)
+    env.change(changes)
+    _applied.update({name: value for name, value in changes.items() if value is not None})
+    if log_dir := env.get(env.LOG_DIR):
+        folder = Path(log_dir, f"attempt_{restarts}", env.get("LOCAL_RANK"))
+        with contextlib.suppress(OSError):  # the error file then stays in the run directory
+            folder.mkdir(parents=True, exist_ok=True)
+            env.put("TORCHELASTIC_ERROR_FILE", str(folder / "error.json"))
+    if env.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
+        store.address = env.get("MASTER_ADDR")
+        store.port = int(env.get("MASTER_PORT") or 0)
+        store.is_private = rank.world_size == 1
+    names = [name for name in env.snapshot() if name in env.TORCHRUN or name.startswith("TORCHELASTIC_")]
+    _scripts_own.update(dict.fromkeys([*names, *_applied.keys() & {_NCCL_ERRORS}]))
+
+
+def install(patches: Patches, _rank: RankContext) -> None:
+    """Follow the script's assignments to the launcher's variables."""
+
+    def assigned(_event: str, arguments: tuple[Any, ...]) -> None:
+        if (name := os.fsdecode(arguments[0])) in _scripts_own and not name.startswith("TORCHELASTIC_"):
+            _scripts_own[name] = os.fsdecode(arguments[1])
+
+    def setdefault(original: Callable[..., Any], environment: Any, key: Any, value: Any) -> Any:
+        if isinstance(value, str) and _scripts_own.get(key, "") is None:
+            _scripts_own[key] = value
+        return original(environment, key, value)
+
+    patches.listen(assigned)
+    patches.around("_Environ.setdefault", setdefault)
+
+
+def as_under_python() -> dict[str, str | None]:
+    """Return the changes that give a child the environment that it would have had without a launcher."""
+    still_set = env.select(_scripts_own)
+    return {name: value if name in still_set else None for name, value in _scripts_own.items()}
+
+
+def adopt(variables: dict[str, str | None], ranks_store: Store) -> None:
+    """Call in one of the script's workers."""
+    env.change(variables)
+    store.address = ranks_store.address
+    store.port = ranks_store.port
+    store.is_private = ranks_store.is_private
+    store.generation = ranks_store.generation
+
+
+def protect_snapshots() -> None:
+    """For a script that uses Session, replace torchrun's handling of NCCL errors by torch's own default.
+
+    torchrun's mode aborts the communicator, which releases queued kernels to run on incomplete data. A snapshot at the
+    fault could then copy their results.
+    """
+    if _applied.pop(_NCCL_ERRORS, None) == env.get(_NCCL_ERRORS):
+        env.put(_NCCL_ERRORS, "3")

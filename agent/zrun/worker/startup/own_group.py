@@ -1,0 +1,60 @@
+"""Refuses a script that starts its own ranks if it runs once per rank, because each copy would be a whole training.
+
+A group has one rank 0. If a worker of a node's second rank is about to become that, then this rank's workers are a
+group of their own. Workers that join one group across all ranks, and helpers that join none, are left alone.
+"""
+
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.errors import ZrunError
+from zrun.core.hooks import patches
+from zrun.watch.guard import Guard
+from zrun.watch.process.import_hooks import when_imported
+from zrun.watch.rank.context import RankContext
+
+_PARAMETERS: Final = ("backend", "init_method", "timeout", "world_size", "rank")
+
+
+class LauncherPerRankError(ZrunError):
+    code = ErrorCode.LAUNCHER_PER_RANK
+
+    def __init__(
+        self,
+        message: str = "the script starts its own ranks, so it cannot run once per rank",
+        hint: str = "run it with `zrun python SCRIPT`, without --nproc-per-node, or set `once_per_node: true` in place "
+        "of nproc_per_node",
+    ) -> None:
+        super().__init__(message, hint)
+
+
+def is_further_rank() -> bool:
+    """Call in a rank. Return whether another one on its node runs the same script, by zrun's doing."""
+    return env.get("LOCAL_RANK", "0") != "0" and not env.get(env.ADDED_RANK)
+
+
+def leads_group(rank: object, world_size: object) -> bool:
+    """Return whether a process is the first of several. The values may be numbers or those of variables."""
+    return str(rank) == "0" and str(world_size).isdecimal() and int(str(world_size)) > 1
+
+
+def watch(worker: RankContext, report: Callable[[BaseException], None]) -> None:
+    """Call in a worker of a further rank. `report` fails that rank, whose script may ignore its workers' errors."""
+
+    def init_process_group(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        given = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
+        place = [env.get(name.upper()) if given.get(name, -1) == -1 else given[name] for name in ("rank", "world_size")]
+        if not leads_group(*place):
+            return original(*args, **kwargs)
+        error = LauncherPerRankError()
+        report(error)
+        raise error
+
+    def install(module: ModuleType) -> None:
+        if patches.is_on("own-group") and (hooks := patches.acquire("own-group", module)):
+            hooks.around("init_process_group", init_process_group)
+
+    when_imported("torch.distributed.distributed_c10d", Guard("own-group", worker.warn).wrap(install))

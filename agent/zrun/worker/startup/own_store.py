@@ -1,0 +1,68 @@
+"""Lets a script that picks its own port host its own rendezvous store.
+
+With TORCHELASTIC_USE_AGENT_STORE, torch expects the launcher to host the store on whichever port the script names, and
+waits there until its timeout. Without the variable, it would fail to listen on the port of zrun's store. So the
+variable is set for each store by whether that one exists already.
+"""
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.hooks.patches import Patches
+from zrun.core.host.ports import is_free
+from zrun.watch.guard import Guard
+from zrun.watch.process import script_children
+from zrun.watch.rank.context import RankContext
+from zrun.worker.startup import launcher_variables
+
+_USE_AGENT_STORE: Final = "TORCHELASTIC_USE_AGENT_STORE"
+_PARAMETERS: Final = ("hostname", "port", "rank")
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    guard = Guard("the choice of the rendezvous store", rank.warn)
+
+    def create_store(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        given = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
+        before = env.select((_USE_AGENT_STORE,))
+        with guard:
+            if given["rank"] == 0:  # the others are clients in any case
+                env.put(_USE_AGENT_STORE, str(_is_hosted(given["hostname"], given["port"])))
+        try:
+            store = original(*args, **kwargs)
+        finally:
+            env.change({_USE_AGENT_STORE: before.get(_USE_AGENT_STORE)})
+        with guard:
+            return _without_old_keys(rank, store, given["port"])
+        return store
+
+    def rendezvous(original: Callable[..., Any], url: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """A worker has lost zrun's address, but its script may count on the user's, which zrun has replaced."""
+        ours = launcher_variables.store
+        if str(url).startswith("env://") and ours.port:
+            defaults = {"MASTER_ADDR": ours.address, "MASTER_PORT": str(ours.port)}
+            env.change({name: value for name, value in defaults.items() if not env.get(name)})
+        return original(url, *args, **kwargs)
+
+    patches.around("_create_c10d_store", create_store)
+    patches.around("_rendezvous_helper", rendezvous)
+
+
+def _is_hosted(hostname: str, port: int) -> bool:
+    ours = launcher_variables.store
+    if (hostname, port) == (ours.address, ours.port):
+        return True
+    may_be_hosted = port == ours.port or env.get(_USE_AGENT_STORE) == "True"
+    return may_be_hosted and not is_free(port)
+
+
+def _without_old_keys(rank: RankContext, store: Any, port: int) -> Any:
+    """Under `python`, each generation of workers would have a new store. zrun's still has the addresses of the last."""
+    ours = launcher_variables.store
+    among_workers = rank.spawned or script_children.living_workers()
+    if not (port == ours.port and ours.is_private and ours.generation and among_workers):
+        return store
+    from torch._C._distributed_c10d import PrefixStore
+
+    return PrefixStore(f"zrun/workers-{ours.generation}", store)

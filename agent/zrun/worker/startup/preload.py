@@ -1,0 +1,204 @@
+"""Imports a job's libraries in a standby, such that the script cannot tell.
+
+A library may read anything at import, so an earlier rank's imports are repeated only while this process matches that
+rank's. A package that starts a thread, opens a GPU or draws random numbers at import is left out. A spare node's
+standbys do not know their rank, so they import only torch, NumPy and zrun, from another node's record.
+"""
+
+import contextlib
+import importlib
+import sys
+import threading
+from collections.abc import Callable, Collection
+from importlib.machinery import ModuleSpec
+from pathlib import Path
+from types import ModuleType
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.watch.process import own_modules
+from zrun.watch.rank.context import RankContext
+from zrun.worker.startup import seeds
+from zrun.worker.startup.import_record import (
+    Import,
+    ProcessState,
+    Record,
+    Variables,
+    is_importing,
+    is_standard,
+    without_secrets,
+)
+
+_SELF_CONTAINED: Final = frozenset({"torch", "numpy"})
+"""Packages that are known to read neither the rank nor the user's modules when they are imported."""
+
+
+class NotPreloadableError(Exception):
+    """An import had an effect that cannot be undone. The argument names what the next standby must leave out."""
+
+
+class _Lookups:
+    """A finder that calls `pause` before each module, and keeps a library from importing one of the user's, `own`."""
+
+    def __init__(self, pause: Callable[[], None]) -> None:
+        self._pause = pause
+        self.own: Collection[str] = ()
+        self.refused = False
+
+    def find_spec(self, name: str, _path: object, _target: object = None) -> None:
+        self._pause()
+        if name in self.own:
+            self.refused = True
+            raise ModuleNotFoundError(name=name)
+
+
+class Preload:
+    """The modules that a standby has imported ahead of its script.
+
+    `load` repeats the imports of an earlier attempt, each with the environment variables that it had then. It stops
+    where that attempt's process differed from this one in any other way: there the script had done something of its
+    own. If the script had only imported further modules, torch's submodules are still loaded. If those were all the
+    user's, so are torch and NumPy themselves. Any other library may be what such a module was written to influence.
+
+    `hide` takes the modules out of sys.modules just before the script starts, and makes this object a finder and loader
+    for them. The first import of one puts them all back, because they refer to each other. If the script has by then
+    done something other than in the earlier attempt, the rank starts over in a new interpreter. Variables that it sets
+    differently only after that import cause a warning.
+    """
+
+    def __init__(self, record: Path, pause: Callable[[], None] = lambda: None) -> None:
+        self._record = record
+        self._lookups = _Lookups(pause)
+        self._before = set(sys.modules)
+        self._first: Import | None = None
+        self._hidden: dict[str, ModuleType] = {}
+        self._path: list[tuple[int, str]] = []
+        """The entries that the imports added to sys.path, with their positions."""
+        self._finders: list[tuple[int, Any]] = []
+        self._variables: Variables = {}
+        """What the imports changed in the environment."""
+        self._late_variables: Variables = {}
+        """The same for torch's submodules, which torch mostly imports on first use, long after the script's imports."""
+        self._read: set[str] = set()
+        """The variables that the imports read."""
+        self._verify: Callable[[], None] = lambda: None
+
+    def load(self, left_out: Collection[str], *, same_rank: bool) -> None:
+        """`same_rank` is False if the record may be another rank's. Raises NotPreloadableError."""
+        record, state, environment = Record.read(self._record), ProcessState(None), env.snapshot()
+        path, finders, diverged = [*sys.path], [*sys.meta_path], False
+        for recorded in record.imports:
+            package = recorded.module.partition(".")[0]
+            if recorded.module in sys.modules:
+                continue
+            here = state.before(recorded.module)
+            if here.process != recorded.process or (package == "torch" and recorded.module in left_out):
+                break
+            if not same_rank and here.variables != recorded.variables:
+                break
+            skipped = package in left_out or not (package in _SELF_CONTAINED or (same_rank and not recorded.own))
+            shadowed = any(name in sys.modules for name in recorded.own)
+            diverged = diverged or skipped or shadowed or here.packages != recorded.packages
+            if not diverged or (package == "torch" and "torch" in sys.modules):
+                self._first = self._first or recorded
+                _set_variables({name: environment.get(name) for name in here.variables} | recorded.variables)
+                self._import(recorded.module, recorded.own)
+        for name in record.zrun_modules if "torch" in sys.modules else ():
+            if not name.startswith("zrun.integrations"):  # these would import their frameworks
+                self._import(name)
+        self._path = [(index, entry) for index, entry in enumerate(sys.path) if entry not in path]
+        self._finders = [(index, one) for index, one in enumerate(sys.meta_path) if one not in finders]
+
+    def _import(self, name: str, own: Collection[str] = ()) -> None:
+        before, threads, generators = env.snapshot(), threading.active_count(), seeds.generator_states()
+        self._lookups.own = own
+        sys.meta_path.insert(0, self._lookups)
+        with env.record_reads(self._read), contextlib.suppress(Exception):  # it will fail again in the script
+            importlib.import_module(name)
+        sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self._lookups]
+        after = env.snapshot()
+        variables = self._late_variables if name.startswith("torch.") else self._variables
+        variables.update({changed: after.get(changed) for changed, _ in after.items() ^ before.items()})
+        drew = not generators.items() <= seeds.generator_states().items()
+        if threading.active_count() > threads or drew or self._lookups.refused or _is_gpu_open():
+            package = name.partition(".")[0]
+            raise NotPreloadableError(name if package == "torch" else package)
+
+    def hide(self, rank: RankContext, start_over: Callable[[], None]) -> bool:
+        """Call last before the script starts. Returns False if nothing was preloaded."""
+        if (first := self._first) is None:
+            return False
+        names = [name for name in sys.modules if name not in self._before and not is_standard(name)]
+        self._hidden = {name: sys.modules.pop(name) for name in names}
+        lists: tuple[list[Any], list[Any]] = sys.path, sys.meta_path
+        for entries, added in zip(lists, (self._path, self._finders), strict=True):
+            entries[:] = [entry for entry in entries if all(entry is not one for _, one in added)]
+        state = ProcessState(own_modules.script_dir())
+
+        steps: set[int] = set()
+
+        def verify() -> None:
+            if not rank.child and state.before(first.module) != first:
+                rank.warn(
+                    f"before it imports {first.module}, the script does something other than in the previous attempt, "
+                    "so it starts over without the standby's imports"
+                )
+                start_over()
+
+        def compare_variables(at_boundary: bool) -> None:
+            if at_boundary and self._read and rank.heartbeat is not None and (step := rank.heartbeat.completed()):
+                steps.add(step)
+                if len(steps) > 1:  # the first may be the one that the script resumed from
+                    self._warn_of_variables(rank, without_secrets(state.variables()))
+
+        def set_late_variables(at_boundary: bool) -> None:
+            if at_boundary and self._late_variables and not self._hidden:
+                late, self._late_variables = self._late_variables, {}
+                changed = state.variables()
+                _set_variables({name: value for name, value in late.items() if name not in changed})
+
+        self._verify = verify
+        rank.pollers.extend((set_late_variables, compare_variables))
+        sys.meta_path.insert(0, self)
+        return True
+
+    def _warn_of_variables(self, rank: RankContext, now: Variables) -> None:
+        read, self._read = self._read - self._variables.keys(), set()
+        then = Record.read(self._record).variables
+        if then is not None and (names := sorted({name for name, _ in now.items() ^ then.items()} & read)):
+            rank.warn(
+                f"the script sets {', '.join(names)} differently than in the previous attempt, but a standby had "
+                "already imported a library that reads it. Set it before all imports, or set standby.enabled: false"
+            )
+
+    def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
+        if (module := self._hidden.get(name)) is None or not is_importing():
+            return None
+        self._verify()
+        return ModuleSpec(name, self, loader_state=module)  # type: ignore[arg-type]
+
+    def create_module(self, _spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, placeholder: ModuleType) -> None:
+        """Put all modules back. Python's `import` returns what it then finds in sys.modules."""
+        sys.modules[placeholder.__name__] = placeholder.__spec__.loader_state  # type: ignore[union-attr]
+        hidden, self._hidden = self._hidden, {}
+        if not hidden:
+            return  # another thread was faster
+        sys.modules.update(hidden)
+        for index, entry in self._path:
+            sys.path.insert(index, entry)
+        for index, finder in self._finders:
+            sys.meta_path.insert(len(sys.meta_path) if index else 0, finder)
+        _set_variables(self._variables)
+
+
+def _set_variables(variables: Variables) -> None:
+    for name, value in variables.items():
+        env.drop(name) if value is None else env.put(name, value)
+
+
+def _is_gpu_open() -> bool:
+    cuda = getattr(sys.modules.get("torch"), "cuda", None)
+    return cuda is not None and bool(cuda.is_initialized())

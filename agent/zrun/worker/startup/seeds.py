@@ -1,0 +1,85 @@
+"""Seeds the generators of Python, NumPy and torch, each as soon as it is imported. A script's own seeding wins.
+
+As under torchrun, the ranks of an unseeded script draw different numbers, and so do different jobs. The attempts of
+one job draw the same, so a random data split survives a restart. If the job sets `seed` or the script uses zrun's API,
+all numbers follow from that seed, and torch's are equal on all ranks, so that they build the same model.
+"""
+
+import hashlib
+import random
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.formats.batches.step_seeds import derive_seeds
+from zrun.watch.guard import Guard
+from zrun.watch.process.import_hooks import when_imported
+from zrun.watch.rank.context import RankContext
+from zrun.worker.startup.script_imports import imports_zrun
+
+_BEFORE_ANY_STEP: Final = -1
+_STATES: Final[dict[str, Callable[[Any], object]]] = {
+    "random": lambda _: random.getstate(),
+    "numpy.random": lambda module: (module.get_state()[1].tobytes(), module.get_state()[2]),
+    "torch": lambda module: bytes(module.get_rng_state().tolist()),
+}
+_on_api_use: list[Callable[[], object]] = []
+
+
+def generator_states() -> dict[str, object]:
+    """Return a comparable state of each generator that has been imported."""
+    return {name: state(sys.modules[name]) for name, state in _STATES.items() if name in sys.modules}
+
+
+class _Seeder:
+    """Seeds Python and NumPy differently on each rank, and torch with `seed` itself."""
+
+    def __init__(self, rank: RankContext, seed: int) -> None:
+        self._rank, self._seed = rank, seed
+        self._seeded: dict[str, tuple[Any, object]] = {}
+        """Each generator's module, and what identifies the seed that it got here."""
+
+    def seed(self, name: str, module: Any) -> None:
+        if self._rank.child:
+            return  # all children of the rank would draw the same numbers
+        derived = derive_seeds(self._seed, self._rank.rank, _BEFORE_ANY_STEP)
+        if name == "torch":
+            module.manual_seed(self._seed)
+        else:
+            module.seed(derived.python if name == "random" else derived.numpy)
+        self._seeded[name] = module, _identify(name, module)
+
+    def switch(self, seed: int) -> None:
+        """Use another seed, but leave alone every generator that the script may have seeded."""
+        self._seed = seed
+        for name, (module, ours) in [*self._seeded.items()]:
+            if _identify(name, module) == ours:
+                self.seed(name, module)
+
+
+def _identify(name: str, module: Any) -> object:
+    return module.initial_seed() if name == "torch" else _STATES[name](module)
+
+
+def seed_script(rank: RankContext, arguments: list[str]) -> None:
+    """Seed for the script or `-m` module in `arguments`. Call once sys.path is the script's."""
+    seed = int(env.get(env.SEED) or rank.settings.seed)
+    guard, seeded = Guard("detection of zrun imports", rank.warn), bool(seed or rank.settings.seed_explicit)
+    if seeded or guard.wrap(imports_zrun)(arguments, sys.path):
+        seeder = _Seeder(rank, seed)
+    else:
+        job = "" if env.get(env.DRILL) else env.get(env.JOB)  # a drill compares two jobs
+        job_seed = int.from_bytes(hashlib.blake2b(job.encode(), digest_size=4).digest(), "little") >> 1
+        seeder = _Seeder(rank, job_seed + rank.rank)  # below 2**32, because scripts pass torch.initial_seed() to NumPy
+        _on_api_use[:] = [partial(seeder.switch, seed)]
+    seeder.seed("random", random)
+    for name in ("numpy.random", "torch"):
+        when_imported(name, Guard(f"seeding of {name}", rank.warn).wrap(partial(seeder.seed, name)))
+
+
+def api_used() -> None:
+    """Switch to the job's seed when code that was loaded dynamically, and so was not scanned, uses zrun's API."""
+    while _on_api_use:
+        _on_api_use.pop()()

@@ -1,0 +1,374 @@
+"""Journaled events, the only inputs of the job state machine; see actions.py for its outputs.
+
+Events are msgspec structs so that the journal can store and replay them. Time is passed separately as `now`, in seconds
+since the journal's first event.
+
+A struct is frozen, decodes quickly with type checks, and needs no second model for storage. The agents' messages are
+structs too; pydantic validates only HTTP bodies.
+"""
+
+from typing import Any
+
+import msgspec
+
+from zrun.decisions.policy import Policy
+from zrun.wire.findings import Finding
+from zrun.wire.metrics import BadLoss
+from zrun.wire.report import CommonAnswer, Doing, MemoryCopy, Persisted, ScriptSave
+from zrun.wire.risks import ResumeRisk
+
+
+class _Event(msgspec.Struct, frozen=True, tag_field="e"):
+    """Tags and field names are stored in journals: never change them, and give every new field a default."""
+
+
+class Submitted(_Event, frozen=True, tag="Submitted"):
+    """A job was submitted. `spec` is its JobSpec as JSON, and `run_dir` is absolute."""
+
+    job: str
+    spec: dict[str, Any]
+    run_dir: str
+    fresh: bool = False
+    shared: bool = False
+    """The cluster serves several jobs, so this one can start on another node if the first does not respond."""
+    policy: Policy = Policy.V1
+    """The decision rules of the coordinator that accepted the job."""
+
+
+class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
+    """A node's report about this job changed in a relevant way. Plain heartbeats are not journaled."""
+
+    node: str
+    boot: str
+    doing: Doing
+    attempt: int
+    seen: int
+    settled: bool = True
+    collected: int = 0
+    stopped_at: int | None = None
+    saved_at: int | None = None
+    term_seen: bool = False
+    leaving_in_s: float | None = None
+    leaving_why: str = ""
+    step: int = 0
+    """The smallest completed step of the node's ranks in `attempt`."""
+    ranks: int = 0
+    """The number of ranks that the node has reported for `attempt`; 0 if unknown."""
+    warned: tuple[str, ...] = ()
+    """Warnings about ranks that the agent had to terminate, for example after `watchdog.exit`."""
+    stuck: tuple[str, ...] = ()
+    """Descriptions of the job's processes that cannot be killed (state D)."""
+    swept: tuple[str, ...] = ()
+    """Descriptions of what dead processes of `attempt` left behind outside its directories."""
+    address: str = ""
+    peer_port: int = 0
+    master_port: int = 0
+    """The port of the attempt's rendezvous store, if this node hosts it."""
+    devices: tuple[int, ...] | None = None
+    """The GPUs that the job may use on the node; None means all."""
+    labels: dict[str, str] = {}
+    networks: dict[str, str] = {}
+    common: CommonAnswer | None = None
+    hardware_problem: str = ""
+    appended: tuple[str, ...] = ()
+    """The data files that the node's ranks append to in `attempt`."""
+    unwatched: bool = False
+    """A rank of `attempt` has left its work to child processes or to another program."""
+    snapshot: MemoryCopy | None = None
+    persisted: Persisted | None = None
+    disposable: tuple[int, ...] = ()
+    """These three are as in JobReport."""
+    restored: tuple[int, str] | None = None
+    """The step and tier from which the ranks of `attempt` have resumed. A change of this alone is not journaled."""
+
+
+class NodeGone(_Event, frozen=True, tag="NodeGone"):
+    """The agent disconnected or its connection was closed permanently. Its lease may still be valid."""
+
+    node: str
+    boot: str
+    why: str
+
+
+class NodeSilent(_Event, frozen=True, tag="NodeSilent"):
+    """The node has not reported for a full lease on the coordinator's stall-tolerant clock, or is proved down."""
+
+    node: str
+    boot: str
+    together: bool = False
+    """All other nodes of the attempt are silent too; see job/membership/nodes.py."""
+
+
+class LeasesExtended(_Event, frozen=True, tag="LeasesExtended"):
+    """The absent nodes that must not count as lost yet; see job/membership/leases.py. It replaces the previous list."""
+
+    attempt: int
+    nodes: list[str]
+
+
+class RankEnded(_Event, frozen=True, tag="RankEnded"):
+    """New or updated evidence about failed ranks: all of the node's failures so far, in time order."""
+
+    node: str
+    attempt: int
+    failures: list[dict[str, Any]]
+    age_s: float | None = None
+    """The age of the first failure when it was reported, on the node's clock."""
+
+
+class AttemptStarted(_Event, frozen=True, tag="AttemptStarted"):
+    """Every rank has completed a step or, in a script without steps, has bootstrapped and run for 5 s."""
+
+    attempt: int
+    first_step: int
+    resumed_step: int | None
+    resumed_from: str | None = None
+    skipped: list[dict[str, str]] = []
+    resumed_tier: str = ""
+    """`disk`, `memory` or `peer`. Empty, as in older journals, means disk."""
+    verified: bool | None = None
+    """Whether the weights after the resume are those of the save. None if they were not compared."""
+    agreed: list[str] = []
+    """The other parts that agree with the save: optimizer, data. A difference is a RiskReported."""
+    restore_s: float | None = None
+    """How long the slowest node took to restore the state; None if unknown."""
+    first_step_s: float | None = None
+    """Seconds from the end of the restore until this event; None if unknown."""
+
+
+class ProgressVerified(_Event, frozen=True, tag="ProgressVerified"):
+    """All ranks have completed `step`. Emitted at most every 10 s per job, and once at the end of each attempt."""
+
+    attempt: int
+    step: int
+
+
+class CheckpointCommitted(_Event, frozen=True, tag="CheckpointCommitted"):
+    attempt: int
+    step: int
+    batch: str
+    path: str
+    bytes: int
+    seconds: float = 0.0
+    tier: str = "disk"
+    blocked_s: float = 0.0
+
+
+class ScriptSaved(_Event, frozen=True, tag="ScriptSaved"):
+    attempt: int
+    save: ScriptSave
+
+
+class CheckpointsPruned(_Event, frozen=True, tag="CheckpointsPruned"):
+    """The checkpoints of these steps were deleted according to `checkpoint.keep`."""
+
+    attempt: int
+    steps: list[int]
+
+
+class SaveFailed(_Event, frozen=True, tag="SaveFailed"):
+    attempt: int
+    step: int
+    error: str
+    disk_full: bool = False
+
+
+class RiskReported(_Event, frozen=True, tag="RiskReported"):
+    """A rank reported a resume risk. Journaled once per attempt."""
+
+    attempt: int
+    risk: ResumeRisk
+
+
+class BadLossReported(_Event, frozen=True, tag="BadLossReported"):
+    """A rank's loss is not finite. Training continues."""
+
+    attempt: int
+    loss: BadLoss
+
+
+class FindingReported(_Event, frozen=True, tag="FindingReported"):
+    """A detector has noticed something, or withdraws it. Journaled once per attempt."""
+
+    attempt: int
+    finding: Finding
+
+
+class Suspected(_Event, frozen=True, tag="Suspected"):
+    """The hang detector suspects these ranks or, with `cleared`, has seen them make progress again."""
+
+    attempt: int
+    ranks: list[int]
+    kind: str
+    provable: bool
+    roll_call: str
+    because: list[str]
+    step: int | None = None
+    batch: str | None = None
+    collective: str | None = None
+    where: str | None = None
+    node: str | None = None
+    cleared: bool = False
+    blind_s: float = 0.0
+    """Seconds without progress when the event was emitted."""
+    busy: bool = False
+    """A suspect appears to be working (file I/O, a save, an evaluation), so it is reported but gets more time."""
+    confidence: str = ""
+    """Confidence in the choice of suspects: `proved`, `likely` or `unsure`."""
+    ambiguous: bool = False
+    """`ranks` are candidates: the evidence singles out none of them."""
+    on_device: bool = False
+    """An accelerator is stalled. Its host ran ahead, so the host's batch and line are no evidence."""
+    timed_out: bool = False
+    """A wait in a collective has exceeded its limit."""
+    timeout_s: float = 0.0
+    """The collective timeout in force; 0 if unknown."""
+    snapshot_step: int = 0
+    """The newest step that every node holds in memory."""
+    on_purpose: bool = False
+    """A suspect serves connections or reads stdin, or all ranks poll. `busy` is set too."""
+    own_code: bool = False
+    """The job has no Session, and a suspect stalls in the script's own code: not in a collective or on a device."""
+    sides: list[int] = []
+    """In a deadlock or mismatch, one rank of each party."""
+    side_lines: dict[int, str] = {}
+    """The source line of each of `sides`, once its stack was taken."""
+    loader_line: str | None = None
+    """The source line of a loader worker that the first suspect waits for."""
+
+
+class RollCalled(_Event, frozen=True, tag="RollCalled"):
+    """The ranks' positions explain a failure: their collectives or sizes differ at the same sequence number."""
+
+    attempt: int
+    because: list[str]
+
+
+class Suspended(_Event, frozen=True, tag="Suspended"):
+    """All ranks were suspended, for example by a scheduler or debugger, or are running again."""
+
+    attempt: int
+    stopped: bool
+
+
+class Command(_Event, frozen=True, tag="Command"):
+    """A request (`stop`, `stop_now`, `preempt`, `restart`, `resume`, `save`) or a notice (`fenced`, `relaunched`)."""
+
+    what: str
+    who: str = ""
+    within_s: float | None = None
+    """For preempt: seconds until the processes must be gone."""
+    options: dict[str, Any] = {}
+
+
+class DurationOver(_Event, frozen=True, tag="DurationOver"):
+    """`max_duration` has elapsed on the wall clock."""
+
+
+class CoordinatorStarted(_Event, frozen=True, tag="CoordinatorStarted"):
+    """A coordinator started on this journal. No node is declared lost until it has had time to reconnect."""
+
+    policy: Policy = Policy.V1
+    """The decision rules that apply to every job from this event on."""
+
+
+class Waits(_Event, frozen=True, tag="Waits"):
+    """Why the scheduler gives the job no more nodes; empty once the job no longer waits for other jobs."""
+
+    why: str
+
+
+class JoinAllowed(_Event, frozen=True, tag="JoinAllowed"):
+    """One node may join with the token that has this digest."""
+
+    digest: str
+    valid_s: float
+
+
+class NodeJoined(_Event, frozen=True, tag="NodeJoined"):
+    """The join token with this digest has been used."""
+
+    digest: str
+    node: str
+    boot: str
+
+
+class NodeStruck(_Event, frozen=True, tag="NodeStruck"):
+    """This node caused an attempt to fail."""
+
+    node: str
+    why: str
+    hardware: bool = False
+    """A hardware fault, for which one strike is enough."""
+
+
+class NodeCleared(_Event, frozen=True, tag="NodeCleared"):
+    """An operator declared the node healthy, which clears its fault history."""
+
+    node: str
+    who: str
+
+
+class NodesChecked(_Event, frozen=True, tag="NodesChecked"):
+    """The node check for an incident, or with 0 the one before the start, has finished. See `CheckVerdict`."""
+
+    incident: int
+    summary: str
+    faulty: dict[str, str] = {}
+    links: list[tuple[str, str]] = []
+    set_aside: dict[str, str] = {}
+    """Replaceable nodes whose test was overdue when the check ended. They are not known to be faulty."""
+    unclear: dict[str, str] = {}
+    bandwidths: list[tuple[str, str, int]] = []
+    slow: dict[str, str] = {}
+
+
+class SparesFailed(_Event, frozen=True, tag="SparesFailed"):
+    """The periodic node check of the spares found faulty ones. `faulty` maps them to their problems."""
+
+    faulty: dict[str, str]
+
+
+class StragglersChanged(_Event, frozen=True, tag="StragglersChanged"):
+    """The nodes that have now been slow for `watchdog.replace_straggler`, each with a description."""
+
+    attempt: int
+    nodes: dict[str, str]
+
+
+class TimerFired(_Event, frozen=True, tag="TimerFired"):
+    """The time returned by `JobMachine.deadline()` has been reached."""
+
+
+Event = (
+    Submitted
+    | NodeHeard
+    | NodeGone
+    | NodeSilent
+    | LeasesExtended
+    | RankEnded
+    | AttemptStarted
+    | ProgressVerified
+    | CheckpointCommitted
+    | CheckpointsPruned
+    | SaveFailed
+    | ScriptSaved
+    | Suspected
+    | RollCalled
+    | Suspended
+    | Command
+    | DurationOver
+    | CoordinatorStarted
+    | Waits
+    | JoinAllowed
+    | NodeJoined
+    | NodeStruck
+    | NodeCleared
+    | TimerFired
+    | RiskReported
+    | BadLossReported
+    | FindingReported
+    | NodesChecked
+    | SparesFailed
+    | StragglersChanged
+)

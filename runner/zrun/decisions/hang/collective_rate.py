@@ -1,0 +1,50 @@
+"""Derives a hang timeout from the rate of collectives, for scripts that report no steps.
+
+Inference and custom update rules have no optimizer steps, so the whole run looks like setup, which has a long timeout.
+A busy rank may really be in setup, so the derived timeout applies only to idle time.
+"""
+
+import math
+from dataclasses import dataclass
+from typing import Final
+
+from zrun.core.ipc.rows import RankRow, RowFlag
+from zrun.decisions.hang.timeouts import FACTOR, PHASE_FLOOR_S, WARM_FLOOR_S, Limit, format_seconds
+
+IDLE_CPU: Final = 0.05
+"""In cores. A process that only waits uses less."""
+_MIN_COLLECTIVES: Final = 20
+"""The minimum number of collectives that indicates a loop."""
+_MIN_REPORTS: Final = 5
+"""Reports with new collectives that indicate a loop. The initial weight broadcast may span one or two."""
+_REPORT_INTERVAL_S: Final = 0.9
+"""Reports arrive once per second."""
+
+
+@dataclass(slots=True)
+class CollectiveRate:
+    _sequence: int = 0
+    _beats: int = 0
+    _beat_at: float = -math.inf
+    _longest_s: float = 0.0
+    _worked_at: float = -math.inf
+
+    def record(self, row: RankRow, now: float) -> None:
+        """Record the latest heartbeat of a rank that has reported no step."""
+        if row.cpu >= IDLE_CPU or row.state == "D" or row.flags & (RowFlag.IO_MOVING | RowFlag.AT_WORK):
+            self._worked_at = now
+        if row.coll_seq > self._sequence and now - self._beat_at >= _REPORT_INTERVAL_S:
+            if self._beats:
+                self._longest_s = max(self._longest_s, now - self._beat_at)
+            self._sequence, self._beats, self._beat_at = row.coll_seq, self._beats + 1, now
+
+    def idle_s(self, now: float) -> float:
+        return now - self._worked_at
+
+    def limit(self) -> Limit | None:
+        """Return how long this rank may idle while others wait, or None after too few collectives."""
+        if self._sequence < _MIN_COLLECTIVES:
+            return None
+        seconds = max(WARM_FLOOR_S if self._beats >= _MIN_REPORTS else PHASE_FLOOR_S, FACTOR * self._longest_s)
+        source = f"no steps reported; {self._sequence} collectives ran, at most {format_seconds(self._longest_s)} apart"
+        return Limit("setup", seconds, source)

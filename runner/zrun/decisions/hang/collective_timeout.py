@@ -1,0 +1,43 @@
+"""How long a rank may wait in a collective (`watchdog.collective`), and when torch's own timeout may fire. Pure."""
+
+from typing import Final
+
+from zrun.decisions.hang.timeouts import UNSEEN_S, Limit
+from zrun.spec.job import Watchdog
+
+DEFAULT_S: Final = 1800.0
+"""Used until the script creates a process group: torch's default for every backend but NCCL."""
+_LONGEST_LEARNED_S: Final = 2 * UNSEEN_S
+"""A learned phase limit extends a wait up to this long, because torch's timeout is fixed before anything is learned."""
+
+
+def collective_limit(watchdog: Watchdog, groups_s: float = 0.0) -> Limit:
+    """`groups_s`: the longest timeout that the script's process groups would have under torchrun; 0 if unknown."""
+    if watchdog.collective_s is not None:
+        return Limit("collective", watchdog.collective_s, "watchdog.collective")
+    if groups_s > 0:
+        return Limit("collective", groups_s, "auto: the timeout of the script's process groups")
+    return Limit("collective", DEFAULT_S, "auto: until the script creates a process group")
+
+
+def wait_limit(watchdog: Watchdog, collective: Limit, phase: Limit) -> Limit:
+    """The bound on a wait for a rank whose phase has the limit `phase`."""
+    seconds = min(phase.seconds, _longest_phase_s(watchdog))
+    source = phase.source
+    if watchdog.collective_s is None and watchdog.patience_s is not None:
+        seconds += watchdog.patience_s
+        source += ", plus watchdog.patience"
+    return Limit(phase.name, seconds, source) if seconds > collective.seconds else collective
+
+
+def longest_wait_s(watchdog: Watchdog) -> float | None:
+    """The longest wait that the job file can allow; None if zrun never ends a hang."""
+    if not watchdog.enabled or watchdog.on_hang == "notify":
+        return None
+    return max(watchdog.collective_s or 0.0, _longest_phase_s(watchdog) + (watchdog.patience_s or 0.0))
+
+
+def _longest_phase_s(watchdog: Watchdog) -> float:
+    steps = (watchdog.first_step_s, watchdog.step_s, watchdog.min_step_s)
+    others = (watchdog.setup_s, watchdog.eval_s, watchdog.save_s, watchdog.exit_s, *watchdog.phases_s.values())
+    return max(_LONGEST_LEARNED_S, *(seconds or 0.0 for seconds in (*steps, *others)))

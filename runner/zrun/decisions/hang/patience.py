@@ -1,0 +1,92 @@
+"""How long a suspect that is not provably hung may stand still before the attempt is ended. Pure."""
+
+from typing import Final
+
+from zrun.core.states import FaultClass
+from zrun.decisions.events import Suspected
+from zrun.decisions.hang.collective_timeout import DEFAULT_S
+from zrun.decisions.job.state import Job
+from zrun.decisions.policy import Policy
+
+PATIENCE_S: Final = 30.0
+"""The minimum with `patience: auto`."""
+NCCL_TIMEOUT_S: Final = 600.0
+"""The minimum for a suspect that works, or that may be waiting for anything in the code of a script without Session.
+
+Scripts are written to get by with torch's default timeout for NCCL, so without proof zrun is never quicker.
+"""
+_GIL_FACTOR: Final = 2.0
+"""Native calls that hold the GIL return more often than other stalls end."""
+_V1_REPEATED_S: Final = 120.0
+
+
+def patience_s(job: Job, *, own_code: bool = False) -> float:
+    """`watchdog.patience` if set; else the least that a suspect gets, which grows with the pauses seen so far."""
+    if (explicit := _explicit_s(job)) is not None:
+        return explicit
+    learned = 3.0 * job.longest_pause_s
+    least = NCCL_TIMEOUT_S if own_code else PATIENCE_S
+    return learned if job.policy < Policy.V2 and job.pauses >= 2 else max(least, learned)
+
+
+def is_adaptive(job: Job) -> bool:
+    return job.policy >= Policy.V2 and _explicit_s(job) is None
+
+
+def idle_patience_s(job: Job, event: Suspected, now: float) -> float:
+    """For a suspect that shows no work: as long as a restart would lose, between its minimum and the full patience."""
+    if (explicit := _explicit_s(job)) is not None:
+        return explicit
+    factor = _GIL_FACTOR if event.kind == "gil-held" else 1.0
+    if job.policy < Policy.V2:
+        return factor * max(patience_s(job), _V1_REPEATED_S if _ended_here_before(job, event) else 0.0)
+    least = max(factor * patience_s(job), patience_s(job, own_code=event.own_code))
+    return min(max(least, _restart_cost_s(job, event, now)), full_patience_s(job, event))
+
+
+def full_patience_s(job: Job, event: Suspected) -> float:
+    """For a suspect that works or has stalled here before.
+
+    If other ranks wait for it, the hang detector reports the collective timeout first. If none do, a short timeout of
+    the script's is no reason to end it.
+    """
+    if job.policy < Policy.V2:
+        return NCCL_TIMEOUT_S
+    explicit = job.spec.watchdog.collective_s if job.spec is not None else None
+    timeout = explicit or max(event.timeout_s or DEFAULT_S, NCCL_TIMEOUT_S)
+    return max(timeout, _explicit_s(job) or 0.0)
+
+
+def stalled_here_before(job: Job, event: Suspected) -> bool:
+    """A stall that recurs is probably part of the script. Lines are compared where known, and steps otherwise."""
+    earlier = [i.suspected for i in job.incidents if not i.open and i.suspected and not i.suspected.provable]
+    if event.where and any(stall.where == event.where for stall in earlier):
+        return True
+    lines_differ = event.where and earlier and earlier[-1].where
+    return not lines_differ and _ended_here_before(job, event)
+
+
+def _ended_here_before(job: Job, event: Suspected) -> bool:
+    """Was the previous attempt ended on suspicion at this step or a later one?"""
+    previous = [i for i in job.incidents if i.attempt == job.attempt - 1 and not i.suspicion]
+    stalls = [i.suspected for i in previous if i.fault is FaultClass.HANG and i.suspected is not None]
+    return any(not stall.provable and (event.step or 0) <= (stall.step or 0) for stall in stalls)
+
+
+def _restart_cost_s(job: Job, event: Suspected, now: float) -> float:
+    """The startup time plus the training time since the newest known checkpoint or snapshot."""
+    attempt = job.current
+    if attempt is None:
+        return 0.0
+    stalled_at = now - event.blind_s
+    began = attempt.resumed_step or 0
+    completed = (event.step or 0) - 1
+    if attempt.started_at is None or completed <= began:
+        return stalled_at - attempt.ordered_at
+    saved = max(began, event.snapshot_step, *(c.step for c in job.checkpoints if c.attempt == attempt.number))
+    unsaved_share = max(0, completed - saved) / (completed - began)
+    return attempt.started_at - attempt.ordered_at + unsaved_share * (stalled_at - attempt.started_at)
+
+
+def _explicit_s(job: Job) -> float | None:
+    return job.spec.watchdog.patience_s if job.spec is not None else None

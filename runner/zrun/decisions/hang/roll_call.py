@@ -1,0 +1,308 @@
+"""Splits stalled ranks into suspects and the ranks that wait for them, and summarizes this in one line.
+
+The functions are stateless. detector.py decides whether a stall has lasted long enough to report.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition, name_collective
+from zrun.core.ipc.rows import RankRow, RowFlag
+from zrun.core.strings.formatting import format_ranks
+from zrun.decisions.hang.collective_rate import IDLE_CPU
+from zrun.decisions.hang.timeouts import Limit
+from zrun.decisions.hang.wait_graph import find_wait_cause
+
+BUSY_CPU: Final = 0.8
+_INDIVIDUAL_EVIDENCE: Final = {"not-arrived", "behind", "slow", "stopped", "node-frozen", "early-exit"}
+_MAX_LISTED_RANKS: Final = 4
+"""The maximum number of ranks to describe individually."""
+
+
+@dataclass(frozen=True, slots=True)
+class ObservedRank:
+    """One live rank as observed in the current check."""
+
+    row: RankRow
+    node: str
+    quiet_s: float
+    """Seconds since its last progress, excluding time in which it was stopped or not observable."""
+    limit: Limit
+    own_phase: str = ""
+    """The name of its custom phase, if it is in one."""
+    standings: Sequence[GroupPosition] = ()
+    """Its position in each process group, most recent last; empty until its agent reports them."""
+    stages: Sequence[int] = ()
+    """The pipeline stages that it runs."""
+
+    @property
+    def rank(self) -> int:
+        return self.row.rank
+
+    @property
+    def inside(self) -> bool:
+        if self.device_stalled and any(standing.inside for standing in self.standings):
+            return True
+        return RowFlag.IN_COLLECTIVE in self.row.flags
+
+    @property
+    def in_point_to_point(self) -> bool:
+        return RowFlag.IN_COLLECTIVE in self.row.flags and self.row.coll_op in POINT_TO_POINT
+
+    @property
+    def device_stalled(self) -> bool:
+        return RowFlag.DEVICE_STALLED in self.row.flags
+
+    @property
+    def awaits_peers(self) -> bool:
+        """It is in a collective, or in a meeting; see `excuse_meetings`."""
+        return self.inside or self.row.meeting
+
+    @property
+    def blocked(self) -> bool:
+        """It waits for other ranks or for its device, so CPU time may be mere spinning."""
+        return self.awaits_peers or self.device_stalled
+
+    @property
+    def is_held(self) -> bool:
+        """It certainly runs none of the script's code: it is in a meeting, or in a call of a blocking collective."""
+        return self.row.meeting or any(standing.blocking for standing in self.standings)
+
+    @property
+    def recorded(self) -> bool:
+        return RowFlag.RECORDER in self.row.flags
+
+    @property
+    def place(self) -> str:
+        """The collective that it waits in, or else its latest, such as `all_reduce #17`."""
+        if self.in_point_to_point:
+            return self.row.coll_op
+        return name_collective(self.row.coll_op, self.row.coll_seq, self.standings)
+
+    @property
+    def over(self) -> bool:
+        return self.quiet_s >= self.limit.seconds
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnosis:
+    """The ranks that cause a stall and the ranks that only wait for them."""
+
+    kind: str
+    """not-arrived, behind, deadlock, mismatched, stalled-in-collective, inconclusive, all-in-loader or all-stuck.
+
+    detector.py adds stopped, node-frozen, early-exit, slow and communicator-error. device_stall.py adds device-stuck.
+    """
+    culprits: Sequence[ObservedRank]
+    waiting: Sequence[ObservedRank]
+    because: Sequence[str] = ()
+    certain: bool = False
+    """The culprits cannot unblock themselves."""
+    sides: Sequence[int] = ()
+    """In a deadlock or mismatch, one rank of each party."""
+
+    @classmethod
+    def among(
+        cls, seen: Sequence[ObservedRank], kind: str, culprits: Sequence[ObservedRank], because: Sequence[str] = ()
+    ) -> "Diagnosis":
+        """All of `seen` that are not culprits wait."""
+        named = {s.rank for s in culprits}
+        return cls(kind, culprits, [s for s in seen if s.rank not in named], because)
+
+    @property
+    def ambiguous(self) -> bool:
+        """The culprits are only candidates."""
+        return len(self.culprits) > 1 and self.kind not in _INDIVIDUAL_EVIDENCE
+
+    @property
+    def free(self) -> list[ObservedRank]:
+        """The culprits that neither a collective nor their device keeps from running the script's code."""
+        overtaken = self.kind in {"behind", "inconclusive"}  # and so inside an asynchronous collective at most
+        hosts = [s for s in self.culprits if not s.device_stalled]
+        return [s for s in hosts if not s.inside or overtaken or (s.stages and s.in_point_to_point)]
+
+
+def diagnose_stall(seen: Sequence[ObservedRank]) -> Diagnosis:
+    """Split the live ranks using the wait graph, or as a single process group if positions are unknown."""
+    recorded = all(s.recorded for s in seen)
+    cause = (
+        find_wait_cause({s.rank: s.standings for s in seen}) if recorded and all(s.standings for s in seen) else None
+    )
+    paired = {s.rank for s in seen if s.in_point_to_point}
+    if recorded and paired and (cause is None or paired.intersection(cause.culprits)):
+        return _diagnose_point_to_point(seen)
+    if cause is not None:
+        culprits = [s for s in seen if s.rank in cause.culprits]
+        diagnosis = Diagnosis.among(seen, cause.kind, culprits, cause.because)
+        return replace(diagnosis, certain=cause.certain, sides=cause.sides)
+    if recorded and all(s.row.step and not s.row.coll_seq for s in seen):  # the ranks run independently
+        return Diagnosis(_classify_uniform_stall(seen, inside=False), [s for s in seen if s.over] or list(seen), [])
+    inside = [s for s in seen if s.inside]
+    outside = [s for s in seen if not s.inside]
+    if inside and outside:
+        furthest = max(s.row.coll_seq for s in inside)
+        absent = [s for s in outside if s.row.coll_seq < furthest]
+        if not absent:
+            return Diagnosis(
+                "inconclusive", list(seen), [], [f"{format_ranks(s.rank for s in outside)} advanced beyond the others"]
+            )
+        return Diagnosis.among(seen, "not-arrived", absent)
+    if recorded and len({s.row.coll_seq for s in seen}) > 1:
+        least = min(s.row.coll_seq for s in seen)
+        kind = "behind" if inside else "not-arrived"
+        return Diagnosis.among(seen, kind, [s for s in seen if s.row.coll_seq == least])
+    if len({s.row.step for s in seen}) > 1:
+        least = min(s.row.step for s in seen)
+        return Diagnosis.among(seen, "behind", [s for s in seen if s.row.step == least])
+    return Diagnosis(_classify_uniform_stall(seen, bool(inside)), list(seen), [])
+
+
+def _diagnose_point_to_point(seen: Sequence[ObservedRank]) -> Diagnosis:
+    """Find the ranks that wait for nobody. Counts of sends and receives cannot be compared between ranks."""
+    free = [s for s in seen if not s.inside]
+    paired = [s for s in seen if s.in_point_to_point]
+    # A pipeline stage computes while its last send is pending, so only a receive shows that it waits.
+    sending = [s for s in paired if s.stages and s.row.coll_op == "send"]
+    culprits = free or sending or paired
+    named = {s.rank for s in culprits}
+    waiting = [s for s in seen if s.rank not in named]
+    if waiting and (free or len(culprits) == 1):
+        return Diagnosis("not-arrived", culprits, waiting)
+    if waiting or any(s.stages for s in seen):
+        return Diagnosis("inconclusive", culprits, waiting, [_by_collective(seen)])
+    return Diagnosis("stalled-in-collective", culprits, [])
+
+
+def _classify_uniform_stall(seen: Sequence[ObservedRank], inside: bool) -> str:
+    if inside:
+        ops = {s.row.coll_op for s in seen}
+        return "mismatched" if len(ops) > 1 and not ops & POINT_TO_POINT else "stalled-in-collective"
+    return "all-in-loader" if all(RowFlag.IN_LOADER in s.row.flags for s in seen) else "all-stuck"
+
+
+def collective_of(diagnosis: Diagnosis) -> str | None:
+    """Return the most common collective of the waiting ranks, or else of the culprits: `all_reduce #17`."""
+    for group in (diagnosis.waiting, diagnosis.culprits):
+        places = Counter(s.place for s in group if s.recorded and s.row.coll_seq and not s.row.meeting)
+        if places and any(s.blocked for s in group) | (group is diagnosis.waiting):
+            return places.most_common(1)[0][0]
+    return None
+
+
+def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
+    """Summarize a stall: `3 of 4 ranks in all_reduce #17; rank 2 missing (phase step, step 41, batch …)`."""
+    culprits, waiting, because = diagnosis.culprits, diagnosis.waiting, "; ".join(diagnosis.because)
+    who, others = format_ranks(s.rank for s in culprits), f"{len(waiting)} of {total} ranks"
+    alike = who if len(culprits) != total else f"all {total} ranks" if total > 1 else "the only rank"
+    place, still = collective_of(diagnosis), f"{min(s.quiet_s for s in culprits):.1f} s"
+    each, first = format_details(culprits), format_details(culprits[:1])
+    sides = [s for s in (*culprits, *waiting) if s.rank in diagnosis.sides]
+    each_side = format_details(sorted(sides, key=lambda s: s.rank) or culprits)
+    match diagnosis.kind:
+        case "not-arrived" if place:
+            verb = "in" if any(s.blocked for s in waiting) else "past the entry of"
+            return f"{others} {verb} {place}; {who} missing{each}"
+        case "not-arrived" | "behind" if waiting and all(s.row.meeting for s in waiting):
+            return f"{others} waiting; {who} missing{each}"
+        case "behind" if place and culprits[0].inside:
+            return f"{others} in {place}; {who} still in {culprits[0].place}{each}"
+        case "device-stuck" if all(s.row.meeting for s in waiting):
+            return f"the device of {who} is stuck{each}"
+        case "device-stuck":
+            return f"{others} in {place}; the device of {who} is stuck before it{each}"
+        case "stalled-in-collective" if culprits[0].device_stalled:
+            return f"{alike} stalled for {still} after reaching {place}{first}"
+        case "stalled-in-collective":
+            return f"all {total} ranks in {place} for {still} without completing it{first}"
+        case "mismatched":
+            what = diagnosis.because[0] if diagnosis.because else f"different collectives: {_by_collective(culprits)}"
+            return f"ranks are in {what}{each_side}"
+        case "deadlock":
+            return f"{who} wait for each other across groups: {because}{each_side}"
+        case "inconclusive":
+            return f"{who} without progress for {still} with no clear cause: {because}{each}"
+        case "all-in-loader":
+            return f"{alike} in the data loader for {still}{first}"
+        case "all-stuck":
+            return f"{alike} without progress for {still}, none in a collective{first}"
+        case _:
+            furthest = max((s.row.step for s in waiting), default=0)
+            return f"{who} behind: no progress for {still}{each}, others at step {furthest}"
+
+
+def format_details(group: Sequence[ObservedRank]) -> str:
+    """Format ` (phase step, step 41, batch …)` for one rank, or for the first few of several."""
+    positions = [_describe_position(s) for s in group[:_MAX_LISTED_RANKS]]
+    if len(group) == 1:
+        return f" ({positions[0]})"
+    listed = "; ".join(f"{s.rank}: {text}" for s, text in zip(group, positions, strict=False))
+    more = f"; and {len(group) - _MAX_LISTED_RANKS} more" if len(group) > _MAX_LISTED_RANKS else ""
+    return f" ({listed}{more})"
+
+
+def describe_rank(row: RankRow, own_phase: str = "", standings: Sequence[GroupPosition] = ()) -> str:
+    """Describe one rank: `rank 2: alive, phase step, step 41, batch …, in all_reduce #17, …`."""
+    seen = ObservedRank(row, "", row.age_s, Limit("", 0.0, ""), own_phase, standings)
+    state = "failed" if RowFlag.FAILED in row.flags else "finished" if RowFlag.FINISHED in row.flags else ""
+    state = state or ("alive" if RowFlag.ALIVE in row.flags else "absent")
+    where = f"in {seen.place}" if seen.inside else "in no collective"
+    where += f" (last {seen.place})" if row.coll_seq and not seen.inside else ""
+    return f"rank {row.rank}: {state}, {_describe_position(seen)}, {where}, last progress {row.age_s:.1f} s before"
+
+
+def _describe_position(seen: ObservedRank) -> str:
+    row = seen.row
+    parts = [f"phase {seen.own_phase or row.phase.label}"]
+    if seen.stages:
+        parts.insert(0, f"pipeline stage {' or '.join(map(str, seen.stages))}")
+    if seen.device_stalled and row.state != "T":
+        return f"{', '.join(parts)}, device stalled, host at step {row.step}"
+    if row.step:
+        parts.append(f"step {row.step}")
+    if row.batch is not None:
+        parts.append(f"batch {row.batch}")
+    if RowFlag.IN_LOADER in row.flags:
+        parts.append("in its data loader")
+    if RowFlag.GIL_HELD in row.flags:
+        parts.append("alive, interpreter blocked (GIL)")
+    if row.state == "D":
+        parts.append("in uninterruptible sleep")
+    elif row.state == "T":
+        parts.append(f"stopped for {row.stopped_s:.1f} s")
+    elif row.cpu >= (IDLE_CPU if row.state == "R" else BUSY_CPU):  # a loaded host gives no rank a full core
+        parts.append(f"busy with {row.cpu:.1f} cores")
+    return ", ".join(parts)
+
+
+def _by_collective(group: Sequence[ObservedRank]) -> str:
+    places: dict[str, list[int]] = {}
+    for s in group:
+        places.setdefault(s.place, []).append(s.rank)
+    return "; ".join(f"{format_ranks(ranks)} in {place}" for place, ranks in places.items())
+
+
+def excuse_meetings(diagnosis: Diagnosis, seen: Sequence[ObservedRank]) -> Diagnosis:
+    """Take the ranks in a meeting off the suspects, unless they went there without a collective that others are in.
+
+    A meeting is zrun's own exchange among all ranks, as before a snapshot. A rank in one only waits for the others.
+    """
+    met = [s for s in seen if s.row.meeting]
+    if len(met) == len(seen) or not any(s.row.meeting for s in diagnosis.culprits):
+        return diagnosis
+    absent = [s for s in seen if not s.row.meeting]
+    culprits = [s for s in diagnosis.culprits if not s.row.meeting]
+    ahead = [s for s in absent if s.blocked]
+    if culprits or not ahead:
+        culprits = [s for s in culprits if not s.blocked] or culprits or absent
+        kind = "device-stuck" if culprits[0].device_stalled else "behind" if culprits[0].blocked else "not-arrived"
+        return Diagnosis.among(seen, kind, culprits)
+    skipped = diagnosis.culprits
+    reason = (
+        f"different collectives: {format_ranks(s.rank for s in ahead)} {ahead[0].place}; "
+        f"{format_ranks(s.rank for s in skipped)} went on without it"
+    )
+    culprits = ahead if len(ahead) <= len(skipped) else list(skipped)
+    diagnosis = Diagnosis.among(seen, "mismatched", culprits, [reason])
+    return replace(diagnosis, sides=sorted({ahead[0].rank, skipped[0].rank}))

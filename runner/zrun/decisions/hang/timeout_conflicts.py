@@ -1,0 +1,92 @@
+"""Warns about timeouts that conflict with each other.
+
+zrun can diagnose a hang only if nothing else ends the job first. The usual conflict is with the script's own collective
+timeout, whose error does not identify the hung rank.
+"""
+
+from collections.abc import Sequence
+
+from zrun.decisions.hang.timeouts import Limit, format_seconds
+from zrun.spec.job import JobSpec, Watchdog
+
+
+def check_collective_timeout(watchdog: Watchdog, limits: Sequence[Limit], patience_s: float, timeout_s: float) -> str:
+    """Return a warning if the script's collective timeout, `timeout_s`, fires before zrun acts; otherwise ""."""
+    if not timeout_s or not watchdog.enabled:
+        return ""
+    if watchdog.collective_s is not None and watchdog.collective_s > timeout_s:
+        return (
+            f"watchdog.collective is {format_seconds(watchdog.collective_s)}, but the script gave a "
+            f"process group a timeout "
+            f"of {format_seconds(timeout_s)}, which fires first. Remove or raise the script's timeout"
+        )
+    late = [limit for limit in limits if _should_warn(watchdog, limit) and limit.seconds + patience_s >= timeout_s]
+    if not late:
+        return ""
+    longest = max(late, key=lambda limit: limit.seconds)
+    listed = "; ".join(f"{limit.name} {format_seconds(limit.seconds)} ({limit.source})" for limit in late)
+    patience = "watchdog.patience" if watchdog.patience_s is not None else "watchdog.patience: auto"
+    least = format_seconds(round(longest.seconds + patience_s + 30.0))
+    return (
+        f"the script's collective timeout of {format_seconds(timeout_s)} fires before zrun would "
+        f"end a hang: {listed}, plus "
+        f"{format_seconds(patience_s)} of patience ({patience}). A hang would look like a crash of "
+        f"the waiting ranks. Keep "
+        f"limit + patience < collective timeout: lower watchdog.{longest.name} or watchdog.patience, or use "
+        f"init_process_group(timeout=timedelta(seconds={least.removesuffix(' s')}))"
+    )
+
+
+def check_job_timeouts(spec: JobSpec) -> list[str]:
+    """Return warnings for the conflicts that are visible in the job file alone."""
+    watchdog, found = spec.watchdog, []
+    step, first = watchdog.step_s, watchdog.first_step_s
+    if step is not None and first is not None and step > first:
+        found.append(
+            f"watchdog.step ({format_seconds(step)}) is longer than watchdog.first_step "
+            f"({format_seconds(first)}), which also "
+            "includes compilation and allocation; set step <= first_step"
+        )
+    if step is not None and watchdog.min_step_s > step and watchdog.min_step_s != Watchdog().min_step_s:
+        found.append(
+            f"watchdog.min_step ({format_seconds(watchdog.min_step_s)}) has no effect when "
+            f"watchdog.step ({format_seconds(step)}) "
+            "is set; remove one of them"
+        )
+    whole = spec.max_duration_s
+    if whole is not None:
+        stated = [(f"watchdog.{name}", s) for name, s in _explicit_timeouts(watchdog) if s >= whole]
+        found += [
+            f"{name} ({format_seconds(s)}) is never reached: max_duration ({format_seconds(whole)}) ends the job first"
+            for name, s in stated
+        ]
+    if spec.stop_grace_s > spec.preempt.grace_s and spec.stop_grace_s != JobSpec("", []).stop_grace_s:
+        found.append(
+            f"stop_grace ({format_seconds(spec.stop_grace_s)}) is longer than preempt.grace "
+            f"({format_seconds(spec.preempt.grace_s)}): a save that needs more than preempt.grace is "
+            f"lost at a preemption; "
+            "set stop_grace <= preempt.grace"
+        )
+    return found
+
+
+def _explicit_timeouts(watchdog: Watchdog) -> list[tuple[str, float]]:
+    """Return the timeouts that the job file sets to a value other than the default."""
+    usual = Watchdog()
+    named = {
+        "setup": (watchdog.setup_s, usual.setup_s),
+        "first_step": (watchdog.first_step_s, usual.first_step_s),
+        "step": (watchdog.step_s, None),
+        "eval": (watchdog.eval_s, None),
+        "save": (watchdog.save_s, usual.save_s),
+        "patience": (watchdog.patience_s, None),
+    }
+    found = [(name, given) for name, (given, usually) in named.items() if given is not None and given != usually]
+    return found + [(f"phases.{name}", seconds) for name, seconds in watchdog.phases_s.items()]
+
+
+def _should_warn(watchdog: Watchdog, limit: Limit) -> bool:
+    """Return whether to warn about a limit. Known step limits and explicit limits count; defaults do not."""
+    stated = {name.removeprefix("phases.") for name, _ in _explicit_timeouts(watchdog)} - {"setup", "patience"}
+    learned = limit.name == "step" and limit.source.startswith(("learned:", "watchdog."))
+    return limit.name in stated or learned

@@ -1,0 +1,266 @@
+"""Handles requests to stop, preempt, restart, resume or save a job.
+
+A stop takes effect immediately if no worker can be alive. Otherwise it stays pending until the workers exit.
+"""
+
+import math
+from typing import Final
+
+from zrun.core.states import FaultClass
+from zrun.decisions.events import Command, Suspected
+from zrun.decisions.hang.patience import patience_s
+from zrun.decisions.job import persist
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.end import STOP
+from zrun.decisions.job.losses import roll_back
+from zrun.decisions.job.membership.node_faults import NODE_CHECK
+from zrun.decisions.job.membership.nodes import fence_stale_nodes, is_member, members
+from zrun.decisions.job.orders import KILL_S
+from zrun.decisions.job.recovery import script_saves
+from zrun.decisions.job.recovery.faults import BUSY, PATIENCE, SETTLE, force_stop, handle_node_lost
+from zrun.decisions.job.recovery.restart_policy import forbids_restarts
+from zrun.decisions.job.relaunch import handle_relaunch
+from zrun.decisions.job.start import BACKOFF
+from zrun.decisions.job.state import BudgetUsage, Conclusion, Member, PendingStop
+from zrun.decisions.policy import Policy
+from zrun.decisions.transitions import ACTIVE_STAGES, LEAVING, TRAINING, Stage
+from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
+from zrun.wire.order import End
+
+GUARD_S: Final = 5.0
+"""Workers that remain this long after the grace period are killed."""
+
+
+def handle_command(context: EventContext, command: Command) -> None:
+    who = f" by {command.who}" if command.who else ""
+    spec, signal = context.spec, str(command.options.get("signal") or "TERM")
+    match command.what:
+        case "stop":
+            _request_stop(
+                context, PendingStop("stop", End.SAVE, spec.stop_grace_s, f"stop requested{who}", signal=signal)
+            )
+        case "stop_now":
+            _request_stop(
+                context, PendingStop("stop", End.KILL, KILL_S, f"immediate stop requested{who}", by_force=True)
+            )
+        case "preempt":
+            preempt(context, command.within_s, f"preemption requested{who}", signal)
+        case "restart":
+            _restart(context, f"restart requested{who}")
+        case "resume":
+            _resume(context, command, who)
+        case "save":
+            _save(context, who)
+        case "relaunched":
+            handle_relaunch(context)
+        case "fenced":
+            for node in fence_stale_nodes(context):
+                handle_node_lost(context, node)
+        case _:
+            context.record("unknown-command", what=command.what)
+
+
+def abort(context: EventContext, why: str) -> None:
+    """End the job without a final save."""
+    _request_stop(context, PendingStop("stop", End.KILL, KILL_S, why))
+
+
+def handle_time_limit(context: EventContext) -> None:
+    why = "time limit reached (max_duration)"
+    _request_stop(context, PendingStop("stop", End.SAVE, context.spec.stop_grace_s, why, timed_out=True))
+
+
+def preempt(context: EventContext, within_s: float | None, why: str, signal: str = "TERM") -> None:
+    grace = context.spec.preempt.grace_s
+    within = grace if within_s is None else max(0.0, min(within_s, grace))
+    hold_s = script_saves.hold_s(context, within) if signal == "TERM" else 0.0
+    if not context.job.over:
+        context.job.gone_by = min(context.job.gone_by or math.inf, context.now + within)
+    _request_stop(context, PendingStop("preempt", End.SAVE, within, why, signal=signal, hold_s=hold_s))
+
+
+def handle_termination_notice(context: EventContext, node: Member, *, term_seen: bool) -> None:
+    """Handle a report that the node or one of its ranks received a termination notice."""
+    job = context.job
+    if job.over or not is_member(job, node.name) or job.stage in LEAVING:
+        return
+    detail = f": {node.leaving_why}" if node.leaving_why else ""
+    if term_seen and node.attempt == job.attempt and job.stage in ACTIVE_STAGES:
+        preempt(context, None, f"external SIGTERM received on {node.name}{detail}")
+    elif node.leaving_in_s is not None and job.current is not None:
+        if job.shared and job.stage not in ACTIVE_STAGES:
+            return  # the job has no workers there, and the next attempt may get another node
+        why = f"{node.name} leaves within {node.leaving_in_s:g} s{detail}"
+        if len(job.current.assignments) == 1 or forbids_restarts(job):
+            preempt(context, node.leaving_in_s, why)
+        elif job.stage in TRAINING:
+            context.open_incident(FaultClass.PREEMPTION, why)
+            within = min(node.leaving_in_s, context.spec.preempt.grace_s)
+            restart_gracefully(context, within, why, script_saves.hold_s(context, within))
+
+
+def handle_suspicion(context: EventContext, event: Suspected) -> None:
+    """Handle a hang during a graceful stop, which keeps the ranks from ever reaching the stop step.
+
+    Once any node has reached that step, the ranks may be saving, so only the grace period applies.
+    """
+    job = context.job
+    if event.attempt != job.attempt or any(node.stopped_at is not None for node in members(job)):
+        return
+    if not _is_stalled(event):
+        context.cancel_timers(PATIENCE)
+    elif event.provable or event.timed_out:
+        force_stop(context, event.roll_call)
+    else:
+        _start_patience_timer(context)
+
+
+def _is_stalled(event: Suspected | None) -> bool:
+    """Return whether the suspect is stalled. A slow or busy rank may still reach the stop step."""
+    return event is not None and not (event.cleared or event.busy or event.kind == "slow")
+
+
+def handle_patience_expired(context: EventContext) -> None:
+    if all(node.stopped_at is None for node in members(context.job)):
+        force_stop(context, "a rank hangs")
+
+
+def _start_patience_timer(context: EventContext) -> None:
+    if PATIENCE not in context.job.timers:
+        context.set_timer(PATIENCE, patience_s(context.job))
+
+
+def _cancel_fault_timers(context: EventContext) -> None:
+    """Cancel the fault timers, except the patience timer for a rank that is suspected to hang."""
+    context.cancel_timers(BUSY, SETTLE)
+    incident = context.job.open_incident
+    saves = context.job.pending_stop is not None and context.job.pending_stop.how is End.SAVE
+    if saves and incident is not None and incident.suspicion and _is_stalled(incident.suspected):
+        _start_patience_timer(context)
+    else:
+        context.cancel_timers(PATIENCE)
+
+
+def _request_stop(context: EventContext, request: PendingStop) -> None:
+    job = context.job
+    if job.over:
+        context.record("command-ignored", what=request.what, why=f"the job is already {job.state}")
+        return
+    if job.stage is Stage.PERSISTING:
+        if request.by_force:
+            persist.give_up(context, request.why)
+        return
+    if job.stage not in ACTIVE_STAGES:
+        _stop_immediately(context, request)
+        return
+    if job.stage is Stage.STOPPING and job.pending_stop is not None:
+        _merge_stop_requests(context, job.pending_stop, request)
+        return
+    if job.stage in {Stage.SETTLING, Stage.ENDING} or (
+        job.pending_stop is not None and job.pending_stop.how is End.KILL
+    ):
+        request = request.as_kill()
+    job.pending_stop = request
+    _cancel_fault_timers(context)
+    context.set_timer(STOP, request.within_s + GUARD_S)
+    held = f"; SIGTERM waits up to {request.hold_s:.0f} s for the script's next save" if request.hold_s else ""
+    context.transition(Stage.STOPPING, request.why + held)
+
+
+def _stop_immediately(context: EventContext, request: PendingStop) -> None:
+    job = context.job
+    job.timed_out = request.timed_out
+    newest = max((c.step for c in job.checkpoints), default=None)
+    detail = "some processes could not be killed" if job.stuck else "no process was alive"
+    detail += f", the newest checkpoint is step {newest}" if newest is not None else ""
+    stage = Stage.PREEMPTED if request.what == "preempt" else Stage.STOPPED
+    persist.conclude(context, Conclusion(stage, request.why, detail), at_once=request.by_force)
+
+
+def _merge_stop_requests(context: EventContext, old: PendingStop, new: PendingStop) -> None:
+    """Merge a second stop request. It can hasten the stop or turn a preemption into a stop, but never relax it."""
+    what = "stop" if "stop" in {old.what, new.what} else old.what
+    how = End.KILL if End.KILL in {old.how, new.how} else old.how
+    within = min(old.within_s, new.within_s)
+    force = old.by_force or new.by_force
+    if (what, how, within, force) == (old.what, old.how, old.within_s, old.by_force):
+        context.record("command-ignored", what=new.what, why=f"already in progress: {old.why}")
+        return
+    hold_s = min(old.hold_s, new.hold_s)
+    context.job.pending_stop = PendingStop(what, how, within, new.why, old.timed_out, force, old.signal, hold_s)
+    context.set_timer(STOP, within + GUARD_S)
+    context.set_reason(new.why)
+
+
+def _restart(context: EventContext, why: str) -> None:
+    job = context.job
+    if job.stage is Stage.RETRYING:
+        context.cancel_timers(BACKOFF, NODE_CHECK)
+        context.set_reason(f"{why}: skipping the backoff")
+    elif job.stage in TRAINING:
+        restart_gracefully(context, context.spec.stop_grace_s, why)
+    else:
+        hint = "use resume" if job.over else f"it is {job.stage}"
+        context.record("command-ignored", what="restart", why=hint)
+
+
+def restart_gracefully(context: EventContext, within_s: float, why: str, hold_s: float = 0.0) -> None:
+    context.job.pending_stop = PendingStop("restart", End.SAVE, within_s, why, hold_s=hold_s)
+    _cancel_fault_timers(context)
+    context.set_timer(STOP, within_s + GUARD_S)
+    context.transition(Stage.RENEWING, why)
+
+
+def _resume(context: EventContext, command: Command, who: str) -> None:
+    """Resume a finished job, or apply a changed job file to an unfinished job from its next attempt on."""
+    job, before = context.job, context.spec
+    changed = _update_spec(context, command) | roll_back(context, command)
+    if not job.over and not changed:
+        context.record("command-ignored", what="resume", why=f"the job is still active: {job.state}")
+        return
+    begin_from = _resume_from(context.spec, before, command)
+    if begin_from or job.over:
+        # The requested starting point stays in effect until this launch commits a checkpoint.
+        job.resume, job.launched_after = begin_from or job.resume, job.attempt
+    if begin_from and begin_from != "auto":  # steps repeated from that checkpoint count as progress
+        job.best_step = next((saved.step for saved in job.checkpoints if saved.path == begin_from), 0)
+    for node in job.nodes.values():
+        node.unfit = node.excluded = ""
+    if job.stage in TRAINING:
+        restart_gracefully(context, context.spec.stop_grace_s, f"the job was changed{who}")
+    elif job.over:
+        if job.stage is Stage.FAILED and job.policy >= Policy.V5:
+            job.attempt_after_fix = job.attempt + 1
+        job.spent, job.timed_out, job.ended_at = BudgetUsage(), False, None
+        context.transition(Stage.WAITING, f"resume requested{who}")
+
+
+def _update_spec(context: EventContext, command: Command) -> bool:
+    requested = command.options.get("spec")
+    spec = spec_from_dict(requested) if isinstance(requested, dict) else context.spec
+    before = context.spec
+    if spec == before:
+        return False
+    old, new = spec_to_dict(before), spec_to_dict(spec)
+    context.job.spec = spec
+    if spec.setup != before.setup:
+        context.job.setup_done.clear()
+    context.record("job-changed", fields=[name for name, value in new.items() if value != old.get(name)])
+    return True
+
+
+def _resume_from(spec: JobSpec, before: JobSpec, command: Command) -> str:
+    """Return the newly requested starting point, or "". An unchanged job.yaml value applied only to its launch."""
+    requested = command.options.get("resume")
+    if isinstance(requested, str):
+        return requested
+    return spec.checkpoint.resume if spec.checkpoint.resume != before.checkpoint.resume else ""
+
+
+def _save(context: EventContext, who: str) -> None:
+    job = context.job
+    if job.stage is not Stage.RUNNING:
+        context.record("command-ignored", what="save", why=f"nothing to save while {job.stage}")
+        return
+    job.save += 1
+    context.record("save-asked", number=job.save, who=who)

@@ -1,0 +1,94 @@
+"""The context in which one event is handled: it updates the job, checks transitions and collects actions."""
+
+from collections import deque
+from typing import Any
+
+from zrun.core.states import FaultClass
+from zrun.decisions.actions import Action, CloseIncident, FinishJob, OpenIncident, RecordEvent, UpdateIncident
+from zrun.decisions.job.state import Incident, Job
+from zrun.decisions.transitions import TRANSITIONS, IllegalTransitionError, Stage
+from zrun.spec.job import JobSpec
+
+
+class EventContext:
+    """The handling of one event. `now` is machine time in seconds, and `number` is the event's journal number."""
+
+    def __init__(self, job: Job, number: int, now: float, history: deque[str]) -> None:
+        self.job = job
+        self.number = number
+        self.now = now
+        self.actions: list[Action] = []
+        self._history = history
+
+    @property
+    def spec(self) -> JobSpec:
+        """The job's spec, available after `Submitted`."""
+        if self.job.spec is None:
+            raise AssertionError("no job was submitted")
+        return self.job.spec
+
+    def transition(self, stage: Stage, reason: str) -> None:
+        """Move to `stage`. Raises IllegalTransitionError, with the recent history, if that is not allowed."""
+        if stage not in TRANSITIONS[self.job.stage]:
+            raise IllegalTransitionError(self.job.stage, stage, list(self._history))
+        self._history.append(f"  {self.job.stage} -> {stage}: {reason}")
+        self.attribute_time(self.job.stage)
+        self.job.stage = stage
+        self.job.reason = reason
+
+    def attribute_time(self, stage: Stage) -> None:
+        """Attribute the time since the last transition or the last call to `stage`."""
+        self.job.in_stage[stage] = self.job.in_stage.get(stage, 0.0) + self.now - self.job.stage_since
+        self.job.stage_since = self.now
+
+    def set_reason(self, reason: str) -> None:
+        """Change the job's reason without changing its stage."""
+        self.job.reason = reason
+
+    def record(self, what: str, /, **fields: Any) -> None:
+        self.actions.append(RecordEvent(what, fields, self.number))
+
+    def set_timer_at(self, name: str, at: float) -> None:
+        self.job.timers[name] = at
+
+    def set_timer(self, name: str, seconds: float) -> None:
+        self.job.timers[name] = self.now + seconds
+
+    def cancel_timers(self, *names: str) -> None:
+        for name in names:
+            self.job.timers.pop(name, None)
+
+    def open_incident(self, fault: FaultClass, headline: str, *, suspicion: bool = False) -> Incident:
+        """Open an incident, first closing any earlier one from which the job has not recovered."""
+        before = self.job.open_incident
+        number = len(self.job.incidents) + 1
+        if before is not None:
+            how = "stalled" if suspicion else "also failed"  # perhaps after steps that no report has shown yet
+            self.close_incident(f"attempt {self.job.attempt} {how}: see incident {number}")
+        incident = Incident(number, self.job.attempt, fault, self.now, headline, suspicion=suspicion)
+        self.job.incidents.append(incident)
+        self.actions.append(OpenIncident(number, incident.attempt, fault, headline, suspicion, self.number))
+        return incident
+
+    def update_incident(self, incident: Incident) -> None:
+        self.actions.append(UpdateIncident(incident.number, self.number))
+
+    def close_incident(self, resolution: str) -> Incident | None:
+        """Close and return the open incident, if any."""
+        incident = self.job.open_incident
+        if incident is not None:
+            incident.resolution = resolution
+            incident.closed_at = self.now
+            self.actions.append(CloseIncident(incident.number, resolution, self.number))
+        return incident
+
+    def finish(self, stage: Stage, reason: str) -> None:
+        """End the job in a final stage, appending any unkillable processes to the reason."""
+        reason = "; ".join([reason, *self.job.stuck])
+        self.transition(stage, reason)
+        self.close_incident(f"the job ended {stage.upper()}: {reason}")
+        self.job.timers.clear()
+        self.job.pending_stop = None
+        self.job.gone_by = None
+        self.job.ended_at = self.now
+        self.actions.append(FinishJob(self.job.state, reason, self.job.timed_out, self.number))

@@ -1,0 +1,236 @@
+"""Ends an attempt and moves on to a restart, a failure or the requested stop.
+
+All nodes are told to stop their workers. The job proceeds only when each is idle or its lease has expired.
+"""
+
+from typing import Final
+
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure
+from zrun.core.diagnosis.growth import Resource, advise_on
+from zrun.core.states import FaultClass
+from zrun.decisions.actions import RecordNodeFault
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.membership.exclusion import exclude
+from zrun.decisions.job.membership.node_faults import request_node_check, strike_nodes
+from zrun.decisions.job.membership.nodes import RECONNECT, all_down, describe_active_nodes, members, unhealthy_members
+from zrun.decisions.job.membership.rank_move import check_failure_followed
+from zrun.decisions.job.persist import conclude
+from zrun.decisions.job.recovery.batch_quarantine import failed_in_step, frame_of, step_to_pass, strike_key
+from zrun.decisions.job.recovery.faults import PEER_LOST, SETTLE, is_evidence_complete, update_verdict
+from zrun.decisions.job.recovery.restart_policy import Decision, charge, decide
+from zrun.decisions.job.recovery.script_saves import describe_script_save
+from zrun.decisions.job.relaunch import restart_for_launch
+from zrun.decisions.job.start import BACKOFF, record_progress
+from zrun.decisions.job.state import AttemptRecord, Conclusion, Incident, Outcome
+from zrun.decisions.policy import Policy
+from zrun.decisions.root_cause.classify import short_type
+from zrun.decisions.root_cause.formatting import explain_uneven_steps
+from zrun.decisions.root_cause.growth import growth_of
+from zrun.decisions.transitions import Stage
+
+STOP = "stop"
+_BUGS: Final = frozenset(
+    {"AttributeError", "ImportError", "ModuleNotFoundError", "NameError", "SyntaxError", "TypeError"}
+)
+"""Exceptions that show a bug without a second attempt."""
+_DEVICE_MEMORY: Final = (
+    "use less GPU memory (a smaller micro-batch, shorter sequences, activation checkpointing), and check for other "
+    "processes on the GPU"
+)
+_STAY_IN_STEP: Final = (
+    "give all ranks the same number of batches, and make them call the same collectives in the same order"
+)
+_HOST_MEMORY: Final = "give the job more memory, or use less (smaller batches, fewer DataLoader workers)"
+
+
+def advance_settling(context: EventContext) -> None:
+    """Move from SETTLING to ENDING once the evidence is complete."""
+    if not is_evidence_complete(context):
+        return
+    update_verdict(context)
+    context.cancel_timers(SETTLE)
+    incident = context.job.open_incident
+    context.transition(Stage.ENDING, incident.headline if incident is not None else context.job.reason)
+
+
+def advance_ending(context: EventContext) -> None:
+    """Move from ENDING to RETRYING or FAILED once all workers have exited."""
+    job = context.job
+    attempt, incident = job.current, job.open_incident
+    if attempt is None or incident is None:
+        return
+    up = describe_active_nodes(job)
+    if up:
+        context.set_reason(f"{incident.headline}; waiting for the workers on {', '.join(up)} to exit")
+        return
+    if unhealthy_members(job):  # a health report may have arrived after the last failure
+        update_verdict(context)
+    _close_attempt(context, attempt, "fault", incident)
+    if incident.verdict is None:
+        update_verdict(context)
+    decision = restart_for_launch(job, attempt, decide(job, attempt, incident))
+    _apply_decision(context, attempt, incident, decision)
+
+
+def advance_stopping(context: EventContext) -> None:
+    """Once all workers have exited, move from STOPPING to a final stage or from RENEWING to RETRYING."""
+    job = context.job
+    attempt, request = job.current, job.pending_stop
+    if attempt is None or request is None:
+        return
+    if not all_down(job):
+        return
+    incident = job.open_incident
+    own = incident if incident is not None and incident.attempt == attempt.number and not incident.suspicion else None
+    if (risk := attempt.fatal_risk) is not None:
+        _close_attempt(context, attempt, "fault", own)
+        why = "checkpoint.strict is set" if context.spec.checkpoint.strict else "a restart would find the same"
+        conclude(context, Conclusion(Stage.FAILED, f"resume risk [{risk.code}]: {risk.what}; not retried: {why}"))
+        return
+    outcome: Outcome = "preempted" if request.what == "preempt" else "stopped"
+    _close_attempt(context, attempt, outcome, own)
+    remarks = []
+    given_up = [node.name for node in members(job) if node.silent]
+    if given_up:
+        remarks.append(f"{', '.join(given_up)} did not answer, so its workers may still be alive")
+    if own is not None and own.verdict is not None:  # a node's announced departure is the request, or part of it
+        remarks.append(f"meanwhile {own.headline}")
+    stage = Stage.PREEMPTED if request.what == "preempt" else Stage.STOPPED
+    conclusion = Conclusion(stage, request.why, _describe_final_save(context, attempt), tuple(remarks))
+    if job.stage is Stage.RENEWING:
+        if own is None:
+            context.close_incident("restart requested")
+        context.transition(Stage.RETRYING, conclusion.reason())
+        return
+    job.timed_out = request.timed_out
+    conclude(context, conclusion, at_once=request.by_force)
+
+
+def _close_attempt(context: EventContext, attempt: AttemptRecord, outcome: Outcome, incident: Incident | None) -> None:
+    attempt.outcome, attempt.ended_at, attempt.down = outcome, context.now, True
+    attempt.incident = incident.number if incident is not None else None
+    context.cancel_timers(RECONNECT, SETTLE, STOP)
+    record_progress(context, attempt.completed)
+    context.record("attempt-over", attempt=attempt.number, outcome=outcome, last_step=attempt.last_step)
+    if incident is not None:
+        strike_nodes(context, incident)
+        if incident.headline == PEER_LOST and incident.verdict is not None:  # nothing better has turned up
+            incident.headline = incident.verdict.headline
+            context.update_incident(incident)
+
+
+def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Incident, decision: Decision) -> None:
+    job, verdict = context.job, incident.verdict
+    if verdict is None:
+        return
+    incident.decision, incident.hint = decision.reason, decision.hint
+    if not decision.restart and (not decision.hint or context.spec.observe):
+        incident.hint = _advise(incident, recurs=decision.recurs) or decision.hint
+    _count_batch_failure(context, attempt, incident)
+    check_failure_followed(context, verdict)
+    charge(job, attempt, verdict, decision)
+    for node in decision.exclude:
+        exclude(context, node, f"incident {incident.number} ({incident.fault})")
+    for batch in decision.lift:
+        job.quarantined.remove(batch)
+        job.quarantine_lifted.append(batch)
+        context.record("quarantine-lifted", batch=batch)
+    if decision.quarantine and verdict.failure is not None:
+        if incident.fault is not FaultClass.OOM or job.policy < Policy.V3:  # the batch is too large, not bad
+            incident.fault = FaultClass.POISON
+        job.quarantined += decision.quarantine
+        job.spent.poison_frame = frame_of(verdict.failure)
+        job.spent.poison_step = step_to_pass(job, verdict.failure, decision.quarantine)
+        job.spent.poison_attempt = attempt.number
+        for entry in decision.quarantine:
+            context.record("quarantined", batch=entry, rank=verdict.rank)
+    if decision.sync_steps is not None:
+        context.record("steps-synchronized", first=decision.sync_steps[0], last=decision.sync_steps[1])
+    for node in decision.unfit:
+        job.nodes[node].unfit = incident.headline
+        context.actions.append(RecordNodeFault(node, incident.headline, context.number))
+    context.record("decision", incident=incident.number, restart=decision.restart, reason=decision.reason)
+    context.update_incident(incident)
+    if not decision.restart:
+        conclude(context, Conclusion(Stage.FAILED, f"{incident.headline}: {decision.reason}"))
+        return
+    if verdict.failure is not None and verdict.failure.boundary and incident.fault is not FaultClass.REFUSAL:
+        job.spent.save_at = verdict.failure.boundary
+    if decision.backoff_s > 0:
+        context.set_timer(BACKOFF, decision.backoff_s)
+    context.transition(Stage.RETRYING, f"{incident.headline}: {decision.reason}")
+    request_node_check(context, attempt, incident)
+
+
+def _count_batch_failure(context: EventContext, attempt: AttemptRecord, incident: Incident) -> None:
+    failure = incident.verdict.failure if incident.verdict is not None else None
+    if (
+        failure is not None
+        and incident.fault not in {FaultClass.HARDWARE, FaultClass.REFUSAL}
+        and failed_in_step(context.job, attempt, failure)
+    ):
+        strikes = context.job.spent.batch_strikes
+        strikes[strike_key(failure)] = strikes.get(strike_key(failure), 0) + 1
+
+
+def _describe_final_save(context: EventContext, attempt: AttemptRecord) -> str:
+    """Describe the checkpoint that a later launch will resume from."""
+    job = context.job
+    stops = [m.stopped_at for m in members(job) if m.attempt == attempt.number and m.stopped_at is not None]
+    late = [m.name for m in members(job) if m.attempt != attempt.number or m.stopped_at is None]
+    failed = [f for f in job.save_failures if f["attempt"] == attempt.number]
+    newest = max((c.step for c in job.checkpoints), default=None)
+    if stops and not late and not any(f["step"] >= min(stops) for f in failed):
+        return f"all ranks stopped after step {min(stops)} and saved it"
+    own = describe_script_save(job, attempt, newest)
+    last = own or (f"the newest checkpoint is step {newest}" if newest is not None else "there is no checkpoint")
+    if failed:
+        return f"the last save failed ({failed[-1]['error']}), {last}"
+    if stops:
+        return f"the ranks on {', '.join(late)} did not stop with the others at step {min(stops)}, {last}"
+    if job.pending_stop is not None and job.pending_stop.signal != "TERM" and newest is None and not own:
+        return f"the script got SIG{job.pending_stop.signal}, and zrun saved no checkpoint of its own"
+    return own or (
+        "zrun saved no checkpoint of its own" if newest is None else f"no final checkpoint was saved, {last}"
+    )
+
+
+def _is_outside_training(failure: Failure) -> bool:
+    """Return whether a sample has raised in an evaluation, or in a read whose purpose is unknown."""
+    read = failure.failed_read
+    return failure.sample is not None and (read is None or not read["is_training"])
+
+
+def _advise(incident: Incident, *, recurs: bool) -> str:
+    """Return advice that fits the cause, or "". With `recurs`, another attempt is known to fail in the same way."""
+    verdict = incident.verdict
+    if verdict is None:
+        return ""
+    if (growth := growth_of(verdict)) is not None:
+        return f"{growth.advice()}; if the growth is intended, raise the limit"
+    if verdict.failure is not None and verdict.failure.open_files_limit:
+        return f"{advise_on(Resource.OPEN_FILES)}, or raise the limit with ulimit -n"
+    failure, stall = verdict.failure, incident.suspected
+    where = (failure.where if failure else None) or (stall.where if stall else None)
+    at = f" at {where}" if where else ""
+    match verdict.fault:
+        case FaultClass.OOM:
+            advice = _DEVICE_MEMORY if failure is not None and failure.code == ErrorCode.DEVICE_OOM else _HOST_MEMORY
+        case FaultClass.DISK:
+            return "free some disk space, then run `zrun resume`"
+        case FaultClass.SETUP:
+            advice = "fix the set-up, which would fail again"
+        case FaultClass.HANG if recurs and stall is not None and stall.provable:
+            advice = _STAY_IN_STEP if stall.kind in {"mismatched", "deadlock"} else f"fix the hang{at}"
+        case FaultClass.HANG if recurs:
+            advice = f"fix the hang{at}, or raise watchdog.patience or watchdog.collective if it is only a long pause"
+        case FaultClass.CRASH if recurs and failure is not None and explain_uneven_steps(failure, incident.failures):
+            advice = _STAY_IN_STEP
+        case FaultClass.CRASH if recurs and failure is not None and _is_outside_training(failure):
+            advice = f"repair the sample, or fix the error{at}; zrun replaces only what it has seen to be training data"
+        case FaultClass.CRASH if recurs or (failure is not None and short_type(failure) in _BUGS):
+            advice = f"fix the error{at}, which would occur again"
+        case _:
+            return ""
+    return advice

@@ -1,0 +1,53 @@
+"""Records a loss that is not finite, and takes the job back to an earlier checkpoint when the user asks for it."""
+
+from typing import Final
+
+from zrun.core.batches.batch_id import any_batch_at
+from zrun.decisions.events import AttemptStarted, BadLossReported, Command
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.state import BadLossRecord, Job
+from zrun.wire.metrics import is_news
+
+MAX_BAD_LOSSES: Final = 20
+
+
+def handle_bad_loss(context: EventContext, event: BadLossReported) -> None:
+    """Nothing is decided: the script may recover by itself, and only the user knows what to change."""
+    job, loss = context.job, event.loss
+    if is_rolled_back(job, event.attempt, loss.step):
+        return
+    if is_news(loss, job.bad_losses[-1].loss if job.bad_losses else None):
+        job.bad_losses = [*job.bad_losses, BadLossRecord(event.attempt, context.now, loss)][-MAX_BAD_LOSSES:]
+        context.record("bad-loss", attempt=event.attempt, step=loss.step, rank=loss.rank, value=loss.value)
+
+
+def roll_back(context: EventContext, command: Command) -> bool:
+    """Apply the options `step` and `skip`, a list of batch ordinals, of a resume. Return whether it has a `step`."""
+    job, step, skip = context.job, command.options.get("step"), command.options.get("skip")
+    if not isinstance(step, int) or step < 0:
+        return False
+    added = [any_batch_at(ordinal) for ordinal in skip if isinstance(ordinal, int)] if isinstance(skip, list) else []
+    job.skipped_batches = list(dict.fromkeys([*job.skipped_batches, *added]))
+    job.rollback_step, job.resume, job.launched_after = step, "auto", job.attempt
+    job.best_step, job.script_save = step, None  # the repeated steps count as progress
+    job.checkpoints = [saved for saved in job.checkpoints if saved.step <= step]
+    job.bad_losses = [record for record in job.bad_losses if record.loss.step <= step]
+    context.record("rolled-back", step=step, skipped_batches=len(added))
+    return True
+
+
+def is_rolled_back(job: Job, attempt: int, step: int) -> bool:
+    """Whether a pending rollback undoes this step. An interrupted attempt may still report after the request."""
+    return job.rollback_step is not None and attempt <= job.launched_after and step > job.rollback_step
+
+
+def check_rollback(job: Job, event: AttemptStarted) -> str:
+    """Return why the job must stop if the attempt has ignored its rollback, as a script that resumes itself may."""
+    current = job.current
+    if current is None or current.number != event.attempt or current.rollback_step is None or not event.first_step:
+        return ""
+    resumed = event.resumed_step or 0
+    if resumed == current.rollback_step or (resumed < current.rollback_step and event.skipped):
+        return ""
+    job.rollback_step = None
+    return f"could not go back to step {current.rollback_step}, because the script resumed at step {resumed}"

@@ -1,0 +1,310 @@
+"""The job state machine, which makes every decision about one job.
+
+Rules
+-----
+1. A job changes only in `JobMachine.handle(event, number, now)`, which returns actions for the caller to carry out.
+2. Nothing here reads a clock, a file or a socket. Time is an argument, and the caller sends `TimerFired` at
+   `deadline()`.
+3. New and replayed events are handled identically, so replaying the journal rebuilds the job. A changed decision
+   therefore needs a policy version; see decisions/policy.py.
+
+Theory of operation
+-------------------
+A job runs as a series of attempts, each one launch of all workers. Its stage changes only along the table in
+decisions/transitions.py. The main paths are:
+
+    success    WAITING -> STARTING -> RUNNING -> SUCCEEDED
+    fault      RUNNING -> SETTLING -> ENDING -> RETRYING -> STARTING, or ENDING -> FAILED
+    restart    RUNNING -> RENEWING -> RETRYING -> STARTING
+    stop       RUNNING -> STOPPING -> STOPPED or PREEMPTED, or RENEWING if a new launch comes first (relaunch.py)
+
+Before any end but success, the job passes through PERSISTING if a snapshot is newer than every checkpoint (persist.py).
+
+`handle` processes every event in the same five steps:
+
+1. Apply the event. Its handler records the facts and may cause a transition, as a failed rank or a stop request does.
+2. Fire all timers that are due, whatever the event was.
+3. Take the transitions that depend on a condition, such as "all workers have exited", until the stage is stable. No
+   handler needs to know whether its event was the last one missing.
+4. Update the spare nodes and the negotiation of a common stop or save step (common_step.py).
+5. Derive each node's desired state from the job and send what changed (orders.py). Agents receive states instead of
+   commands, so a message can safely be repeated.
+
+A fault opens an incident (recovery/faults.py). When one rank dies its peers fail too, and their reports may arrive
+first, so SETTLING briefly collects evidence for the verdict (decisions/root_cause). ENDING kills the workers, and
+recovery/restart_policy.py then chooses between another attempt and failure. The incident closes when the next attempt
+is running or the job ends. A suspected hang also opens an incident, but the attempt continues until the hang is proved
+or patience runs out.
+
+Attempts must not overlap: the next starts only when every node of the previous one has reported its workers gone or has
+been declared lost (membership/nodes.py).
+
+An elastic job shrinks when placement finds fewer nodes for the next attempt. It grows right after a checkpoint, which
+costs no restart budget because its progress has just been saved.
+"""
+
+from collections import deque
+from typing import Final
+
+from zrun.core.ids import JobId
+from zrun.decisions.actions import Action, PublishState
+from zrun.decisions.events import (
+    AttemptStarted,
+    BadLossReported,
+    CheckpointCommitted,
+    CheckpointsPruned,
+    Command,
+    CoordinatorStarted,
+    DurationOver,
+    Event,
+    FindingReported,
+    JoinAllowed,
+    LeasesExtended,
+    NodeCleared,
+    NodeGone,
+    NodeHeard,
+    NodeJoined,
+    NodesChecked,
+    NodeSilent,
+    NodeStruck,
+    ProgressVerified,
+    RankEnded,
+    RiskReported,
+    RollCalled,
+    SaveFailed,
+    ScriptSaved,
+    SparesFailed,
+    StragglersChanged,
+    Submitted,
+    Suspected,
+    Suspended,
+    TimerFired,
+    Waits,
+)
+from zrun.decisions.job import commands, end, losses, persist, risks, start
+from zrun.decisions.job.commands import restart_gracefully
+from zrun.decisions.job.common_step import negotiate_common_step
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.findings import handle_finding
+from zrun.decisions.job.membership import drain, exclusion, node_faults, nodes
+from zrun.decisions.job.membership.placement import WAIT_EXPIRED, choose_spares, find_available_nodes
+from zrun.decisions.job.orders import DesiredStateKey, send_desired_states
+from zrun.decisions.job.recovery import faults
+from zrun.decisions.job.recovery.restart_policy import forbids_restarts
+from zrun.decisions.job.recovery.script_saves import handle_script_save
+from zrun.decisions.job.state import Job
+from zrun.decisions.root_cause.legacy import with_error_codes
+from zrun.decisions.transitions import LEAVING, TRAINING, Stage
+from zrun.spec.job import spec_from_dict
+
+
+def grow(context: EventContext, step: int) -> None:
+    """After the checkpoint of `step`, restart an elastic job if more nodes have become available."""
+    job = context.job
+    current, spec = job.current, context.spec
+    if current is None or job.stage is not Stage.RUNNING or len(current.assignments) >= spec.nodes_max:
+        return
+    if step <= (current.resumed_step or 0) or forbids_restarts(job):
+        return
+    more = find_available_nodes(job.nodes.values(), spec, current.nodes)[: spec.nodes_max - len(current.assignments)]
+    if more:
+        count = len(current.assignments) + len(more)
+        context.record("grows", attempt=current.number, step=step, nodes=more)
+        restart_gracefully(
+            context,
+            spec.stop_grace_s,
+            f"{', '.join(more)} available: growing from {len(current.assignments)} to {count} nodes",
+        )
+
+
+HISTORY_LINES: Final = 60
+"""The number of history lines included in the error for an illegal transition."""
+
+
+class JobMachine:
+    """The state machine of one job. Callers may read `job` but must not modify it."""
+
+    def __init__(self, job: JobId) -> None:
+        self.job = Job(job)
+        self._history: deque[str] = deque(maxlen=HISTORY_LINES)
+        self._desired_state_key: DesiredStateKey | None = None
+
+    def deadline(self) -> float:
+        """Return the machine time at which `TimerFired` is due, or inf if no timer is set."""
+        return self.job.due
+
+    def handle(self, event: Event, number: int, now: float) -> list[Action]:
+        """Apply an event and return the actions to carry out, in order.
+
+        `number` is the event's journal number. `now` is machine time in seconds and must never decrease. Events before
+        `Submitted` are ignored. Raises IllegalTransitionError only if the machine has a bug.
+        """
+        job = self.job
+        self._history.append(f"{number} at {now:.3f} s, {job.stage}: {event}")
+        context = EventContext(job, number, now, self._history)
+        before = (job.state, job.reason)
+        if job.spec is not None or isinstance(event, Submitted):
+            course = (job.stage, job.attempt)
+            heard = _dispatch(context, event)
+            routine = nodes.is_member(job, heard) and job.due > now
+            _fire_timers(context)
+            _advance(context)
+            if not routine or (job.stage, job.attempt) != course:  # a member's report alone changes no spare
+                _update_spares(job)
+            negotiate_common_step(job, heard)
+            self._desired_state_key = send_desired_states(context, heard, self._desired_state_key)
+        if (job.state, job.reason) != before:
+            context.actions.append(PublishState(job.state, job.reason, number))
+        return context.actions
+
+
+def _dispatch(context: EventContext, event: Event) -> str:
+    """Dispatch the event. Return the name of the reporting node, or "" if it is not an accepted node report."""
+    match event:
+        case Submitted():
+            _handle_submitted(context, event)
+        case NodeHeard():
+            return _handle_report(context, event)
+        case NodeGone():
+            nodes.handle_disconnect(context, event)
+        case NodeSilent():
+            if nodes.mark_silent(context, event):
+                faults.handle_node_lost(context, context.job.nodes[event.node])
+        case LeasesExtended():
+            faults.handle_leases_extended(context, event)
+        case RankEnded():
+            faults.handle_rank_ended(context, with_error_codes(event, context.job.policy))
+        case AttemptStarted():
+            start.handle_attempt_started(context, event)
+            if why := losses.check_rollback(context.job, event):
+                commands.abort(context, why)
+        case ProgressVerified():
+            start.handle_progress(context, event)
+        case CheckpointCommitted():
+            start.handle_checkpoint(context, event)
+            if event.attempt == context.job.attempt:
+                grow(context, event.step)
+        case ScriptSaved():
+            handle_script_save(context, event)
+            if event.attempt == context.job.attempt and event.save.obeys:
+                grow(context, event.save.step)
+        case CheckpointsPruned():
+            start.handle_pruned(context, event)
+        case SaveFailed():
+            start.handle_save_failed(context, event)
+        case RiskReported():
+            risks.handle_risk(context, event)
+        case BadLossReported():
+            losses.handle_bad_loss(context, event)
+        case FindingReported():
+            handle_finding(context, event)
+        case Suspected():
+            (commands if context.job.stage in LEAVING else faults).handle_suspicion(context, event)
+        case RollCalled():
+            faults.handle_roll_call(context, event)
+        case Suspended():
+            start.handle_suspension(context, event)
+        case Command():
+            commands.handle_command(context, event)
+        case DurationOver():
+            commands.handle_time_limit(context)
+        case CoordinatorStarted():
+            context.job.policy = max(context.job.policy, event.policy)
+            nodes.handle_coordinator_started(context, event)
+        case NodesChecked(incident=0):
+            node_faults.handle_start_checked(context, event)
+        case NodesChecked():
+            node_faults.handle_nodes_checked(context, event)
+        case SparesFailed():
+            node_faults.handle_spares_failed(context, event)
+        case StragglersChanged():
+            drain.handle_stragglers(context, event)
+        case NodeCleared():
+            exclusion.readmit(context, event.node, f"cleared by {event.who}")
+        case Waits():
+            context.job.waits = event.why
+        case TimerFired() | JoinAllowed() | NodeJoined() | NodeStruck():
+            pass
+    return ""
+
+
+def _handle_submitted(context: EventContext, event: Submitted) -> None:
+    job = context.job
+    if job.spec is not None:
+        context.record("submitted-again", job=event.job)
+        return
+    job.spec, job.run_dir, job.fresh = spec_from_dict(event.spec), event.run_dir, event.fresh
+    job.shared, job.policy = event.shared, event.policy
+    job.resume = job.spec.checkpoint.resume
+    job.submitted_at = job.stage_since = context.now
+    job.reason = "submitted"
+
+
+def _handle_report(context: EventContext, event: NodeHeard) -> str:
+    node = nodes.apply_report(context, event)
+    if node is None:
+        return ""
+    faults.check_member(context, node)
+    start.track_setup(context, node)
+    commands.handle_termination_notice(context, node, term_seen=event.term_seen)
+    return event.node
+
+
+def _update_spares(job: Job) -> None:
+    """Choose spares while an attempt runs. Between attempts, any of them may be needed as a replacement."""
+    if job.spec is not None and job.current is not None and job.stage in TRAINING:
+        job.spares = choose_spares(job.nodes.values(), job.spec, job.current.nodes, job.spares)
+
+
+def _fire_timers(context: EventContext) -> None:
+    """Fire all due timers. The comparison includes `now`, so an event at exactly `deadline()` fires its timer."""
+    timers = context.job.timers
+    while due := [name for name, at in timers.items() if at <= context.now]:
+        for name in due:
+            if timers.pop(name, None) is not None:
+                _handle_timer(context, name)
+
+
+def _handle_timer(context: EventContext, name: str) -> None:
+    if name == nodes.RECONNECT:
+        nodes.end_reconnect_grace(context)
+        for node in nodes.members(context.job):
+            if node.silent:
+                faults.handle_node_lost(context, node)
+    elif name.startswith(nodes.LEASE):
+        node = context.job.nodes[name.removeprefix(nodes.LEASE)]
+        if nodes.expire_disconnected(context, node):
+            faults.handle_node_lost(context, node)
+    elif name in {faults.PATIENCE, faults.BUSY}:
+        (commands if context.job.stage in LEAVING else faults).handle_patience_expired(context)
+    elif name == start.SHORTAGE:
+        commands.preempt(context, None, f"{WAIT_EXPIRED}: {context.job.reason}")
+    elif name == exclusion.READMIT:
+        exclusion.readmit_all(context)
+    elif name in {persist.DEADLINE, persist.WRITER_ABSENT}:
+        persist.handle_timer(context, name)
+    elif name == end.STOP:
+        faults.force_stop(context, "the grace period expired")
+
+
+def _advance(context: EventContext) -> None:
+    """Take every transition whose condition now holds, until the stage is stable."""
+    stage = None
+    while stage is not context.job.stage:
+        stage = context.job.stage
+        match stage:
+            case Stage.WAITING | Stage.RETRYING:
+                start.try_to_start(context)
+            case Stage.SETTLING:
+                end.advance_settling(context)
+            case Stage.ENDING:
+                end.advance_ending(context)
+            case Stage.STOPPING | Stage.RENEWING:
+                end.advance_stopping(context)
+            case Stage.PERSISTING:
+                persist.advance_persisting(context)
+            case _ if stage in TRAINING:
+                start.finish_if_done(context)
+                drain.drain_nodes(context)
+            case _:
+                pass

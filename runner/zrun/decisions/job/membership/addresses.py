@@ -1,0 +1,58 @@
+"""Chooses an address for each node of an attempt on a network that all of them share.
+
+An agent on the coordinator's host may have joined over loopback, where other nodes cannot reach it.
+"""
+
+from collections.abc import Mapping, Sequence
+from ipaddress import ip_address, ip_interface
+
+from zrun.decisions.job.state import Member
+
+
+def choose_addresses(nodes: Sequence[Member], interface: str) -> dict[str, str]:
+    """Return the address of each node.
+
+    `interface` is `placement.interface`; a node that lacks it keeps its reported address.
+    """
+    if interface != "auto":
+        return {node.name: _interface_address(node.networks, interface) or node.address for node in nodes}
+    elsewhere = [node.address for node in nodes if node.address and not _is_loopback(node.address)]
+    return {
+        node.name: _find_shared_address(node.networks, elsewhere) or node.address
+        if elsewhere and _is_loopback(node.address)
+        else node.address
+        for node in nodes
+    }
+
+
+def move_first_node(first: Member, addresses: dict[str, str]) -> dict[str, str]:
+    """Return `addresses`, with the coordinator's node on the other nodes' network if it is known by another one.
+
+    The others' addresses have reached it. Its own is only what its name resolves to locally.
+    """
+    try:
+        others = [ip_address(address) for name, address in addresses.items() if name != first.name]
+    except ValueError:
+        return addresses
+    own = [ip_interface(address) for address in first.networks.values()]
+    near = [str(one.ip) for one in own if not one.ip.is_loopback and others and all(ip in one.network for ip in others)]
+    return addresses | {first.name: near[0]} if near and addresses[first.name] not in near else addresses
+
+
+def _find_shared_address(networks: Mapping[str, str], others: Sequence[str]) -> str:
+    """Return an address on one of the other nodes' networks, or else any address except loopback."""
+    own = [ip_interface(address) for address in networks.values()]
+    near = [one for one in own if any(ip_address(other) in one.network for other in others)]
+    far = [one for one in own if not one.ip.is_loopback]
+    return str((near or far)[0].ip) if near or far else ""
+
+
+def _interface_address(networks: Mapping[str, str], interface: str) -> str:
+    return str(ip_interface(networks[interface]).ip) if interface in networks else ""
+
+
+def _is_loopback(address: str) -> bool:
+    try:
+        return ip_address(address).is_loopback
+    except ValueError:
+        return False  # a host name was chosen deliberately

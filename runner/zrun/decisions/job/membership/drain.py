@@ -1,0 +1,67 @@
+"""Replaces an unhealthy or persistently slow node of a running job, after saving at a common step."""
+
+from zrun.core.states import FaultClass
+from zrun.decisions.events import StragglersChanged
+from zrun.decisions.job.commands import restart_gracefully
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.membership.exclusion import exclude, find_replacements, readmit
+from zrun.decisions.job.membership.nodes import unhealthy_members
+from zrun.decisions.job.membership.rank_move import propose_move
+from zrun.decisions.job.recovery.restart_policy import forbids_restarts
+from zrun.decisions.job.state import Job, NodeAssignment
+from zrun.decisions.root_cause.verdict import Verdict
+from zrun.decisions.transitions import ACTIVE_STAGES, Stage
+
+
+def handle_stragglers(context: EventContext, event: StragglersChanged) -> None:
+    """Record the slow nodes. If a replacement is slow too, its ranks have more work and the old node was fine."""
+    job = context.job
+    if job.current is None or event.attempt != job.attempt:
+        return
+    job.current.slow = dict(event.nodes)
+    for assignment in filter(None, map(job.current.assignment_of, event.nodes)):
+        if earlier := job.spent.replaced_stragglers.get(assignment.node_rank):
+            readmit(context, earlier, f"the same ranks are slow on {assignment.node}")
+
+
+def drain_nodes(context: EventContext) -> None:
+    """Restart gracefully if a node should leave the running attempt and another can take its place."""
+    job = context.job
+    if job.stage is not Stage.RUNNING or job.current is None or job.open_incident is not None or forbids_restarts(job):
+        return
+    unhealthy, slow = _unhealthy(job), _slow(job)
+    if not (unhealthy or slow) or len(find_replacements(job)) < max(1, len(unhealthy)):
+        return
+    if unhealthy:
+        node, why = min(unhealthy.items())
+        incident = context.open_incident(FaultClass.HARDWARE, f"node {node}: {why}")
+        because = ("the node reported this before any rank failed",)
+        incident.verdict = Verdict(FaultClass.HARDWARE, None, node, None, incident.headline, because, (), (), "")
+        incident.decision = f"saving, then continuing without {node}"
+        context.update_incident(incident)
+    else:
+        node, why = slow[0].node, job.current.slow[slow[0].node]
+        job.spent.replaced_stragglers[slow[0].node_rank] = node
+    exclude(context, node, why)
+    restart_gracefully(context, context.spec.stop_grace_s, f"replacing {node}: {why}")
+
+
+def replacements_wanted(job: Job) -> int:
+    """Return how many idle nodes the job could use right now to replace suspect ones."""
+    if job.stage not in ACTIVE_STAGES or forbids_restarts(job):
+        return 0
+    incident = job.open_incident
+    suspect = incident is not None and (incident.fault is FaultClass.HARDWARE or propose_move(job, incident))
+    return max(len(_unhealthy(job)), int(bool(suspect or _slow(job))))
+
+
+def _unhealthy(job: Job) -> dict[str, str]:
+    """A job that has never saved would lose all its work, so it runs for as long as it can."""
+    saves = job.checkpoints or (job.script_save is not None and job.script_save.save.obeys)
+    restartable = saves and job.spec is not None and job.spec.restart.policy != "never"
+    return unhealthy_members(job) if restartable else {}
+
+
+def _slow(job: Job) -> list[NodeAssignment]:
+    assignments = filter(None, map(job.current.assignment_of, job.current.slow)) if job.current is not None else ()
+    return [assignment for assignment in assignments if assignment.node_rank not in job.spent.replaced_stragglers]

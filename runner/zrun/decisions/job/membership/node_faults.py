@@ -1,0 +1,166 @@
+"""Acts on node faults: strikes after an attempt, and the node checks before a start, of spares and after a hang."""
+
+from dataclasses import replace
+from typing import Final
+
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.states import FaultClass
+from zrun.decisions.actions import StrikeNode
+from zrun.decisions.events import FindingReported, NodesChecked, SparesFailed
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.findings import handle_finding
+from zrun.decisions.job.membership.exclusion import can_continue_without, exclude, find_replacements
+from zrun.decisions.job.state import AttemptRecord, Incident, Job, StartCheck
+from zrun.decisions.policy import Policy
+from zrun.decisions.root_cause.hardware import blame_node, names_culprit
+from zrun.decisions.scheduling.node_check import ROUNDS, round_limit_s
+from zrun.decisions.transitions import TRAINING
+from zrun.spec.job import NODE_CHECK_S
+from zrun.wire.findings import MAX_PER_CODE, Finding
+
+NODE_CHECK: Final = "node-check"
+"""While this timer is set, the coordinator checks the nodes and no attempt starts."""
+START_CHECK: Final = "start-check"
+"""The same for the check before a launch's first attempt, which only reports."""
+SPARE_CHECK_S: Final = 600.0
+"""The interval at which spares are checked. A spare with a broken link would hang the attempt that it joins."""
+_SOFTWARE_HANGS: Final = frozenset({"deadlock", "mismatched", "all-in-loader", "gil-held"})
+
+
+def find_broken_nodes(incident: Incident) -> tuple[str, ...]:
+    """Return the nodes with a hardware fault in this incident."""
+    if incident.fault is not FaultClass.HARDWARE or incident.verdict is None or incident.verdict.node is None:
+        return ()
+    others = [one.node for one in incident.failures if one.code == ErrorCode.DEVICE_HARDWARE]
+    return tuple(dict.fromkeys([incident.verdict.node, *others]))
+
+
+def strike_nodes(context: EventContext, incident: Incident) -> None:
+    """Count strikes from the final verdict. The first report of a lost node is usually a peer's crash."""
+    job = context.job
+    if job.policy < Policy.V2:
+        return
+    of_node = incident.fault in {FaultClass.NODE, FaultClass.MEMBERSHIP}
+    lost = [node for node in incident.lost_nodes if (of_node or job.nodes[node].silent) and not job.nodes[node].fenced]
+    if job.policy >= Policy.V4 and job.current is not None and job.current.end_unseen:
+        lost = []  # every process was lost at once, which points to no node
+    crashed = [one.node for one in incident.failures if one.code == ErrorCode.SHIM_DIED]
+    broken, why = find_broken_nodes(incident), f"incident {incident.number} of {job.job}"
+    for node in dict.fromkeys([*broken, *lost, *crashed]):
+        context.actions.append(StrikeNode(node, why, context.number, hardware=node in broken))
+
+
+def is_unexplained_hang(job: Job, attempt: AttemptRecord, incident: Incident) -> bool:
+    """Return whether several nodes hung and nothing points to one of them or to the script."""
+    verdict, suspected = incident.verdict, incident.suspected
+    if (
+        job.policy < Policy.V2
+        or len(attempt.assignments) == 1
+        or verdict is None
+        or verdict.fault is not FaultClass.HANG
+    ):
+        return False
+    if suspected is None:
+        return not names_culprit(verdict)
+    spread = suspected.ambiguous and suspected.node is None and suspected.kind not in _SOFTWARE_HANGS
+    return spread or suspected.kind == "communicator-error"
+
+
+def request_node_check(context: EventContext, attempt: AttemptRecord, incident: Incident) -> None:
+    """Hold the restart for a node check after an unexplained hang, unless a lost node may have caused it."""
+    timeout_s = context.spec.watchdog.node_check_s
+    if timeout_s is not None and not incident.lost_nodes and is_unexplained_hang(context.job, attempt, incident):
+        context.set_timer(NODE_CHECK, _check_limit_s(timeout_s))
+        context.set_reason(f"{incident.headline}: checking the nodes before the restart")
+
+
+def _check_limit_s(timeout_s: float) -> float:
+    return ROUNDS * round_limit_s(timeout_s) + 10.0
+
+
+def request_start_check(context: EventContext, nodes: tuple[str, ...]) -> bool:
+    """Hold a launch's first attempt for a node check, if the job asks for one. Return whether it is held."""
+    job = context.job
+    watchdog = context.spec.watchdog
+    is_first = job.attempt <= job.launched_after
+    was_checked = job.start_check is not None and job.start_check.after_attempt == job.attempt
+    if not watchdog.node_check_at_start or len(nodes) < 2 or not is_first or was_checked:
+        return False
+    job.start_check = StartCheck(job.attempt, nodes)
+    context.set_timer(START_CHECK, _check_limit_s(watchdog.node_check_s or NODE_CHECK_S))
+    context.set_reason(f"checking {len(nodes)} nodes before the start")
+    return True
+
+
+def nodes_under_start_check(job: Job) -> tuple[str, ...]:
+    return job.start_check.nodes if job.start_check is not None and START_CHECK in job.timers else ()
+
+
+def handle_start_checked(context: EventContext, event: NodesChecked) -> None:
+    """Let the job start on the same nodes, whatever the result."""
+    check = context.job.start_check
+    if check is None or START_CHECK not in context.job.timers:
+        return
+    context.cancel_timers(START_CHECK)
+    has_failure = bool(event.faulty or event.links or event.unclear)
+    check.warning = f"node check before the start: {event.summary}" if has_failure else ""
+    _report_slow_nodes(context, event)
+
+
+def _report_slow_nodes(context: EventContext, event: NodesChecked) -> None:
+    """The findings belong to the attempt that follows the check."""
+    hint = "check its network adapter and cable, or leave it out with placement.exclude"
+    for node, figures in list(event.slow.items())[:MAX_PER_CODE]:
+        finding = Finding("slow", "slow-node", f"node {node} has a slow network: {figures}", node, hint)
+        handle_finding(context, FindingReported(context.job.attempt + 1, finding))
+
+
+def incident_under_check(job: Job) -> Incident | None:
+    return job.open_incident if NODE_CHECK in job.timers else None
+
+
+def handle_nodes_checked(context: EventContext, event: NodesChecked) -> None:
+    job = context.job
+    incident = incident_under_check(job)
+    if incident is None or incident.number != event.incident or incident.verdict is None or job.current is None:
+        return
+    context.cancel_timers(NODE_CHECK)
+    _report_slow_nodes(context, event)
+    verdict = replace(incident.verdict, because=(*incident.verdict.because, f"node check: {event.summary}"))
+    if culprit := next((node for node in event.faulty if job.current.assignment_of(node)), None):
+        verdict = blame_node(verdict, culprit, f"failed the node check: {event.faulty[culprit]}")
+    incident.verdict, incident.fault, incident.headline = verdict, verdict.fault, verdict.headline
+    for node, problem in event.faulty.items():
+        why = f"the node check after incident {incident.number} of {job.job}"
+        context.actions.append(StrikeNode(node, why, context.number, hardware=True))
+        if can_continue_without(job, [node]):
+            _restart_without(context, incident, node, f"it failed the node check: {problem}")
+    for node, problem in event.set_aside.items():
+        why = f"an overdue node check after incident {incident.number} of {job.job}"
+        context.actions.append(StrikeNode(node, why, context.number))  # an ordinary strike, since it may only be slow
+        _restart_without(context, incident, node, f"the node check set it aside: {problem}")
+    used_links = [link for link in event.links if all(job.current.assignment_of(node) for node in link)]
+    for first, second in used_links[: max(0, len(find_replacements(job)) - len(event.faulty))]:
+        _restart_without(context, incident, second, f"its link to {first} failed the node check")
+    context.update_incident(incident)
+
+
+def spares_to_check(job: Job) -> tuple[str, ...]:
+    """Return the spares, if they may be checked now."""
+    enabled = job.spec is not None and job.spec.watchdog.node_check_s is not None
+    return job.spares if enabled and job.stage in TRAINING else ()
+
+
+def handle_spares_failed(context: EventContext, event: SparesFailed) -> None:
+    job = context.job
+    for node in spares_to_check(job):
+        if node in event.faulty:
+            why = f"the node check of the spares of {job.job}"
+            context.actions.append(StrikeNode(node, why, context.number, hardware=True))
+            exclude(context, node, f"it failed the node check as a spare: {event.faulty[node]}")
+
+
+def _restart_without(context: EventContext, incident: Incident, node: str, why: str) -> None:
+    exclude(context, node, why)
+    incident.decision += f"; continuing without {node}"
+    context.job.spent.without_progress = 0  # the failed attempts say nothing about the job

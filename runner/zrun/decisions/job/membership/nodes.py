@@ -1,0 +1,339 @@
+"""Tracks a job's nodes and decides when their workers are certainly gone.
+
+A report holds the complete state of a node, from one incarnation of its agent. Silence proves nothing until the lease
+expires, and for a single-node job not even then; see `restart.fence`.
+
+The rules mirror the agents' own. An agent that loses the coordinator stops its ranks if a peer still reaches the
+coordinator or does not respond. If all nodes fall silent together, they may be behind a failed switch, still reach each
+other and correctly continue training. Ranks that complete collectives together renew their leases too; see leases.py.
+"""
+
+from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from itertools import chain, islice
+from typing import Final
+
+from zrun.decisions.events import CoordinatorStarted, NodeGone, NodeHeard, NodeSilent
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.recovery.appends import record_appended
+from zrun.decisions.job.state import Job, Member
+from zrun.decisions.scheduling.capacity import Devices
+from zrun.decisions.transitions import ACTIVE_STAGES, TRAINING, Stage
+from zrun.wire.report import Doing
+
+RECONNECT_S: Final = 10.0
+"""How long agents may take to reconnect to a restarted coordinator."""
+RECONNECT: Final = "reconnect"
+LEASE: Final = "lease:"
+_MAX_DESCRIBED: Final = 8
+DEAD: Final = frozenset({Doing.IDLE, Doing.FINISHED})
+"""Node states in which no process of the job is alive."""
+
+
+def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
+    """Apply a node's report and return the node, or None if the report is from an earlier agent incarnation."""
+    node = context.job.nodes.setdefault(event.node, Member(event.node))
+    if event.boot in node.past_boots:
+        return None
+    if node.boot and node.boot != event.boot:
+        node.past_boots.add(node.boot)
+        node.unfit = node.excluded = ""
+    node.boot, node.doing, node.attempt, node.seen = event.boot, event.doing, event.attempt, event.seen
+    node.settled, node.collected = event.settled, event.collected
+    node.stopped_at, node.saved_at, node.step = event.stopped_at, event.saved_at, event.step
+    node.leaving_in_s, node.warned = event.leaving_in_s, event.warned
+    node.leaving_why = event.leaving_why
+    node.hardware_problem = event.hardware_problem
+    (context.job.unhealthy.add if node.hardware_problem else context.job.unhealthy.discard)(node.name)
+    _record_leftovers(context, node, event)
+    node.address, node.peer_port, node.devices = event.address, event.peer_port, event.devices
+    node.labels, node.networks, node.common = event.labels, event.networks, event.common
+    node.snapshot = event.snapshot
+    node.persisted = event.persisted
+    node.disposable = event.disposable
+    if node.silent and is_member(context.job, node.name) and context.job.stage in TRAINING:
+        context.set_reason(f"{node.name} reconnected")
+    if node.excused:
+        _await_reconnects(context)
+    node.heard_at, node.fresh, node.silent, node.gone = context.now, True, False, ""
+    node.fenced = False
+    context.cancel_timers(LEASE + event.node)
+    current = context.job.current
+    if current is not None and event.attempt == current.number and event.ranks and current.assignment_of(event.node):
+        current.ranks[event.node] = event.ranks
+    if current is not None and (own := current.assignment_of(event.node)) is not None and own.boot == event.boot:
+        current.missing_since_launch = tuple(name for name in current.missing_since_launch if name != event.node)
+    if current is not None and event.attempt == current.number and event.unwatched:
+        current.delegated = True
+    if current is not None and event.attempt == current.number and event.restored:
+        current.restored = event.restored
+    record_appended(context.job, event.attempt, event.node, event.appended)
+    _record_store_port(context, event)
+    _update_completed_step(context.job, node)
+    return node
+
+
+def _record_leftovers(context: EventContext, node: Member, event: NodeHeard) -> None:
+    """Record cleaned-up leftovers once, and any change in the node's unkillable processes."""
+    if event.swept and event.swept != node.swept:
+        new = [text for text in event.swept if text not in node.swept]
+        context.record("swept", node=node.name, attempt=event.attempt, count=len(new), what=new)
+    if event.stuck != node.stuck:
+        context.record(
+            "cannot-be-killed" if event.stuck else "ended-after-all",
+            node=node.name,
+            attempt=event.attempt,
+            what=list(event.stuck or node.stuck),
+        )
+    node.swept, node.stuck = event.swept, event.stuck
+
+
+def _record_store_port(context: EventContext, event: NodeHeard) -> None:
+    """Record the store port chosen by the attempt's first node. It changes if the first choice was in use."""
+    current = context.job.current
+    assignment = current.assignment_of(event.node) if current is not None else None
+    if (
+        current is None
+        or assignment is None
+        or assignment.node_rank
+        or event.attempt != current.number
+        or not event.master_port
+    ):
+        return
+    if event.boot == assignment.boot and event.master_port != current.master_port:
+        if current.master_port:
+            context.record("store-moved", attempt=current.number, node=event.node, port=event.master_port)
+        current.master_port = event.master_port
+
+
+def _update_completed_step(job: Job, reporter: Member) -> None:
+    """Update the step completed by all nodes. The others are checked only if the reporting node is ahead of it."""
+    current = job.current
+    if current is None or reporter.step <= current.completed:
+        return
+    if all_members(job, "ahead", lambda other: other.attempt == current.number and other.step > current.completed):
+        current.completed = min(job.nodes[name].step for name in current.nodes)
+        current.last_step = max(current.last_step or 0, current.completed)
+
+
+def handle_disconnect(context: EventContext, event: NodeGone) -> None:
+    """Start the lease timer of a disconnected node. A disconnect does not prove that its workers are gone."""
+    node = context.job.nodes.get(event.node)
+    if node is None or node.boot != event.boot:
+        return
+    node.gone = event.why or "its agent disconnected"
+    current = context.job.current
+    if current is not None and not current.down and is_member(context.job, event.node) and not context.job.over:
+        context.set_timer(LEASE + event.node, context.spec.restart.lease_s)
+
+
+def mark_silent(context: EventContext, event: NodeSilent) -> bool:
+    """Mark a node silent and return True, unless the event is stale or agents may still be reconnecting."""
+    node = context.job.nodes.get(event.node)
+    if node is None or node.boot != event.boot or node.silent:
+        return False
+    context.cancel_timers(LEASE + event.node)
+    if RECONNECT in context.job.timers:
+        node.fresh = False  # decided when the reconnect grace period ends
+        return False
+    node.excused = event.together and not any(is_lost(context.job, other) for other in members(context.job))
+    node.silent = True
+    return True
+
+
+def expire_disconnected(context: EventContext, node: Member) -> bool:
+    """Mark a disconnected node silent when its lease expires, and return whether it was marked.
+
+    If no peer is in contact either, the decision is left to `NodeSilent`.
+    """
+    others = [other for other in members(context.job) if other is not node]
+    in_touch = any(other.fresh and not other.silent and not other.gone for other in others)
+    if others and not in_touch and not any(is_lost(context.job, other) for other in others):
+        return False
+    node.silent = True
+    return True
+
+
+def _await_reconnects(context: EventContext) -> None:
+    """After one silent node reconnects, give the others time to reconnect or to notice that they are cut off.
+
+    Nodes that stayed in contact have nothing new to report, so they must not be marked stale.
+    """
+    for node in members(context.job):
+        if node.silent:
+            node.fresh = node.silent = node.excused = False
+    context.set_timer(RECONNECT, RECONNECT_S + context.spec.restart.lease_s)
+
+
+def handle_coordinator_started(context: EventContext, _event: CoordinatorStarted) -> None:
+    """Mark all reports stale. Silence counts again after the reconnect grace period plus one lease."""
+    for node in context.job.nodes.values():
+        node.fresh = node.silent = node.excused = False
+        context.cancel_timers(LEASE + node.name)
+    if context.job.stage in ACTIVE_STAGES:
+        context.set_timer(RECONNECT, RECONNECT_S + context.spec.restart.lease_s)
+
+
+def end_reconnect_grace(context: EventContext) -> None:
+    """Mark the nodes that did not reconnect within the grace period as silent."""
+    for node in context.job.nodes.values():
+        node.silent = node.silent or not node.fresh
+    peers = members(context.job)
+    for node in peers:
+        node.excused = len(peers) > 1 and all(other.silent for other in peers)
+
+
+def occupied_nodes(job: Job) -> dict[str, Devices]:
+    """Return the nodes and devices where the job may have live processes, which no other job may use."""
+    current = job.current
+    in_use = job.stage in ACTIVE_STAGES or job.stage is Stage.PERSISTING
+    occupied = current is not None and not job.over and (in_use or not current.down)
+    found = (
+        {assignment.node: assignment.devices for assignment in current.assignments}
+        if current is not None and occupied
+        else {}
+    )
+    for node in job.nodes.values():
+        alive = node.doing not in DEAD or bool(node.stuck)
+        if alive and node.name not in found and not node.silent:
+            found[node.name] = node.devices
+    return found
+
+
+def fence_stale_nodes(context: EventContext) -> list[Member]:
+    """Fence and return the nodes that have not reconnected, after a scheduler has killed the previous allocation."""
+    old = [node for node in context.job.nodes.values() if not node.fresh]
+    for node in old:
+        node.silent = node.fenced = True
+        context.cancel_timers(LEASE + node.name)
+    return old
+
+
+def is_member(job: Job, node: str) -> bool:
+    """Return whether the node is part of the latest attempt."""
+    return job.current is not None and job.current.assignment_of(node) is not None
+
+
+def is_lost(job: Job, node: Member) -> bool:
+    """Return whether the node is silent and the job may continue without it."""
+    if not node.silent or job.current is None or job.spec is None:
+        return False
+    if node.fenced or job.spec.restart.fence == "lease" or (job.pending_stop is not None and job.pending_stop.by_force):
+        return True
+    if is_unacknowledged(job, node):
+        return True
+    return len(job.current.assignments) > 1 and not node.excused and not is_extended(job, node)
+
+
+def is_extended(job: Job, node: Member) -> bool:
+    """Return whether the node's lease is extended; see leases.py."""
+    return job.current is not None and not job.current.down and node.name in job.current.extended
+
+
+def is_unacknowledged(job: Job, node: Member) -> bool:
+    """Return whether this is the attempt's only node and it has not acknowledged the attempt.
+
+    Until it does, a lease applies even though single-node jobs normally have none. Otherwise a node that died before
+    receiving the attempt would block the job forever while other nodes are free.
+    """
+    current = job.current
+    if not job.shared or current is None or len(current.assignments) > 1:
+        return False
+    assignment = current.assignment_of(node.name)
+    return assignment is not None and assignment.boot == node.boot and node.seen < current.number
+
+
+def is_down(job: Job, node: Member) -> bool:
+    """Return whether it is certain that no process of the latest attempt runs, or will run, on the node."""
+    if is_lost(job, node):
+        return True
+    if job.current is None or not node.fresh or node.silent or node.doing not in DEAD:
+        return False
+    assignment = job.current.assignment_of(node.name)
+    return assignment is None or node.boot != assignment.boot or node.seen >= job.current.number
+
+
+def members(job: Job) -> list[Member]:
+    """Return the nodes of the latest attempt in node rank order."""
+    return [job.nodes[name] for name in job.current.nodes] if job.current is not None else []
+
+
+def unhealthy_members(job: Job) -> dict[str, str]:
+    """Return the hardware problems that the nodes of the latest attempt report."""
+    nodes = job.nodes.values() if job.unhealthy else ()
+    return {n.name: n.hardware_problem for n in nodes if n.hardware_problem and is_member(job, n.name)}
+
+
+def all_members(job: Job, question: str, holds: Callable[[Member], bool]) -> bool:
+    """Return whether `holds` is true of every node of the latest attempt.
+
+    Each report asks this again. The search therefore begins at the node that last failed the same `question`, which
+    makes a round of reports linear in the number of nodes, in whatever order they arrive.
+    """
+    if job.current is None:
+        return True
+    nodes, laggards = job.current.nodes, job.current.index.laggards
+    first = laggards.get(question, 0)
+    for rank in chain(range(first, len(nodes)), range(first)):
+        if not holds(job.nodes[nodes[rank]]):
+            laggards[question] = rank
+            return False
+    return True
+
+
+def all_down(job: Job) -> bool:
+    """Return whether all workers are gone."""
+    return all_members(job, "down", lambda node: is_down(job, node))
+
+
+def describe_active_nodes(job: Job) -> list[str]:
+    """Describe the nodes on which workers of the latest attempt may still be alive.
+
+    This runs for every node's report, so listing all of them would make a restart quadratic in the number of nodes.
+    """
+    nodes = (job.nodes[name] for name in reversed(job.current.nodes if job.current is not None else ()))
+    active = list(islice((node for node in nodes if not is_down(job, node)), _MAX_DESCRIBED + 1))
+    if len(active) > _MAX_DESCRIBED:
+        return [f"more than {_MAX_DESCRIBED} nodes"]
+    return [f"{node.name} ({_describe_state(node)})" for node in reversed(active)]
+
+
+def describe_stray_nodes(job: Job) -> list[str]:
+    """Describe the nodes that still run an attempt that has ended."""
+    return [
+        f"{node.name} ({_describe_state(node)}, attempt {node.attempt})"
+        for node in job.nodes.values()
+        if node.fresh and not node.silent and node.doing not in DEAD
+    ]
+
+
+def _describe_state(node: Member) -> str:
+    if node.silent:
+        return "not responding; its workers may be alive"
+    if not node.fresh:
+        return "not reconnected yet"
+    return "has not acknowledged the attempt yet" if node.doing is Doing.IDLE else node.doing.value
+
+
+RECENT_CONTACT_FRACTION: Final = 0.5
+"""A fraction of the lease. A peer with such recent contact told the silent node so while it was deciding."""
+
+
+class Silence(Enum):
+    LOST = auto()
+    """The node knows that its lease has expired and has stopped its workers."""
+    TOGETHER = auto()
+    """All nodes of the attempt are silent and may still be training."""
+    UNCLEAR = auto()
+    """It is too early to tell."""
+
+
+def classify_silence(others_s: Sequence[float], lease_s: float) -> Silence:
+    """Classify a node's silence when its lease expires.
+
+    `others_s` holds, for each peer that is not lost, the seconds since the last contact that the peer knows of.
+    """
+    youngest = min(others_s, default=lease_s)
+    if youngest < RECENT_CONTACT_FRACTION * lease_s:
+        return Silence.LOST
+    return Silence.TOGETHER if youngest >= lease_s else Silence.UNCLEAR

@@ -1,0 +1,164 @@
+"""Chooses the nodes and spares of the next attempt, and explains why other nodes are ineligible.
+
+A node allocated to another job is reported to this job as gone, so it is never chosen.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from zrun.decisions.job.state import Member
+from zrun.spec.job import JobSpec
+from zrun.wire.report import Doing, NodeReport
+
+HOST: Final = "host"
+"""The agent label that names the underlying host when the agent is named after a pod."""
+NPROC: Final = "zrun/nproc"
+"""The agent label with the `--nproc-per-node` of its node's own torchrun-style command."""
+WORKLOAD: Final = "zrun/workload"
+"""An agent with this label serves only jobs whose placement.labels require it: a pod has one job's image and code."""
+WAIT_EXPIRED: Final = "placement.wait expired"
+"""How the reason begins if a job was preempted because nodes were missing for too long."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeSelection:
+    """The chosen `nodes` in node rank order. If there are too few, it is empty and `reason` explains why."""
+
+    nodes: tuple[str, ...]
+    reason: str
+
+
+def choose_nodes(
+    nodes: Iterable[Member], spec: JobSpec, prefer: Sequence[str] = (), spares: Sequence[str] = ()
+) -> NodeSelection:
+    """Choose between `nodes_min` and `nodes_max` nodes for an attempt.
+
+    `prefer` lists the previous attempt's nodes. Each keeps its node rank if possible, and a replacement takes the rank
+    of the lost node. `spares` are chosen before other new nodes. Nodes that report a hardware problem are used only
+    if the job could not start otherwise.
+    """
+    good: list[str] = []
+    unhealthy: list[str] = []
+    why_not: list[str] = []
+    for node in nodes:
+        obstacle = _check_eligibility(node, spec)
+        if obstacle:
+            why_not.append(f"{node.name} {obstacle}")
+        else:
+            (unhealthy if node.hardware_problem else good).append(node.name)
+    if len(good) < spec.nodes_min:
+        unhealthy.sort(key=lambda name: name not in prefer)
+        good += unhealthy[: max(spec.nodes_min, spec.nodes_max) - len(good)]
+    if len(good) < spec.nodes_min:
+        return NodeSelection((), _describe_shortage(len(good), spec.nodes_min, why_not))
+    chosen = _assign_node_ranks(good, max(spec.nodes_min, spec.nodes_max), prefer, spares)
+    fewer = f" ({len(chosen)} of up to {spec.nodes_max} nodes)" if len(chosen) < spec.nodes_max else ""
+    return NodeSelection(chosen, f"on {', '.join(chosen)}{fewer}")
+
+
+def count_ranks(node: Member, spec: JobSpec) -> int:
+    """Return how many ranks the node runs, or 0 if its agent decides."""
+    own = node.labels.get(NPROC, "") if spec.torchrun is not None else ""
+    if own.isascii() and own.isdigit() and len(own) < 6:
+        return int(own)
+    return spec.nproc_per_node if isinstance(spec.nproc_per_node, int) else 0
+
+
+def find_available_nodes(nodes: Iterable[Member], spec: JobSpec, assigned: Sequence[str]) -> list[str]:
+    """Return the sorted names of eligible, healthy nodes that are not in `assigned`."""
+    taken = set(assigned)
+    free = (node for node in nodes if node.name not in taken and not node.hardware_problem)
+    return sorted(node.name for node in free if not _check_eligibility(node, spec))
+
+
+def choose_spares(
+    nodes: Iterable[Member], spec: JobSpec, assigned: Sequence[str], before: Sequence[str]
+) -> tuple[str, ...]:
+    """Choose up to `placement.spares` spare nodes, preferring the current ones in `before`."""
+    if not spec.placement.spares:
+        return ()
+    good = find_available_nodes(nodes, spec, assigned)
+    return tuple(sorted(good, key=lambda name: (name not in before, name))[: spec.placement.spares])
+
+
+def _assign_node_ranks(good: list[str], most: int, prefer: Sequence[str], spares: Sequence[str]) -> tuple[str, ...]:
+    usable = set(good)
+    again = set([name for name in prefer if name in usable][:most])
+    others = sorted((name for name in good if name not in again), key=lambda name: (name not in spares, name))
+    free = most - len(again)
+    chosen: list[str] = []
+    for name in prefer:
+        if name in again:
+            chosen.append(name)
+        elif free and others:
+            chosen.append(others.pop(0))
+            free -= 1
+    return (*chosen, *others[:free])
+
+
+def check_placement(name: str, report: NodeReport, spec: JobSpec) -> str:
+    """Return why the job's placement rules exclude a node that the job does not track yet, or ""."""
+    if WORKLOAD in report.labels and WORKLOAD not in spec.placement.labels:
+        return "belongs to another workload"
+    if not _has_placement_rules(spec):
+        return ""
+    return _check_rules(Member(name, labels=report.labels, networks=report.networks), spec)
+
+
+def _has_placement_rules(spec: JobSpec) -> bool:
+    """Return whether the job has placement rules. Most have none, which saves checking thousands of nodes."""
+    wanted = spec.placement
+    return bool(wanted.hosts or wanted.exclude or wanted.labels or wanted.interface != "auto")
+
+
+def _check_eligibility(node: Member, spec: JobSpec) -> str:
+    return _check_rules(node, spec) or _check_readiness(node)
+
+
+def _check_rules(node: Member, spec: JobSpec) -> str:
+    """Return why the job's placement rules exclude the node, or ""."""
+    if not _has_placement_rules(spec):
+        return ""
+    wanted = spec.placement
+    names = {node.name, node.labels.get(HOST, node.name)}
+    if wanted.hosts and names.isdisjoint(wanted.hosts):
+        return "is not among placement.hosts"
+    if not names.isdisjoint(wanted.exclude):
+        return "is in placement.exclude"
+    for key, value in wanted.labels.items():
+        if node.labels.get(key) != value:
+            has = f"the label {key}={node.labels[key]}" if key in node.labels else f"no label {key}"
+            return f"has {has}, but placement.labels requires {key}={value}"
+    if wanted.interface != "auto" and spec.nodes_max > 1 and wanted.interface not in node.networks:
+        has = ", ".join(sorted(node.networks)) or "none"
+        return f"has no network interface {wanted.interface} with an address (it has {has})"
+    return ""
+
+
+def _check_readiness(node: Member) -> str:
+    if node.unfit:
+        return f"could not start this job: {node.unfit}"
+    if node.excluded:
+        return f"is excluded: {node.excluded}"
+    if node.gone:
+        return f"is unavailable: {node.gone}"
+    if node.silent:
+        return "is not responding"
+    if not node.fresh:
+        return "has not reconnected since the coordinator started"
+    if node.leaving_in_s is not None:
+        return "is leaving or has left"
+    if node.stuck:
+        return f"has a process that could not be killed and may hold GPUs and ports: {', '.join(node.stuck)}"
+    if node.doing is not Doing.IDLE:
+        return f"is still {node.doing.value}"
+    return ""
+
+
+def _describe_shortage(have: int, need: int, why_not: list[str]) -> str:
+    if need == 1 and not why_not:
+        return "waiting for its agent"
+    lack = need - have
+    text = f"waiting for {lack} more node{'s' if lack > 1 else ''}: {have} of {need} ready"
+    return f"{text} ({'; '.join(why_not)})" if why_not else f"{text}, no other node is registered"

@@ -1,0 +1,78 @@
+"""Moves ranks whose failure repeats on one node, to learn whether the node is the cause.
+
+If the failure follows the ranks, the node is taken back and the data or code is blamed as usual. If the job gets past
+the step that failed twice, the fault was the node's.
+"""
+
+from zrun.core.states import FaultClass
+from zrun.decisions.actions import StrikeNode
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.membership.exclusion import readmit
+from zrun.decisions.job.state import Incident, Job, RankMove
+from zrun.decisions.policy import Policy
+from zrun.decisions.root_cause.growth import growth_of
+from zrun.decisions.root_cause.hardware import is_hardware_symptom, names_culprit
+from zrun.decisions.root_cause.signature import EXTERNAL_SIGNALS
+from zrun.decisions.root_cause.verdict import Verdict
+
+
+def propose_move(job: Job, incident: Incident) -> RankMove | None:
+    """Return a move if the current attempt's incident repeats the previous attempt's on the same node."""
+    if job.policy < Policy.V2 or incident.attempt != job.attempt or job.attempt - 1 <= job.launched_after:
+        return None
+    before, attempt = job.attempts[-2:]
+    earlier = job.incidents[before.incident - 1] if before.incident is not None else None
+    verdict, node = incident.verdict, _sole_culprit(incident)
+    if earlier is None or earlier.verdict is None or verdict is None or node is None:
+        return None
+    if growth_of(verdict) is not None:
+        return None  # it would grow on any node
+    if _sole_culprit(earlier) != node or earlier.verdict.same_as != verdict.same_as:
+        return None
+    step = _failed_step(incident)
+    reproducible = step == _failed_step(earlier) or attempt.completed <= attempt.best_before
+    # A job that still advances is not worth moving if that would discard its only snapshots.
+    if not reproducible and not (is_hardware_symptom(verdict) and len(attempt.assignments) > 1):
+        return None
+    last = job.spent.move
+    if last is not None and (job.best_step < last.step or (not reproducible and last.same_as == verdict.same_as)):
+        return None
+    return RankMove(node, incident.number, verdict.same_as, max(step, job.best_step + 1), reproducible)
+
+
+def check_failure_followed(context: EventContext, verdict: Verdict) -> None:
+    """Take the node back if the same failure has now occurred without it."""
+    move = context.job.spent.move
+    if move is not None and not move.resolved and verdict.same_as == move.same_as:
+        move.resolved = True
+        readmit(context, move.node, f"the same failure occurred on {verdict.node}")
+
+
+def check_failure_stayed(context: EventContext) -> None:
+    """Blame the node once the job has completed the failing step without it."""
+    job, move = context.job, context.job.spent.move
+    if move is None or move.resolved or not move.reproducible or job.best_step < move.step:
+        return
+    move.resolved = True
+    if job.current is None or job.current.assignment_of(move.node):
+        return
+    incident = job.incidents[move.incident - 1]
+    incident.decision += f"; step {move.step} then succeeded elsewhere, so the fault is {move.node}'s"
+    context.update_incident(incident)
+    context.actions.append(StrikeNode(move.node, f"incident {incident.number} of {job.job}", context.number))
+
+
+def _sole_culprit(incident: Incident) -> str | None:
+    verdict = incident.verdict
+    if verdict is None or incident.fault not in {FaultClass.CRASH, FaultClass.HANG, FaultClass.OOM, FaultClass.DISK}:
+        return None
+    if incident.fault is FaultClass.CRASH and verdict.failure and verdict.failure.signal in EXTERNAL_SIGNALS:
+        return None
+    alike = set(verdict.alike)
+    elsewhere = any(one.rank in alike and one.node != verdict.node for one in incident.failures)
+    return verdict.node if names_culprit(verdict) and not elsewhere else None
+
+
+def _failed_step(incident: Incident) -> int:
+    source = (incident.verdict.failure if incident.verdict else None) or incident.suspected
+    return (source.step if source else 0) or 0

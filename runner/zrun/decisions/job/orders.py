@@ -1,0 +1,242 @@
+"""Derives each node's desired state (`JobOrder`) from the job. No other part of the machine creates one.
+
+After every event, the desired state is compared with the one last sent to the node, and sent if it differs.
+"""
+
+from typing import Final, TypeAlias
+
+from msgspec.structs import replace
+
+from zrun.core.states import FaultClass
+from zrun.decisions.actions import SendDesiredState
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.membership.node_faults import nodes_under_start_check
+from zrun.decisions.job.membership.nodes import is_unacknowledged
+from zrun.decisions.job.membership.placement import count_ranks
+from zrun.decisions.job.state import AttemptRecord, Job, Member, NodeAssignment
+from zrun.decisions.transitions import ACTIVE_STAGES, TRAINING, Stage
+from zrun.spec.job import STOP_GRACE_S
+from zrun.wire.order import End, Ending, JobOrder, LaunchPlan, Lease
+from zrun.wire.report import Doing
+
+DesiredStateKey: TypeAlias = tuple[object, ...]
+
+KILL_S: Final = 2.0
+"""The time allowed for killing the workers."""
+TORCHRUN_GRACE_S: Final = 30.0
+"""The time that torchrun leaves between SIGTERM and SIGKILL after a crash."""
+
+
+def send_desired_states(context: EventContext, heard: str = "", last: DesiredStateKey | None = None) -> DesiredStateKey:
+    """Send changed desired states, and resend to the reporting node `heard` if its report disagrees.
+
+    `last` is the result of the previous call. While it is unchanged, only the reporting node is checked; otherwise a
+    round of reports would take time quadratic in the number of nodes.
+    """
+    job, key = context.job, desired_state_key(context.job)
+    concerned = list(job.nodes.values()) if key != last else [job.nodes[heard]] if heard else []
+    for node in concerned:
+        order = derive_desired_state(job, node)
+        if order is None:
+            continue
+        sent = node.order if node.order_boot == node.boot else None
+        if sent is None or _differs(sent, order) or (node.name == heard and disagrees(node, order)):
+            order = _with_event_number(order, context.number)
+            node.order, node.order_boot = order, node.boot
+            context.actions.append(SendDesiredState(node.name, node.boot, order, context.number))
+    return key
+
+
+def desired_state_key(job: Job) -> DesiredStateKey:
+    """Return everything that a node's desired state depends on, apart from the node itself."""
+    now = job.current
+    attempt = now and (
+        now.number,
+        now.assignments,
+        now.cause,
+        now.resume,
+        now.fresh,
+        now.quarantined,
+        now.setup_done,
+        now.warm,
+        now.master_port,
+        now.common,
+    )
+    requests = (
+        job.save,
+        job.spent.sync_steps,
+        _incident_to_collect(job),
+        _normalize_ending(_ending(job)),
+        _standby_nodes(job),
+        nodes_under_start_check(job),
+    )
+    return attempt, job.spec, job.over, job.stage, job.attempt, *requests
+
+
+def derive_desired_state(job: Job, node: Member) -> JobOrder | None:
+    """Return the node's desired state, or None if it needs none. `because` is set when the state is sent."""
+    current = job.current
+    if node.name in nodes_under_start_check(job):  # an order brings the agent the job's environment
+        return JobOrder(attempt=job.attempt, why=job.reason)
+    if current is None and job.over and job.start_check is not None and node.name in job.start_check.nodes:
+        return JobOrder(release=True, why=job.reason)
+    if current is None or not node.boot:  # a node can outlive the journal that knew its attempt
+        return _idle_state(job, node) if node.boot and node.attempt and not job.over else None
+    if job.over:
+        involved = node.order is not None or node.attempt > 0
+        succeeded = job.stage is Stage.SUCCEEDED and bool(node.disposable)
+        release = JobOrder(attempt=current.number, release=True, why=job.reason, succeeded=succeeded)
+        return release if involved else None
+    if job.persisting is not None and job.persisting.node == node.name:
+        return JobOrder(attempt=current.number, persist=job.persist_requests, why=job.reason)
+    assignment = current.assignment_of(node.name)
+    if assignment is None or job.stage not in ACTIVE_STAGES:
+        return _idle_state(job, node)
+    if job.stage in TRAINING or job.stage is Stage.SETTLING:
+        return _running_state(job, current, assignment, node)
+    ending = _ending(job)
+    return JobOrder(
+        ending=ending, attempt=current.number, collect=_incident_to_collect(job), why=ending.why, common=current.common
+    )
+
+
+def disagrees(node: Member, order: JobOrder) -> bool:
+    """Return whether the node is neither in the desired state nor moving toward it."""
+    if order.run is not None:
+        return node.seen < order.run.attempt
+    if order.release:
+        return node.doing is not Doing.IDLE
+    if order.ending is not None:
+        return node.seen < order.attempt or node.doing not in {Doing.IDLE, Doing.FINISHED, Doing.STOPPING}
+    return node.doing is not Doing.IDLE
+
+
+def _idle_state(job: Job, node: Member) -> JobOrder | None:
+    sent = node.order if node.order_boot == node.boot else None
+    if node.doing not in {Doing.IDLE, Doing.FINISHED} and node.attempt > 0:
+        if sent is not None and sent.ending is not None and sent.attempt == node.attempt:
+            return sent
+        why = f"attempt {node.attempt} is over"
+        return JobOrder(ending=Ending(End.KILL, KILL_S, why), attempt=node.attempt, why=why)
+    if node.name in _standby_nodes(job):
+        return JobOrder(attempt=job.attempt, spare=_build_spare_plan(job, node), why="standing by as a spare")
+    if sent is None or sent.ending is not None or sent.release:
+        return sent
+    return JobOrder(attempt=job.attempt, why=job.reason)
+
+
+def _standby_nodes(job: Job) -> tuple[str, ...]:
+    """Return the spares that run standby workers: only after the job's first steps, and not on another job's node."""
+    if not job.spares or job.spec is None or not job.spec.wants_standbys:
+        return ()
+    began = any(attempt.started_at is not None for attempt in job.attempts)
+    return tuple(name for name in job.spares if began and not job.nodes[name].gone)
+
+
+def _build_spare_plan(job: Job, node: Member) -> LaunchPlan:
+    """Return a provisional launch plan for a spare, whose node rank is not known yet."""
+    return LaunchPlan(
+        attempt=job.attempt,
+        node_rank=0,
+        nnodes=1,
+        nproc=count_ranks(node, job.spec) if job.spec is not None else 0,
+        master_addr="",
+        master_port=0,
+        peers=[],
+        devices=node.devices,
+    )
+
+
+def _nproc(job: Job) -> int:
+    nproc = job.spec.nproc_per_node if job.spec is not None else 0
+    return nproc if isinstance(nproc, int) else 0
+
+
+def _running_state(job: Job, current: AttemptRecord, assignment: NodeAssignment, node: Member) -> JobOrder:
+    if node.boot != assignment.boot:
+        return JobOrder(
+            attempt=current.number,
+            collect=_incident_to_collect(job),
+            why="the agent restarted after this attempt began",
+        )
+    return JobOrder(
+        run=build_launch_plan(job, current, assignment),
+        attempt=current.number,
+        collect=_incident_to_collect(job),
+        save=job.save,
+        why=f"attempt {current.number}",
+        common=current.common,
+    )
+
+
+def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignment) -> LaunchPlan:
+    """Return the launch plan of one node.
+
+    It is constant during the attempt, except for the store's port and for the lease of a single-node attempt, which
+    ends when the node acknowledges the attempt.
+    """
+    spec = job.spec
+    if spec is None:
+        raise AssertionError("cannot build a launch plan without a job spec")
+    head = current.assignments[0]
+    strict = spec.restart.fence == "lease" or is_unacknowledged(job, job.nodes[assignment.node])
+    return LaunchPlan(
+        attempt=current.number,
+        node_rank=assignment.node_rank,
+        nnodes=len(current.assignments),
+        nproc=assignment.nproc or _nproc(job),
+        master_addr="127.0.0.1" if len(current.assignments) == 1 else head.address or head.node,
+        master_port=current.master_port if assignment.node_rank else 0,
+        peers=current.index.peers,
+        cause=current.cause,
+        resume=current.resume,
+        fresh=current.fresh,
+        rollback_step=current.rollback_step,
+        committed=current.committed,
+        quarantined=[*current.quarantined, *job.skipped_batches],
+        skip_setup=assignment.node in current.setup_done,
+        devices=assignment.devices,
+        lease=Lease.STRICT if strict else Lease.SHARED if len(current.assignments) > 1 else Lease.NONE,
+        warm=current.warm,
+        sync_steps=job.spent.sync_steps,
+        after_oom=job.spent.host_oom,
+        save_at=job.spent.save_at,
+        after_fix=current.number == job.attempt_after_fix,
+    )
+
+
+def _ending(job: Job) -> Ending:
+    incident = job.open_incident
+    if (stop := job.pending_stop) is not None:
+        node_leaves = incident is not None and incident.fault is FaultClass.PREEMPTION
+        signalled = stop.how is End.SAVE and (stop.what == "preempt" or stop.signal != "TERM" or node_leaves)
+        return Ending(stop.how, stop.within_s, stop.why, signal=stop.signal, signalled=signalled, hold_s=stop.hold_s)
+    if job.spec is not None and job.spec.observe and incident is not None:
+        given = job.spec.stop_grace_s != STOP_GRACE_S
+        return Ending(End.TERM, job.spec.stop_grace_s if given else TORCHRUN_GRACE_S, incident.headline)
+    return Ending(
+        End.KILL, KILL_S, incident.headline if incident is not None else job.reason, keep=incident is not None
+    )
+
+
+def _incident_to_collect(job: Job) -> int:
+    """Return the number of this attempt's open incident, for which nodes collect evidence, or 0."""
+    incident = job.open_incident
+    return incident.number if incident is not None and incident.attempt == job.attempt else 0
+
+
+def _differs(old: JobOrder, new: JobOrder) -> bool:
+    """Compare desired states, ignoring explanations (`why`, `because`) and how the state is reached (`keep`)."""
+    return _normalize(old) != _normalize(new)
+
+
+def _normalize(order: JobOrder) -> JobOrder:
+    return replace(order, ending=order.ending and _normalize_ending(order.ending), why="", because=0)
+
+
+def _normalize_ending(ending: Ending) -> Ending:
+    return Ending(ending.how, ending.within_s, "", hold_s=ending.hold_s)
+
+
+def _with_event_number(order: JobOrder, number: int) -> JobOrder:
+    return replace(order, because=number)

@@ -1,0 +1,32 @@
+"""What follows from the data files that a script appends to: a restart runs it from the top and repeats their rows."""
+
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import PurePath
+from typing import Final
+
+from zrun.core.strings.formatting import format_list
+from zrun.decisions.job.state import Job
+
+MAX_FILES: Final = 100
+
+
+def record_appended(job: Job, attempt: int, node: str, paths: Sequence[str]) -> None:
+    """A node's latest list replaces its previous one: at the attempt's end it omits files that did not grow."""
+    record = next((one for one in reversed(job.attempts) if one.number == attempt), None)
+    if record is not None and (paths or node in record.appended):
+        record.appended[node] = tuple(paths)
+
+
+def reason_not_to_repeat(job: Job) -> str:
+    """Return why the script should not be restarted unless the user asks, or ""."""
+    if job.current is None or any(one.completed or one.last_step for one in job.attempts):
+        return ""
+    names = sorted({PurePath(path).name for paths in job.current.appended.values() for path in paths})
+    return f"not retried: a restart would append to {format_list(names, 3)} again" if names else ""
+
+
+def appended_twice(job: Job) -> list[str]:
+    """Return the files that several attempts appended to."""
+    counts = Counter(path for one in job.attempts for path in {p for paths in one.appended.values() for p in paths})
+    return sorted(path for path, count in counts.items() if count > 1)[:MAX_FILES]

@@ -1,0 +1,125 @@
+"""Decides whether to quarantine a batch that keeps failing on the same rank before the optimizer step.
+
+If the failure then recurs on another batch before the skipped batch's step completes, the cause is the code and the
+quarantine is lifted.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+from zrun.core.batches.bad_samples import samples_among
+from zrun.core.batches.batch_id import names_content, names_ordinal
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.decisions.job.state import AttemptRecord, Job
+from zrun.decisions.root_cause.classify import is_out_of_memory
+from zrun.decisions.root_cause.verdict import Verdict
+
+LIMIT_HINT: Final = "repair the data, or raise data.max_quarantined"
+_BAD_LOSS_HINT: Final = "fix the cause, or change `stop` to `skip` in data.on_bad_loss to leave out such batches"
+
+
+@dataclass(frozen=True, slots=True)
+class QuarantineDecision:
+    """A quarantine decision: leave out the batches or samples in `entries` from now on, or lift that for `lift`."""
+
+    reason: str
+    entries: tuple[str, ...] = ()
+    lift: tuple[str, ...] = ()
+    hint: str = ""
+    """What the user can do if the decision ends the job."""
+
+
+def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> QuarantineDecision | None:
+    """Return the quarantine decision, or None if no batch is implicated. Does not modify the job."""
+    failure, spec = verdict.failure, job.spec
+    bad_loss = failure is not None and failure.code == ErrorCode.BAD_LOSS
+    if bad_loss and spec is not None and spec.data.on_bad_loss == "stop":
+        return QuarantineDecision("data.on_bad_loss is stop", hint=_BAD_LOSS_HINT)
+    if failure is None or spec is None or not failed_in_step(job, attempt, failure):
+        return None
+    if failure.batch in job.quarantined:
+        return None
+    spent = job.spent
+    if spent.poison_frame == frame_of(failure) and not _passed_quarantined_step(job, failure):
+        cause = (
+            "not just one batch needs too much memory"
+            if is_out_of_memory(failure)
+            else "the cause is the code, not the data"
+        )
+        reason = (
+            f"{cause}: the same failure ({frame_of(failure)}) occurred on {failure.batch} "
+            f"after {', '.join(job.quarantined)} was skipped; the quarantine is lifted"
+        )
+        return QuarantineDecision(reason, lift=tuple(job.quarantined))
+    after = spec.data.quarantine_after
+    strikes = spent.batch_strikes.get(strike_key(failure), 0) + 1 + _unlocated_strike(job, attempt, failure)
+    if not bad_loss and (after == 0 or strikes < after):
+        return None
+    what = f"batch {failure.batch} ended {strikes} attempts on rank {failure.rank}"
+    if bad_loss:
+        what = f"batch {failure.batch} gave a bad loss (data.on_bad_loss)"
+    if len(job.quarantined) >= spec.data.max_quarantined:
+        reason = f"{what}, but {len(job.quarantined)} batches are quarantined already (data.max_quarantined)"
+        return QuarantineDecision(reason, hint=LIMIT_HINT)
+    return QuarantineDecision(f"{what}: it is skipped from now on", (str(failure.batch),))
+
+
+def failed_in_step(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
+    """Return whether an exception occurred in a step before its optimizer update, not in eval, save or setup."""
+    if failure.kind is not FailureKind.RAISED or not failure.batch or names_content(failure.batch) or not failure.step:
+        return False
+    if failure.phase not in {"step", "first_step"} or not failure.batch_is_suspect:
+        return False
+    node = job.nodes.get(failure.node)
+    done = node.step if node is not None and node.attempt == attempt.number else attempt.completed
+    return done < failure.step
+
+
+def steps_to_synchronize(job: Job, failure: Failure | None) -> tuple[int, int] | None:
+    """Return the steps that can have caused a device error, unless the attempt already synchronized them."""
+    if failure is None or _includes(job.spent.sync_steps, failure.step):
+        return None
+    return failure.step_range
+
+
+def _unlocated_strike(job: Job, attempt: AttemptRecord, failure: Failure) -> int:
+    """The previous attempt's device error counts against the batch once this attempt has located it there."""
+    if failure.step_range is None or attempt.number - 1 <= job.launched_after:
+        return 0
+    number = job.attempts[-2].incident
+    verdict = job.incidents[number - 1].verdict if number is not None else None
+    earlier = verdict.failure if verdict is not None else None
+    if earlier is None or earlier.rank != failure.rank or strike_key(earlier) in job.spent.batch_strikes:
+        return 0
+    return int(_includes(earlier.step_range, failure.step))
+
+
+def _includes(steps: tuple[int, int] | None, step: int | None) -> bool:
+    return steps is not None and step is not None and steps[0] <= step <= steps[1]
+
+
+def _passed_quarantined_step(job: Job, failure: Failure) -> bool:
+    """Return whether the quarantined batch's step has since completed with another batch.
+
+    Skipping a batch does not change the step number. A failure in a later step proves completion, as does any later
+    attempt that is known to have reached the step.
+    """
+    step, since = job.spent.poison_step, job.spent.poison_attempt
+    return (failure.step or 0) > step or any(a.number > since and a.completed >= step for a in job.attempts)
+
+
+def step_to_pass(job: Job, failure: Failure, entries: tuple[str, ...]) -> int:
+    """Return the step whose completion confirms a quarantine."""
+    if samples_among(entries):  # a loader may read a sample before its step begins
+        return job.best_step + 1
+    step = failure.step or 0
+    return step + 1 if names_ordinal(entries[0]) else step  # a framework counts the step that it skips
+
+
+def strike_key(failure: Failure) -> str:
+    return f"{failure.batch}@{failure.rank}"
+
+
+def frame_of(failure: Failure) -> str:
+    return f"{failure.exception} at {failure.where}"

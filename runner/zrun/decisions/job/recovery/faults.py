@@ -1,0 +1,429 @@
+"""Turns failures, lost nodes and suspected hangs into incidents, and collects their evidence.
+
+root_cause/verdict.py identifies the cause, and end.py acts on it.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+from msgspec import structs
+
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.states import FaultClass
+from zrun.core.strings.formatting import format_duration
+from zrun.decisions.events import LeasesExtended, RankEnded, RollCalled, Suspected
+from zrun.decisions.hang.patience import full_patience_s, idle_patience_s, is_adaptive, stalled_here_before
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.membership.nodes import is_down, is_extended, is_lost, is_member, unhealthy_members
+from zrun.decisions.job.recovery.restart_rules import first_match
+from zrun.decisions.job.state import AttemptRecord, Incident, Job, Member
+from zrun.decisions.policy import Policy
+from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.formatting import with_source_lines
+from zrun.decisions.root_cause.growth import attribute_to_growth
+from zrun.decisions.root_cause.hardware import attribute_to_hardware
+from zrun.decisions.root_cause.own_exit import attribute_to_exit
+from zrun.decisions.root_cause.refusal import attribute_to_refusal
+from zrun.decisions.root_cause.verdict import Verdict, find_root_cause
+from zrun.decisions.transitions import ACTIVE_STAGES, LEAVING, TRAINING, Stage
+from zrun.decisions.views.account import IDLE_PAUSE_S
+from zrun.wire.order import End
+from zrun.wire.report import Doing
+
+SETTLE: Final = "settle"
+SETTLE_S: Final = 1.0
+"""How long to wait for better evidence and secondary failures."""
+CERTAIN_SETTLE_S: Final = 0.3
+"""The shorter wait once a rank has reported its own traceback, which no secondary failure can override."""
+COLLECT_S: Final = 3.0
+"""How long to wait for the stacks of a hang before sending the first signal."""
+PATIENCE: Final = "patience"
+BUSY: Final = "busy"
+PEER_LOST: Final = "a rank lost contact with a peer"
+"""The headline while a symptom is all that is known. A dead node takes seconds longer to prove."""
+
+
+def handle_rank_ended(context: EventContext, event: RankEnded) -> None:
+    """Handle a node's list of failures, which replaces its previous list."""
+    job = context.job
+    current = job.current
+    if current is None or event.attempt != current.number or not is_member(job, event.node):
+        return
+    failures = [f for f in map(_parse_failure, event.failures) if f is not None]
+    for failure in failures:
+        current.last_step = max(current.last_step or 0, failure.step or 0) or None
+        current.completed_by_any = max(current.completed_by_any, failure.completed_step or 0)
+    if not current.down:
+        current.ends[event.node] = failures
+    real = any(f.kind is not FailureKind.ENDED_BY_US for f in failures)
+    node = job.nodes[event.node]
+    if real and node.doing is not Doing.FAILED and job.stage in TRAINING | {Stage.SETTLING}:
+        node.settled = False  # its next report says whether more evidence will follow
+    if job.stage in TRAINING and real:
+        fail_attempt(context, failures=failures)
+    elif job.stage in LEAVING and real:
+        _handle_fault_during_stop(context, failures)
+    else:
+        _add_evidence(context, event.node, failures)
+    incident = _current_incident(job)
+    if incident is not None and incident.detected_s is None and event.age_s is not None:
+        incident.detected_s = max(0.0, event.age_s)
+
+
+def fail_attempt(
+    context: EventContext, *, failures: Sequence[Failure] = (), lost_node: str = "", summary: str = ""
+) -> None:
+    """Fail the attempt: open an incident, or confirm the suspected one, and move to SETTLING."""
+    incident = _confirm_incident(context, failures, lost_node, summary)
+    hang = incident.fault is FaultClass.HANG
+    context.cancel_timers(PATIENCE, BUSY)
+    context.set_timer(SETTLE, COLLECT_S if hang else SETTLE_S)
+    context.transition(Stage.SETTLING, incident.headline)
+    _settle_sooner(context, incident)
+
+
+def check_member(context: EventContext, node: Member) -> None:
+    """Handle a node report that itself shows that the attempt cannot continue."""
+    job = context.job
+    current = job.current
+    assignment = current.assignment_of(node.name) if current is not None else None
+    if current is None or assignment is None or job.stage not in ACTIVE_STAGES:
+        return
+    runs_it = node.attempt == current.number and node.doing is not Doing.IDLE
+    ended_itself = not runs_it and node.doing is Doing.IDLE and node.seen >= current.number
+    if node.boot != assignment.boot and runs_it:
+        _adopt(current, node)  # the agent restarted but reports that the attempt is still running
+    elif job.stage in LEAVING:
+        if runs_it and node.doing is Doing.FAILED:
+            force_stop(context)
+    elif job.stage not in TRAINING:
+        gave_up = ended_itself and job.stage is Stage.SETTLING and not _lost_coordinator(job)
+        if not runs_it and (node.boot != assignment.boot or gave_up):
+            _add_lost_node(context, node)
+    elif runs_it and node.doing is Doing.FAILED:
+        fail_attempt(context, summary=f"a rank on {node.name} failed")
+    elif not runs_it and node.boot != assignment.boot:
+        fail_attempt(context, lost_node=node.name, summary=f"the agent of {node.name} restarted: its workers are gone")
+    elif ended_itself:
+        fail_attempt(context, lost_node=node.name, summary=f"the workers on {node.name} are gone: its agent ended them")
+
+
+def handle_node_lost(context: EventContext, node: Member) -> None:
+    """Handle an expired lease. If the node's workers may still be running, only update the job's reason."""
+    job = context.job
+    if not is_member(job, node.name):
+        return
+    if not is_lost(job, node) and not node.excused and is_extended(job, node):
+        context.set_reason(f"no contact with {node.name}; its ranks may still be training, so zrun is waiting")
+        return
+    if not is_lost(job, node):
+        context.set_reason(
+            f"no contact with {node.name}; its workers may be alive, so zrun is waiting for its agent (restart.fence: "
+            "confirm)"
+        )
+        return
+    if job.stage in TRAINING:
+        fail_attempt(context, lost_node=node.name, summary=f"lost contact with {node.name}")
+        return
+    _add_lost_node(context, node)
+    if job.stage in LEAVING:
+        force_stop(context)
+
+
+def handle_leases_extended(context: EventContext, event: LeasesExtended) -> None:
+    """Record which leases are extended. A silent node whose extension has ended is lost now."""
+    job, current = context.job, context.job.current
+    if current is None or event.attempt != current.number or current.down:
+        return
+    before, current.extended = current.extended, frozenset(event.nodes)
+    for name in sorted(before - current.extended):
+        if job.nodes[name].silent:
+            handle_node_lost(context, job.nodes[name])
+
+
+def handle_suspicion(context: EventContext, event: Suspected) -> None:
+    """Report a suspected hang immediately, and end the attempt on proof or when patience runs out."""
+    job = context.job
+    if event.attempt != job.attempt or job.stage not in TRAINING or job.stage is Stage.SUSPENDED:
+        return
+    incident = _current_incident(job)
+    if event.cleared:
+        if incident is not None and incident.suspicion:
+            if incident.suspected is not None:
+                incident.suspected = structs.replace(incident.suspected, cleared=True)
+            _close_false_alarm(context, event)
+        return
+    if incident is None:
+        incident = context.open_incident(FaultClass.HANG, event.roll_call, suspicion=True)
+        incident.detected_s = event.blind_s
+    if incident.suspected is not None and incident.suspected.own_code is not event.own_code and is_adaptive(job):
+        context.cancel_timers(PATIENCE)  # another minimum applies
+    incident.suspected = event
+    incident.headline = with_source_lines(event)
+    context.update_incident(incident)
+    act = context.spec.watchdog.on_hang
+    if context.spec.observe:
+        context.set_reason(f"suspected: {incident.headline} (zrun only observes, so no action is taken)")
+    elif act == "notify":
+        context.set_reason(f"suspected: {incident.headline} (watchdog.on_hang: notify, so no action is taken)")
+    elif event.kind == "slow":
+        context.set_reason(f"suspected: {incident.headline}; slow but not hung, so no action is taken")
+    elif event.provable or event.timed_out:
+        fail_attempt(context)
+    elif event.on_purpose:
+        _wait_in_full(context, incident, event, "it appears to wait on purpose")
+    elif event.busy:
+        _wait_in_full(context, incident, event, "it appears to be working")
+    elif is_adaptive(job) and stalled_here_before(job, event):
+        _wait_in_full(context, incident, event, "it has stalled here before")
+    else:
+        if PATIENCE not in job.timers:
+            left = incident.patience_left_s
+            context.set_timer(PATIENCE, idle_patience_s(job, event, context.now) if left is None else left)
+        _report_wait(context, incident, event, "not proved", "patience")
+
+
+def _report_wait(context: EventContext, incident: Incident, event: Suspected, reason: str, setting: str) -> None:
+    """Say when the attempt ends: at the first timer, or at the collective timeout of the ranks that wait."""
+    job = context.job
+    ends = [job.timers[name] for name in (PATIENCE, BUSY) if name in job.timers]
+    timeout_at = incident.opened_at - (incident.detected_s or 0.0) + event.timeout_s
+    if event.collective and is_adaptive(job) and timeout_at > context.now:
+        ends.append(timeout_at)
+    wait = min(ends) - incident.opened_at  # not what is left, because the text is read later
+    context.set_reason(
+        f"suspected: {incident.headline}; {reason}, waiting "
+        + (f"{wait:.3g} s" if wait < 120 else f"{wait / 60:.0f} min")
+        + f" in all before ending the attempt (`zrun restart` ends it sooner, watchdog.{setting} sets the wait)"
+    )
+
+
+def _wait_in_full(context: EventContext, incident: Incident, event: Suspected, reason: str) -> None:
+    """An explicit patience is paused meanwhile. An automatic one starts over, because work may come in bursts."""
+    timers = context.job.timers
+    if PATIENCE in timers and not is_adaptive(context.job):
+        incident.patience_left_s = max(0.0, timers[PATIENCE] - context.now)
+    context.cancel_timers(PATIENCE)
+    if BUSY not in timers:
+        context.set_timer(BUSY, full_patience_s(context.job, event))
+    _report_wait(context, incident, event, reason, "patience" if is_adaptive(context.job) else "collective")
+
+
+def handle_roll_call(context: EventContext, event: RollCalled) -> None:
+    """Add a collective mismatch to the explanation of this attempt's incident."""
+    incident = _current_incident(context.job)
+    if incident is not None and event.attempt == context.job.attempt and not incident.roll:
+        incident.roll = tuple(event.because)
+        update_verdict(context)
+
+
+def handle_patience_expired(context: EventContext) -> None:
+    incident = _current_incident(context.job)
+    if context.job.stage in TRAINING and incident is not None and incident.suspicion:
+        context.record("patience-over", incident=incident.number)
+        fail_attempt(context)
+
+
+def _settle_sooner(context: EventContext, incident: Incident) -> None:
+    """Shorten the wait for evidence if the cause is already certain."""
+    cause = next((f for f in incident.failures if f.traceback and f.exception and weigh(f) is Weight.CAUSE), None)
+    sooner = context.now + CERTAIN_SETTLE_S
+    if cause is None or incident.suspected is not None or context.job.timers.get(SETTLE, 0.0) <= sooner:
+        return
+    context.set_timer_at(SETTLE, sooner)
+    context.record(
+        "cause-certain",
+        incident=incident.number,
+        why=f"rank {cause.rank} reported {cause.exception}; not waiting for follow-on errors",
+    )
+
+
+def is_evidence_complete(context: EventContext) -> bool:
+    """Return whether every node has reported all of its evidence or the wait has timed out."""
+    job = context.job
+    incident = _current_incident(job)
+    if SETTLE not in job.timers or incident is None:
+        return True
+    real = [f for f in incident.failures if f.kind is not FailureKind.ENDED_BY_US]
+    if incident.suspected is None and real and all(weigh(f) is Weight.ECHO for f in real):
+        return False
+    names = job.current.nodes if job.current is not None else ()
+    return all(_has_reported_evidence(job, incident, job.nodes[name]) for name in reversed(names))
+
+
+def update_verdict(context: EventContext) -> None:
+    """Recompute the incident's verdict from all current evidence."""
+    incident = _current_incident(context.job)
+    if incident is None or _is_planned_departure(incident):
+        return
+    failures = incident.failures
+    if incident.lost_nodes and _lost_coordinator(context.job):
+        failures = [failure for failure in failures if failure.kind is not FailureKind.NODE]
+    verdict = find_root_cause(failures, incident.suspected, incident.lost_nodes, ran_before=_ran_before(context.job))
+    names_mismatch = incident.suspected is not None and incident.suspected.kind == "mismatched"
+    if not (names_mismatch and verdict.fault is FaultClass.HANG):
+        verdict = replace(verdict, because=(*verdict.because[:1], *incident.roll, *verdict.because[1:]))
+    verdict = _explain_patience(incident, verdict)
+    verdict = _reclassify(context.job, verdict, incident.lost_nodes, incident.failures)
+    if verdict != incident.verdict:
+        incident.verdict, incident.fault, incident.headline = verdict, verdict.fault, _headline(context.job, verdict)
+        context.update_incident(incident)
+        if context.job.stage is Stage.SETTLING:
+            context.set_reason(incident.headline)
+
+
+def _headline(job: Job, verdict: Verdict) -> str:
+    """Return the verdict's headline, unless it blames a lost peer's symptom while other nodes may yet explain it."""
+    incident = _current_incident(job)
+    if verdict.fault is FaultClass.HANG and incident is not None and incident.stood_s >= IDLE_PAUSE_S:
+        lasted_s = (incident.detected_s or 0.0) + incident.stood_s  # the roll call only has the time until detection
+        return f"{verdict.headline}; ended after {format_duration(lasted_s)}"
+    symptom = verdict.fault is FaultClass.CRASH and verdict.failure and weigh(verdict.failure) is Weight.ECHO
+    waiting = job.current is not None and len(job.current.assignments) > 1 and not job.current.down
+    return PEER_LOST if symptom and waiting else verdict.headline
+
+
+def _lost_coordinator(job: Job) -> bool:
+    """Return whether the coordinator went down with a node. The others are then right to have stopped their ranks."""
+    return job.policy >= Policy.V4 and job.current is not None and bool(job.current.missing_since_launch)
+
+
+def _explain_patience(incident: Incident, verdict: Verdict) -> Verdict:
+    """Name the setting that decided, since an idle rank may have been pausing on purpose."""
+    stall = incident.suspected
+    if verdict.fault is not FaultClass.HANG or stall is None or stall.provable or stall.timed_out or stall.busy:
+        return verdict
+    reason = f"zrun waited {incident.stood_s:.0f} s for progress; if such pauses are normal, raise watchdog.patience"
+    return replace(verdict, because=(*verdict.because[:1], reason, *verdict.because[1:]))
+
+
+def _is_planned_departure(incident: Incident) -> bool:
+    """Return whether a node's announced departure explains every failure in the incident."""
+    announced = incident.fault is FaultClass.PREEMPTION and incident.verdict is None and incident.suspected is None
+    return announced and not incident.lost_nodes and all(weigh(f) >= Weight.ECHO for f in incident.failures)
+
+
+def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) -> Verdict:
+    """Reclassify the repeated loss of the same node as a membership fault.
+
+    Node losses are normally retried without limit, but a flapping node interrupts all others each time. Membership
+    faults have a limited budget, which progress refills like any other.
+    """
+    earlier = {
+        node
+        for incident in job.incidents
+        if job.launched_after < incident.attempt < job.attempt
+        for node in incident.lost_nodes
+    }
+    again = [node for node in lost_nodes if node in earlier]
+    alone = job.current is None or len(job.current.assignments) == 1
+    if verdict.fault is not FaultClass.NODE or alone or not again:
+        return verdict
+    because = f"{', '.join(again)} was already lost and rejoined earlier in this launch"
+    return replace(verdict, fault=FaultClass.MEMBERSHIP, because=(*verdict.because, because))
+
+
+def _reclassify(job: Job, verdict: Verdict, lost_nodes: Sequence[str], failures: Sequence[Failure]) -> Verdict:
+    if job.policy >= Policy.V5:
+        verdict = attribute_to_refusal(verdict)
+    if job.policy >= Policy.V6 and job.spec is not None:
+        rule = first_match(job.spec.restart.rules, verdict)
+        if rule is None or rule.do != "restart":  # the user may declare a status to be a fault
+            verdict = attribute_to_exit(verdict, job.spec)
+    verdict = attribute_to_growth(_reclassify_flapping(job, verdict, lost_nodes))
+    return attribute_to_hardware(verdict, failures, unhealthy_members(job)) if job.policy >= Policy.V2 else verdict
+
+
+def _ran_before(job: Job) -> bool:
+    return any(attempt.started_at is not None for attempt in job.attempts)
+
+
+def _parse_failure(fields: dict[str, Any]) -> Failure | None:
+    try:
+        return Failure.from_dict(fields)
+    except (KeyError, ValueError, TypeError):
+        return None  # from an agent of another version; its report still says FAILED
+
+
+def _confirm_incident(context: EventContext, failures: Sequence[Failure], lost_node: str, summary: str) -> Incident:
+    incident = _current_incident(context.job)
+    suspicion = incident.suspected if incident is not None else None
+    if incident is not None and incident.suspicion:
+        incident.stood_s = context.now - incident.opened_at
+    lost_nodes = [lost_node] if lost_node else []
+    verdict = find_root_cause(failures, suspicion, lost_nodes, ran_before=_ran_before(context.job))
+    verdict = _reclassify(context.job, verdict, lost_nodes, failures)
+    headline = summary if summary and verdict.failure is None else _headline(context.job, verdict)
+    if incident is None:
+        incident = context.open_incident(verdict.fault, headline)
+    incident.suspicion, incident.fault, incident.headline, incident.verdict = False, verdict.fault, headline, verdict
+    incident.failures, incident.lost_nodes = list(failures), lost_nodes
+    context.update_incident(incident)
+    return incident
+
+
+def _current_incident(job: Job) -> Incident | None:
+    incident = job.open_incident
+    return incident if incident is not None and incident.attempt == job.attempt else None
+
+
+def _add_evidence(context: EventContext, node: str, failures: list[Failure]) -> None:
+    incident = _current_incident(context.job)
+    if incident is None or incident.suspicion or incident.decision:
+        return  # failures after the decision result from the cleanup
+    others = [f for f in incident.failures if f.node != node]
+    incident.failures = sorted(others + failures, key=lambda f: (f.at, f.rank))
+    update_verdict(context)
+    _settle_sooner(context, incident)
+
+
+def _handle_fault_during_stop(context: EventContext, failures: list[Failure]) -> None:
+    if _current_incident(context.job) is None:
+        _confirm_incident(context, failures, "", "")
+    else:
+        _add_evidence(context, failures[0].node, failures)
+    force_stop(context)
+
+
+def force_stop(context: EventContext, why: str = "a fault interrupted the stop") -> None:
+    """Kill the remaining workers, because a graceful stop has timed out or they can no longer reach a common step."""
+    request = context.job.pending_stop
+    if request is not None and request.how is not End.KILL:
+        context.job.pending_stop = request.as_kill()
+        context.set_reason(f"{request.why}; {why}, killing the remaining workers")
+
+
+def _add_lost_node(context: EventContext, node: Member) -> None:
+    """Add a lost node to the incident, since it may explain the secondary failures."""
+    incident = _current_incident(context.job)
+    if incident is not None and not incident.suspicion and node.name not in incident.lost_nodes:
+        incident.lost_nodes.append(node.name)
+        update_verdict(context)
+
+
+def _adopt(current: AttemptRecord, node: Member) -> None:
+    current.assignments = tuple(
+        replace(assignment, boot=node.boot) if assignment.node == node.name else assignment
+        for assignment in current.assignments
+    )
+
+
+def _close_false_alarm(context: EventContext, event: Suspected) -> None:
+    job, pause = context.job, event.blind_s
+    if event.kind != "slow":  # a slow rank never paused
+        job.pauses += 1
+        job.longest_pause_s = max(job.longest_pause_s, pause)
+    context.cancel_timers(PATIENCE, BUSY)
+    context.close_incident(f"false alarm: it made progress again after {pause:.1f} s")
+    context.set_reason(f"attempt {job.attempt} made progress again after {pause:.1f} s")
+
+
+def _has_reported_evidence(job: Job, incident: Incident, node: Member) -> bool:
+    if is_lost(job, node) or (node.doing is Doing.IDLE and is_down(job, node)):
+        return True
+    if incident.suspected is not None:
+        return node.collected >= incident.number
+    if node.doing is Doing.FAILED and not any(f.node == node.name for f in incident.failures):
+        return False
+    return node.settled

@@ -1,0 +1,428 @@
+"""Decides whether to restart after a fault, and explains the decision.
+
+`decide` does not modify the job; `charge` then updates its budgets. If a job has already run and cannot start on a new
+node, the fault counts against that node. A setup failure on a node where the job has run counts against the job.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from zrun.core.batches.bad_samples import label_of
+from zrun.core.diagnosis.error_codes import NOT_RESTORABLE, ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.states import UNCHARGED, FaultClass
+from zrun.decisions.job.membership.crash_loop import MAX_CRASHES, consecutive_crashes, crash_backoff_s
+from zrun.decisions.job.membership.exclusion import can_continue_without, find_replacements
+from zrun.decisions.job.membership.node_faults import find_broken_nodes, is_unexplained_hang
+from zrun.decisions.job.membership.rank_move import propose_move
+from zrun.decisions.job.recovery.appends import reason_not_to_repeat
+from zrun.decisions.job.recovery.batch_quarantine import QuarantineDecision, decide_quarantine, steps_to_synchronize
+from zrun.decisions.job.recovery.restart_rules import first_match
+from zrun.decisions.job.recovery.sample_quarantine import awaits_next_strike, decide_for_samples
+from zrun.decisions.job.state import AttemptRecord, Incident, Job, RankMove
+from zrun.decisions.policy import Policy
+from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.excerpt import raised_by_import
+from zrun.decisions.root_cause.signature import EXTERNAL_SIGNALS
+from zrun.decisions.root_cause.verdict import Verdict
+from zrun.spec.job import DEFAULT_BACKOFF, Backoff, Restart
+
+_BEFORE_RANKS: Final = frozenset({FailureKind.SETUP, FailureKind.LAUNCH})
+_USAGE_EXIT: Final = 2
+"""The exit code with which argparse refuses a command line."""
+_MAX_LOOP_REFUSALS: Final = 3
+"""A refusal recurs only if the ranks cannot write their ledger."""
+_MAX_OPTION_TRIES: Final = 8
+"""More than the candidates for a resume option. Ranks that cannot write their ledger would repeat the first forever."""
+_OPTION_HINT: Final = (
+    "tell zrun how the script resumes, with --restart-args or restart.args, or set checkpoint.resume=never"
+)
+_OBSERVE_HINT: Final = "launch it without --observe to have faults restarted"
+_APPEND_HINT: Final = "if the script skips finished work, allow restarts with --max-restarts or restart.max_restarts"
+
+
+def find_faulty_new_nodes(job: Job, attempt: AttemptRecord, incident: Incident) -> tuple[str, ...]:
+    """Return the new nodes that kept the attempt from starting, or none if there was also another cause."""
+    verdict = incident.verdict
+    if verdict is None or verdict.failure is None or verdict.failure.kind not in _BEFORE_RANKS:
+        return ()
+    have_run = {
+        node
+        for before in job.attempts
+        if before.number > job.launched_after and before.started_at is not None
+        for node in before.nodes
+    }
+    new = [node for node in attempt.nodes if node not in have_run]
+    if not have_run or attempt.started_at is not None:
+        return ()
+    failures = [failure for failure in incident.failures if failure.kind in _BEFORE_RANKS]
+    found = [_implicated_nodes(failure, new) for failure in failures]
+    return tuple(sorted({node for nodes in found for node in nodes})) if all(found) else ()
+
+
+def _implicated_nodes(failure: Failure, new: list[str]) -> list[str]:
+    """Return the failure's node if it is new, or else the new nodes that it could not reach."""
+    if failure.node in new:
+        return [failure.node]
+    return [node for node in new if node in failure.unreachable_nodes]
+
+
+SCRIPT_ERRORS: Final = frozenset(
+    {
+        "ImportError",
+        "ModuleNotFoundError",
+        "SyntaxError",
+        "IndentationError",
+        "TabError",
+        "NameError",
+        "FileNotFoundError",
+    }
+)
+"""Exceptions that indicate a broken script before its first step. FileNotFoundError counts only in the bootstrap."""
+INFRASTRUCTURE_FAULTS: Final = frozenset(
+    {FaultClass.NODE, FaultClass.PREEMPTION, FaultClass.MEMBERSHIP, FaultClass.HARDWARE}
+)
+"""Infrastructure faults, which say nothing about whether the job itself works."""
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """A restart decision. `charged` is the fault class whose budget pays, and `quarantine` the data to leave out."""
+
+    restart: bool
+    reason: str
+    backoff_s: float = 0.0
+    charged: FaultClass | None = None
+    quarantine: tuple[str, ...] = ()
+    lift: tuple[str, ...] = ()
+    unfit: tuple[str, ...] = ()
+    """Nodes to exclude from this job. If there are any, no budget is charged."""
+    hint: str = ""
+    """What the user can do if a plain `zrun resume` would fail again."""
+    sync_steps: tuple[int, int] | None = None
+    """The steps that later attempts synchronize to locate a device error."""
+    exclude: tuple[str, ...] = ()
+    """Suspect nodes that the next attempt avoids."""
+    move: RankMove | None = None
+    recurs: bool = False
+    """Another attempt is expected to fail in the same way."""
+    free: bool = False
+    """The failure was of zrun's making, and counts against no limit."""
+
+
+def forbids_restarts(job: Job) -> bool:
+    """Return whether only a user's command may start another attempt, even where a restart would cost no budget."""
+    if job.spec is None:
+        return False
+    would_repeat = job.spec.restart.policy == "auto" and bool(reason_not_to_repeat(job))
+    return job.spec.observe or would_repeat or _has_no_restarts(job)
+
+
+def _has_no_restarts(job: Job) -> bool:
+    return job.policy >= Policy.V3 and job.spec is not None and job.spec.restart.max_restarts == 0
+
+
+def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
+    """Decide whether to restart. The incident must have a verdict, and the attempt must have ended on every node."""
+    verdict, spec = incident.verdict, job.spec
+    if verdict is None or spec is None:
+        raise AssertionError("no decision without a verdict")
+    if attempt.missing_since_launch and (forbids_restarts(job) or spec.restart.policy == "never"):
+        return Decision(restart=True, reason="the attempt was interrupted, and the job has been launched again")
+    if incident.fault is FaultClass.EXIT:
+        return Decision(restart=False, reason="zrun passes that status on")
+    if spec.observe:
+        return Decision(restart=False, reason="not retried: zrun only observes this job", hint=_OBSERVE_HINT)
+    if incident.fault is FaultClass.REFUSAL:
+        return _decide_for_refusal(job, attempt)
+    if spec.restart.policy == "never":
+        return Decision(restart=False, reason="restart.policy is never")
+    if incident.suspected is not None and verdict.fault is FaultClass.HANG and spec.watchdog.on_hang == "stop":
+        return Decision(restart=False, reason="watchdog.on_hang is stop")
+    if verdict.failure is not None and verdict.failure.code == ErrorCode.RESUME_RISK:
+        why = "checkpoint.strict is set" if spec.checkpoint.strict else "the resume would be wrong again"
+        return Decision(restart=False, reason=f"not retried: {why}")
+    if verdict.failure is not None and verdict.failure.code == ErrorCode.SAVE_CUT_OFF:
+        hint = "check the storage, or raise watchdog.exit if the save is only slow"
+        return Decision(restart=False, reason="not retried: the script has finished", hint=hint)
+    if _has_code(incident, ErrorCode.COMMAND_FAILED):
+        return Decision(restart=False, reason="not retried: zrun restarts a command's launches, but not the command")
+    if _has_code(incident, ErrorCode.LAUNCHER_PER_RANK):
+        return Decision(restart=False, reason="not retried: each rank would start a whole training")
+    if job.policy >= Policy.V2 and verdict.failure is not None and _exception_name(verdict.failure) == "BdbQuit":
+        hint = "remove the breakpoint, or get its prompt in a terminal, or with `zrun launch --detach` and `zrun debug`"
+        return Decision(restart=False, reason="not retried: the debugger was quit or had no input", hint=hint)
+    rule = first_match(spec.restart.rules, verdict)
+    if rule is not None and rule.do == "fail":
+        return Decision(restart=False, reason=f"restart.rules say fail for {rule.what}")
+    leaving = all(job.nodes[node].leaving_in_s is not None for node in attempt.nodes)  # the job ends as PREEMPTED
+    if _has_no_restarts(job) and not leaving:
+        return Decision(restart=False, reason="not retried: max_restarts is 0")
+    if spec.restart.policy == "auto" and rule is None and not leaving and (reason := reason_not_to_repeat(job)):
+        return Decision(restart=False, reason=reason, hint=_APPEND_HINT)
+    if _has_code(incident, ErrorCode.OPTION_EXHAUSTED):
+        reason = "not retried: the script accepts none of zrun's values for its resume option"
+        return Decision(restart=False, reason=reason, hint=_OPTION_HINT)
+    refusals = sum(_has_code(one, ErrorCode.OPTION_REFUSED) for one in job.incidents[-_MAX_OPTION_TRIES:])
+    if _has_code(incident, ErrorCode.OPTION_REFUSED) and refusals < _MAX_OPTION_TRIES:
+        return Decision(restart=True, reason="trying the next value for the script's resume option", free=True)
+    newcomers = find_faulty_new_nodes(job, attempt, incident)
+    if newcomers:
+        return Decision(restart=True, reason=_describe_exclusion(newcomers), unfit=newcomers)
+    if broken := find_broken_nodes(incident):
+        return _decide_for_hardware(job, attempt, broken)
+    if rule is None and (moved := _decide_to_move(job, attempt, incident, verdict)):
+        return moved
+    crashes = consecutive_crashes(job, incident)
+    if rule is None and (special := _special_case(job, attempt, incident, verdict, crashes)):
+        return special
+    decision = _decide_by_budget(
+        job, attempt, verdict.fault, f"restart.rules say restart for {rule.what}; " if rule else ""
+    )
+    if decision.restart and (wait := crash_backoff_s(crashes)) > decision.backoff_s:
+        reason = f"{crashes} attempts in a row failed on {verdict.node}; retrying in {wait:g} s"
+        return replace(decision, reason=reason, backoff_s=wait)
+    if decision.restart and (steps := steps_to_synchronize(job, verdict.failure)):
+        return replace(decision, sync_steps=steps)
+    return decision
+
+
+def _has_code(incident: Incident, code: ErrorCode) -> bool:
+    return any(failure.code == code for failure in incident.failures)
+
+
+def _decide_for_refusal(job: Job, attempt: AttemptRecord) -> Decision:
+    since = attempt.number - _MAX_LOOP_REFUSALS
+    refusals = [one for one in job.incidents if one.attempt > since and one.fault is FaultClass.REFUSAL]
+    if len(refusals) < _MAX_LOOP_REFUSALS:
+        return Decision(restart=True, reason="leaving the resume to the script; this uses no restart", free=True)
+    reason = f"not retried: {_MAX_LOOP_REFUSALS} attempts in a row were refused"
+    hint = "check that the ranks can write to the run directory, or resume without --capture-loop"
+    return Decision(restart=False, reason=reason, hint=hint)
+
+
+def _decide_for_hardware(job: Job, attempt: AttemptRecord, broken: tuple[str, ...]) -> Decision:
+    """Continue without the broken nodes, or else retry on them.
+
+    Replacement is free only if the nodes confirm the fault. Otherwise an error that occurs everywhere could put a whole
+    cluster in quarantine.
+    """
+    names, replaceable = ", ".join(broken), can_continue_without(job, broken)
+    if replaceable and all(job.nodes[node].hardware_problem for node in broken):
+        return Decision(restart=True, reason=f"continuing without {names}", exclude=broken)
+    decision = _decide_by_budget(job, attempt, FaultClass.HARDWARE, "")
+    if not decision.restart:
+        return replace(decision, hint=f"repair or replace {names} (see `zrun doctor`), then run `zrun resume`")
+    if replaceable:
+        return replace(decision, reason=f"continuing without {names}", backoff_s=0.0, exclude=broken)
+    return replace(decision, reason=f"no node can replace {names}; {decision.reason}")
+
+
+def _decide_to_move(job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict) -> Decision | None:
+    """Try a repeated failure on another node before blaming the data or the code. The extra attempt is free."""
+    move = propose_move(job, incident)
+    if move is None or not find_replacements(job) or not _decide_by_budget(job, attempt, verdict.fault, "").restart:
+        return None
+    reason = f"the same failure twice on {move.node}: moving its ranks to another node"
+    steps = steps_to_synchronize(job, verdict.failure)
+    return Decision(restart=True, reason=reason, exclude=(move.node,), move=move, sync_steps=steps)
+
+
+def _special_case(
+    job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict, crashes: int
+) -> Decision | None:
+    """Return the decision for a failure that a plain retry would not fix."""
+    if poison := decide_for_samples(job, incident) or decide_quarantine(job, attempt, verdict):
+        return _decide_for_batch(job, poison, verdict)
+    if verdict.failure is not None and verdict.failure.code in NOT_RESTORABLE:
+        return _not_restorable(job, verdict, verdict.failure)
+    if crashes >= MAX_CRASHES:
+        return _crash_loop(verdict, crashes)
+    if steps_to_synchronize(job, verdict.failure) or awaits_next_strike(job, incident):
+        return None  # the next attempt will tell more
+    hopeless = _reason_not_to_retry(job, attempt, incident, verdict)
+    return Decision(restart=False, reason=hopeless, recurs=not _may_be_chance(verdict.failure)) if hopeless else None
+
+
+def charge(job: Job, attempt: AttemptRecord, verdict: Verdict, decision: Decision) -> None:
+    """Charge the decision to the job's restart budgets."""
+    if decision.unfit or decision.free:
+        return
+    spent = job.spent
+    spent.same_as = verdict.same_as
+    spent.sync_steps = decision.sync_steps or spent.sync_steps
+    if job.policy >= Policy.V3 and verdict.fault is FaultClass.OOM and verdict.failure is not None:
+        spent.host_oom |= verdict.failure.code != ErrorCode.DEVICE_OOM
+    spent.move = decision.move or spent.move
+    if verdict.fault not in INFRASTRUCTURE_FAULTS and decision.move is None:
+        advanced = made_progress(attempt) or bool(decision.quarantine)
+        spent.without_progress = 0 if advanced else spent.without_progress + 1
+    if decision.charged is not None:
+        spent.by_class[decision.charged] = spent.by_class.get(decision.charged, 0) + 1
+        if budget_limit(job, decision.charged) is not None:
+            spent.restarts += 1
+
+
+def budget_limit(job: Job, fault: FaultClass) -> int | None:
+    """Return the budget of a fault class, or None if unlimited. A class without one uses the crash limit."""
+    budgets = job.spec.restart.budgets if job.spec is not None else Restart().budgets
+    limit: int | None = getattr(budgets, fault.value, budgets.crash)
+    return limit
+
+
+def remaining_budgets(job: Job) -> dict[str, int]:
+    """Return the remainder of each limited budget, for display."""
+    answer: dict[str, int] = {}
+    for fault in FaultClass:
+        limit = budget_limit(job, fault)
+        if limit is not None and fault not in {FaultClass.SETUP, *UNCHARGED}:
+            answer[fault.value] = max(0, limit - job.spent.by_class.get(fault, 0))
+    return answer
+
+
+def made_progress(attempt: AttemptRecord) -> bool:
+    """Return whether the attempt got further than every earlier one."""
+    return attempt.completed > attempt.best_before
+
+
+def _describe_exclusion(newcomers: Sequence[str]) -> str:
+    return (
+        f"the job has run on other nodes and could not be started on {', '.join(newcomers)}: continuing on the "
+        "remaining nodes"
+    )
+
+
+def _reason_not_to_retry(job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict) -> str:
+    """Return why another attempt would fail in the same way, or "" if it might succeed."""
+    if verdict.fault is FaultClass.SETUP:
+        return "not retried: setup failed, and the same commands would fail again"
+    failure = verdict.failure
+    if _never_began(job, attempt) or (failure is not None and _failed_while_loading(job, attempt, failure)):
+        if failure is not None and _is_script_error(failure):
+            return f"not retried: {_exception_name(failure)} before the first step indicates an error in the script"
+        if failure is not None and _raised_by_all(job, attempt, incident, failure):
+            return "not retried: every rank failed in the same way before the first step"
+    if made_progress(attempt) or verdict.fault in INFRASTRUCTURE_FAULTS:
+        return ""
+    # Unexplained hangs all look alike, so a second one proves no bug.
+    inconclusive = _may_be_chance(verdict.failure) or is_unexplained_hang(job, attempt, incident)
+    if verdict.same_as == job.spent.same_as and not inconclusive:
+        return "deterministic: the same failure twice without progress in between"
+    allowed = job.spec.restart.max_without_progress if job.spec is not None else 0
+    if job.spent.without_progress + 1 > allowed:
+        return f"{job.spent.without_progress + 1} attempts in a row without progress (max_without_progress {allowed})"
+    return ""
+
+
+def _never_began(job: Job, attempt: AttemptRecord) -> bool:
+    return job.best_step == 0 and attempt.completed == 0 and all(a.started_at is None for a in job.attempts)
+
+
+def _failed_while_loading(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
+    """Return whether a script failed in its imports or arguments, after so long that it counted as started.
+
+    Other errors do not qualify, because a script without steps may have been working for hours.
+    """
+    earlier_ran = any(one.started_at is not None for one in job.attempts if one is not attempt)
+    if job.policy < Policy.V3 or job.best_step or attempt.completed or attempt.first_step or earlier_ran:
+        return False
+    bad_arguments = failure.exit_code == _USAGE_EXIT and any(": error: " in line for line in failure.last_lines)
+    return _is_script_error(failure) or raised_by_import(failure.traceback) or bad_arguments
+
+
+def _may_be_chance(failure: Failure | None) -> bool:
+    """Return whether a repeat may be a coincidence, as with external signals and secondary failures."""
+    if failure is None:
+        return False
+    sent = failure.kind is FailureKind.SIGNALED and failure.signal in EXTERNAL_SIGNALS
+    return sent or weigh(failure) is Weight.ECHO
+
+
+def _is_script_error(failure: Failure) -> bool:
+    name = _exception_name(failure)
+    if failure.step or name not in SCRIPT_ERRORS or failure.phase not in {None, "boot", "setup"}:
+        return False
+    return name != "FileNotFoundError" or failure.phase == "boot"
+
+
+def _not_restorable(job: Job, verdict: Verdict, failure: Failure) -> Decision:
+    hint = "select another checkpoint with checkpoint.resume, or start over with zrun launch --fresh"
+    advice = hint
+    if failure.code == ErrorCode.CHECKPOINT_MISMATCH:
+        options = " ".join(f"--allow-changed {key}" for key in failure.changed_keys or ["KEY"])
+        hint = f"zrun resume {options} {job.job}"
+        advice = f"if the change is intended, run {hint}"
+    message = "" if str(failure.message) in verdict.headline else f"{failure.message}; "
+    return Decision(restart=False, reason=f"not retried: {message}{advice}", hint=hint)
+
+
+def _crash_loop(verdict: Verdict, crashes: int) -> Decision:
+    process = "shim" if verdict.failure is not None and verdict.failure.code == ErrorCode.SHIM_DIED else "agent"
+    return Decision(
+        restart=False,
+        reason=f"crash loop: zrun's {process} on {verdict.node} failed in {crashes} attempts in a row",
+        hint=f"read the {process}'s log, run `zrun doctor` on {verdict.node}, then `zrun resume`",
+    )
+
+
+def _raised_by_all(job: Job, attempt: AttemptRecord, incident: Incident, failure: Failure) -> bool:
+    """Return whether the script failed in the same way on every rank before the first step."""
+    if failure.kind not in {FailureKind.RAISED, FailureKind.EXITED} or failure.step:
+        return False
+    if failure.phase not in {None, "boot", "setup"}:
+        return False
+    nproc = job.spec.nproc_per_node if job.spec is not None else 0
+    world = sum(one.nproc or nproc for one in attempt.assignments) if isinstance(nproc, int) else attempt.world
+    alike = [f for f in incident.failures if weigh(f) is weigh(failure)]  # excludes secondary failures
+    same = {f.rank for f in alike if _end_of(f) == _end_of(failure)}
+    return world is not None and len(same) >= max(world, attempt.world or 0)  # a script may add ranks
+
+
+def _end_of(failure: Failure) -> tuple[str | None, str | None, int | None]:
+    return failure.exception, failure.where, failure.exit_code
+
+
+def _exception_name(failure: Failure) -> str:
+    return (failure.exception or "").rpartition(".")[2]
+
+
+def _decide_for_batch(job: Job, poison: QuarantineDecision, verdict: Verdict) -> Decision:
+    if poison.lift or not poison.entries:
+        recurs = bool(poison.lift)
+        return Decision(restart=False, reason=poison.reason, lift=poison.lift, recurs=recurs, hint=poison.hint)
+    rules = job.spec.restart.rules if job.spec is not None else ()
+    rule = first_match(rules, replace(verdict, fault=FaultClass.POISON))  # the class is known only now
+    if rule is not None and rule.do == "fail":
+        cause = ", ".join(map(label_of, poison.entries))
+        return Decision(restart=False, reason=f"{cause} caused the failure, and restart.rules say fail for {rule.what}")
+    spent, limit = job.spent.by_class.get(FaultClass.POISON, 0), budget_limit(job, FaultClass.POISON)
+    if limit is not None and spent >= limit:
+        return Decision(
+            restart=False, reason=f"{poison.reason}, but restart.budgets.poison allows only {limit} restarts"
+        )
+    return Decision(restart=True, reason=poison.reason, charged=FaultClass.POISON, quarantine=poison.entries)
+
+
+def _decide_by_budget(job: Job, attempt: AttemptRecord, fault: FaultClass, prefix: str) -> Decision:
+    spec, limit = job.spec, budget_limit(job, fault)
+    restart = spec.restart if spec is not None else Restart()
+    used = job.spent.by_class.get(fault, 0)
+    if limit is None:
+        return Decision(True, f"{prefix}{fault} restarts are unlimited", _backoff(job, attempt, restart, fault), fault)
+    if used >= limit:
+        return Decision(restart=False, reason=f"the {fault} budget of {limit} is exhausted without progress")
+    if job.spent.restarts >= restart.max_restarts:
+        return Decision(restart=False, reason=f"max_restarts of {restart.max_restarts} is exhausted without progress")
+    wait = _backoff(job, attempt, restart, fault)
+    reason = f"{prefix}{fault} restart {used + 1} of {limit}" + (f" in {wait:g} s" if wait else "")
+    return Decision(True, reason, wait, fault)
+
+
+def _backoff(job: Job, attempt: AttemptRecord, restart: Restart, fault: FaultClass) -> float:
+    """Return 0 after progress, or else a delay that doubles with each consecutive failure from min to max."""
+    if made_progress(attempt):
+        return 0.0
+    wait: Backoff = restart.backoff.get(fault) or restart.backoff.get("crash") or DEFAULT_BACKOFF["crash"]
+    doubled = wait.min_s * 2.0 ** min(job.spent.without_progress, 30)
+    return min(wait.max_s, doubled)

@@ -1,0 +1,106 @@
+"""Decides whether to quarantine samples of a script's own training set. The ranks then read others in their place.
+
+A sample is quarantined once it has raised in `data.quarantine_after` attempts, on any rank. Until the job has got
+further than before, a substitute that raises shows that the samples were not the cause, and their quarantine is lifted.
+So an error that hits every sample ends the job in the third attempt.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+from zrun.core.batches.bad_samples import BadSample, FailedRead, samples_among
+from zrun.core.states import FaultClass
+from zrun.core.strings.formatting import format_list
+from zrun.decisions.job.recovery.batch_quarantine import LIMIT_HINT, QuarantineDecision, frame_of
+from zrun.decisions.job.state import Incident, Job
+
+_MAX_NAMED: Final = 3
+_BUGS: Final = frozenset({"ImportError", "ModuleNotFoundError", "NameError", "SyntaxError"})
+"""No data causes these."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Suspect:
+    sample: BadSample
+    strikes: int
+
+
+def decide_for_samples(job: Job, incident: Incident) -> QuarantineDecision | None:
+    """Return the quarantine decision, or None if no sample is implicated yet. Does not modify the job."""
+    if job.spec is None:
+        return None
+    if lifted := _find_disproved(job, incident):
+        labels = format_list([sample.label for sample in lifted], _MAX_NAMED)
+        reason = f"the cause is not single samples: reading failed again with a substitute for {labels}"
+        return QuarantineDecision(f"{reason}; the quarantine is lifted", lift=tuple(map(str, lifted)))
+    data = job.spec.data
+    guilty = [suspect for suspect in _find_suspects(job, incident) if suspect.strikes >= data.quarantine_after]
+    if not guilty:
+        return None
+    strikes = min(suspect.strikes for suspect in guilty)
+    labels = format_list([suspect.sample.label for suspect in guilty], _MAX_NAMED)
+    what = f"{labels} raised in {strikes} attempts"
+    if len(job.quarantined) + len(guilty) > data.max_quarantined:
+        reason = f"{what}, but data.max_quarantined allows only {data.max_quarantined} bad samples"
+        return QuarantineDecision(reason, hint=LIMIT_HINT)
+    entries = tuple(str(suspect.sample) for suspect in guilty)
+    return QuarantineDecision(f"{what}: restarting with a substitute", entries)
+
+
+def awaits_next_strike(job: Job, incident: Incident) -> bool:
+    """Return whether a retry can lead to a quarantine, although the failure looks hopeless by the usual rules.
+
+    Two bad samples raise the same error. That other samples were read is what tells them from a broken dataset.
+    """
+    suspects = _find_suspects(job, incident)
+    is_new_error = incident.verdict is not None and incident.verdict.same_as != job.spent.same_as
+    others_were_read = any(suspect.sample.spare is not None for suspect in suspects)
+    return others_were_read or (is_new_error and len(suspects) == 1)
+
+
+def _failed_reads(incident: Incident) -> list[FailedRead]:
+    """Return the reads that failed on any rank, if one of them is the incident's root cause."""
+    cause = incident.verdict.failure if incident.verdict is not None else None
+    if cause is None or cause.failed_read is None or cause.exception in _BUGS:
+        return []
+    if incident.fault not in {FaultClass.CRASH, FaultClass.POISON}:  # memory, a disk or the hardware explains it
+        return []
+    return [failure.failed_read for failure in incident.failures if failure.failed_read is not None]
+
+
+def _find_suspects(job: Job, incident: Incident) -> list[_Suspect]:
+    """Return the training samples that raised in this incident, with the evidence of all attempts of this launch.
+
+    An attempt that resumes just before the sample has read nothing else, and has not trained yet.
+    """
+    if job.spec is None or not (job.spec.data.quarantine_after and job.spec.data.max_quarantined):
+        return []
+    known = {(sample.source, sample.index) for sample in samples_among(job.quarantined)}
+    raised = {(read["source"], read["index"]) for read in _failed_reads(incident)} - known
+    if not raised:
+        return []
+    history: dict[tuple[str, int], list[tuple[int, FailedRead]]] = {key: [] for key in sorted(raised)}
+    for earlier in job.incidents:
+        for read in _failed_reads(earlier) if earlier.attempt > job.launched_after else ():
+            if (key := (read["source"], read["index"])) in history:
+                history[key].append((earlier.attempt, read))
+    suspects = []
+    for (source, index), reads in history.items():
+        if any(read["is_training"] for _, read in reads):
+            spare = next((read["spare"] for _, read in reads if read["spare"] is not None), None)
+            suspects.append(_Suspect(BadSample(source, index, spare), len({attempt for attempt, _ in reads})))
+    return suspects
+
+
+def _find_disproved(job: Job, incident: Incident) -> list[BadSample]:
+    """Return the latest quarantined samples if replacing them has not helped, and else nothing."""
+    spent = job.spent
+    cause = incident.verdict.failure if incident.verdict is not None else None
+    reads = _failed_reads(incident)
+    if cause is None or not reads or not spent.poison_attempt or job.best_step >= spent.poison_step:
+        return []
+    nothing_is_readable = spent.poison_frame == frame_of(cause) and all(read["spare"] is None for read in reads)
+    if not nothing_is_readable and not any(read["is_substitute"] for read in reads):
+        return []
+    before = next((one.quarantined for one in job.attempts if one.number == spent.poison_attempt), ())
+    return samples_among(entry for entry in job.quarantined if entry not in before)

@@ -1,0 +1,87 @@
+"""Keeps the script's newest own save, and tells whether a restart will use it.
+
+It also holds a preemption's SIGTERM back if the next save is due soon.
+"""
+
+from dataclasses import replace
+from enum import StrEnum
+from typing import Final
+
+from zrun.decisions.events import ScriptSaved
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.state import AttemptRecord, Job
+from zrun.decisions.transitions import TRAINING
+from zrun.decisions.views.schema import SavedStatus
+
+_LATENESS: Final = 1.25
+_REPORT_S: Final = 2.0
+"""A save is given up once it is late by that factor of its interval, and by this time for its report."""
+
+
+class Use(StrEnum):
+    """What a restart does with the script's newest save."""
+
+    LOADED = "loaded"
+    UNKNOWN = "unknown"
+    """zrun knows no way to make the script load it. The script may do so by itself."""
+    IGNORED = "ignored"
+    """The last restart has trained from the beginning."""
+
+
+def use_of_script_save(job: Job, save: ScriptSaved) -> Use:
+    """What the newest attempt has done counts for more than what was expected at the save."""
+    for attempt in reversed(job.attempts):
+        if attempt.number < save.attempt:
+            break
+        if attempt.started_over:
+            return Use.IGNORED
+        if attempt.resumed_step and attempt.number > save.attempt:
+            return Use.LOADED
+    return Use.LOADED if save.save.resumable else Use.UNKNOWN
+
+
+def is_script_save_ignored(job: Job) -> bool:
+    return job.script_save is not None and use_of_script_save(job, job.script_save) is Use.IGNORED
+
+
+def handle_script_save(context: EventContext, event: ScriptSaved) -> None:
+    job = context.job
+    job.script_save, job.script_saved_at = event, context.now
+    if job.pending_stop is not None:
+        job.pending_stop = replace(job.pending_stop, hold_s=0.0)
+
+
+def hold_s(context: EventContext, within_s: float) -> float:
+    """Return how long to wait for the next save: 0 unless it is due within half of the time that is left."""
+    job, last = context.job, context.job.script_save
+    if last is None or last.attempt != job.attempt or not last.save.next_s:
+        return 0.0
+    wait_s = job.script_saved_at + _LATENESS * last.save.next_s + _REPORT_S - context.now
+    trains = job.stage in TRAINING or (job.pending_stop is not None and job.pending_stop.hold_s > 0)
+    return wait_s if trains and 0 < wait_s <= within_s / 2 else 0.0
+
+
+def script_checkpoint(job: Job) -> SavedStatus | None:
+    """Describe the script's newest save. It has the key `use` unless a restart is known to load it."""
+    if (own := job.script_save) is None:
+        return None
+    view: SavedStatus = {"step": own.save.step, "tier": "script", "path": own.save.path}
+    use = use_of_script_save(job, own)
+    return view if use is Use.LOADED else {**view, "use": use.value}
+
+
+def describe_script_save(job: Job, attempt: AttemptRecord, newest: int | None) -> str:
+    """Say what the script has saved and lost, or "" if zrun's `newest` checkpoint is at least as recent."""
+    if (last := job.script_save) is None or (newest or 0) >= last.save.step:
+        return ""
+    text = f"the script's last save that zrun saw finish is of step {last.save.step}"
+    use = use_of_script_save(job, last)
+    if use is Use.IGNORED and newest is None:
+        lost = f"all {attempt.reached} steps" if attempt.reached > 1 else "all steps"
+        return f"{text}, but the last restart did not read its checkpoint, so the next one would repeat {lost}"
+    if last.attempt != attempt.number and last.save.step != attempt.resumed_step:
+        return f"{text} of attempt {last.attempt}"
+    if not attempt.watched:
+        return text
+    text += f"; steps lost since then: {max(0, attempt.reached - last.save.step)}"
+    return f"{text} if the script loads it, and otherwise all {attempt.reached}" if use is Use.UNKNOWN else text

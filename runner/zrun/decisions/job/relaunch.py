@@ -1,0 +1,72 @@
+"""Handles a new launch that takes over an unfinished job, after its coordinator and supervisor were lost.
+
+The launch asks for training, so nothing that the previous one left half done may end the job:
+
+- A stop or preemption becomes a restart. Ranks that have survived still save and stop first.
+- A fault is still diagnosed, but the job restarts at once, whatever the diagnosis.
+- The wait for the last snapshot to reach the disk ends. If it has survived in memory, the next attempt uses it.
+- A backoff ends, and the wait for nodes begins again.
+
+An attempt that was training may have survived. If its agents report it, it continues as if nothing had happened.
+A coordinator that restarts within a launch sends no such notice, and completes whatever it had begun.
+"""
+
+from dataclasses import replace
+from typing import Final
+
+from zrun.decisions.job import persist
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.membership.node_faults import NODE_CHECK
+from zrun.decisions.job.recovery.restart_policy import Decision
+from zrun.decisions.job.start import BACKOFF, SHORTAGE
+from zrun.decisions.job.state import AttemptRecord, BudgetUsage, Job
+from zrun.decisions.policy import Policy
+from zrun.decisions.transitions import TRAINING, Stage
+
+_RESTARTING: Final = "restarting now, because the job has been launched again"
+
+
+def handle_relaunch(context: EventContext) -> None:
+    job = context.job
+    attempt = job.current
+    if attempt is None or job.over:
+        return
+    attempt.missing_since_launch = attempt.nodes
+    if job.policy < Policy.V5:
+        return
+    for node in job.nodes.values():
+        node.leaving_in_s = None  # a node that is still leaving says so in its next report
+    job.gone_by = None
+    if job.stage in TRAINING:
+        return
+    attempt.superseded = True
+    context.cancel_timers(BACKOFF, NODE_CHECK, SHORTAGE)
+    if job.stage is Stage.STOPPING and job.pending_stop is not None:
+        attempt.fatal_risk = None  # if it still holds, the next attempt reports it
+        job.spent = BudgetUsage()  # as at a resume, had the stop been completed
+        why = f"a new launch during a stop ({job.pending_stop.why})"
+        job.pending_stop = replace(job.pending_stop, why=why)
+        context.transition(Stage.RENEWING, why)
+    elif job.stage is Stage.PERSISTING and job.persisting is not None:
+        if job.persisting.conclusion.stage is Stage.FAILED:
+            job.attempt_after_fix = job.attempt + 1
+        attempt.fatal_risk = None
+        job.spent = BudgetUsage()
+        job.persisting = None
+        job.timed_out = False
+        context.cancel_timers(persist.DEADLINE, persist.WRITER_ABSENT)
+        context.transition(Stage.RETRYING, _RESTARTING)
+
+
+def restart_for_launch(job: Job, attempt: AttemptRecord, decision: Decision) -> Decision:
+    """Return `decision`, or an immediate restart if the fault is from before the latest launch.
+
+    A job that would have failed gets fresh budgets, as at a resume.
+    """
+    before_launch = attempt.superseded or bool(attempt.missing_since_launch)
+    if not before_launch or job.policy < Policy.V5:
+        return decision
+    if decision.restart:
+        return replace(decision, reason=_RESTARTING, backoff_s=0.0) if decision.backoff_s else decision
+    job.spent = BudgetUsage()
+    return Decision(restart=True, reason=_RESTARTING, lift=decision.lift, free=True)

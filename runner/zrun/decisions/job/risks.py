@@ -1,0 +1,26 @@
+"""Collects a job's resume risks, and ends the job on a fatal one or, under `checkpoint.strict`, on any."""
+
+from zrun.core.diagnosis.risks import ANOTHER_TRAINING, DIFFERING_PART, NOT_RESUMED, WEIGHTS_NOT_RESTORED
+from zrun.decisions.events import RiskReported
+from zrun.decisions.job.commands import abort
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.transitions import ACTIVE_STAGES
+from zrun.wire.risks import should_add
+
+_FATAL = {WEIGHTS_NOT_RESTORED: "the resume did not restore the weights", ANOTHER_TRAINING: "the settings have changed"}
+
+
+def handle_risk(context: EventContext, event: RiskReported) -> None:
+    """Do not rely on the rank's ResumeRiskError: a script can catch it, and at exit it changes nothing."""
+    job, attempt = context.job, context.job.current
+    if event.risk.code != ANOTHER_TRAINING and should_add(event.risk, job.resume_risks):  # it ends before any resume
+        job.resume_risks.append(event.risk)
+    if attempt is None or attempt.number != event.attempt:
+        return
+    attempt.ignored_checkpoint |= event.risk.code == NOT_RESUMED
+    if part := DIFFERING_PART.get(event.risk.code):
+        attempt.resume_checks[part] = False
+    strict = "a resume risk was reported and checkpoint.strict is set" if context.spec.checkpoint.strict else None
+    if job.stage in ACTIVE_STAGES and attempt.fatal_risk is None and (why := strict or _FATAL.get(event.risk.code)):
+        attempt.fatal_risk = event.risk
+        abort(context, why)

@@ -1,0 +1,398 @@
+"""Starts an attempt and tracks its setup, progress, checkpoints and successful completion.
+
+Agents that start together join at different times, and an elastic job must restart to grow. The first attempt of a
+launch therefore waits briefly for more than the minimum number of nodes.
+"""
+
+from functools import partial
+from typing import Final
+
+from zrun.core.diagnosis.risks import describe_checks
+from zrun.core.states import REQUESTED, FaultClass, name_fault
+from zrun.decisions.events import (
+    AttemptStarted,
+    CheckpointCommitted,
+    CheckpointsPruned,
+    ProgressVerified,
+    SaveFailed,
+    Suspended,
+)
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.losses import is_rolled_back
+from zrun.decisions.job.membership.addresses import choose_addresses, move_first_node
+from zrun.decisions.job.membership.exclusion import READMIT, schedule_readmission
+from zrun.decisions.job.membership.node_faults import NODE_CHECK, START_CHECK, request_start_check
+from zrun.decisions.job.membership.nodes import (
+    RECONNECT,
+    all_members,
+    describe_active_nodes,
+    describe_stray_nodes,
+    is_member,
+    members,
+)
+from zrun.decisions.job.membership.placement import choose_nodes, count_ranks
+from zrun.decisions.job.membership.rank_move import check_failure_stayed
+from zrun.decisions.job.state import AttemptRecord, CheckpointRecord, Incident, Job, Member, NodeAssignment
+from zrun.decisions.policy import Policy
+from zrun.decisions.root_cause.classify import mentions_disk_full
+from zrun.decisions.transitions import TRAINING, Stage
+from zrun.wire.report import Doing
+
+GATHER: Final = "gather"
+SHORTAGE: Final = "shortage"
+
+
+def wait_for_more_nodes(context: EventContext, found: int) -> bool:
+    """Return whether to wait for more than `found` nodes, which happens only before a launch's first attempt."""
+    job, most = context.job, context.spec.nodes_max
+    if found >= most or job.attempt > job.launched_after:
+        context.cancel_timers(GATHER)
+        job.gather_until = None
+        return False
+    if job.gather_until is None:
+        job.gather_until = context.now + context.spec.placement.gather_s
+        context.set_timer_at(GATHER, job.gather_until)
+    return context.now < job.gather_until
+
+
+BACKOFF = "backoff"
+_IN_MEMORY = {"memory": " from memory", "peer": " from the memory of other nodes"}
+"""Message suffixes for the in-memory tiers."""
+
+
+def try_to_start(context: EventContext) -> None:
+    """In WAITING or RETRYING, start the next attempt or report what it is waiting for."""
+    job = context.job
+    if any(timer in job.timers for timer in (BACKOFF, NODE_CHECK, START_CHECK)):
+        return
+    waits = describe_stray_nodes(job) or ([] if job.current is None or job.current.down else describe_active_nodes(job))
+    if waits:
+        context.set_reason(f"waiting for the workers of attempt {job.attempt} to exit: {', '.join(waits)}")
+        return
+    before = job.current.nodes if job.current is not None else ()
+    placement = choose_nodes(job.nodes.values(), context.spec, before, job.spares)
+    if not placement.nodes and job.stage is Stage.RETRYING and all(m.leaving_in_s is not None for m in members(job)):
+        newest = max((c.step for c in job.checkpoints), default=None)
+        checkpoint = f"the newest checkpoint is step {newest}" if newest is not None else "there is no checkpoint"
+        context.finish(Stage.PREEMPTED, f"all nodes of the job are leaving ({', '.join(before)}); {checkpoint}")
+        return
+    if not placement.nodes:
+        schedule_readmission(context)
+        wait_s = context.spec.placement.wait_s
+        # Under srun the wait is shorter than an exclusion, whose node is not missing.
+        readmitting = READMIT in job.timers and context.spec.torchrun is not None and job.policy >= Policy.V3
+        if wait_s is not None and job.stage is Stage.RETRYING and SHORTAGE not in job.timers and not readmitting:
+            context.set_timer(SHORTAGE, wait_s)
+        context.set_reason(f"{placement.reason}; {job.waits}" if job.waits else placement.reason)
+        return
+    if wait_for_more_nodes(context, len(placement.nodes)):
+        context.set_reason(f"{placement.reason}: more may join within {context.spec.placement.gather_s:g} s")
+        return
+    if not request_start_check(context, placement.nodes):
+        _start_attempt(context, placement.nodes, placement.reason)
+
+
+def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -> None:
+    job = context.job
+    incident = job.open_incident
+    form = context.spec.torchrun
+    follows_refusal = incident is not None and incident.fault is FaultClass.REFUSAL
+    if job.attempts and not follows_refusal:
+        job.restarts += 1
+    if not job.attempts and form is not None:
+        job.launched_after = form.earlier_attempts
+    number = (job.attempt or job.launched_after) + 1
+    asked = job.pending_stop.why if job.pending_stop is not None else REQUESTED
+    cause = "" if number == 1 else f"incident {incident.number}: {name_fault(incident.fault)}" if incident else asked
+    where = choose_addresses([job.nodes[name] for name in nodes], context.spec.placement.interface)
+    if form is not None and job.policy >= Policy.V3 and context.spec.placement.interface == "auto":
+        where = move_first_node(job.nodes[nodes[0]], where)
+    counts = [count_ranks(job.nodes[name], context.spec) for name in nodes]
+    if set(counts) == {context.spec.nproc_per_node}:
+        counts = [0] * len(nodes)
+    record = AttemptRecord(
+        number=number,
+        assignments=tuple(_assign(job.nodes[name], rank, where[name], counts[rank]) for rank, name in enumerate(nodes)),
+        cause=cause,
+        ordered_at=context.now,
+        best_before=job.best_step,
+        quarantined=tuple(job.quarantined),
+        rollback_step=job.rollback_step,
+        setup_done=frozenset(name for name in nodes if job.setup_done.get(name) == job.nodes[name].boot),
+        resume=job.resume,
+        fresh=job.fresh,
+        committed=max((c.step for c in job.checkpoints if c.tier == "disk"), default=None),
+        saves_before=job.save,
+        warm=_use_standbys(context, len(nodes)),
+    )
+    job.attempts.append(record)
+    job.pending_stop = job.gather_until = None
+    context.cancel_timers(RECONNECT, READMIT, GATHER, SHORTAGE)
+    after = ", as requested" if cause == REQUESTED else f" after {cause}" if cause else ""
+    context.transition(Stage.STARTING, f"attempt {number} {reason}{after}")
+    context.record("attempt-ordered", attempt=number, nodes=list(nodes), cause=cause)
+
+
+def _use_standbys(context: EventContext, nodes: int) -> bool:
+    """Return whether all nodes start from standbys. After an attempt that failed to start, torchrun is used."""
+    before = context.job.current
+    return nodes > 1 and context.spec.wants_standbys and before is not None and before.started_at is not None
+
+
+def _assign(node: Member, rank: int, address: str, nproc: int) -> NodeAssignment:
+    return NodeAssignment(node.name, node.boot, rank, address, node.peer_port, node.devices, nproc)
+
+
+def track_setup(context: EventContext, node: Member) -> None:
+    """Keep the job in SETUP while any node runs the setup commands."""
+    job = context.job
+    if job.current is None or node.attempt != job.attempt:
+        return
+    if node.doing in {Doing.STARTING, Doing.RUNNING, Doing.FINISHED} and job.stage in TRAINING:
+        job.setup_done[node.name] = node.boot
+    if job.stage is Stage.STARTING and node.doing is Doing.SETUP and is_member(job, node.name):
+        context.transition(
+            Stage.SETUP, f"running setup commands on {', '.join(m.name for m in members(job) if _is_in_setup(job, m))}"
+        )
+    elif job.stage is Stage.SETUP and not any(_is_in_setup(job, m) for m in members(job)):
+        context.transition(Stage.STARTING, f"attempt {job.attempt}: setup finished, starting workers")
+
+
+def _is_in_setup(job: Job, node: Member) -> bool:
+    return node.attempt == job.attempt and node.doing is Doing.SETUP
+
+
+def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None:
+    """Move to RUNNING and close the previous incident, now that every rank has completed a step."""
+    job = context.job
+    current = job.current
+    if current is None or event.attempt != current.number:
+        return
+    looked_stepless = current.first_step == 0 and event.first_step != 0  # because of slow imports
+    had_warmed_up = current.resumed_step is None and bool(event.resumed_step)
+    corrected = current.started_at is not None
+    if corrected and not (looked_stepless or had_warmed_up):
+        return
+    current.started_at = context.now
+    current.first_step = event.first_step
+    current.last_step = max(current.last_step or 0, event.first_step)
+    current.resumed_step = event.resumed_step
+    current.resumed_from = event.resumed_from
+    current.restore_s, current.first_step_s = event.restore_s, event.first_step_s
+    tier = event.resumed_tier if event.resumed_tier in _IN_MEMORY else "disk"
+    current.resumed_tier = tier if tier in _IN_MEMORY or event.resumed_step else None
+    current.resume_verified = event.verified
+    weights = {} if event.verified is None else {"weights": event.verified}
+    current.resume_checks = weights | dict.fromkeys(event.agreed, True) | current.resume_checks
+    current.skipped = list(event.skipped)
+    _forget_skipped_checkpoints(context, current)
+    _credit_previous_attempt(context, current)
+    _record_cost_of_stop(context, current)
+    for skipped in event.skipped:
+        context.record("checkpoint-passed-over", attempt=current.number, **skipped)
+    origin = f"began at step {event.first_step}" if event.first_step else "is running; no step seen yet"
+    if not event.first_step and current.delegated:
+        origin = "is running; its steps are not watched"
+    if event.resumed_step:
+        before = job.attempts[-2:][0]
+        is_clean = before is not current and before.outcome != "fault" and before.reached == event.resumed_step
+        checks = describe_checks(current.resume_checks, after_clean_stop=is_clean)
+        origin = f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{checks}"
+    if corrected:
+        _correct_cost(context, current, origin)
+    if job.stage not in {Stage.STARTING, Stage.SETUP}:
+        return
+    record_recovery(context, origin)
+    context.transition(Stage.RUNNING, f"attempt {current.number} {origin}")
+
+
+def _forget_skipped_checkpoints(context: EventContext, current: AttemptRecord) -> None:
+    """A checkpoint that could not be resumed from no longer counts, unless this attempt has already replaced it."""
+    job, paths = context.job, {skipped.get("path") for skipped in current.skipped}
+    job.checkpoints = [c for c in job.checkpoints if c.path not in paths or c.attempt >= current.number]
+
+
+def _credit_previous_attempt(context: EventContext, current: AttemptRecord) -> None:
+    """Credit the previous attempt with a checkpoint that it saved while no coordinator was running."""
+    earlier = [a for a in context.job.attempts if a.number < current.number]
+    step = current.resumed_step or 0
+    if (
+        earlier
+        and current.resume == "auto"
+        and current.rollback_step is None
+        and step > max(a.completed for a in earlier)
+    ):
+        _record_step(earlier[-1], step)
+        record_progress(context, step)
+        current.best_before = max(current.best_before, step)
+
+
+def _record_step(attempt: AttemptRecord, step: int) -> None:
+    attempt.completed = max(attempt.completed, step)
+    attempt.last_step = max(attempt.last_step or 0, step) or None
+
+
+def record_recovery(context: EventContext, origin: str) -> None:
+    """Close the incident that preceded the current attempt, and record its cost."""
+    incident, current = context.job.open_incident, context.job.current
+    if incident is None or current is None or incident.attempt >= current.number:
+        return
+    _record_cost(context, incident, current)
+    context.close_incident(f"attempt {current.number} {origin}")
+
+
+def _record_cost(context: EventContext, incident: Incident, current: AttemptRecord) -> None:
+    """Leave unknown what only the first step can tell, and the lost steps if the end or the resume was unseen."""
+    ended = next(a for a in context.job.attempts if a.number == incident.attempt)
+    if current.first_step == 0 and context.job.best_step:
+        return
+    incident.recovered_s = context.now - incident.opened_at
+    # If a recovery fails before its first step, its incident also counts the steps that the earlier one lost.
+    trained = next((a for a in reversed(context.job.attempts) if a.number <= ended.number and a.first_step), ended)
+    reached = max(ended.reached, trained.reached if trained.incident else 0)
+    if ended.end_unseen or trained.end_unseen:
+        return
+    if current.resumed_step is not None:
+        incident.steps_lost = max(0, reached - current.resumed_step)
+    elif current.first_step is not None and not reached:
+        incident.steps_lost = 0
+
+
+def _record_cost_of_stop(context: EventContext, current: AttemptRecord) -> None:
+    """An incident during a stop or preemption closes with the job, but only the resume shows the steps that it cost."""
+    ended = context.job.attempts[-2:][0]
+    if ended.incident and ended.outcome != "fault" and current.resumed_step and current.rollback_step is None:
+        incident = context.job.incidents[ended.incident - 1]
+        incident.steps_lost = max(0, ended.reached - current.resumed_step)
+        context.update_incident(incident)
+
+
+def _correct_cost(context: EventContext, current: AttemptRecord, origin: str) -> None:
+    """Correct an incident that was closed before the attempt's first step and resume point were known."""
+    before = [i for i in context.job.incidents if i.attempt == current.number - 1 and not i.suspicion]
+    if before and current.cause.startswith("incident"):
+        _record_cost(context, before[-1], current)
+        before[-1].resolution = f"attempt {current.number} {origin}"
+        context.update_incident(before[-1])
+    if context.job.stage is Stage.RUNNING:
+        context.set_reason(f"attempt {current.number} {origin}")
+        context.attribute_time(Stage.STARTING)
+
+
+def handle_progress(context: EventContext, event: ProgressVerified) -> None:
+    job = context.job
+    attempt = job.find_attempt(event.attempt)
+    if attempt is None:
+        return
+    _record_step(attempt, event.step)
+    if not is_rolled_back(job, event.attempt, event.step):
+        record_progress(context, event.step)
+
+
+def record_progress(context: EventContext, step: int) -> None:
+    """Record progress, and refill the restart budgets if `step` is the furthest so far."""
+    job = context.job
+    if step <= job.best_step or is_rolled_back(job, job.attempt, step):
+        return
+    job.best_step = step
+    check_failure_stayed(context)
+    spent = job.spent
+    if spent.restarts or spent.by_class or spent.without_progress:
+        context.record("budgets-refilled", step=step)
+    spent.by_class.clear()
+    spent.restarts = spent.without_progress = 0
+
+
+def handle_checkpoint(context: EventContext, event: CheckpointCommitted) -> None:
+    """Record a checkpoint, even if its attempt has already ended."""
+    known = any(
+        c.attempt == event.attempt and c.step == event.step and c.tier == event.tier for c in context.job.checkpoints
+    )
+    if known or is_rolled_back(context.job, event.attempt, event.step):
+        return
+    if event.attempt > context.job.launched_after:
+        context.job.resume, context.job.fresh = "auto", False  # this launch now has a checkpoint to resume from
+        context.job.rollback_step = None
+    context.job.checkpoints.append(
+        CheckpointRecord(
+            event.attempt,
+            event.step,
+            event.batch,
+            event.path,
+            event.bytes,
+            event.seconds,
+            event.tier,
+            event.blocked_s,
+        )
+    )
+    for attempt in context.job.attempts:
+        if attempt.number == event.attempt:
+            _record_step(attempt, event.step)
+            record_progress(context, event.step)
+    context.record("checkpoint", attempt=event.attempt, step=event.step, bytes=event.bytes, seconds=event.seconds)
+
+
+def handle_pruned(context: EventContext, event: CheckpointsPruned) -> None:
+    job = context.job
+    gone = [c for c in job.checkpoints if c.step in event.steps and c.attempt <= event.attempt and c.tier == "disk"]
+    job.checkpoints = [c for c in job.checkpoints if c not in gone]
+    if gone:
+        context.record("checkpoints-pruned", attempt=event.attempt, steps=[c.step for c in gone])
+
+
+def handle_save_failed(context: EventContext, event: SaveFailed) -> None:
+    full = event.disk_full or mentions_disk_full(event.error)
+    fields = {"attempt": event.attempt, "step": event.step, "error": event.error, "disk_full": full}
+    context.job.save_failures.append(fields)
+    context.record("save-failed", fault=FaultClass.DISK if full else FaultClass.CRASH, **fields)
+
+
+def handle_suspension(context: EventContext, event: Suspended) -> None:
+    """Enter or leave SUSPENDED. An external suspension of all ranks is never a hang."""
+    job = context.job
+    if event.attempt != job.attempt or job.current is None:
+        return
+    if event.stopped and job.stage in TRAINING and job.stage is not Stage.SUSPENDED:
+        incident = job.open_incident
+        if incident is not None and incident.attempt == job.attempt:
+            context.close_incident("not a hang: all ranks were suspended externally")
+        context.cancel_timers("patience", "busy")
+        context.transition(Stage.SUSPENDED, "all ranks were suspended externally (by a scheduler or debugger)")
+    elif not event.stopped and job.stage is Stage.SUSPENDED:
+        began = job.current.started_at is not None
+        if began:
+            record_recovery(context, "is running again")
+        context.transition(Stage.RUNNING if began else Stage.STARTING, f"attempt {job.attempt} is running again")
+
+
+def finish_if_done(context: EventContext) -> None:
+    """Move to SUCCEEDED once every node of the attempt has finished."""
+    job = context.job
+    current = job.current
+    if current is None or job.stage not in TRAINING or not all_members(job, "done", partial(_has_finished, job)):
+        return
+    current.outcome, current.ended_at, current.down = "finished", context.now, True
+    record_recovery(context, "finished")
+    disposable = [step for node in members(job) for step in node.disposable]
+    handle_pruned(context, CheckpointsPruned(current.number, disposable))  # their node deletes them as it is released
+    only_resumed = current.resumed_step and current.completed <= current.resumed_step  # its training was already over
+    last_step = current.resumed_step if only_resumed else current.last_step
+    step = f" at step {last_step}" if last_step else ""
+    warnings = [text for node in members(job) for text in node.warned]
+    ended = "every rank's script ended with code 0" if warnings else "every rank ended by itself with code 0"
+    context.finish(Stage.SUCCEEDED, "; ".join([f"{ended}{step}", *warnings, *_describe_failed_saves(job)]))
+
+
+def _describe_failed_saves(job: Job) -> list[str]:
+    """Describe this launch's failed saves, which matter even if the job succeeds."""
+    failed = [f for f in job.save_failures if f["attempt"] > job.launched_after]
+    if not failed:
+        return []
+    newest = max((c.step for c in job.checkpoints), default=None)
+    checkpoint = f"newest checkpoint is step {newest}" if newest is not None else "there is no checkpoint"
+    many = "1 save" if len(failed) == 1 else f"{len(failed)} saves"
+    return [f"{many} failed ({failed[-1]['error'][:200]}), {checkpoint}"]
+
+
+def _has_finished(job: Job, node: Member) -> bool:
+    return node.doing is Doing.FINISHED and node.attempt == job.attempt

@@ -1,0 +1,553 @@
+"""The state of one job: plain data that is rebuilt by replay and read by decisions/views.
+
+Only the job state machine modifies it, and it contains no decision logic. Rank heartbeats (phase, step, age) stay in
+the coordinator's node table and never enter the machine.
+"""
+
+import math
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal
+
+from zrun.core.diagnosis.failure import Failure
+from zrun.core.ids import JobId
+from zrun.core.states import FaultClass, JobState
+from zrun.decisions.events import ScriptSaved, Suspected
+from zrun.decisions.policy import Policy
+from zrun.decisions.root_cause.verdict import Verdict
+from zrun.decisions.scheduling.capacity import Devices
+from zrun.decisions.transitions import FINAL_STAGES, PUBLIC_STATE, Stage
+from zrun.spec.job import JobSpec
+from zrun.wire.findings import Finding
+from zrun.wire.metrics import BadLoss
+from zrun.wire.order import CommonStep, End, JobOrder, Peer
+from zrun.wire.report import CommonAnswer, Doing, MemoryCopy, Persisted
+from zrun.wire.risks import ResumeRisk
+
+Outcome = Literal["fault", "finished", "stopped", "preempted"]
+
+LARGE_NODES: Final = 16
+"""An attempt with this many nodes is checked less often while it advances, because each check reads all its rows."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeAssignment:
+    """A node's assignment to an attempt. `boot` identifies the agent incarnation that received it."""
+
+    node: str
+    boot: str
+    node_rank: int
+    address: str = ""
+    peer_port: int = 0
+    """The agent's peer port when the attempt was created."""
+    devices: Devices = None
+    nproc: int = 0
+    """The node's number of ranks if any node of the attempt has another than the job's, otherwise 0."""
+
+
+@dataclass(frozen=True, slots=True)
+class AssignmentIndex:
+    """Lookup tables for an attempt's assignments, built once because there may be thousands of nodes."""
+
+    assignments: tuple[NodeAssignment, ...]
+    nodes: tuple[str, ...]
+    by_node: dict[str, NodeAssignment]
+    peers: list[Peer]
+    """Shared by the launch plans of all nodes."""
+    laggards: dict[str, int] = field(default_factory=dict)
+    """By question, the node rank at which `nodes.all_members` last stopped. It affects speed only."""
+
+
+class _AssignmentCache:
+    """Caches the lookup tables outside the dataclass fields, so that they are neither serialized nor compared."""
+
+    __slots__ = ("_index",)
+
+    def __post_init__(self) -> None:
+        self._index: AssignmentIndex | None = None
+
+    def _index_of(self, assignments: tuple[NodeAssignment, ...]) -> AssignmentIndex:
+        """Return the lookup tables, rebuilding them if `assignments` has been replaced."""
+        if self._index is None or self._index.assignments is not assignments:
+            self._index = AssignmentIndex(
+                assignments,
+                tuple(assignment.node for assignment in assignments),
+                {assignment.node: assignment for assignment in assignments},
+                [Peer(one.node, one.address, one.peer_port, one.nproc) for one in assignments],
+            )
+        return self._index
+
+
+@dataclass(slots=True)
+class Member:
+    """The job's latest view of one node."""
+
+    name: str
+    boot: str = ""
+    past_boots: set[str] = field(default_factory=set)
+    """Earlier incarnations of its agent, whose reports are ignored."""
+    doing: Doing = Doing.IDLE
+    attempt: int = 0
+    seen: int = 0
+    settled: bool = True
+    collected: int = 0
+    stopped_at: int | None = None
+    saved_at: int | None = None
+    step: int = 0
+    leaving_in_s: float | None = None
+    leaving_why: str = ""
+    heard_at: float = 0.0
+    fresh: bool = False
+    """It has reported since this coordinator started. Otherwise its state is stale."""
+    silent: bool = False
+    """Its lease expired after its last report or its disconnect."""
+    fenced: bool = False
+    """A scheduler has killed everything on the node, so there is no need to wait for its lease."""
+    excused: bool = False
+    """All nodes of its attempt are silent. They may still be training, so none counts as lost."""
+    warned: tuple[str, ...] = ()
+    """Warnings about ranks that the agent had to terminate, for example after `watchdog.exit`."""
+    stuck: tuple[str, ...] = ()
+    """Processes that cannot be killed and may hold GPUs, ports and files."""
+    swept: tuple[str, ...] = ()
+    address: str = ""
+    peer_port: int = 0
+    devices: Devices = None
+    labels: dict[str, str] = field(default_factory=dict)
+    networks: dict[str, str] = field(default_factory=dict)
+    """Its network interfaces, each with address and prefix."""
+    common: CommonAnswer | None = None
+    gone: str = ""
+    """Why it disconnected, or which other job holds it; empty while connected."""
+    unfit: str = ""
+    """Why it could not start this job although other nodes can. Cleared by an agent restart or a resume."""
+    excluded: str = ""
+    """Why the job avoids this node; see exclusion.py."""
+    hardware_problem: str = ""
+    """What its GPUs or health command currently report."""
+    snapshot: MemoryCopy | None = None
+    persisted: Persisted | None = None
+    disposable: tuple[int, ...] = ()
+    order: JobOrder | None = None
+    """The desired state last sent, to the agent incarnation `order_boot`."""
+    order_boot: str = ""
+
+
+@dataclass(slots=True)
+class AttemptRecord(_AssignmentCache):
+    """One launch of all of the job's workers."""
+
+    number: int
+    assignments: tuple[NodeAssignment, ...]
+    """The assignments, in order of node rank."""
+    cause: str
+    """The value of ZRUN_RESTART_CAUSE; empty for the first attempt."""
+    ordered_at: float
+    best_before: int = 0
+    """The highest verified step when the attempt was created. Passing it counts as progress."""
+    started_at: float | None = None
+    """When every rank had completed a step."""
+    ended_at: float | None = None
+    first_step: int | None = None
+    """0 if it counts as started without a step: the script has none, or is still loading."""
+    resumed_step: int | None = None
+    resumed_from: str | None = None
+    resumed_tier: str | None = None
+    restored: tuple[int, str] | None = None
+    """The step and tier that a node has resumed from. Only views use it, for an attempt that then took no step."""
+    resume_verified: bool | None = None
+    """Whether the weights after the resume are those of the save. None if they were not compared."""
+    resume_checks: dict[str, bool] = field(default_factory=dict)
+    """The same for each part that was compared: weights, optimizer, data."""
+    restore_s: float | None = None
+    first_step_s: float | None = None
+    """From the end of the restore until `started_at`."""
+    skipped: list[dict[str, str]] = field(default_factory=list)
+    """Checkpoints that were skipped when resuming."""
+    completed: int = 0
+    """The newest step known to be completed by every rank."""
+    completed_by_any: int = 0
+    """The newest step after which a rank has ended outside its steps, as in an evaluation or after the training."""
+    last_step: int | None = None
+    """The newest step known to have begun."""
+    outcome: Outcome | None = None
+    incident: int | None = None
+    """The incident that ended it."""
+    quarantined: tuple[str, ...] = ()
+    """The batches to skip."""
+    setup_done: frozenset[str] = frozenset()
+    """Nodes that have already run the setup commands."""
+    resume: str = "auto"
+    """Where to resume from: `auto`, `never` or a path."""
+    fresh: bool = False
+    """Existing checkpoints in the directory are ignored."""
+    rollback_step: int | None = None
+    """The checkpoint to go back to, even if there are newer ones."""
+    committed: int | None = None
+    """The step of the latest disk checkpoint when the attempt was created."""
+    warm: bool = False
+    """The nodes start their ranks from standbys. Set only for multi-node attempts."""
+    master_port: int = 0
+    """The rendezvous store's port as reported by node rank 0; 0 if unknown."""
+    ranks: dict[str, int] = field(default_factory=dict)
+    """The number of ranks that each node has reported."""
+    ends: dict[str, list[Failure]] = field(default_factory=dict)
+    """The rank failures that each node last reported before the attempt ended."""
+    extended: frozenset[str] = frozenset()
+    """The absent nodes whose lease is extended, because their ranks may still be working with the others."""
+    down: bool = False
+    """On every node, all processes are gone or the lease has expired."""
+    saves_before: int = 0
+    """`Job.save` when the attempt was created. Those requests belong to earlier attempts."""
+    common: CommonStep | None = None
+    """The multi-node stop or save step. `common_for` is its purpose, and `common_asked` counts the proposals."""
+    common_for: str = ""
+    common_asked: int = 0
+    common_read: int = 0
+    """The newest proposal for which the answers of all nodes have been read."""
+    fatal_risk: ResumeRisk | None = None
+    """The first resume risk that ends the job."""
+    slow: dict[str, str] = field(default_factory=dict)
+    """Descriptions of its persistent stragglers, by node."""
+    appended: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    """The data files that its ranks appended to, by node."""
+    delegated: bool = False
+    """A rank has left its work to child processes or to another program."""
+    ignored_checkpoint: bool = False
+    """It has trained without the checkpoint that it should have continued from."""
+    missing_since_launch: tuple[str, ...] = ()
+    """Nodes whose agent has not reported since a new launch took over the unfinished job."""
+    superseded: bool = False
+    """It was already ending when that launch came, so it cannot end the job; see relaunch.py."""
+
+    @property
+    def reached(self) -> int:
+        """The highest step known to be complete on any rank, from which lost steps are counted."""
+        return max(self.completed, self.completed_by_any, (self.last_step or 0) - 1)
+
+    @property
+    def watched(self) -> bool:
+        """False if it may have taken steps that zrun could not see."""
+        return not self.delegated or bool(self.reached)
+
+    @property
+    def started_over(self) -> bool:
+        return self.ignored_checkpoint and not self.resumed_step
+
+    @property
+    def end_unseen(self) -> bool:
+        """The coordinator and all agents were lost together, so it may have got much further than `reached`."""
+        return 0 < len(self.missing_since_launch) == len(self.assignments)
+
+    @property
+    def index(self) -> AssignmentIndex:
+        return self._index_of(self.assignments)
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        return self.index.nodes
+
+    @property
+    def world(self) -> int | None:
+        """The world size, or None until every node has reported its number of ranks."""
+        counts = [self.ranks.get(assignment.node, 0) for assignment in self.assignments]
+        return sum(counts) if all(counts) else None
+
+    def assignment_of(self, node: str) -> NodeAssignment | None:
+        return self.index.by_node.get(node)
+
+
+@dataclass(slots=True)
+class Incident:
+    """A fault with its evidence, verdict, resolution and cost."""
+
+    number: int
+    attempt: int
+    fault: FaultClass
+    opened_at: float
+    headline: str
+    suspicion: bool = False
+    """A hang is suspected, but the attempt has not been ended."""
+    suspected: Suspected | None = None
+    stood_s: float = 0.0
+    """Seconds from the suspicion until it was acted on."""
+    patience_left_s: float | None = None
+    """The remaining patience, paused while the suspect is busy."""
+    failures: list[Failure] = field(default_factory=list)
+    """All failures in time order."""
+    lost_nodes: list[str] = field(default_factory=list)
+    roll: tuple[str, ...] = ()
+    """Collective mismatches observed at the time of the failure."""
+    verdict: Verdict | None = None
+    decision: str = ""
+    """The restart decision and its reason."""
+    hint: str = ""
+    """What to do if a plain `zrun resume` would fail in the same way."""
+    resolution: str | None = None
+    closed_at: float | None = None
+    detected_s: float | None = None
+    recovered_s: float | None = None
+    steps_lost: int | None = None
+
+    @property
+    def open(self) -> bool:
+        return self.closed_at is None
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointRecord:
+    """A committed checkpoint as reported by the ranks."""
+
+    attempt: int
+    step: int
+    batch: str
+    path: str
+    bytes: int
+    seconds: float
+    tier: str
+    blocked_s: float = 0.0
+    """How long the save blocked training."""
+
+
+@dataclass(frozen=True, slots=True)
+class BadLossRecord:
+    """A non-finite loss, with the machine time of its report."""
+
+    attempt: int
+    at: float
+    loss: BadLoss
+
+
+@dataclass(frozen=True, slots=True)
+class FindingRecord:
+    """A finding, with the machine time of its report."""
+
+    attempt: int
+    at: float
+    finding: Finding
+    over: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class PendingStop:
+    """A requested stop, preemption or restart that is in progress."""
+
+    what: Literal["stop", "preempt", "restart"]
+    how: End
+    within_s: float
+    why: str
+    timed_out: bool = False
+    by_force: bool = False
+    """The user requested an immediate stop, so a silent node is treated as lost."""
+    signal: str = "TERM"
+    """The signal, without SIG, for a script that zrun does not save for."""
+    hold_s: float = 0.0
+    """How long that signal waits for the script's next save."""
+
+    def as_kill(self) -> "PendingStop":
+        """Return the same request with the workers killed instead of stopped gracefully."""
+        return PendingStop(self.what, End.KILL, 2.0, self.why, self.timed_out, self.by_force)
+
+
+@dataclass(frozen=True, slots=True)
+class Conclusion:
+    """How a job is going to end, if not in success. `saves` describes its checkpoints, and `remarks` follow that."""
+
+    stage: Stage
+    cause: str
+    saves: str = ""
+    remarks: tuple[str, ...] = ()
+
+    def reason(self, saves: str = "") -> str:
+        """Return the job's final reason. `saves` replaces a description that is out of date."""
+        return "; ".join(filter(None, [self.cause, saves or self.saves, *self.remarks]))
+
+
+@dataclass(frozen=True, slots=True)
+class Persisting:
+    """The agent incarnation `boot` on `node` writes the newest snapshot to disk; see persist.py."""
+
+    conclusion: Conclusion
+    node: str
+    boot: str
+
+
+@dataclass(slots=True)
+class RankMove:
+    """Ranks were moved off `node` after repeating the failure with the signature `same_as`; see rank_move.py."""
+
+    node: str
+    incident: int
+    same_as: str
+    step: int
+    reproducible: bool
+    """The node could not get past `step`, so completing that step elsewhere is evidence against it."""
+    resolved: bool = False
+
+
+@dataclass(slots=True)
+class BudgetUsage:
+    """Budget usage since the last refill, and the history used to recognize deterministic failures."""
+
+    by_class: dict[FaultClass, int] = field(default_factory=dict)
+    restarts: int = 0
+    """Charged restarts, job-wide, since the last verified progress."""
+    without_progress: int = 0
+    """Failed attempts in a row that went no further than an earlier one."""
+    same_as: str = ""
+    """The signature of the last failure."""
+    batch_strikes: dict[str, int] = field(default_factory=dict)
+    """The number of failed attempts for each `batch@rank`."""
+    poison_frame: str = ""
+    """The exception and source location that caused the latest batch quarantine."""
+    poison_step: int = 0
+    poison_attempt: int = 0
+    sync_steps: tuple[int, int] | None = None
+    """First and last step that later attempts synchronize to locate a device error."""
+    save_at: int | None = None
+    """The last step boundary before the latest exception, at which later attempts save."""
+    move: RankMove | None = None
+    host_oom: bool = False
+    """An attempt has run out of host memory, so the nodes hold none for zrun in later ones."""
+    replaced_stragglers: dict[int, str] = field(default_factory=dict)
+    """The slow node that was replaced at each node rank."""
+
+
+@dataclass(slots=True)
+class StartCheck:
+    """The node check before a launch's first attempt. `warning` describes its failures."""
+
+    after_attempt: int
+    nodes: tuple[str, ...]
+    warning: str = ""
+
+
+@dataclass(slots=True)
+class Job:
+    """The complete state of one job, apart from rank heartbeats."""
+
+    job: JobId
+    policy: Policy = Policy.V1
+    """The version of the decision rules in effect; see policy.py."""
+    stage: Stage = Stage.WAITING
+    stage_since: float = 0.0
+    in_stage: dict[Stage, float] = field(default_factory=dict)
+    """Seconds spent in each stage, up to `stage_since`."""
+    reason: str = "not submitted yet"
+    spec: JobSpec | None = None
+    run_dir: str = ""
+    fresh: bool = False
+    shared: bool = False
+    """The cluster serves several jobs."""
+    resume: str = "auto"
+    """Where the next attempt resumes from. Reset to `auto` once this launch commits a checkpoint."""
+    launched_after: int = 0
+    """The number of attempts before the latest launch or resume."""
+    attempt_after_fix: int = 0
+    """The first attempt after the latest resume of a failed job."""
+    timed_out: bool = False
+    submitted_at: float = 0.0
+    ended_at: float | None = None
+    attempts: list[AttemptRecord] = field(default_factory=list)
+    incidents: list[Incident] = field(default_factory=list)
+    checkpoints: list[CheckpointRecord] = field(default_factory=list)
+    script_save: ScriptSaved | None = None
+    script_saved_at: float = 0.0
+    save_failures: list[dict[str, Any]] = field(default_factory=list)
+    resume_risks: list[ResumeRisk] = field(default_factory=list)
+    bad_losses: list[BadLossRecord] = field(default_factory=list)
+    """Oldest first, without those that a rollback has undone."""
+    findings: dict[str, FindingRecord] = field(default_factory=dict)
+    """By `Finding.key`, oldest first."""
+    rollback_step: int | None = None
+    """The checkpoint that the next attempt goes back to. Cleared with `resume`."""
+    skipped_batches: list[str] = field(default_factory=list)
+    """Skipped at the user's request. Unlike a quarantine, this has no budget and is never lifted."""
+    nodes: dict[str, Member] = field(default_factory=dict)
+    unhealthy: set[str] = field(default_factory=set)
+    """The nodes that have a `hardware_problem`, so that a healthy job need not search for them at every event."""
+    spent: BudgetUsage = field(default_factory=BudgetUsage)
+    restarts: int = 0
+    """Attempts begun after the first, except after a refused resume."""
+    best_step: int = 0
+    """The newest step verified on all ranks, over all attempts."""
+    quarantined: list[str] = field(default_factory=list)
+    quarantine_lifted: list[str] = field(default_factory=list)
+    setup_done: dict[str, str] = field(default_factory=dict)
+    """The agent incarnation that ran the setup commands on each node. A rebooted node may have an empty disk."""
+    pending_stop: PendingStop | None = None
+    gone_by: float | None = None
+    """When the grace period of a preemption ends."""
+    persisting: Persisting | None = None
+    persist_requests: int = 0
+    waits: str = ""
+    """Why the scheduler gives the job no more nodes."""
+    save: int = 0
+    """The number of save requests so far."""
+    spares: tuple[str, ...] = ()
+    """Nodes reserved to replace a lost node."""
+    gather_until: float | None = None
+    """Until when the first attempt waits for more than the minimum number of nodes."""
+    start_check: StartCheck | None = None
+    pauses: int = 0
+    longest_pause_s: float = 0.0
+    """The longest suspected hang that resolved without intervention, from which patience is learned."""
+    timers: dict[str, float] = field(default_factory=dict)
+    """All of the job's deadlines, by timer name."""
+
+    @property
+    def stuck(self) -> list[str]:
+        """Descriptions of the processes that could not be killed, with their nodes."""
+        return [
+            f"{process} on {node.name}" for node in self.nodes.values() if not node.silent for process in node.stuck
+        ]
+
+    @property
+    def state(self) -> JobState:
+        ends_job = self.stage in {Stage.SETTLING, Stage.ENDING} and self._never_restarts
+        return JobState.STOPPING if ends_job else PUBLIC_STATE[self.stage]
+
+    @property
+    def _never_restarts(self) -> bool:
+        if self.spec is None or self.current is None or self.current.missing_since_launch or self.current.superseded:
+            return False
+        no_restarts = self.policy >= Policy.V3 and self.spec.restart.max_restarts == 0
+        return self.spec.observe or self.spec.restart.policy == "never" or no_restarts
+
+    @property
+    def over(self) -> bool:
+        return self.stage in FINAL_STAGES
+
+    @property
+    def current(self) -> AttemptRecord | None:
+        """The latest attempt, which may have ended."""
+        return self.attempts[-1] if self.attempts else None
+
+    def find_attempt(self, number: int) -> AttemptRecord | None:
+        return next((attempt for attempt in reversed(self.attempts) if attempt.number == number), None)
+
+    @property
+    def attempt(self) -> int:
+        """The latest attempt's number; 0 before the first."""
+        return self.attempts[-1].number if self.attempts else 0
+
+    @property
+    def open_incident(self) -> Incident | None:
+        """The open incident, of which there is at most one."""
+        last = self.incidents[-1] if self.incidents else None
+        return last if last is not None and last.open else None
+
+    @property
+    def newest_checkpoint(self) -> CheckpointRecord | None:
+        """The checkpoint that a resume would use. One is void if a later attempt has trained from an earlier step."""
+        began = [(one.number, one.resumed_step or 0) for one in self.attempts if one.first_step]
+        valid = [
+            saved
+            for saved in self.checkpoints
+            if all(step >= saved.step for number, step in began if number > saved.attempt)
+        ]
+        return max(valid, key=lambda saved: saved.step, default=None)
+
+    @property
+    def due(self) -> float:
+        """The earliest deadline; inf if there is none."""
+        return min(self.timers.values(), default=math.inf)

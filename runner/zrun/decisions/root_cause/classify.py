@@ -1,0 +1,235 @@
+"""Classifies one rank's failure by how likely it is to be the root cause.
+
+When one rank dies, its peers fail with errors that only report a lost peer. The patterns here recognize those secondary
+failures. Replay runs them again, so do not change them: classify new messages in core/diagnosis/device_errors.py.
+"""
+
+import re
+from enum import IntEnum
+from typing import Final
+
+from zrun.core.diagnosis.device_errors import DEVICE_CODES, NCCL2_ABORTED
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.decisions.root_cause.excerpt import raised_by_user_code
+
+
+class Weight(IntEnum):
+    """Root cause priority. A failure with a lower value explains those with higher values."""
+
+    CAUSE = 0
+    EARLY = 1
+    """An early exit with code 0. It explains lost-peer errors, but not another rank's own failure."""
+    WEAK = 2
+    """Usually a consequence, so it is chosen only if there is no better cause."""
+    ECHO = 3
+    """A secondary failure, which only reports a lost or absent peer."""
+    OURS = 4
+    """zrun ended this rank."""
+
+
+def _compile(*patterns: str) -> re.Pattern[str]:
+    return re.compile("|".join(patterns), re.IGNORECASE)
+
+
+_TIMEOUT: Final = _compile(
+    r"application timeout caused pair closure",
+    r"timed out waiting \d+ ?ms for (recv|send)",
+    r"watchdog caught collective operation timeout",
+    r"timed out (after|waiting)[^\n]{0,80}(client|rank|collective|barrier|store)",
+    r"ranks? .{0,40}failed to (pass|reach) monitored ?barrier",
+    r"monitored ?barrier.{0,40}timed? ?out",
+    r"wait timeout after \d+ ?ms",
+    f"{NCCL2_ABORTED}timeout",
+)
+"""Timeouts while waiting for a peer, which may still be alive."""
+_PEER_LOST: Final = _compile(
+    r"connection closed by (remote )?peer",
+    r"connection reset by (remote )?peer",
+    r"connection refused",
+    r"broken pipe",
+    r"connection aborted",
+    r"transport endpoint is not connected",
+    r"connectfullmesh",
+    r"gloo.{0,80}(ioexception|tcp/pair)",
+    r"remote process (has )?exited",
+    r"nccl communicator was aborted",
+    r"nccl(remote|system)error|socket operation .{0,40}failed|ncclinternalerror.{0,200}(socket|peer)",
+    r"failed to recv, got 0 bytes|recvvalue failed|sendbytes failed|failed to recv",
+    r"tcpstore.{0,120}(failed|closed|reset)",
+    r"the client socket has (failed|timed out)",
+    r"processgroup.{0,80}(aborted|shut ?down)",
+    r"no backend type associated|default process group has not been initialized",
+    r"destroy_process_group",
+)
+_TORCH_TYPES: Final = {
+    "RuntimeError",
+    "DistError",
+    "DistBackendError",
+    "DistNetworkError",
+    "DistStoreError",
+    "DistQueueEmptyError",
+    "AcceleratorError",
+}
+"""The exception types of gloo, NCCL and the store."""
+_PYTHON_TYPES: Final = {
+    "ConnectionError",
+    "ConnectionResetError",
+    "ConnectionRefusedError",
+    "ConnectionAbortedError",
+    "BrokenPipeError",
+    "EOFError",
+    "TimeoutError",
+}
+"""Raised for a lost peer, but also by a script that talks to a server of its own."""
+_LOADER_ENDED: Final = _compile(r"dataloader worker .{0,60}killed by signal: (terminated|hangup|interrupt)")
+_TERMINATE: Final = _compile(
+    r"terminate called", r"fatal python error: aborted", r"processgroupnccl.{0,80}taking the entire process down"
+)
+_OOM: Final = _compile(
+    r"out of memory",
+    r"can(')?t allocate memory|cannot allocate memory",
+    r"std::bad_alloc",
+    r"hip out of memory",
+    r"unable to allocate \d[\d.]* ?[kmgt]i?b",
+)
+_DISK: Final = _compile(
+    r"no space left",
+    r"disk (is )?full",
+    r"\benospc\b",
+    r"disk quota",
+    r"\bedquot\b",
+    r"\[errno (28|122|27)\]|file too large",
+)
+_DISK_DISGUISED: Final = _compile(
+    r"unexpected pos \d+ vs \d+", r"pytorchstreamwriter failed writing", r"basic_ios::clear: iostream error"
+)
+_WRITES: Final = _compile(
+    r"inline_container|streamwriter|\bwrit(e|ing)\b|\bflush|\bdump(s|ing)?\b",
+    r"^(OSError|IOError)\b|sqlite3\.",
+    r"checkpoint|\bsav(e|ing)\b",
+)
+_OFTEN_SENT: Final = {"SIGTERM", "SIGHUP", "SIGINT", "SIGPIPE", "SIGQUIT"}
+
+
+def short_type(failure: Failure) -> str:
+    """`torch.distributed.DistBackendError` -> `DistBackendError`; "" without an exception."""
+    return (failure.exception or "").rpartition(".")[2]
+
+
+def text_of(failure: Failure) -> str:
+    """Return the rank's error message, or else its last lines of output."""
+    if failure.abort_message:
+        return failure.abort_message
+    if failure.exception or failure.message:
+        return failure.message or ""
+    return "\n".join(failure.last_lines[-8:])
+
+
+def is_out_of_memory(failure: Failure) -> bool:
+    if failure.code in DEVICE_CODES:
+        return failure.code == ErrorCode.DEVICE_OOM
+    if failure.kind is FailureKind.OOM or short_type(failure) in {"MemoryError", "OutOfMemoryError"}:
+        return True
+    return bool(failure.kind is not FailureKind.ENDED_BY_US and failure.exception and _OOM.search(text_of(failure)))
+
+
+def is_disk_full(failure: Failure) -> bool:
+    """Return whether a full disk caused the failure, including the obscure errors of torch's file writer."""
+    if failure.code == ErrorCode.DISK_FULL:
+        return True
+    if failure.kind is FailureKind.SIGNALED and failure.signal == "SIGBUS":
+        return bool(failure.full_disks)  # a mapped file that cannot grow
+    if failure.kind not in {FailureKind.RAISED, FailureKind.EXITED, FailureKind.LAUNCH}:
+        return False
+    text = text_of(failure)
+    return bool(_DISK.search(text) or _DISK_DISGUISED.search(text) or _write_failed_on_full_disk(failure))
+
+
+def _write_failed_on_full_disk(failure: Failure) -> bool:
+    """Return whether a write failed while a disk was full, even if the error does not mention it."""
+    if not failure.full_disks:
+        return False
+    return failure.phase == "save" or bool(_WRITES.search(f"{failure.exception}: {text_of(failure)}"))
+
+
+def mentions_disk_full(text: str) -> bool:
+    return bool(_DISK.search(text))
+
+
+def find_disk_full_line(failure: Failure) -> str:
+    """Return the line that explicitly reports a full disk, or ""."""
+    return next((line.strip() for line in text_of(failure).splitlines() if _DISK.search(line)), "")
+
+
+def lost_loader_worker(failure: Failure) -> bool:
+    """Return whether the rank lost the connection to its own DataLoader worker, not to a peer."""
+    return short_type(failure) in _PYTHON_TYPES and "torch/utils/data/dataloader.py" in (failure.traceback or "")
+
+
+def is_collective_timeout(failure: Failure) -> bool:
+    """Return whether the rank timed out waiting for peers, which indicates a hang instead of a crash."""
+    return _matches_network_error(failure, _TIMEOUT)
+
+
+def weigh(failure: Failure) -> Weight:
+    match failure.kind:
+        case FailureKind.ENDED_BY_US:
+            return Weight.OURS
+        case FailureKind.EARLY:
+            return Weight.EARLY
+        case FailureKind.OOM | FailureKind.SETUP | FailureKind.LAUNCH | FailureKind.HUNG | FailureKind.NODE:
+            return Weight.CAUSE
+        case FailureKind.PREEMPTED:
+            return Weight.CAUSE
+        case _ if failure.code == ErrorCode.STORE_LOST:
+            return Weight.ECHO
+        case _ if failure.code in DEVICE_CODES:
+            return Weight.WEAK if failure.code == ErrorCode.DEVICE_PEER_ACCESS else Weight.CAUSE
+        case FailureKind.SIGNALED:
+            return _weigh_signal(failure)
+        case FailureKind.RAISED | FailureKind.EXITED:
+            return _weigh_message(failure)
+
+
+def _weigh_signal(failure: Failure) -> Weight:
+    text = text_of(failure)
+    if failure.exception:  # an exception in flight is more informative than the signal
+        return _weigh_message(failure)
+    if failure.abort_message:
+        of_peer = _PEER_LOST.search(text) or _TIMEOUT.search(text)
+        return Weight.ECHO if of_peer and "enforce fail" not in text else Weight.CAUSE  # gloo's own assertions
+    if failure.signal == "SIGABRT" and (_TERMINATE.search(text) or _PEER_LOST.search(text)):
+        return Weight.ECHO if _PEER_LOST.search(text) or _TIMEOUT.search(text) else Weight.WEAK
+    return Weight.WEAK if failure.signal in _OFTEN_SENT else Weight.CAUSE
+
+
+def _weigh_message(failure: Failure) -> Weight:
+    text = text_of(failure)
+    if is_out_of_memory(failure) or (failure.exception and _DISK.search(text)):
+        return Weight.ECHO if _names_other_ranks(failure) else Weight.CAUSE
+    if _matches_network_error(failure, _TIMEOUT) or _matches_network_error(failure, _PEER_LOST):
+        return Weight.WEAK if raised_by_user_code(failure.traceback) else Weight.ECHO
+    if _names_other_ranks(failure) or _LOADER_ENDED.search(text):
+        return Weight.ECHO
+    if short_type(failure) == "KeyboardInterrupt" or _DISK_DISGUISED.search(text):
+        return Weight.WEAK
+    if short_type(failure) in _PYTHON_TYPES and not lost_loader_worker(failure):
+        return Weight.WEAK
+    return Weight.CAUSE
+
+
+def _matches_network_error(failure: Failure, pattern: re.Pattern[str]) -> bool:
+    """Match a network error pattern, but only in torch's exceptions or in output of unknown origin."""
+    text = text_of(failure)
+    if "DataLoader worker" in text or lost_loader_worker(failure):
+        return False
+    through_torch = "torch/distributed" in (failure.traceback or "") or failure.collective is not None
+    if failure.exception and short_type(failure) not in _TORCH_TYPES and not through_torch:
+        return False
+    return bool(pattern.search(text))
+
+
+def _names_other_ranks(failure: Failure) -> bool:
+    """Return whether a checkpoint error, which every rank raises, names only other ranks as its cause."""
+    return bool(failure.failed_ranks) and failure.rank not in failure.failed_ranks

@@ -1,0 +1,202 @@
+"""Formats a verdict's headline and its supporting reasons."""
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.ipc.heartbeat import Phase
+from zrun.core.strings.formatting import format_ranks
+from zrun.decisions.events import Suspected
+from zrun.decisions.root_cause.classify import Weight, lost_loader_worker, short_type, text_of, weigh
+from zrun.decisions.root_cause.signature import EXTERNAL_SIGNALS
+
+_MAX_HEADLINE_LENGTH: Final = 1000
+_NATIVE_MESSAGE: Final = re.compile(r"what\(\): +(\S.*)")
+"""The message that the C++ runtime prints for an uncaught exception."""
+_EXPLANATIONS: Final[dict[str, str]] = {
+    ErrorCode.DEVICE_HARDWARE: "the device reported a hardware error; check the node's GPUs",
+    ErrorCode.DEVICE_PEER_ACCESS: "access to another GPU's memory failed; that GPU or the link may be the cause",
+    ErrorCode.LOCKED_MEMORY: "RDMA could not pin memory; raise the locked-memory limit (ulimit -l) on the node",
+    ErrorCode.NETWORK_ADAPTER: "a call to the node's own network adapter failed; check its state and NCCL's settings",
+}
+
+
+def explain_crash(cause: Failure) -> list[str]:
+    if cause.open_files_limit:
+        return [f"it ran out of file descriptors: the limit is {cause.open_files_limit:,} open files (ulimit -n)"]
+    if cause.code in _EXPLANATIONS:
+        return [_EXPLANATIONS[cause.code]]
+    if cause.code == ErrorCode.DEVICE_ERROR:
+        unknown = "line" if cause.batch_is_suspect else "line, step and batch"
+        return [f"device errors are asynchronous, so the {unknown} that launched the failed kernel may be earlier"]
+    text = text_of(cause)
+    if native := _NATIVE_MESSAGE.search("\n".join(cause.last_lines)) if cause.signal == "SIGABRT" else None:
+        unequal = ["the ranks used different tensor sizes in a collective; the wrong size may be on a peer"]
+        return [f'native error: "{native[1][:240]}"', *(unequal if "collective mismatch" in native[1] else [])]
+    if lost_loader_worker(cause):
+        return ["one of its DataLoader workers exited without an error message and was probably killed"]
+    if "DataLoader worker" in text and ("killed by signal" in text or "exited unexpectedly" in text):
+        return ["one of its DataLoader workers died; the rank itself was healthy"]
+    if cause.exit_code is not None and 128 < cause.exit_code < 160 and not cause.exception:
+        return [
+            f"code {cause.exit_code} is how a shell reports that a child was killed by signal {cause.exit_code - 128}"
+        ]
+    if cause.kind is FailureKind.SIGNALED and cause.signal in EXTERNAL_SIGNALS:
+        return [f"{cause.signal} was not sent by zrun"]
+    return []
+
+
+def describe_full_disks(cause: Failure) -> list[str]:
+    return [f"disk full on {place}" for place in cause.full_disks]
+
+
+def describe_out_of_memory(cause: Failure) -> str:
+    """Describe an out-of-memory failure, with the peak usage and the limit if known."""
+    if cause.code == ErrorCode.DEVICE_OOM:
+        return "it ran out of device memory; reduce the micro-batch, or check for other processes on the device"
+    by_kernel = cause.kind is FailureKind.OOM and (not cause.exception or "SIGKILL" in (cause.message or ""))
+    by_kernel = by_kernel or "killed by signal: Killed" in (cause.message or "")
+    text = "the kernel's OOM killer killed it" if by_kernel else "it ran out of memory"
+    if "DataLoader worker" in (cause.message or "") or lost_loader_worker(cause):
+        text = "the kernel's OOM killer killed one of its DataLoader workers"
+    usage = [f"peak {format_mebibytes(cause.peak_rss_bytes)} resident"] if cause.peak_rss_bytes else []
+    usage += [f"cgroup limit {format_mebibytes(cause.memory_limit_bytes)}"] if cause.memory_limit_bytes else []
+    text += f" ({', '.join(usage)})" if usage else ""
+    if cause.held_bytes is None:
+        return text
+    held = [f"{format_mebibytes(size)} of {use}" for use, size in cause.held_bytes.items() if size >> 20]
+    return f"{text}; zrun held {', '.join(held) or 'no snapshots or standbys'} on that node"
+
+
+def format_mebibytes(count: int) -> str:
+    return f"{count / (1 << 20):,.0f} MiB"
+
+
+def format_headline(failure: Failure) -> str:
+    if failure.kind in {FailureKind.SETUP, FailureKind.LAUNCH} and failure.rank < 0:
+        return truncate_line(f"node {failure.node}: {failure.headline().partition(': ')[2]}")
+    if failure.kind is FailureKind.NODE:
+        text = truncate_line(failure.message or "its agent did not keep its ranks alive")
+        return text if failure.node in text else f"node {failure.node}: {text}"
+    if failure.kind is FailureKind.EARLY:
+        step = f" (step {failure.step})" if failure.step else ""
+        return f"rank {failure.rank} ended with code 0 before the others{step}"
+    if failure.kind is FailureKind.OOM and not failure.exception:
+        step = f" (step {failure.step})" if failure.step else ""
+        return f"rank {failure.rank}: killed by the kernel, out of memory{step}"
+    return truncate_line(failure.headline())
+
+
+def with_source_lines(suspicion: Suspected, failures: Sequence[Failure] = ()) -> str:
+    """Add the source line of each side of a deadlock, or else of the first suspect, to a roll call."""
+    text = suspicion.roll_call
+    lines = {failure.rank: failure.where for failure in failures if failure.where} | suspicion.side_lines
+    first = min(suspicion.ranks, default=-1)
+    where = suspicion.where or lines.get(first)
+    # The host of a stalled device has run ahead of the cause.
+    subject = "the host of rank" if suspicion.on_device else "rank"
+    if places := [f"{subject} {rank} at {lines[rank]}" for rank in suspicion.sides if rank in lines]:
+        return f"{text}; {', '.join(places)}"
+    if not where or where in text or suspicion.on_device or suspicion.kind == "early-exit":
+        return text
+    place = f"at {where}" if len(suspicion.ranks) == 1 else f"rank {first} at {where}"
+    if suspicion.loader_line:
+        place += f", its loader worker at {suspicion.loader_line}"
+    return f"{text[:-1]}, {place})" if text.endswith(")") else f"{text} ({place})"
+
+
+def format_nodes(failures: Iterable[Failure]) -> str:
+    """Format the failures' nodes as `node b` or `nodes b, c`."""
+    names = sorted({failure.node or "" for failure in failures})
+    return f"node{'s' if len(names) > 1 else ''} {', '.join(names)}"
+
+
+def truncate_line(text: str) -> str:
+    """Truncate text to its first line and to the maximum headline length."""
+    first_line, _, more = text.partition("\n")
+    if len(first_line) > _MAX_HEADLINE_LENGTH:
+        first_line, more = first_line[:_MAX_HEADLINE_LENGTH].rstrip(), "more"
+    return first_line + (" …" if more else "")
+
+
+def explain_root_cause(cause: Failure, alike: Sequence[Failure], rest: Sequence[Failure]) -> str:
+    of_a_node = cause.rank < 0 or cause.kind is FailureKind.NODE
+    who = format_nodes(alike) if of_a_node else format_ranks(f.rank for f in alike)
+    if cause.rank < 0 and cause.kind in {FailureKind.SIGNALED, FailureKind.EXITED}:
+        who = f"torchrun on {who}"
+    what = "lost its ranks" if cause.kind is FailureKind.NODE else describe_failure(cause)
+    if not rest:
+        return f"{who} {what}" + ("; all failed in the same way" if len(alike) > 1 else "; nothing else failed")
+    rivals = [f for f in rest if weigh(f) is weigh(cause)]
+    if rivals:
+        return (
+            f"{who} {what}, {min(f.at for f in rivals) - cause.at:.2f} s before the next failure that could be a cause"
+        )
+    return f"{who} {what}; no other failure could be a cause"
+
+
+def explain_uneven_steps(cause: Failure, failures: Sequence[Failure]) -> list[str]:
+    """Return a reason if the cause is a rank that finished its script while others showed a later step.
+
+    A plain loop shows the next step as soon as one completes, so those ranks may also be past their loop.
+    """
+    done = cause.completed_step
+    if cause.kind is not FailureKind.EARLY or cause.phase != Phase.DONE.label or not done:
+        return []
+    further = [f.rank for f in failures if f.phase == Phase.STEP.label and f.step is not None and f.step > done]
+    if not further:
+        return []
+    finished = f"rank {cause.rank} finished its script after step {done}, without {format_ranks(further)}"
+    return [f"{finished}: the ranks may have different numbers of batches, or call different collectives"]
+
+
+def describe_failure(failure: Failure) -> str:
+    match failure.kind:
+        case FailureKind.RAISED:
+            return f"raised {short_type(failure) or 'an exception'}"
+        case FailureKind.EXITED:
+            return f"exited with code {failure.exit_code}"
+        case FailureKind.SIGNALED:
+            return f"was killed by {failure.signal}"
+        case FailureKind.EARLY:
+            return "ended with code 0 while other ranks continued"
+        case FailureKind.OOM:
+            return "ran out of memory"
+        case FailureKind.SETUP | FailureKind.LAUNCH:
+            return "could not be set up"
+        case FailureKind.HUNG:
+            return "hung"
+        case FailureKind.PREEMPTED:
+            return f"was preempted ({failure.message}) by {failure.signal}"
+        case FailureKind.NODE:
+            return "was terminated by its node's shim"
+        case FailureKind.ENDED_BY_US:
+            return "was ended by zrun"
+
+
+def describe_secondary_failures(rest: Sequence[Failure], since: float | None) -> list[str]:
+    """Return one reason for each weight among the failures other than the root cause."""
+    reasons: list[str] = []
+    for weight in Weight:
+        group = [f for f in rest if weigh(f) is weight]
+        if not group:
+            continue
+        who = format_ranks(f.rank for f in group)
+        first = min(group, key=lambda f: f.at)
+        later = f", {first.at - since:.2f} s later" if since is not None and first.at > since else ""
+        match weight:
+            case Weight.OURS:
+                reasons.append(f"{who}: ended by zrun during cleanup")
+            case Weight.ECHO:
+                reasons.append(f"{who}: only a consequence, {_quote(first)}{later}")
+            case _:
+                reasons.append(f"{who}: {describe_failure(first)}{later}")
+    return reasons
+
+
+def _quote(failure: Failure) -> str:
+    lines = [line.strip() for line in text_of(failure).splitlines() if line.strip()]
+    text = lines[0] if failure.exception and lines else (lines[-1] if lines else failure.signal or "")
+    return f'"{text[:117] + "…" if len(text) > 118 else text}"'

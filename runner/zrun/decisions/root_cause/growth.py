@@ -1,0 +1,24 @@
+"""Attributes a failure to the growth that the rank's agent saw before it (zrun.agent.decisions.exhaustion)."""
+
+from dataclasses import replace
+
+from zrun.core.diagnosis.growth import Growth
+from zrun.decisions.root_cause.verdict import Verdict
+
+
+def growth_of(verdict: Verdict | None) -> Growth | None:
+    failure = verdict.failure if verdict is not None else None
+    return failure.growth if failure is not None else None
+
+
+def attribute_to_growth(verdict: Verdict) -> Verdict:
+    """Return a verdict that names the growth, if there was any, and keeps the original one as its symptom."""
+    growth = growth_of(verdict)
+    if growth is None:
+        return verdict
+    return replace(
+        verdict,
+        headline=f"likely cause: {growth.history()}",
+        because=(f"the symptom was: {verdict.headline}", *verdict.because),
+        same_as=f"growth|{growth.resource}",
+    )

@@ -1,0 +1,56 @@
+"""Attributes a failure to a node's hardware, from the device's error or the node's own health report."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure
+from zrun.core.states import FaultClass
+from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.verdict import Verdict
+
+_SYMPTOM_CODES: Final = frozenset(
+    {ErrorCode.DEVICE_ERROR, ErrorCode.DEVICE_PEER_ACCESS, ErrorCode.NETWORK_ADAPTER, ErrorCode.NATIVE_ABORT}
+)
+_SYMPTOM_SIGNALS: Final = frozenset({"SIGSEGV", "SIGBUS", "SIGILL", "SIGABRT"})
+
+
+def attribute_to_hardware(verdict: Verdict, failures: Sequence[Failure], unhealthy: Mapping[str, str]) -> Verdict:
+    """Reclassify the verdict if hardware explains it. `unhealthy` maps the attempt's nodes to their problems."""
+    if verdict.failure is not None and verdict.failure.code == ErrorCode.DEVICE_HARDWARE:
+        return replace(verdict, fault=FaultClass.HARDWARE)
+    if not is_hardware_symptom(verdict):
+        return verdict
+    # A device's error spreads to its peers, which may report it first.
+    if broken := next((one for one in failures if one.code == ErrorCode.DEVICE_HARDWARE), None):
+        return blame_node(verdict, broken.node, broken.headline())
+    node = verdict.node if names_culprit(verdict) else min(unhealthy, default=None)
+    return blame_node(verdict, node, unhealthy[node]) if node is not None and node in unhealthy else verdict
+
+
+def is_hardware_symptom(verdict: Verdict) -> bool:
+    """Return whether bad hardware could plausibly cause this. The script's own exceptions do not qualify."""
+    failure = verdict.failure
+    if failure is not None and failure.growth is not None:
+        return False
+    if verdict.fault is not FaultClass.CRASH or failure is None:
+        return verdict.fault is FaultClass.HANG
+    return failure.code in _SYMPTOM_CODES or failure.signal in _SYMPTOM_SIGNALS or weigh(failure) is Weight.ECHO
+
+
+def names_culprit(verdict: Verdict) -> bool:
+    """Return whether the verdict's node caused the failure, and was not merely the first to notice it."""
+    return verdict.node is not None and (verdict.failure is None or weigh(verdict.failure) is not Weight.ECHO)
+
+
+def blame_node(verdict: Verdict, node: str, problem: str) -> Verdict:
+    """Return a hardware verdict that keeps the original one as its symptom."""
+    if node != verdict.node:
+        verdict = replace(verdict, node=node, rank=None, failure=None, alike=())
+    return replace(
+        verdict,
+        fault=FaultClass.HARDWARE,
+        headline=f"node {node}: {problem}",
+        because=(f"the symptom was: {verdict.headline}", *verdict.because),
+    )

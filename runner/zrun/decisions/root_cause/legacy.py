@@ -1,0 +1,41 @@
+"""Adds error codes to failures recorded by zrun 0.1.0, which decided by the wording of its messages.
+
+The patterns describe that release's messages. Never update them.
+"""
+
+import re
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.decisions.events import RankEnded
+from zrun.decisions.policy import Policy
+
+_NOT_RESTORABLE: Final = re.compile(
+    r"does not fit|none is valid|none valid|another (run|job)|there is no checkpoint in", re.IGNORECASE
+)
+
+
+def with_error_codes(event: RankEnded, policy: Policy) -> RankEnded:
+    """Convert the failures that an old coordinator journaled or an old agent reported."""
+    failures = [f if policy >= Policy.V2 and "code" in f else upgrade_failure(f) for f in event.failures]
+    return replace(event, failures=failures)
+
+
+def upgrade_failure(failure: dict[str, Any]) -> dict[str, Any]:
+    """Always sets a code, so that newer classification rules do not apply to the failure."""
+    message, exception = str(failure.get("message") or ""), str(failure.get("exception") or "")
+    added: dict[str, Any] = {"code": failure.get("kind"), "failed_ranks": []}
+    if failure.get("kind") in ("setup", "launch"):
+        added["unreachable_nodes"] = re.findall(r"(?=node (\S+) )", message)
+    if exception == "zrun.core.errors.BadLossError":
+        added["code"] = ErrorCode.BAD_LOSS
+    elif exception.rpartition(".")[2] == "CheckpointError":
+        added["code"] = ErrorCode.CHECKPOINT_UNUSABLE if _NOT_RESTORABLE.search(message) else ErrorCode.CHECKPOINT_ERROR
+        added["failed_ranks"] = [int(rank) for rank in re.findall(r"\brank (\d+)\b", message)]
+        if "does not fit" in message:
+            text = "\n".join(map(str, [message, failure.get("traceback"), *(failure.get("last_lines") or [])]))
+            added["code"] = ErrorCode.CHECKPOINT_MISMATCH
+            added["changed_keys"] = sorted(set(re.findall(r"--allow-changed ([^\s,;]+)", text)))
+    return failure | added

@@ -1,0 +1,247 @@
+"""Identifies the root cause among all failures of one attempt.
+
+classify.py ranks the individual failures, and formatting.py words the result.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.states import FaultClass
+from zrun.core.strings.formatting import format_ranks
+from zrun.decisions.events import Suspected
+from zrun.decisions.root_cause.classify import (
+    Weight,
+    find_disk_full_line,
+    is_collective_timeout,
+    is_disk_full,
+    is_out_of_memory,
+    mentions_disk_full,
+    weigh,
+)
+from zrun.decisions.root_cause.formatting import (
+    describe_full_disks,
+    describe_out_of_memory,
+    describe_secondary_failures,
+    explain_crash,
+    explain_root_cause,
+    explain_uneven_steps,
+    format_headline,
+    format_nodes,
+    truncate_line,
+    with_source_lines,
+)
+from zrun.decisions.root_cause.signature import EXTERNAL_SIGNALS, failure_signature, mask_numbers
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The root cause, with reasons that a user can verify."""
+
+    fault: FaultClass
+    rank: int | None
+    node: str | None
+    failure: Failure | None
+    headline: str
+    because: tuple[str, ...]
+    followed: tuple[int, ...]
+    """Ranks that failed only as a consequence."""
+    alike: tuple[int, ...]
+    """Ranks that failed in the same way as the root cause, including its own rank."""
+    same_as: str
+    """The failure's signature, which ignores numbers such as process ids, addresses and steps."""
+
+
+def find_root_cause(
+    failures: Sequence[Failure],
+    suspicion: Suspected | None = None,
+    lost_nodes: Sequence[str] = (),
+    *,
+    ran_before: bool = False,
+) -> Verdict:
+    """Return the verdict for an attempt's failures and lost nodes.
+
+    `suspicion` is what the hang detector said of the attempt. `ran_before` means that the job has completed steps.
+    """
+    ordered = sorted(_newest_of_each(failures), key=lambda f: (weigh(f), f.at, f.rank))
+    best = ordered[0] if ordered else None
+    proof = best if best is not None and weigh(best) <= Weight.WEAK else None
+    if suspicion is not None and not suspicion.cleared and not _explains(proof, suspicion, ordered):
+        return _hang_verdict(suspicion, ordered)
+    if proof is not None:
+        return _failure_verdict(proof, ordered, lost_nodes, ran_before=ran_before)
+    if lost_nodes:
+        return _lost_node_verdict(lost_nodes, ordered)
+    if best is None or weigh(best) is Weight.OURS:
+        why = "no rank reported a failure of its own"
+        return _verdict_without_rank(ordered, "the attempt ended for an unknown reason", why, "no trace")
+    return _secondary_only_verdict(ordered)
+
+
+def _newest_of_each(failures: Sequence[Failure]) -> list[Failure]:
+    """Keep the last failure of each rank and node, since a later entry has better evidence."""
+    return list({(f.rank, f.node): f for f in failures}.values())
+
+
+def _explains(proof: Failure | None, suspicion: Suspected, failures: Sequence[Failure]) -> bool:
+    """Return whether a failure explains the incident better than the suspected hang.
+
+    That holds for an exception in the suspect, unless the script caught it and then stalled; for a node failure; for
+    another rank's own failure when the suspect only exited early; and for any cause while the suspicion was neither
+    proved nor acted on.
+    """
+    if proof is None or proof.kind is FailureKind.HUNG:
+        return False
+    if proof.rank in suspicion.ranks and proof.noticed:
+        return False
+    if proof.kind is FailureKind.NODE or proof.rank in suspicion.ranks:
+        return True
+    if suspicion.kind == "early-exit" and weigh(proof) is Weight.CAUSE:
+        return True
+    acted = any(f.rank in suspicion.ranks and f.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US} for f in failures)
+    return not (suspicion.provable or acted)
+
+
+def _hang_verdict(suspicion: Suspected, failures: Sequence[Failure]) -> Verdict:
+    ranks = sorted(suspicion.ranks)
+    rank = ranks[0] if ranks else None
+    own = next((f for f in failures if f.rank == rank), None)
+    noticed = f"rank {own.rank} {own.noticed}" if own is not None and own.noticed else ""
+    if own is not None and noticed:
+        own = replace(own, kind=FailureKind.HUNG, where=suspicion.where or own.where)
+    if own is not None and suspicion.on_device:
+        own = replace(own, batch=None, collective=None)
+    if own is not None and suspicion.sides and suspicion.ambiguous:
+        own = replace(own, batch=None)  # it may be the healthy side's
+    early = suspicion.kind == "early-exit"
+    others = [f for f in failures if f.rank not in suspicion.ranks]
+    return Verdict(
+        fault=FaultClass.CRASH if early else FaultClass.HANG,
+        rank=None if suspicion.ambiguous else rank,
+        node=suspicion.node or (own.node if own and not suspicion.ambiguous else None),
+        failure=own,
+        headline=with_source_lines(suspicion, failures),
+        because=(*suspicion.because, *filter(None, [noticed]), *describe_secondary_failures(others, since=None)),
+        followed=_ranks(others),
+        alike=tuple(ranks),
+        same_as=f"{suspicion.kind}|{format_ranks(ranks) if ranks else 'nobody'}|"
+        f"{mask_numbers(suspicion.collective or '')}|"
+        f"{suspicion.where or ''}",
+    )
+
+
+def _failure_verdict(
+    cause: Failure, ordered: Sequence[Failure], lost_nodes: Sequence[str], *, ran_before: bool
+) -> Verdict:
+    key = failure_signature(cause)
+    alike = [f for f in ordered if weigh(f) is weigh(cause) and failure_signature(f) == key]
+    rest = [f for f in ordered if f not in alike]
+    fault, why = _classify(cause, ran_before=ran_before)
+    reasons = [
+        explain_root_cause(cause, alike, rest),
+        *(explain_uneven_steps(cause, rest) or why),
+        *describe_secondary_failures(rest, since=cause.at),
+    ]
+    if lost_nodes:
+        reasons.append(f"node {', '.join(lost_nodes)} was also lost; the reported failure above takes precedence")
+    headline = format_headline(cause)
+    if fault is FaultClass.DISK and not mentions_disk_full(headline):
+        detail = find_disk_full_line(cause) or next(iter(describe_full_disks(cause)), "")
+        headline += f": {truncate_line(detail)}" if detail else ""
+    if len(alike) > 1 and cause.rank >= 0 and cause.kind is not FailureKind.NODE:
+        headline = format_ranks(f.rank for f in alike) + headline[len(f"rank {cause.rank}") :]
+    if len(alike) > 1 and cause.kind in {FailureKind.SETUP, FailureKind.LAUNCH} and cause.rank < 0:
+        headline = format_nodes(alike) + headline[len(f"node {cause.node}") :]
+    if cause.kind is FailureKind.SIGNALED and cause.signal in EXTERNAL_SIGNALS and len(alike) == 1:
+        key = f"{key}|rank {cause.rank}"
+    rank = cause.rank if cause.rank >= 0 and cause.kind is not FailureKind.NODE else None
+    together = _ranks(alike) if rank is not None else ()
+    return Verdict(fault, rank, cause.node, cause, headline, tuple(reasons), _ranks(rest), together, key)
+
+
+def _lost_node_verdict(lost: Sequence[str], failures: Sequence[Failure]) -> Verdict:
+    names = ", ".join(lost)
+    why = f"node {names} stopped responding and no rank reported a failure of its own"
+    verdict = _verdict_without_rank(failures, f"node {names} was lost", why, f"node lost|{names}")
+    return replace(verdict, fault=FaultClass.NODE, node=lost[0])
+
+
+def _secondary_only_verdict(ordered: Sequence[Failure]) -> Verdict:
+    """Handle purely secondary failures: either ranks timed out on an absent peer, or a peer vanished unreported."""
+    secondary = [f for f in ordered if weigh(f) is Weight.ECHO]
+    first = secondary[0]
+    others = [f for f in ordered if f is not first]
+
+    def blame_first(fault: FaultClass, *reasons: str) -> Verdict:
+        headline, key = format_headline(first), failure_signature(first)
+        return Verdict(fault, first.rank, first.node, first, headline, reasons, _ranks(others), (first.rank,), key)
+
+    if not is_collective_timeout(first):
+        return blame_first(
+            FaultClass.CRASH,
+            f"every failure reports only a lost peer; {format_ranks([first.rank])} saw it first",
+            "the lost peer left no exit code or error report",
+            *describe_secondary_failures(others, since=first.at),
+        )
+    absent = [f for f in ordered if weigh(f) is Weight.OURS and f.collective is None]
+    waiting = format_ranks(f.rank for f in secondary)
+    where = f" in {first.collective}" if first.collective else ""
+    waited = f"{waiting} waited{where} until the collective timed out"
+    if not absent:
+        return blame_first(FaultClass.HANG, f"{waited}; no rank is known to have died")
+    culprit = absent[0]
+    place = f" ({culprit.where})" if culprit.where else ""
+    headline = f"{format_ranks(f.rank for f in absent)} missing{place}: {waited}"
+    reasons = (
+        f"{waiting} timed out waiting{where}",
+        f"{format_ranks(f.rank for f in absent)} was alive and in no collective until zrun ended it",
+    )
+    rest = [f for f in ordered if f not in absent]
+    return Verdict(
+        FaultClass.HANG,
+        culprit.rank,
+        culprit.node,
+        culprit,
+        headline,
+        reasons,
+        _ranks(rest),
+        _ranks(absent),
+        f"not-arrived|{culprit.rank}",
+    )
+
+
+def _verdict_without_rank(failures: Sequence[Failure], headline: str, why: str, same_as: str) -> Verdict:
+    because = (why, *describe_secondary_failures(failures, since=None))
+    return Verdict(FaultClass.CRASH, None, None, None, headline, because, _ranks(failures), (), same_as)
+
+
+def _classify(cause: Failure, *, ran_before: bool) -> tuple[FaultClass, list[str]]:
+    match cause.kind:
+        case FailureKind.SETUP:
+            return FaultClass.SETUP, ["the job's setup command failed before any rank started"]
+        case FailureKind.LAUNCH if not ran_before:
+            return FaultClass.SETUP, ["the ranks could not be started"]
+        case FailureKind.LAUNCH:
+            fault = FaultClass.DISK if is_disk_full(cause) else FaultClass.CRASH
+            return fault, ["the ranks could not be started, but an earlier attempt has run here"]
+        case FailureKind.HUNG:
+            return FaultClass.HANG, []
+        case FailureKind.NODE:
+            return FaultClass.NODE, ["its ranks were healthy until the node failed"]
+        case FailureKind.PREEMPTED:
+            return FaultClass.PREEMPTION, [
+                f"preemption notice on node {cause.node}: {truncate_line(cause.message or '')}"
+            ]
+        case FailureKind.EARLY:
+            return FaultClass.CRASH, ["a rank that exits early blocks the other ranks, whatever its exit code"]
+        case _:
+            pass
+    if is_out_of_memory(cause):
+        return FaultClass.OOM, [describe_out_of_memory(cause)]
+    if is_disk_full(cause):
+        return FaultClass.DISK, describe_full_disks(cause) or ["a disk or a quota is full"]
+    return FaultClass.CRASH, [*explain_crash(cause), *describe_full_disks(cause)]
+
+
+def _ranks(failures: Iterable[Failure]) -> tuple[int, ...]:
+    return tuple(sorted({f.rank for f in failures if f.rank >= 0}))

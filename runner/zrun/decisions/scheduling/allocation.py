@@ -1,0 +1,186 @@
+"""Allocates shared nodes to jobs, first come first served.
+
+This is the only code that arbitrates between jobs, and it is stateless. It offers nodes, and each job's state machine
+decides whether to use them. No resource is offered to two jobs, so two jobs can never start on it.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from zrun.core.strings.formatting import format_list
+from zrun.decisions.scheduling.capacity import Devices, FreeCapacity, NodeCapacity
+from zrun.spec.job import Resources
+
+MAX_REASONS: Final = 4
+
+
+@dataclass(frozen=True, slots=True)
+class ResourceRequest:
+    """A job's resource request. The job keeps the nodes in `settled` as long as it may have live processes there."""
+
+    job: str
+    need: Resources
+    """The resources needed on each node."""
+    least: int
+    most: int
+    hungry: bool
+    """The job has no active attempt and is waiting for nodes."""
+    settled: Mapping[str, Devices] = field(default_factory=dict)
+    offered: Mapping[str, Devices] = field(default_factory=dict)
+    """Unused nodes from the previous offer, which the job keeps unless an earlier job needs them."""
+    spares: int = 0
+    unwanted: Callable[[str], str] = lambda _node: ""
+    """Returns why the job's placement rules exclude a node, or ""."""
+    spoiled: frozenset[str] = frozenset()
+    """Nodes in `settled` that must be replaced because they have unkillable processes."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobAllocation:
+    """The nodes that a job may use and, if they are too few, the reason."""
+
+    nodes: dict[str, Devices]
+    why: str = ""
+
+
+def allocate(capacities: Sequence[NodeCapacity], claims: Sequence[ResourceRequest]) -> dict[str, JobAllocation]:
+    """Return each job's allocation. `claims` must be in submission order."""
+    return _Allocator(capacities, claims).run()
+
+
+class _Allocator:
+    def __init__(self, capacities: Sequence[NodeCapacity], claims: Sequence[ResourceRequest]) -> None:
+        self._capacities, self._claims = capacities, claims
+        self._left = {capacity.node: FreeCapacity.of(capacity) for capacity in capacities}
+        for claim in claims:
+            _deduct_occupied(claim, self._left)
+        self._given = {claim.job: dict(claim.settled) for claim in claims}
+        self._first: _Reservation | None = None
+
+    def run(self) -> dict[str, JobAllocation]:
+        waiting = [claim for claim in self._claims if claim.hungry and not self._try_allocate(claim)]
+        if not waiting:
+            for claim in self._claims:
+                self._grant(claim, claim.most + claim.spares)
+        elif len(waiting) == 1:  # offer a partial allocation, so that the job can report what is missing
+            self._grant(waiting[0], waiting[0].most)
+        why = {claim.job: self._explain_wait(claim) for claim in waiting}
+        return {job: JobAllocation(nodes, why.get(job, "")) for job, nodes in self._given.items()}
+
+    def _try_allocate(self, claim: ResourceRequest) -> bool:
+        """Allocate at least the job's minimum or nothing.
+
+        The first job that must wait for others gets a reservation.
+        """
+        here = [node for node in self._given[claim.job] if node in self._left and node not in claim.spoiled]
+        free = self._free(claim)
+        if len(here) + len(free) >= claim.least:
+            self._grant(claim, claim.most, free)
+            return True
+        if self._first is None:
+            later = self._claims[self._claims.index(claim) + 1 :]
+            reserved = _Reservation(claim, self._capacities, later)
+            self._first = reserved if reserved.is_satisfiable else None
+        return False
+
+    def _free(self, claim: ResourceRequest) -> list[str]:
+        """Return eligible nodes: previous offers first, then partly used nodes so that empty ones stay free."""
+        given = self._given[claim.job]
+        good = [
+            node
+            for node, left in self._left.items()
+            if not left.alone and node not in given and not self._obstacle(claim, left)
+        ]
+        return sorted(good, key=lambda node: (node not in claim.offered, not self._left[node].jobs, node))
+
+    def _obstacle(self, claim: ResourceRequest, left: FreeCapacity) -> str:
+        node = left.capacity.node
+        return (
+            left.capacity.closed
+            or left.lacks(claim.need)
+            or claim.unwanted(node)
+            or (self._first.forbids(claim, node) if self._first is not None else "")
+        )
+
+    def _grant(self, claim: ResourceRequest, most: int, free: Sequence[str] | None = None) -> None:
+        given = self._given[claim.job]
+        most += len(claim.spoiled)
+        if len(given) >= most:
+            return
+        for node in self._free(claim) if free is None else free:
+            if len(given) >= most:
+                return
+            left = self._left[node]
+            if self._first is not None and self._first.forbids(claim, node):
+                continue  # the nodes just taken have made this one necessary for the reservation
+            before = claim.offered.get(node)
+            same = before if before is not None and set(before) <= set(left.free) else None
+            given[node] = left.take(claim.job, claim.need, same)
+            if self._first is not None:
+                self._first.record_allocation(claim, node)
+
+    def _explain_wait(self, claim: ResourceRequest) -> str:
+        """Explain why suitable nodes are unavailable to the job, grouped by reason."""
+        by_reason: dict[str, list[str]] = {}
+        for node, left in self._left.items():
+            if node not in self._given[claim.job] and not claim.unwanted(node):
+                by_reason.setdefault(self._obstacle(claim, left) or "free, but not enough", []).append(node)
+        reasons = [f"{format_list(nodes, 3)}: {why}" for why, nodes in list(by_reason.items())[:MAX_REASONS]]
+        return "; ".join(reasons)
+
+
+class _Reservation:
+    """The first waiting job's reservation. Later jobs may take only what leaves it enough once earlier jobs end."""
+
+    def __init__(
+        self, claim: ResourceRequest, capacities: Sequence[NodeCapacity], later: Sequence[ResourceRequest]
+    ) -> None:
+        self._claim = claim
+        self._left = {
+            capacity.node: FreeCapacity.of(capacity)
+            for capacity in capacities
+            if capacity.returning or not capacity.closed
+        }
+        self._usable = self._usable_nodes()
+        for one in later:
+            _deduct_occupied(one, self._left)
+        self._open = self._usable_nodes()
+        taken = sorted(self._usable - self._open, key=lambda node: (len(self._left[node].jobs), node))
+        self._awaited = set(taken[: max(0, claim.least - len(self._open))])
+        """Needed nodes that later jobs already occupy. No further job may start on them."""
+
+    def _usable_nodes(self) -> set[str]:
+        claim = self._claim
+        return {
+            node
+            for node, left in self._left.items()
+            if node not in claim.spoiled and not left.lacks(claim.need) and not claim.unwanted(node)
+        }
+
+    @property
+    def is_satisfiable(self) -> bool:
+        """Whether the job fits once all others have ended. If not, it does not hold up later jobs."""
+        return len(self._usable) >= self._claim.least
+
+    def forbids(self, claim: ResourceRequest, node: str) -> str:
+        if claim.job != self._claim.job and node in self._awaited:
+            return f"reserved for {self._claim.job}, which was submitted first"
+        if claim.job == self._claim.job or node not in self._open or len(self._open) > self._claim.least:
+            return ""
+        left = self._left[node]
+        trial = FreeCapacity(left.capacity, list(left.free), left.memory_bytes, left.shm_bytes, left.jobs, left.alone)
+        trial.take(claim.job, claim.need)
+        return f"reserved for {self._claim.job}, which was submitted first" if trial.lacks(self._claim.need) else ""
+
+    def record_allocation(self, claim: ResourceRequest, node: str) -> None:
+        if claim.job != self._claim.job and node in self._left:
+            self._left[node].take(claim.job, claim.need)
+            if self._left[node].lacks(self._claim.need):
+                self._open.discard(node)
+
+
+def _deduct_occupied(claim: ResourceRequest, left: Mapping[str, FreeCapacity]) -> None:
+    for node, devices in claim.settled.items():
+        if node in left:
+            left[node].take(claim.job, claim.need, devices)

@@ -1,0 +1,100 @@
+"""Quarantines nodes that fail repeatedly, and tracks join tokens.
+
+This cluster-wide state changes only through journaled events, so it survives a coordinator restart. It stores token
+digests, never tokens.
+"""
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from zrun.decisions.events import Event, JoinAllowed, NodeCleared, NodeJoined, NodeStruck
+
+STRIKES: Final = 3
+WITHIN_S: Final = 3600.0
+QUARANTINE_S: Final = 600.0
+"""The duration of a node's first quarantine, which doubles each time."""
+LONGEST_S: Final = 4 * 3600.0
+
+
+@dataclass(slots=True)
+class JoinToken:
+    """A join token for one node, valid until the machine time `until`.
+
+    The agent incarnation that used it may use it again, because the reply can be lost.
+    """
+
+    until: float
+    node: str = ""
+    boot: str = ""
+
+
+@dataclass(slots=True)
+class FaultHistory:
+    """A node's fault history. `strikes` holds the machine time and reason of each fault that it caused."""
+
+    strikes: list[tuple[float, str]] = field(default_factory=list)
+    until: float = 0.0
+    """When its quarantine ends."""
+    times: int = 0
+    """How often it has been quarantined."""
+    hardware: bool = False
+    """Its latest strike was a hardware fault."""
+
+
+@dataclass(slots=True)
+class NodeRegistry:
+    """Join tokens and node fault histories. Pass every cluster-level event to `handle`."""
+
+    invitations: dict[str, JoinToken] = field(default_factory=dict)
+    """By the digest of the join token."""
+    conduct: dict[str, FaultHistory] = field(default_factory=dict)
+    """By node."""
+
+    def handle(self, event: Event, now: float) -> None:
+        match event:
+            case JoinAllowed():
+                self.invitations = {digest: one for digest, one in self.invitations.items() if one.until > now}
+                self.invitations[event.digest] = JoinToken(now + event.valid_s)
+            case NodeJoined():
+                if event.digest in self.invitations:
+                    invitation = self.invitations[event.digest]
+                    invitation.node, invitation.boot = event.node, event.boot
+            case NodeStruck():
+                self.strike(event.node, event.why, now, hardware=event.hardware)
+            case NodeCleared():
+                self.conduct.pop(event.node, None)
+            case _:
+                pass
+
+    def strike(self, node: str, why: str, now: float, *, hardware: bool = False) -> None:
+        """Record a fault, and quarantine the node after a hardware fault or STRIKES faults within WITHIN_S."""
+        conduct = self.conduct.setdefault(node, FaultHistory())
+        conduct.strikes = [one for one in conduct.strikes if one[0] > now - WITHIN_S] + [(now, why)]
+        conduct.hardware = hardware
+        if (hardware or len(conduct.strikes) >= STRIKES) and now >= conduct.until:
+            conduct.until = now + min(QUARANTINE_S * 2**conduct.times, LONGEST_S)
+            conduct.times += 1
+
+    def closed(self, node: str, now: float) -> str:
+        """Return why the node is quarantined, or "" if it is not."""
+        conduct = self.conduct.get(node)
+        if conduct is None or now >= conduct.until:
+            return ""
+        if conduct.hardware:
+            return f"quarantined after a hardware fault ({conduct.strikes[-1][1]})"
+        return f"quarantined after {len(conduct.strikes)} faults within an hour (the last: {conduct.strikes[-1][1]})"
+
+    def refusal(self, digest: str, node: str, boot: str, now: float) -> str:
+        """Return why the join token is invalid for this agent, or "" if it is valid."""
+        invitation = self.invitations.get(digest)
+        if invitation is None:
+            return "this join token is unknown"
+        if invitation.node and (invitation.node, invitation.boot) != (node, boot):
+            return f"this join token was used by node {invitation.node!r}"
+        if invitation.until <= now:
+            return "this join token has expired"
+        return ""
+
+    def invited(self, digest: str, now: float) -> bool:
+        """Return whether the join token is known and has not expired."""
+        return digest in self.invitations and self.invitations[digest].until > now

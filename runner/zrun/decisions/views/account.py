@@ -1,0 +1,102 @@
+"""Words the facts of an incident. The console, `zrun status`, `zrun top` and notifications all use these functions.
+
+An unknown value is left out or called unknown, and is never shown as zero.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Final, cast
+
+from zrun.core.batches.bad_samples import BadSample
+from zrun.core.batches.batch_id import names_ordinal, ordinal_of
+from zrun.core.strings.formatting import format_duration
+from zrun.decisions.views.schema import IncidentCost, IncidentFields, JobProgress, Overdue, RankStatus
+
+IDLE_PAUSE_S: Final = 10.0
+BUSY_PAUSE_S: Final = 30.0
+"""Shorter pauses are common on a busy machine, so they are recorded but not announced."""
+COST_PARTS: Final = {
+    "detection_s": "detection",
+    "teardown_s": "teardown",
+    "waiting_s": "waiting",
+    "setup_s": "set-up",
+    "restore_s": "restore",
+    "first_step_s": "first step",
+    "repeated_s": "repeated steps",
+}
+
+
+def is_notable(incident: IncidentFields, now_s: float | None) -> bool:
+    """Return whether an incident is a fault, or a pause that is long enough to announce."""
+    until = incident["closed_at_s"] or now_s
+    if not incident["suspicion"] or not until:
+        return True
+    paused_s = (incident["detected_s"] or 0.0) + until - incident["opened_at_s"]
+    return paused_s >= (BUSY_PAUSE_S if incident["busy"] else IDLE_PAUSE_S)
+
+
+def is_advancing(progress: JobProgress, incidents: Sequence[IncidentFields]) -> bool:
+    """Return whether the latest steps say anything about the job's speed and its remaining time."""
+    has_open_incident = bool(incidents) and incidents[-1]["open"]
+    return progress["state"] == "RUNNING" and not has_open_incident and not describe_overdue(progress)
+
+
+def describe_overdue(progress: Overdue) -> str:
+    """Return `no progress for 1m 45s`, `no step for 20s` if the ranks do something else, or "" if steps follow."""
+    if progress["no_progress_s"]:
+        return f"no progress for {format_duration(progress['no_progress_s'])}"
+    return f"no step for {format_duration(progress['no_step_s'])}" if progress["no_step_s"] else ""
+
+
+def describe_stall(rank: RankStatus) -> str:
+    """Return the word for a living rank that does not advance, or "" if it does."""
+    if rank["hung"]:
+        return "hung"
+    if not rank["stalled"]:
+        return ""
+    return "waiting" if rank["collective"] else "no progress"
+
+
+def describe_wait(rank: RankStatus) -> str:
+    """Return what a rank that does not advance is waiting for, or "".
+
+    A rank that advances may have been sampled inside a collective or its loader, but has left it since.
+    """
+    if not describe_stall(rank):
+        return ""
+    return rank["collective"] or ("data loader" if rank["in_loader"] else "")
+
+
+def without_cause(text: str, cause: str) -> str:
+    """Remove an incident's headline, `cause`, from a text that is shown beside it."""
+    if not cause or cause not in text:
+        return text
+    rest = text.replace(f" ({cause})", "").replace(f"meanwhile {cause}", "").replace(cause, "")
+    return re.sub(r"([:;]) [:;]", r"\1", rest).strip(":; ")
+
+
+def summarize_cost(incident: IncidentFields) -> list[str]:
+    """Return the known ones of `detected in 0.1s`, `recovered in 4.0s` and `3 steps lost`."""
+    times = (("detected", incident["detected_s"]), ("recovered", incident["recovered_s"]))
+    parts = [f"{verb} in {format_duration(seconds)}" for verb, seconds in times if seconds is not None]
+    if (lost := incident["steps_lost"]) is not None:
+        parts.append("1 step lost" if lost == 1 else f"{lost} steps lost")
+    return parts
+
+
+def itemize_cost(cost: IncidentCost | None) -> str:
+    """Return `detection 0.1s, teardown 0.4s, …, restore unknown, …`, or "" if an incident has no cost."""
+    if not cost:
+        return ""
+    seconds = cast("Mapping[str, float | None]", cost)
+    shown = {label: seconds[key] for key, label in COST_PARTS.items()}
+    return ", ".join(f"{label} {'unknown' if s is None else format_duration(s)}" for label, s in shown.items())
+
+
+def describe_skipped(entry: str) -> str:
+    """Describe one entry of a job's quarantine."""
+    if (sample := BadSample.parse(entry)) is not None:
+        return f"{sample.label} is replaced by another from now on"
+    if names_ordinal(entry):
+        return f"step {ordinal_of(entry)} is skipped from now on (batch {entry})"
+    return f"batch {entry} is skipped from now on"

@@ -1,0 +1,104 @@
+"""Caches the views of attempts and incidents that can no longer change.
+
+A job with hundreds of restarts is viewed many times a second, but only its latest two attempts can still change.
+"""
+
+from collections.abc import Mapping
+from typing import cast
+
+from zrun.core.states import FaultClass
+from zrun.decisions.job.state import AttemptRecord, Incident, Job
+from zrun.decisions.views.incidents import WallClock, incident_summary
+from zrun.decisions.views.rank_exits import rank_exits_view
+from zrun.decisions.views.schema import AttemptStatus, AttemptSummary, IncidentSummary, ResumePoint, SkippedCheckpoint
+
+
+class ViewCache:
+    """The cache of one job. Results are shared: callers may only set `at`, which always gets the same value."""
+
+    def __init__(self) -> None:
+        self._attempts: dict[int, AttemptStatus] = {}
+        self._incidents: dict[int, IncidentSummary] = {}
+
+    def incidents(self, job: Job, wall_clock: WallClock) -> list[IncidentSummary]:
+        listed = [incident for incident in job.incidents if not _was_healthy_pause(incident)]
+        return [self._incidents.get(i.number) or self._incident(job, i, wall_clock) for i in listed]
+
+    def attempts(self, job: Job, now: float | None, wall_clock: WallClock) -> list[AttemptStatus]:
+        ended = {i.attempt: i for i in job.incidents if not i.suspicion}
+        """The newest incident of each attempt is the one that ended it."""
+        return [self._attempts.get(a.number) or self._attempt(job, a, ended, now, wall_clock) for a in job.attempts]
+
+    def _incident(self, job: Job, incident: Incident, wall_clock: WallClock) -> IncidentSummary:
+        built = incident_summary(job, incident, wall_clock)
+        if _final(job, incident.attempt):
+            self._incidents[incident.number] = built
+        return built
+
+    def _attempt(
+        self, job: Job, attempt: AttemptRecord, ended: Mapping[int, Incident], now: float | None, wall_clock: WallClock
+    ) -> AttemptStatus:
+        built: AttemptStatus = {
+            **attempt_summary(job, attempt, now, wall_clock),
+            "ends": rank_exits_view(attempt, ended.get(attempt.number)),
+        }
+        if _final(job, attempt.number):
+            self._attempts[attempt.number] = built
+        return built
+
+
+def _was_healthy_pause(incident: Incident) -> bool:
+    """The suspect was working and then continued. Events of zrun 0.1.0 carry no timeout, and stay listed."""
+    suspected = incident.suspected
+    return (
+        suspected is not None
+        and suspected.cleared
+        and suspected.busy
+        and suspected.kind != "slow"
+        and suspected.timeout_s > 0
+    )
+
+
+def _final(job: Job, attempt: int) -> bool:
+    """Return whether an attempt is final. The previous attempt's cost is known only once the latest makes steps."""
+    return attempt <= job.attempt - 2
+
+
+def attempt_summary(job: Job, attempt: AttemptRecord, now: float | None, wall_clock: WallClock) -> AttemptSummary:
+    """Summarize an attempt, without its rank exits."""
+    end = attempt.ended_at if attempt.ended_at is not None else now
+    resumed = _resumed(attempt)
+    is_refused = attempt.incident is not None and job.incidents[attempt.incident - 1].fault is FaultClass.REFUSAL
+    return {
+        "attempt": attempt.number,
+        "outcome": "refused" if is_refused else attempt.outcome,
+        "first_step": attempt.first_step,
+        "last_step": max(attempt.last_step or 0, attempt.completed) or None,
+        "completed_step": attempt.reached or None,
+        "end_unseen": attempt.end_unseen,
+        "watched": attempt.watched,
+        "started_over": attempt.started_over,
+        "resumed_from": resumed,
+        "resumed_step": resumed["step"] if resumed else attempt.resumed_step,
+        "resume_verified": attempt.resume_verified,
+        "resume_checks": dict(attempt.resume_checks) if attempt.resumed_step else {},
+        "cause": f"incident {attempt.incident}" if attempt.incident is not None else None,
+        "began_because": attempt.cause or None,
+        "skipped": cast("list[SkippedCheckpoint]", list(attempt.skipped)),
+        "nodes": list(attempt.nodes),
+        "ordered_at_s": round(attempt.ordered_at, 3),
+        "started_at_s": None if attempt.started_at is None else round(attempt.started_at, 3),
+        "ended_at_s": None if attempt.ended_at is None else round(attempt.ended_at, 3),
+        "duration_s": None if end is None else round(end - attempt.ordered_at, 3),
+        "at": wall_clock(attempt.ordered_at),
+        "quarantined": list(attempt.quarantined),
+    }
+
+
+def _resumed(attempt: AttemptRecord) -> ResumePoint | None:
+    if attempt.resumed_step is None and attempt.restored is not None:
+        step, tier = attempt.restored
+        return {"tier": tier or "disk", "step": step}
+    if attempt.resumed_step is None or (attempt.resumed_from is None and attempt.resumed_tier is None):
+        return None
+    return {"tier": attempt.resumed_tier or "disk", "step": attempt.resumed_step}

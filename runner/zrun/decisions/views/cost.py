@@ -1,0 +1,50 @@
+"""Splits the time that an incident cost into consecutive parts. None means unknown."""
+
+from zrun.decisions.job.state import AttemptRecord, Incident, Job
+from zrun.decisions.views.schema import IncidentCost
+
+
+def incident_cost(job: Job, incident: Incident) -> IncidentCost | None:
+    """Return None for an incident that has not ended its attempt."""
+    ended = job.find_attempt(incident.attempt)
+    following = job.find_attempt(incident.attempt + 1)
+    if incident.suspicion or ended is None or ended.incident != incident.number or ended.ended_at is None:
+        return None
+    if following is not None and incident.closed_at is not None and incident.closed_at < following.ordered_at:
+        following = None  # the job ended, and was resumed later
+    setup_s, restore_s, first_step_s = _start_parts(following)
+    return {
+        "detection_s": rounded(incident.detected_s),
+        "teardown_s": rounded(ended.ended_at - incident.opened_at - incident.stood_s),
+        "waiting_s": None if following is None else rounded(incident.stood_s + following.ordered_at - ended.ended_at),
+        "setup_s": rounded(setup_s),
+        "restore_s": rounded(restore_s),
+        "first_step_s": rounded(first_step_s),
+        "repeated_s": rounded(_repeated_s(incident, ended)),
+    }
+
+
+def _start_parts(attempt: AttemptRecord | None) -> tuple[float | None, float | None, float | None]:
+    """Return the set-up, the restore and the first step. The set-up includes whichever of the others is unknown."""
+    if attempt is None or attempt.started_at is None or not attempt.first_step:
+        return None, None, None
+    whole = attempt.started_at - attempt.ordered_at
+    setup_s = whole - (attempt.restore_s or 0.0) - (attempt.first_step_s or 0.0)
+    if setup_s < 0:  # machine time stood still while no coordinator ran
+        return None, attempt.restore_s, None
+    return setup_s, attempt.restore_s, attempt.first_step_s
+
+
+def _repeated_s(incident: Incident, ended: AttemptRecord) -> float | None:
+    """Return the lost steps at the average pace of the attempt that made them."""
+    if not incident.steps_lost:
+        return incident.steps_lost
+    steps = ended.reached - (ended.first_step or 0)
+    if ended.started_at is None or not ended.first_step or steps <= 0:
+        return None
+    trained_s = incident.opened_at - (incident.detected_s or 0.0) - ended.started_at
+    return incident.steps_lost * trained_s / steps if trained_s > 0 else None
+
+
+def rounded(seconds: float | None) -> float | None:
+    return None if seconds is None else round(max(0.0, seconds), 3)

@@ -1,0 +1,167 @@
+"""Builds the dashboard's views of a job: its history (`story`) and live status (`now`).
+
+They hold the same information as the status object, but stay cheap at 10,000 ranks: ranks are encoded as bytes
+(ranks.py), and details that grow with the world size are fetched on demand.
+"""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, cast
+
+from zrun.core.diagnosis.failure import FailureKind
+from zrun.decisions.hang.wait_graph import Standings
+from zrun.decisions.job.recovery.script_saves import script_checkpoint
+from zrun.decisions.job.state import Incident, Job
+from zrun.decisions.views.cache import attempt_summary
+from zrun.decisions.views.findings import findings_view
+from zrun.decisions.views.goodput import goodput, time_by_cause
+from zrun.decisions.views.incidents import WallClock, hung_ranks, incident_summary, truncate_strings
+from zrun.decisions.views.losses import bad_losses_view
+from zrun.decisions.views.rank_exits import rank_exits_view
+from zrun.decisions.views.ranks import NodeRows, pace, ranks_view, select_rows
+from zrun.decisions.views.schema import ExitGroup, ExitStatus, JobHistory, LiveStatus, PlacedRank, TruncatedIncident
+from zrun.decisions.views.standstill import ADVANCING, Standstill
+from zrun.decisions.views.status import (
+    checkpoints_view,
+    next_step,
+    overdue_view,
+    rank_view,
+    reached_step,
+    restarts_view,
+    risks_view,
+    wall_times,
+)
+
+_MOST_ATTEMPTS: Final = 200
+_MOST_INCIDENTS: Final = 200
+_MOST_RANKS: Final = 64
+"""Ranks listed per incident. The incident's own route returns all."""
+_MOST_TEXTS: Final = 20
+_FEW_RANKS: Final = 16
+"""Jobs up to this size get full rank rows in every update."""
+
+
+@dataclass(frozen=True, slots=True)
+class LiveReports:
+    """The combined latest reports of a job's nodes."""
+
+    blocks: Sequence[NodeRows] = ()
+    """In the order of their ranks."""
+    total_steps: int = 0
+    metrics: Mapping[str, Any] = field(default_factory=dict)
+    warnings: Sequence[str] = ()
+    left_behind: Sequence[str] = ()
+    copies: Sequence[tuple[int, int] | None] = ()
+    """(step, bytes) in the memory of each node of the newest attempt."""
+    saving_s: float = 0.0
+    """Time for which saves blocked training."""
+    standings: Callable[[str], Standings] = lambda _: {}
+    """Returns the positions of a node's stalled ranks."""
+    standstill: Standstill = ADVANCING
+
+
+def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
+    """Return the job's live status at machine time `now`."""
+    seen = pace(reports.blocks)
+    named = hung_ranks(job)
+    world = job.current.world or 0 if job.current is not None and not job.over else 0
+    return {
+        "job": job.job,
+        "state": job.state.value,
+        "reason": truncate_strings(job.reason),
+        "attempt": job.attempt,
+        "step": reached_step(job, seen.step),
+        "total_steps": reports.total_steps or None,
+        "step_s": round(seen.step_s, 6) or None,
+        "goodput": goodput(job, now, seen.completed, reports.standstill),
+        "spent": time_by_cause(job, now, seen.completed, reports.saving_s, reports.standstill),
+        **overdue_view(job, now, reports.standstill),
+        "metrics": {name: _json_safe(value) for name, value in reports.metrics.items()},
+        "warnings": list(reports.warnings[:_MOST_TEXTS]),
+        "left_behind": list(reports.left_behind[:_MOST_TEXTS]),
+        "memory_copy": next((c for c in checkpoints_view(job, reports.copies) if c["tier"] == "memory"), None),
+        "ranks": (ranks := ranks_view(reports.blocks, named, world, over=job.over, blamed=_root_cause_ranks(job))),
+        "rows": rank_rows(job, reports, 0, _FEW_RANKS) if ranks["count"] <= _FEW_RANKS else [],
+        "now_s": round(now, 3),
+        "ended_at_s": None if job.ended_at is None else round(job.ended_at, 3),
+    }
+
+
+def history_view(job: Job, *, submitted_unix: float | None = None) -> JobHistory:
+    """Return the job's history, oldest first. It changes only with the job's state."""
+    wall_clock = wall_times(job, submitted_unix)
+    return {
+        "job": job.job,
+        "name": job.spec.name if job.spec is not None else "",
+        "submitted": wall_clock(job.submitted_at),
+        "submitted_at_s": round(job.submitted_at, 3),
+        "restarts": restarts_view(job),
+        "attempts": [attempt_summary(job, a, None, wall_clock) for a in job.attempts[-_MOST_ATTEMPTS:]],
+        "attempts_total": len(job.attempts),
+        "incidents": [_truncate_incident(job, i, wall_clock) for i in job.incidents[-_MOST_INCIDENTS:]],
+        "incidents_total": len(job.incidents),
+        "checkpoints": checkpoints_view(job, ()),
+        "script_checkpoint": script_checkpoint(job),
+        "save_failures": truncate_strings(job.save_failures[-5:]),
+        "quarantined": list(job.quarantined),
+        "resume_risks": risks_view(job),
+        "bad_losses": bad_losses_view(job),
+        "findings": findings_view(job),
+        "run_dir": job.run_dir,
+        "hint": next_step(job),
+    }
+
+
+def group_rank_exits(job: Job, number: int) -> list[ExitGroup]:
+    """Group an attempt's identical rank exits, root cause first. Raises IndexError for an unknown attempt."""
+    if (attempt := job.find_attempt(number)) is None:
+        raise IndexError(number)
+    decisive = next((i for i in reversed(job.incidents) if i.attempt == number and not i.suspicion), None)
+    shared = ExitStatus.__annotations__
+    groups: dict[tuple[Any, ...], ExitGroup] = {}
+    for end in rank_exits_view(attempt, decisive):
+        key = (not end["cause"], end["exit_code"], end["signal"], end["reason"])
+        same = groups.setdefault(key, cast("ExitGroup", {**{k: v for k, v in end.items() if k in shared}, "ranks": []}))
+        same["ranks"].append(end["rank"])
+    return [groups[key] for key in sorted(groups, key=lambda key: (key[0], groups[key]["ranks"][0]))]
+
+
+def rank_rows(job: Job, reports: LiveReports, first: int, count: int) -> list[PlacedRank]:
+    """Return `count` ranks starting at `first`. Secondary failures are shown as absent, not failed."""
+    blamed, hung = _root_cause_ranks(job), hung_ranks(job)
+    result = []
+    for block, row in select_rows(reports.blocks, first, count):
+        at = reports.standings(block.node).get(row.rank, ())
+        rank = rank_view(row, block.heard_s, "", at, hung, reports.standstill.limit_s, over=job.over)
+        view: PlacedRank = {"node": block.node, **rank}
+        if blamed is not None and view["state"] == "failed" and row.rank not in blamed:
+            view["state"] = "absent"
+        result.append(view)
+    return result
+
+
+def _root_cause_ranks(job: Job) -> list[int] | None:
+    """Return the root cause of the latest attempt's failure, or else the ranks that failed unasked; None if unknown."""
+    found = (i.verdict.alike for i in reversed(job.incidents) if i.attempt == job.attempt and i.verdict is not None)
+    if cause := next(found, ()):
+        return list(cause)
+    ends = [end for on_node in job.current.ends.values() for end in on_node] if job.current else []
+    return [end.rank for end in ends if end.kind is not FailureKind.ENDED_BY_US] if ends else None
+
+
+def _json_safe(value: Any) -> Any:
+    """Convert NaN and infinity to strings, since JSON cannot represent them."""
+    return str(value) if isinstance(value, float) and not math.isfinite(value) else value
+
+
+def _truncate_incident(job: Job, incident: Incident, wall_clock: WallClock) -> TruncatedIncident:
+    result = incident_summary(job, incident, wall_clock)
+    return {
+        **result,
+        "ranks": result["ranks"][:_MOST_RANKS],
+        "followed": result["followed"][:_MOST_RANKS],
+        "nodes": result["nodes"][:_MOST_RANKS],
+        "followed_total": len(result["followed"]),
+        "last_lines": [],
+    }

@@ -1,0 +1,150 @@
+"""Computes a job's goodput and breaks its time down by cause."""
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from zrun.core.states import FaultClass
+from zrun.decisions.job.state import AttemptRecord, Incident, Job
+from zrun.decisions.transitions import Stage
+from zrun.decisions.views.incidents import is_unresolved
+from zrun.decisions.views.standstill import ADVANCING, EVERY_S, Span, Standstill
+
+_CAUSE: Final = {
+    Stage.WAITING: "queue",
+    Stage.SETUP: "setup",
+    Stage.STARTING: "start",
+    Stage.RUNNING: "train",
+    Stage.SUSPENDED: "suspended",
+    Stage.SETTLING: "down",
+    Stage.ENDING: "down",
+    Stage.RETRYING: "down",
+    Stage.RENEWING: "down",
+    Stage.STOPPING: "stop",
+    Stage.PERSISTING: "stop",
+}
+_OVER: Final = "over"
+"""Time between the job's end and a later resume."""
+
+
+def goodput(job: Job, now: float, completed: int, standstill: Standstill = ADVANCING) -> float | None:
+    """Return the productive fraction of the time since submission, or None before the first step.
+
+    An attempt's time counts from its first step, excluding hangs and standstills, in proportion to the steps that were
+    not lost. `completed` is the latest attempt's last completed step, according to its ranks.
+    """
+    end = job.ended_at if job.ended_at is not None else now
+    whole = end - job.submitted_at
+    if whole <= 0 or not any(map(_has_steps, job.attempts)):
+        return None
+    trained = _in_stages(job, end)["train"] - _total_hung_s(job, end, standstill)
+    productive = min(trained, _total_productive_s(job, end, completed, standstill))
+    return round(min(1.0, max(0.0, productive / whole)), 4)
+
+
+def time_by_cause(
+    job: Job, now: float, completed: int, saving_s: float = 0.0, standstill: Standstill = ADVANCING
+) -> dict[str, float]:
+    """Split all seconds since submission by cause.
+
+    The causes are queue, setup, start, train, again (repeated steps), save, hang (from the last progress until the hang
+    was acted on), unseen (running without a step that zrun saw), suspended, down, stop and over. `saving_s` is the time
+    for which saves blocked training.
+    Saves count as part of their steps, so `goodput` is the share of train and save together.
+    """
+    end = job.ended_at if job.ended_at is not None else now
+    spent = _in_stages(job, end)
+    hung = _total_hung_s(job, end, standstill)
+    unseen = _unseen_s(job, end)
+    for cause, seconds in (
+        ("hang", hung),
+        ("unseen", unseen),
+        ("again", spent["train"] - hung - unseen - _total_productive_s(job, end, completed, standstill)),
+        ("save", saving_s),
+    ):
+        spent[cause] = min(spent["train"], max(0.0, seconds))
+        spent["train"] -= spent[cause]
+    return {cause: round(seconds, 3) for cause, seconds in spent.items() if seconds > 0.0}
+
+
+def _in_stages(job: Job, end: float) -> dict[str, float]:
+    spent = dict.fromkeys([*_CAUSE.values(), "again", "save", "hang", "unseen", _OVER], 0.0)
+    for stage, seconds in job.in_stage.items():
+        spent[_CAUSE.get(stage, _OVER)] += seconds
+    if not job.over:
+        spent[_CAUSE[job.stage]] += max(0.0, end - job.stage_since)
+    return spent
+
+
+def _hung_s(job: Job, incident: Incident, end: float) -> float:
+    """Return the time lost to a hang; zero for a false alarm."""
+    blind_s = incident.detected_s or 0.0
+    if not incident.suspicion:
+        return blind_s + incident.stood_s if incident.fault is FaultClass.HANG else 0.0
+    if incident.closed_at is None:
+        return blind_s + end - incident.opened_at
+    return blind_s + incident.closed_at - incident.opened_at if is_unresolved(job, incident) else 0.0
+
+
+def _hung_by_attempt(job: Job, end: float) -> dict[int, float]:
+    hung: dict[int, float] = {}
+    for incident in job.incidents:
+        hung[incident.attempt] = hung.get(incident.attempt, 0.0) + _hung_s(job, incident, end)
+    return hung
+
+
+def _standstills(job: Job, standstill: Standstill) -> Iterator[tuple[AttemptRecord, Span]]:
+    """Yield the standstills that cost training time. An attempt that finished was only quiet at its end."""
+    for number, span in standstill.spans.items():
+        attempt = job.find_attempt(number)
+        if attempt is not None and _has_steps(attempt) and attempt.outcome != "finished":
+            yield attempt, span
+
+
+def _total_hung_s(job: Job, end: float, standstill: Standstill) -> float:
+    """Return how long the job stood still while it was RUNNING. An attempt's hang and its standstill overlap."""
+    hung = _hung_by_attempt(job, end)
+    for attempt, span in _standstills(job, standstill):
+        goes_on = attempt is job.current and job.stage is Stage.RUNNING
+        until = end if goes_on else min(end, span.until + EVERY_S)
+        hung[attempt.number] = max(hung.get(attempt.number, 0.0), until - span.since)
+    return sum(hung.values())
+
+
+def _has_steps(attempt: AttemptRecord) -> bool:
+    return attempt.started_at is not None and bool(attempt.first_step or attempt.completed)
+
+
+def _unseen_s(job: Job, end: float) -> float:
+    return sum(
+        max(0.0, (end if attempt.ended_at is None else attempt.ended_at) - attempt.started_at)
+        for attempt in job.attempts
+        if attempt.started_at is not None and not _has_steps(attempt)
+    )
+
+
+def _total_productive_s(job: Job, end: float, completed: int, standstill: Standstill) -> float:
+    hung = _hung_by_attempt(job, end)
+    for attempt, span in _standstills(job, standstill):
+        until = end if attempt.ended_at is None else attempt.ended_at
+        hung[attempt.number] = max(hung.get(attempt.number, 0.0), until - span.since)
+    productive = (
+        _productive_s(job.attempts, at, end, completed, hung.get(one.number, 0.0))
+        for at, one in enumerate(job.attempts)
+    )
+    return sum(productive)
+
+
+def _productive_s(attempts: Sequence[AttemptRecord], index: int, end: float, completed: int, hung_s: float) -> float:
+    attempt = attempts[index]
+    if attempt.started_at is None or not _has_steps(attempt):
+        return 0.0
+    last = index == len(attempts) - 1
+    reached = max(attempt.completed, completed if last else 0)
+    seconds = max(0.0, (attempt.ended_at if attempt.ended_at is not None else end) - attempt.started_at - hung_s)
+    first = (attempt.first_step or 1) - 1
+    done = reached - first
+    if last or done <= 0:
+        return seconds
+    origins = (0 if later.started_over else later.resumed_step for later in attempts[index + 1 :])
+    after = next((step for step in origins if step is not None), reached)
+    return seconds * max(0.0, min(1.0, (after - first) / done))

@@ -1,0 +1,143 @@
+"""Builds the JSON views of an incident: root cause, secondary failures and cost."""
+
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
+
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import FailureKind
+from zrun.core.states import FaultClass
+from zrun.core.strings.text import map_leaves
+from zrun.decisions.job.state import Incident, Job
+from zrun.decisions.root_cause.excerpt import excerpt
+from zrun.decisions.views.cost import incident_cost, rounded
+from zrun.decisions.views.schema import IncidentDetail, IncidentEvidence, IncidentSummary
+
+WallClock = Callable[[float], str | None]
+"""Machine time -> RFC 3339, None where the wall clock is not known."""
+LONGEST: Final = 4000
+"""Maximum length of a string. The full text is in the node's logs."""
+_TAIL: Final = 1000
+_LAST_LINES: Final = 10
+_T = TypeVar("_T")
+
+
+def no_wall_clock(_at: float) -> str | None:
+    return None
+
+
+def truncate_strings(value: Any) -> Any:
+    """Return a copy in which the middle of every overlong string is replaced by a marker."""
+    return map_leaves(value, str, lambda text: text if len(text) <= LONGEST else _truncate(text))
+
+
+def _truncate(text: str) -> str:
+    return f"{text[: LONGEST - _TAIL]} … [{len(text) - LONGEST} characters left out] … {text[-_TAIL:]}"
+
+
+def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wall_clock) -> IncidentSummary:
+    """One entry of the status object's `incidents`."""
+    verdict, suspected = incident.verdict, incident.suspected
+    failure = verdict.failure if verdict is not None else None
+    growth = failure.growth if failure is not None else None
+    where = _first(failure.where if failure else None, suspected.where if suspected else None)
+    by_us = failure is not None and failure.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US}
+    has_code = failure is not None and (not by_us or failure.code == ErrorCode.SAVE_CUT_OFF)
+    suspect = suspected.ranks[0] if suspected is not None and suspected.ranks and not suspected.ambiguous else None
+    view: IncidentSummary = truncate_strings(
+        {
+            "id": incident.number,
+            "class": incident.fault.value,
+            "rank": verdict.rank if verdict is not None else suspect,
+            "ranks": list(verdict.alike) if verdict is not None else list(suspected.ranks) if suspected else [],
+            "node": (verdict.node if verdict is not None else None) or (suspected.node if suspected else None),
+            "nodes": _nodes_of(incident),
+            "exit_code": failure.exit_code if failure and not by_us else None,
+            "signal": failure.signal if failure and not by_us else None,
+            "code": failure.code if failure and has_code else incident.fault.value,
+            "step_range": failure.step_range if failure else None,
+            "exception": failure.exception if failure else None,
+            "message": failure.message if failure else None,
+            "step": _first(failure.step if failure else None, suspected.step if suspected else None),
+            "batch": _first(failure.batch if failure else None, suspected.batch if suspected else None),
+            "collective": _collective(incident),
+            "where": where if growth is None else None,
+            "frames": excerpt(failure.traceback if failure else None),
+            "peak_rss_bytes": failure.peak_rss_bytes if failure else None,
+            "growth": growth.to_dict() if growth is not None else None,
+            "because": list(verdict.because if verdict is not None else suspected.because if suspected else ()),
+            "followed": list(verdict.followed) if verdict is not None else [],
+            "detected_s": rounded(incident.detected_s),
+            "recovered_s": rounded(incident.recovered_s),
+            "steps_lost": incident.steps_lost,
+            "cost": incident_cost(job, incident),
+            "busy": suspected is not None and suspected.busy,
+            "attempt": incident.attempt,
+            "headline": incident.headline,
+            "suspicion": incident.suspicion,
+            "unresolved": is_unresolved(job, incident),
+            "open": incident.open,
+            "decision": incident.decision,
+            "resolution": incident.resolution,
+            "opened_at_s": rounded(incident.opened_at),
+            "closed_at_s": rounded(incident.closed_at),
+            "at": wall_clock(incident.opened_at),
+            "last_lines": failure.last_lines[-_LAST_LINES:] if failure else [],
+        }
+    )
+    return view
+
+
+def incident_detail(job: Job, incident: Incident, wall_clock: WallClock = no_wall_clock) -> IncidentDetail:
+    """Return the summary with all structured evidence: failures, roll call and lost nodes."""
+    verdict, suspected = incident.verdict, incident.suspected
+    failure = verdict.failure if verdict is not None else None
+    more: IncidentEvidence = truncate_strings(
+        {
+            "traceback": failure.traceback if failure else None,
+            "last_lines": list(failure.last_lines) if failure else [],
+            "failures": [f.to_dict() for f in incident.failures],
+            "lost_nodes": list(incident.lost_nodes),
+            "roll_call": suspected.roll_call if suspected else None,
+            "provable": suspected.provable if suspected else None,
+            "confidence": (suspected.confidence or None) if suspected else None,
+            "kind": suspected.kind if suspected else failure.kind.value if failure else None,
+        }
+    )
+    return {"job": job.job, **incident_summary(job, incident, wall_clock), **more}
+
+
+def hung_ranks(job: Job) -> frozenset[int]:
+    """Return the ranks of the running attempt that are shown as hung. A suspect that is working is not one."""
+    incident = job.open_incident
+    if incident is None or incident.suspected is None or incident.attempt != job.attempt:
+        return frozenset()
+    hung = not incident.suspected.busy if incident.suspicion else incident.fault is FaultClass.HANG
+    return frozenset(incident.suspected.ranks if hung else ())
+
+
+def is_unresolved(job: Job, incident: Incident) -> bool:
+    """Return whether the incident is a suspicion that still stood when its attempt was cut short."""
+    attempt = job.find_attempt(incident.attempt) if incident.suspicion else None
+    if attempt is None or attempt.ended_at is None or attempt.outcome == "finished":
+        return False
+    return incident.closed_at == attempt.ended_at
+
+
+def _collective(incident: Incident) -> str | None:
+    """Prefer the roll call's number, which counts within the process group. A rank counts those of all its groups."""
+    failure = incident.verdict.failure if incident.verdict is not None else None
+    return _first(
+        incident.suspected.collective if incident.suspected else None, failure.collective if failure else None
+    )
+
+
+def _nodes_of(incident: Incident) -> list[str]:
+    """Return the nodes of the ranks that share the root cause."""
+    verdict = incident.verdict
+    alike = verdict.alike if verdict is not None else ()
+    found = {f.node for f in incident.failures if f.rank in alike}
+    return sorted(found) or ([verdict.node] if verdict is not None and verdict.node else [])
+
+
+def _first(one: _T | None, other: _T | None) -> _T | None:
+    return one if one is not None else other

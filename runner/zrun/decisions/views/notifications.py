@@ -1,0 +1,125 @@
+"""Derives notifications from a job's state: hangs, findings, restarts and the final result.
+
+Each call returns all notifications so far. Their keys are stable across journal replays, so the notifier can skip those
+that it has sent.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Any, Final
+
+from zrun.core.states import FaultClass
+from zrun.core.strings.formatting import truncate
+from zrun.decisions.job.state import AttemptRecord, FindingRecord, Incident, Job
+from zrun.decisions.transitions import Stage
+from zrun.decisions.views.account import describe_skipped, itemize_cost, without_cause
+from zrun.decisions.views.cost import incident_cost
+from zrun.decisions.views.incidents import incident_summary
+from zrun.decisions.views.losses import bad_losses_view
+from zrun.decisions.views.status import fatal_incident, next_step
+
+SUSPICION_S: Final = 30.0
+"""How long an unproven hang must last before it is reported. Most pauses end by themselves."""
+EVIDENCE_S: Final = 10.0
+"""How long the report of a hang waits for the source line, which arrives as the attempt ends."""
+LONGEST: Final = 1500
+"""Maximum length of a notification. The incident has the full text."""
+
+
+@dataclass(frozen=True, slots=True)
+class Notification:
+    """A notification. `on` is its category in `notify.on`; `facts` are structured fields shown with the text."""
+
+    key: str
+    on: str
+    text: str
+    facts: dict[str, Any] = field(default_factory=dict)
+
+
+def list_notifications(job: Job, now: float) -> Iterator[Notification]:
+    """Yield notifications in chronological order. `now` is machine time."""
+    found: list[tuple[float, Notification]] = []
+    for incident in job.incidents:
+        found += _hang(job, incident, now)
+    for loss in bad_losses_view(job):
+        facts = {key: value for key, value in loss.items() if key not in {"text", "at_s"} and value is not None}
+        key = f"bad-loss-{loss['attempt']}-{loss['step']}"
+        found.append((loss["at_s"], Notification(key, "bad_loss", f"{job.job}: {loss['text']}", facts)))
+    for record in job.findings.values():
+        found.append((record.at, _finding(job, record)))
+    for previous, attempt in pairwise(job.attempts):
+        if attempt.started_at is not None and not _awaits_first_step(job, attempt):
+            found.append((attempt.started_at, _restarted(job, previous, attempt)))
+    if job.over and job.ended_at is not None:
+        found.append((job.ended_at, _end(job, job.ended_at)))
+    yield from (message for _, message in sorted(found, key=lambda one: one[0]))
+
+
+def _hang(job: Job, incident: Incident, now: float) -> Iterator[tuple[float, Notification]]:
+    """Report a proven or long-suspected hang, and the resolution of a reported suspicion."""
+    if incident.fault is not FaultClass.HANG:
+        return
+    until = incident.closed_at if incident.closed_at is not None else now
+    if incident.suspicion and until - incident.opened_at < SUSPICION_S:
+        return
+    ending = incident is job.open_incident and job.stage in {Stage.SETTLING, Stage.ENDING}
+    if ending and now - incident.opened_at - incident.stood_s < EVIDENCE_S:
+        return
+    word = "may be hung" if incident.suspicion else "is hung"
+    facts = {"attempt": incident.attempt, "incident": incident.number}
+    text = f"{job.job} {word}: {incident.headline}"
+    yield incident.opened_at, Notification(f"hang-{incident.number}", "hang", _cut(text), facts)
+    if incident.suspicion and incident.closed_at is not None:
+        text = f"{job.job}: {incident.resolution}"
+        yield incident.closed_at, Notification(f"hang-{incident.number}-over", "hang", _cut(text), facts)
+
+
+def _finding(job: Job, record: FindingRecord) -> Notification:
+    """Report a finding. The key omits the attempt, so one that outlasts a restart is sent only once."""
+    finding = record.finding
+    facts = {"attempt": record.attempt, "code": finding.code, "next": finding.hint or None}
+    return Notification(f"finding-{finding.key}", finding.topic, _cut(f"{job.job}: {finding.text}"), _known(facts))
+
+
+def _awaits_first_step(job: Job, attempt: AttemptRecord) -> bool:
+    """An attempt that is still loading counts as running. In a job that has made steps, its first one will follow."""
+    return not attempt.first_step and attempt.ended_at is None and job.best_step > 0
+
+
+def _restarted(job: Job, previous: AttemptRecord, attempt: AttemptRecord) -> Notification:
+    """Report a restart once training has resumed, so that the fault's cost is known."""
+    step = attempt.resumed_step
+    at = "" if step is None else f" at step {step}" if step else " from the beginning"
+    why, facts = f" ({attempt.cause or 'launched again'})", dict[str, Any](attempt=attempt.number, step=step)
+    if before := [one for one in job.incidents if one.attempt == previous.number and not one.suspicion]:
+        incident = before[-1]
+        why, recovered_s = f" after {incident.headline}", incident.recovered_s
+        facts |= {"recovered_s": recovered_s and round(recovered_s, 1), "steps_lost": incident.steps_lost}
+        facts["cost"] = itemize_cost(incident_cost(job, incident)) or None
+    skipped = "".join(f"; {describe_skipped(one)}" for one in attempt.quarantined if one not in previous.quarantined)
+    text = _cut(f"{job.job} restarted{at}{why}", skipped)
+    return Notification(f"restarted-{attempt.number}", "restarted", text, _known(facts))
+
+
+def _end(job: Job, ended_at: float) -> Notification:
+    """Report the result. The key includes the time, because a resumed job ends again."""
+    word, text = job.state.value.lower(), _cut(f"{job.job} {job.state}: {job.reason}")
+    facts: dict[str, Any] = {"attempt": job.attempt, "step": job.best_step or None}
+    if (number := fatal_incident(job)) is not None:
+        incident = incident_summary(job, job.incidents[number - 1])
+        decision = without_cause(job.reason, incident["headline"])
+        text = _cut(f"{job.job} {job.state}: {incident['headline']}", f": {decision}" if decision else "")
+        facts |= {"where": incident["where"], "next": next_step(job)}
+    facts["bad_loss"] = bad_losses_view(job)[-1]["text"] if job.bad_losses else None
+    facts["skipped_batches"] = ", ".join(job.quarantined) or None
+    return Notification(f"{word}-{ended_at:.3f}", word, text, _known(facts))
+
+
+def _known(facts: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in facts.items() if value is not None}
+
+
+def _cut(text: str, ending: str = "") -> str:
+    """Join the two within LONGEST. The ending keeps up to half of that."""
+    return truncate(text, LONGEST - len(ending := truncate(ending, LONGEST // 2))) + ending

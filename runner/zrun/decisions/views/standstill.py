@@ -1,0 +1,120 @@
+"""Notices that a job stands still, so that no view shows its old speed, healthy ranks or a rising goodput.
+
+This decides nothing, and does not depend on the hang detector, which may be off or allow a phase half an hour.
+"""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from zrun.decisions.job.state import LARGE_NODES, Job
+from zrun.decisions.transitions import Stage
+
+EVERY_S: Final = 1.0
+LARGE_EVERY_S: Final = 4.0
+"""The interval for a large attempt while it advances."""
+SHORTEST_S: Final = 5.0
+"""A shorter silence is no standstill, however fast the steps were. Reports come once a second."""
+USUAL_STEPS: Final = 3.0
+"""Nor is a silence that is shorter than this many steps."""
+BEFORE_STEPS_S: Final = 60.0
+"""The limit until a step has been timed. Loading a model shows no progress, so the ranks must also be idle."""
+
+
+@dataclass(frozen=True, slots=True)
+class Motion:
+    """What the running ranks of an attempt report together."""
+
+    step: int
+    """The lowest step of the ranks that count steps."""
+    step_s: float
+    """The slowest rank's last step; 0 if there is none."""
+    quiet_s: float
+    """The time since any rank began a step or a phase, read a batch or completed a collective."""
+    idle: bool
+    """No rank computes, uses files or prints."""
+
+
+@dataclass(frozen=True, slots=True)
+class Span:
+    """A standstill from which an attempt has not recovered. The job was still RUNNING at `until`."""
+
+    since: float
+    until: float
+
+
+@dataclass(frozen=True, slots=True)
+class Standstill:
+    """The result of the latest look, in machine time. The default is that of a job that advances."""
+
+    limit_s: float = math.inf
+    """A rank is stalled after this long without progress."""
+    no_step_since: float | None = None
+    """Set once the next step is overdue, which it also is during a long evaluation."""
+    no_progress_since: float | None = None
+    """Set once all ranks are stalled."""
+    spans: Mapping[int, Span] = field(default_factory=dict)
+    """By attempt. Their time is not productive."""
+
+
+ADVANCING: Final = Standstill()
+
+
+def seconds_since(at: float | None, now: float) -> float | None:
+    return None if at is None else round(max(0.0, now - at), 1)
+
+
+class StandstillWatch:
+    """The coordinator passes `look` the ranks' motion whenever that is due, and all views of the job read `latest`.
+
+    A standstill is dated back to the last progress, and is forgotten at the next one: a pause counts as a slow step.
+    One that lasts until its attempt ends stays as a span, or the goodput would jump up at that end. Nothing is
+    journaled, so a new coordinator finds a current standstill again, but not the earlier spans.
+    """
+
+    def __init__(self) -> None:
+        self.latest = ADVANCING
+        """Replaced as a whole, because Prometheus reads it from another thread."""
+        self._looked_at = -math.inf
+        self._position = (0, 0)
+        """The attempt and its step, first seen at `_stepped_at`."""
+        self._stepped_at = 0.0
+
+    def is_due(self, now: float, nodes: int) -> bool:
+        advances = self.latest.no_step_since is None and self.latest.no_progress_since is None
+        every_s = LARGE_EVERY_S if advances and nodes >= LARGE_NODES else EVERY_S
+        return now - self._looked_at >= every_s
+
+    def look(self, job: Job, now: float, motion: Motion | None, steps_per_s: float | None) -> None:
+        """Update `latest`. `motion` is None if no rank runs, or if one is not watched."""
+        self._looked_at = now
+        before = self.latest
+        if motion is None:
+            self.latest = Standstill(spans=before.spans)
+            return
+        stepped = (job.attempt, motion.step) != self._position
+        if stepped:
+            self._position = (job.attempt, motion.step)
+            self._stepped_at = now - motion.quiet_s
+        limit_s = _limit_s(motion, steps_per_s)
+        no_progress_since = None
+        if motion.quiet_s >= limit_s:  # the date must not move with the delays of later reports
+            known = None if stepped else before.no_progress_since
+            no_progress_since = known or now - motion.quiet_s
+        is_step_overdue = bool(motion.step_s) and now - self._stepped_at >= limit_s
+        spans = dict(before.spans)
+        is_running = job.stage is Stage.RUNNING
+        if is_running and no_progress_since is not None:
+            spans[job.attempt] = Span(max(no_progress_since, job.stage_since), now)
+        elif is_running or stepped:  # ranks that are being ended show progress without recovering
+            spans.pop(job.attempt, None)
+        self.latest = Standstill(limit_s, self._stepped_at if is_step_overdue else None, no_progress_since, spans)
+
+
+def _limit_s(motion: Motion, steps_per_s: float | None) -> float:
+    """Prefer the average step to the last one, which may include an evaluation."""
+    if not motion.step_s:
+        return BEFORE_STEPS_S if motion.idle else math.inf
+    usual_s = 1 / steps_per_s if steps_per_s else motion.step_s
+    return max(SHORTEST_S, USUAL_STEPS * usual_s)

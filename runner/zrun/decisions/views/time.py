@@ -1,0 +1,21 @@
+"""Describes where the time of a rank or a job goes."""
+
+from zrun.core.ipc.time_account import SEES_READS, SEES_WAITS, Account
+from zrun.decisions.views.schema import TimeStatus
+
+
+def time_view(account: Account | None) -> TimeStatus | None:
+    """Return the shares of the parts, or None until the account covers some time."""
+    if account is None or account.total_s <= 0:
+        return None
+    share = {name: round(min(1.0, seconds / account.total_s), 4) for name, seconds in account.seconds().items()}
+    return {
+        "seconds": round(account.total_s, 3),
+        "data": share["data"] if account.sees & SEES_READS else None,
+        "ranks": share["ranks"] if account.sees & SEES_WAITS else None,
+        "eval": share["eval"],
+        "save": share["save"],
+        "zrun": share["zrun"],
+        "unknown": share["unknown"],
+        "rest": share["rest"],
+    }

@@ -1,0 +1,91 @@
+"""What the node does about a process that outlives its script, and which signal ends a script."""
+
+import pytest
+from tests.agent.decisions.test_node import Play, ending, exited, heartbeat
+
+from zrun.agent.decisions import actions as a
+from zrun.agent.decisions import events as e
+from zrun.agent.decisions.finish import IDLE_CLEANUP_S, LONGEST_CLEANUP_S, LONGEST_SAVE_S
+from zrun.core.diagnosis.failure import FailureKind
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import Flag
+from zrun.wire.order import End, Ending, JobOrder
+
+
+def beats(flags: Flag, worked_at: float = 0.0) -> e.HeartbeatsRead:
+    return e.HeartbeatsRead({0: heartbeat(0, flags=flags, worked_at=worked_at), 1: heartbeat(1, flags=flags)})
+
+
+def kills(actions: list[a.NodeAction]) -> bool:
+    return any(isinstance(action, a.KillAll) for action in actions)
+
+
+def test_the_exit_timeout_counts_from_the_last_sign_of_work() -> None:
+    play = Play().running()
+    play.say(beats(Flag.FINISHED), exited(1, 0), beats(Flag.FINISHED, worked_at=500.0))
+    assert play.at(559.0) == []
+    assert play.machine.deadline() == 560.0
+    assert [type(action) for action in play.at(560.1)] == [a.Collect]
+    assert kills(play.say(e.CollectEnded(0)))
+
+
+@pytest.mark.parametrize(
+    ("flags", "signal"), [(Flag.FINISHED, "SIGABRT"), (Flag.FINISHED | Flag.THREADS_JOINED, "SIGKILL")]
+)
+def test_a_death_that_may_have_cut_work_short_is_a_failure_even_after_the_scripts_end(flags: Flag, signal: str) -> None:
+    play = Play().running()
+    play.say(beats(flags), exited(0, signal=signal))
+    assert play.kinds() == [FailureKind.SIGNALED]
+
+
+def raised() -> Play:
+    play = Play().running()
+    report = {"kind": RankEventKind.ERROR_REPORT, "final": True, "exception": "ValueError", "at": 1000.0}
+    play.say(e.RankEventRead(0, report))
+    return play
+
+
+def test_the_kill_after_a_fault_waits_until_the_rank_that_raised_has_exited() -> None:
+    play = raised()
+    assert not kills(play.say(ending(1, End.KILL, keep=True)))
+    assert kills(play.say(exited(0, 1)))
+
+
+@pytest.mark.parametrize(
+    ("worked_s", "wait_s"), [(0, IDLE_CLEANUP_S), (3, 3 + IDLE_CLEANUP_S), (60, LONGEST_CLEANUP_S)]
+)
+def test_it_waits_only_while_that_rank_works_and_not_for_long(worked_s: float, wait_s: float) -> None:
+    play = raised()
+    began = play.now
+    play.say(beats(Flag.ERROR_REPORT, began + worked_s), ending(1, End.KILL, keep=True))
+    assert play.machine.deadline() == pytest.approx(began + wait_s)
+    assert kills(play.at(began + wait_s + 0.01))
+
+
+def saving(play: Play, flags: Flag = Flag.SAVING, **fields: float) -> list[a.NodeAction]:
+    return play.say(e.HeartbeatsRead({0: heartbeat(0, flags=flags, **({"beat_at": play.now} | fields))}))
+
+
+@pytest.mark.parametrize("end", ["done", "collective", "frozen", "endless"])
+def test_a_healthy_rank_may_finish_its_save(end: str) -> None:
+    play = Play().running()
+    saving(play)
+    assert not kills(play.say(exited(1, signal="SIGKILL"), ending(1, End.KILL, keep=True)))
+    until = play.now + (LONGEST_SAVE_S - 6 if end == "endless" else 20)
+    while play.now < until:
+        assert not kills(play.at(play.now + 5) + saving(play))
+    if end in ("frozen", "endless"):
+        assert kills(play.at(play.now + (11 if end == "frozen" else 7)))
+    else:
+        assert kills(saving(play, Flag(0)) if end == "done" else saving(play, coll_seq=9, coll_done=8))
+
+
+def test_an_immediate_stop_does_not_wait_for_it() -> None:
+    assert kills(raised().say(ending(1, End.KILL)))
+
+
+@pytest.mark.parametrize(("flags", "sent"), [(Flag(0), ["INT"]), (Flag.STOPS_AT_STEP, [])])
+def test_only_a_script_that_zrun_does_not_save_for_gets_the_signal(flags: Flag, sent: list[str]) -> None:
+    order = JobOrder(ending=Ending(End.SAVE, 120.0, "why", signal="INT"), attempt=1)
+    out = Play().running().say(beats(flags), e.OrderReceived(order))
+    assert [action.signal for action in out if isinstance(action, a.SignalRanks)] == sent

@@ -1,0 +1,16 @@
+import pytest
+from tests.capture.attempts import Job
+
+
+@pytest.fixture
+def make_loop(tmp_path):
+    """`make_loop(script, more_files, ...)`: a Job."""
+    jobs = []
+
+    def make(script, files=None, **options):
+        jobs.append(Job(tmp_path / str(len(jobs)), {"train.py": script, **(files or {})}, **options))
+        return jobs[-1]
+
+    yield make
+    for job in jobs:
+        job.end()

@@ -1,0 +1,70 @@
+"""In loops without an optimizer, an idle rank that blocks others is suspected and a busy one is not."""
+
+from typing import Any
+
+import pytest
+from tests.decisions.hang.test_detector import F, Watch, inside, row
+
+from zrun.core.ipc.heartbeat import Phase
+from zrun.decisions.events import Suspected
+from zrun.spec.job import Watchdog
+
+SETUP: dict[str, Any] = {"step": 0, "phase": Phase.SETUP, "batch": None}
+
+
+def watch_of(seconds: int, watchdog: Watchdog | None = None) -> Watch:
+    """Two ranks that have exchanged something all the time for so long."""
+    watch = Watch(watchdog, warm=False)
+    for second in range(seconds):
+        assert watch.look([row(r, 0.05, coll_seq=20 * (second + 1), cpu=0.8, **SETUP) for r in (0, 1)], 1.0) == []
+    return watch
+
+
+def wait(watch: Watch, seconds: int, *flags: F, **more: Any) -> list[Any]:
+    """Rank 0 waits for rank 1."""
+    found = []
+    for second in range(1, seconds + 1):
+        at = {"coll_seq": 999, **SETUP}
+        found += watch.look([inside(0, second, **at), row(1, second, *flags, **(at | {"coll_seq": 998} | more))], 1.0)
+    return found
+
+
+def test_a_rank_that_sleeps_in_a_loop_without_an_optimizer_is_named() -> None:
+    [found] = wait(watch_of(6), 10)
+    assert isinstance(found, Suspected)
+    assert (found.ranks, found.kind, found.provable, found.busy) == ([1], "not-arrived", False, False)
+    assert "no steps reported; 998 collectives ran, at most 1 s apart" in found.because[0]
+
+
+def test_the_suspicion_is_withdrawn_once_the_rank_works() -> None:
+    watch = watch_of(6)
+    assert [event.cleared for event in wait(watch, 10)] == [False]
+    assert [event.cleared for event in wait(watch, 3, cpu=0.5)] == [True]
+
+
+@pytest.mark.parametrize("sign", [{"cpu": 0.5}, {"state": "D"}])
+def test_a_rank_that_prepares_data_while_others_wait_has_the_time_of_a_setup(sign: dict[str, Any]) -> None:
+    assert wait(watch_of(6), 200, **sign) == []
+    assert wait(watch_of(6), 200, F.IO_MOVING) == []
+
+
+def test_after_collectives_that_may_have_sent_weights_there_is_more_time() -> None:
+    watch = watch_of(2)
+    assert wait(watch, 58) == []
+    assert wait(watch, 70) != []
+
+
+def test_a_few_collectives_are_no_loop() -> None:
+    watch = Watch(warm=False)
+    for second in range(1, 200):
+        assert watch.look([inside(0, second, coll_seq=4, **SETUP), row(1, second, coll_seq=3, **SETUP)], 1.0) == []
+
+
+def test_nobody_waits_for_ranks_that_all_sleep() -> None:
+    watch = watch_of(6)
+    for second in range(200):
+        assert watch.look([row(r, float(second), coll_seq=120, **SETUP) for r in (0, 1)], 1.0) == []
+
+
+def test_a_limit_of_setup_that_is_stated_wins() -> None:
+    assert wait(watch_of(6, Watchdog(setup_s=300.0)), 200) == []

@@ -1,0 +1,161 @@
+"""A job that ends without success first has its newest snapshot written to disk."""
+
+import pytest
+from tests.decisions.playbook import (
+    After,
+    asks,
+    committed,
+    ended,
+    fails,
+    goes_on,
+    gone,
+    heard,
+    killed,
+    raised,
+    running,
+    silent,
+    spec_of,
+)
+
+from zrun.cli.output.verdict import format_verdict
+from zrun.core.states import JobState
+from zrun.decisions.events import CoordinatorStarted
+from zrun.decisions.policy import CURRENT_POLICY
+from zrun.decisions.transitions import Stage
+from zrun.decisions.views.decoding import decode_status
+from zrun.decisions.views.status import verdict_view
+from zrun.spec.job import Restart
+from zrun.wire.report import MemoryCopy, Persisted
+
+HELD = MemoryCopy(60, 2_000_000_000)
+WRITTEN = Persisted(1, attempt=1, step=60, path="/ckpt/step-000060", bytes=8)
+NO_RESTARTS = Restart(max_restarts=0)
+
+
+def failing(*before, snapshot=HELD):
+    play = running(spec_of(restart=NO_RESTARTS)).given(*before)
+    return play.given(ended("a", 1, raised(1)), heard("a", "failed", 1), heard("a", "idle", 1, snapshot=snapshot))
+
+
+def test_the_job_fails_only_once_the_snapshot_is_on_disk_and_the_verdict_says_how_to_go_on():
+    play = failing(committed(1, 50))
+    order = play.job.nodes["a"].order
+    assert (play.job.state, order.persist, order.release) == (JobState.STOPPING, 1, False)
+    play.given(heard("a", "idle", 1, snapshot=HELD, persisted=WRITTEN))
+    job = play.done()
+    assert (job.state, job.nodes["a"].order.release) == (JobState.FAILED, True)
+    assert [saved.step for saved in job.checkpoints] == [50, 60]
+    assert format_verdict(decode_status(verdict_view(job)), "/runs/x")[-3:] == [
+        "  saved     step 60, in /ckpt/step-000060",
+        "  weights   zrun ckpt export gpt2-7f3a91 --model --format torch",
+        "  next      zrun resume gpt2-7f3a91",
+    ]
+
+
+def test_advice_to_fix_a_bug_is_followed_by_the_command_to_continue():
+    play = running().given(committed(1, 50))
+    fails(play, 1, raised(1), step=60)
+    fails(goes_on(play, 2, 50), 2, raised(1), step=60)
+    assert verdict_view(play.job)["hint"] == (
+        "fix the error at train.py:10, which would occur again; to continue after that, run `zrun resume gpt2-7f3a91`"
+    )
+
+
+@pytest.mark.parametrize(("before", "snapshot"), [([], None), ([committed(1, 60)], HELD)])
+def test_nothing_is_written_without_a_newer_snapshot(before, snapshot):
+    assert failing(*before, snapshot=snapshot).job.state is JobState.FAILED
+
+
+def test_a_checkpoint_that_a_later_attempt_has_overtaken_covers_no_snapshot():
+    play = running().given(committed(1, 100))
+    goes_on(fails(play, 1, killed(1), step=100), 2, resumed=0)
+    play.given(asks("stop"), heard("a", "idle", 2, snapshot=HELD))
+    assert play.job.stage is Stage.PERSISTING
+
+
+@pytest.mark.parametrize(
+    ("events", "why"),
+    [
+        ([heard("a", "idle", 1, snapshot=HELD, persisted=Persisted(1, error="disk full"))], "disk full"),
+        ([heard("a", boot="a2")], "the memory of a was lost"),
+        ([gone("a"), After(14)], "a did not answer"),
+        ([asks("stop_now")], "immediate stop requested by a person"),
+        ([asks("preempt", 20.0), After(21)], "the time for it ran out"),
+        ([After(701)], "the time for it ran out"),
+    ],
+)
+def test_a_write_that_cannot_finish_is_reported_and_the_job_still_fails(events, why):
+    job = failing().given(*events).done()
+    assert (job.state, job.checkpoints) == (JobState.FAILED, [])
+    assert job.reason.endswith(f"; the newest snapshot could not be written to disk: {why}")
+
+
+@pytest.mark.parametrize(
+    "events",
+    [
+        [asks("stop"), After(600)],
+        [gone("a"), After(5), heard("a", "idle", 1, snapshot=HELD), After(600)],
+        [CoordinatorStarted(CURRENT_POLICY), After(5), heard("a", "idle", 1, snapshot=HELD), After(600)],
+    ],
+)
+def test_the_write_outlasts_a_plain_stop_a_reconnect_and_a_new_coordinator(events):
+    play = failing().given(*events)
+    assert play.job.stage is Stage.PERSISTING
+    assert play.given(heard("a", "idle", 1, persisted=WRITTEN)).done().newest_checkpoint.step == 60
+
+
+@pytest.mark.parametrize(("command", "state"), [("stop", JobState.STOPPED), ("preempt", JobState.PREEMPTED)])
+def test_a_stop_at_which_the_ranks_could_not_save_keeps_the_snapshot_too(command, state):
+    play = running().given(asks(command), heard("a", "idle", 1, snapshot=HELD))
+    job = play.given(heard("a", "idle", 1, persisted=WRITTEN)).done()
+    assert job.state is state
+    assert job.reason.endswith("by a person; the snapshot of step 60 was written to disk")
+
+
+def test_a_stop_between_attempts_keeps_it():
+    play = running(spec_of(2), "ab").given(silent("b"), After(30), heard("a", "idle", 1, snapshot=HELD))
+    assert play.job.stage is Stage.RETRYING
+    assert play.given(asks("stop")).job.nodes["a"].order.persist == 1
+
+
+@pytest.mark.parametrize("events", [[asks("stop_now")], [asks("preempt", 10.0), After(11)]])
+def test_an_immediate_stop_and_a_preemption_that_is_out_of_time_do_not_wait(events):
+    assert running().given(*events, heard("a", "idle", 1, snapshot=HELD)).job.over
+
+
+def test_a_new_launch_trains_instead_of_completing_the_end():
+    play = failing().given(asks("preempt", 5.0), CoordinatorStarted(CURRENT_POLICY), asks("relaunched"))
+    play.given(heard("a", boot="a2"), After(60))
+    assert (play.job.stage, play.job.attempt, play.job.gone_by) == (Stage.STARTING, 2, None)
+
+
+def test_an_edit_is_expected_in_the_first_attempt_after_a_failure_only():
+    play = failing(snapshot=None).given(asks("resume"), heard("a", "idle", 1))
+    assert play.job.nodes["a"].order.run.after_fix
+    goes_on(play, 2).given(asks("stop"), heard("a", "idle", 2), asks("resume"), heard("a", "idle", 2))
+    assert not play.job.nodes["a"].order.run.after_fix
+
+
+def test_another_node_writes_if_the_first_is_lost():
+    play = running(spec_of(2, restart=NO_RESTARTS), "ab")
+    play.given(silent("a"), After(30), heard("b", "idle", 1, snapshot=HELD))
+    assert play.job.nodes["b"].order.persist == 1
+
+
+@pytest.mark.parametrize(("failure", "save_at"), [(raised(1, boundary=60), 60), (killed(1), None)])
+def test_the_retry_after_an_exception_saves_at_the_last_boundary(failure, save_at):
+    play = fails(running(), 1, failure, step=60)
+    assert play.job.nodes["a"].order.run.save_at == save_at
+
+
+def test_disposable_checkpoints_go_only_when_every_node_has_finished():
+    def finish_first_node():
+        return running(spec_of(2, restart=NO_RESTARTS), "ab").given(
+            committed(1, 50), heard("a", "finished", 1, disposable=(50,))
+        )
+
+    job = finish_first_node().given(heard("b", "finished", 1)).done()
+    assert (job.checkpoints, job.nodes["a"].order.succeeded) == ([], True)
+    play = finish_first_node().given(ended("b", 1, raised(3, node="b")), heard("b", "failed", 1), After(30))
+    job = play.given(heard("b", "idle", 1)).done()
+    assert (job.state, len(job.checkpoints), job.nodes["a"].order.succeeded) == (JobState.FAILED, 1, False)

@@ -1,0 +1,120 @@
+"""The reports of a plain loop's own saves."""
+
+import runpy
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from tests.restart.script_saves.test_handover import parse
+from tests.restart.verify.test_verification import start
+from tests.worker.hooked import install
+
+from zrun.core.ipc.events import RankEventKind
+from zrun.restart.script_saves import announcements, restart_args, resume_names
+from zrun.watch.rank import sigterm
+
+__all__ = ["install", "parse", "start"]
+
+
+def announced(attempt):
+    return attempt.of(RankEventKind.SCRIPT_SAVED, "step")
+
+
+@pytest.mark.parametrize("handler", [False, True])
+def test_a_plain_loops_save_is_reported_once_training_has_continued(start, monkeypatch, handler):
+    monkeypatch.setattr(sigterm, "scripts_handler", lambda _: handler)
+    attempt = start(1).train(3).save()
+    assert announced(attempt) == []
+    assert announced(attempt.train(2)) == [3]
+    assert attempt.of(RankEventKind.SCRIPT_SAVED, "path") == [str(Path.cwd() / "last.pt")]
+    assert (attempt.of(RankEventKind.SCRIPT_SAVED, "seconds") == [0]) == handler
+
+
+@pytest.mark.parametrize("whole", [True, False])
+def test_a_last_save_is_reported_at_the_exit_if_it_is_whole(start, monkeypatch, whole):
+    at_exit = []
+    monkeypatch.setattr(announcements.atexit, "register", at_exit.append)
+    attempt = start(1)
+    monkeypatch.setattr(announcements.atexit, "register", bool)
+    attempt.train(3).save()
+    if not whole:
+        with Path("last.pt").open("r+b") as file:
+            file.truncate(100)
+    at_exit[-1]()
+    assert announced(attempt) == [3] * whole
+
+
+def test_a_copy_of_the_best_model_is_not_what_a_restart_uses(start):
+    attempt = start(1).train(3).save().train(2).save("best.pt").train(2)
+    assert announced(attempt) == [3]
+    second = start(2).train(2).save("other.pt")
+    assert [f"{Path.cwd()}/last.pt," in what for what in second.of(RankEventKind.RESUME_RISK, "what")] == [True]
+
+
+def test_a_final_model_that_replaces_the_checkpoint_is_reported(start, monkeypatch):
+    at_exit = []
+    monkeypatch.setattr(announcements.atexit, "register", at_exit.append)
+    attempt = start(1)
+    monkeypatch.setattr(announcements.atexit, "register", bool)
+    attempt.train(3).save().save("state.pt").train(3).save()
+    at_exit[-1]()
+    assert announced(attempt) == [3, 6]
+
+
+SWITCH = ("--from_resume", {"type": int, "choices": (0, 1), "default": 0})
+
+
+@pytest.mark.parametrize(
+    ("options", "words", "settings", "expected", "resumable"),
+    [
+        ([SWITCH], [], {}, "a restart sets the script's --from_resume", True),
+        ([SWITCH], ["--from_resume", "1"], {}, "the script's --from_resume, which is set", True),
+        ([SWITCH], [], {"resume": "never"}, "because checkpoint.resume is never", False),
+        ([SWITCH], [], {"restart_args": ["go={checkpoint}"]}, "a restart adds 'go={checkpoint}'", True),
+        ([("--resume-epoch", {"type": int})], [], {}, "restart.args: '--resume-epoch {step}'", False),
+        ([("words", {"nargs": "*"})], ["lr=1"], {}, "={checkpoint}'.", False),
+    ],
+)
+def test_the_first_save_says_how_a_restart_resumes(start, parse, capsys, options, words, settings, expected, resumable):
+    attempt = start(1, **settings)
+    parse(*options, words=words)
+    attempt.train(2).save().train(2).save().train(2)
+    (notice,) = capsys.readouterr().err.splitlines()
+    assert expected in notice
+    assert ("knows no way" in notice) != resumable
+    assert attempt.of(RankEventKind.SCRIPT_SAVED, "resumable") == [resumable] * 2
+
+
+def test_a_script_that_has_resumed_by_itself_is_known_to(start, capsys):
+    start(1).train(2).save().train(2)
+    capsys.readouterr()
+    second = start(2).load().train(2).save().train(2)
+    assert second.of(RankEventKind.SCRIPT_SAVED, "resumable") == [True]
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize(
+    ("source", "words", "expected"),
+    [
+        ("# cfg.trainer.resume_from\nfound = guess(words)", ["lr=1"], "trainer.resume_from={checkpoint}"),
+        ("# @click.option('--resume-path')\nfound = guess(words)", [], "--resume-path {checkpoint}"),
+        ("def main(do_resume=0): return guess(words)\nfound = main()", ["--lr=1"], "--do_resume {checkpoint}"),
+    ],
+)
+def test_the_advice_names_the_setting_of_another_parser(tmp_path, source, words, expected):
+    (script := tmp_path / "train.py").write_text(source)
+    variables = {"guess": resume_names.guess_arguments, "words": words}
+    with ThreadPoolExecutor() as pool:  # this file must not be on the stack
+        assert pool.submit(runpy.run_path, str(script), variables).result()["found"] == expected
+
+
+def test_restart_args_are_not_dropped_without_a_word(start):
+    attempt = start(1, restart_args=["--resume"], resume="never")
+    assert restart_args.extra_arguments(attempt.rank) == []
+    assert "checkpoint.resume is never" in attempt.of(RankEventKind.WARNING, "message")[0]
+
+
+@pytest.mark.parametrize(("folder", "steps"), [("tmp.krALHLniKV", [3]), ("tmp-checkpoint-3", [])])
+def test_a_temporary_working_directory_is_no_save_in_progress(start, folder, steps):
+    Path(folder).mkdir()
+    assert announced(start(1).train(3).save(f"{folder}/last.pt").train(2)) == steps

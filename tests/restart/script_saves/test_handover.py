@@ -1,0 +1,339 @@
+"""A restarted script is handed its newest complete checkpoint, and does not find one that was cut off."""
+
+import argparse
+import copy
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from tests.restart.verify.test_verification import start
+from tests.worker.hooked import install
+
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.core.ipc.heartbeat import Flag
+from zrun.restart.script_saves import hooks, open_save, restart_args
+from zrun.restart.script_saves.option_tries import Outcome, next_try
+from zrun.watch.errors.report import describe
+from zrun.watch.steps.optimizers import optimizer_steps_of
+
+__all__ = ["install", "start"]
+
+
+def save(attempt, step, *names):
+    for name in names:
+        path = Path(name.format(step))
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if path.suffix == ".json":
+            path.write_text("{}")
+        elif "optim" in path.name:
+            torch.save(attempt.optimizers[0].state_dict(), path)
+        else:
+            attempt.save(path)
+
+
+def run(attempt, *names):
+    """Saves after steps 2 and 4, and is killed after step 5."""
+    for step in (2, 4):
+        save(attempt.train(2), step, *names)
+    return attempt.train()
+
+
+@pytest.fixture
+def parse(monkeypatch):
+    def parse(*options, words=()):
+        monkeypatch.setattr(sys, "argv", ["train.py", *words])
+        parser = argparse.ArgumentParser()
+        for name, settings in options:
+            parser.add_argument(name, **settings)
+        value = next(iter(vars(parser.parse_args()).values()))
+        return value.removeprefix(f"{Path.cwd()}/") if isinstance(value, str) else value
+
+    return parse
+
+
+ONE_FILE = ["out/last.pth"]
+FOLDERS = ["out/checkpoint-{}/model.pt", "out/checkpoint-{}/optimizer.pt"]
+NUMBERED = ["out/model_{:06d}.pt", "out/meta_{:06d}.json", "out/optim_{:06d}_rank0.pt"]
+ONE_IN_FOLDER = ["out/step-{}/lit_model.pth", "out/step-{}/config.json"]
+
+
+@pytest.mark.parametrize(
+    ("names", "option", "settings", "expected"),
+    [
+        (ONE_FILE, "--resume", {"default": ""}, "out/last.pth"),
+        (ONE_FILE, "--resume", {"action": "store_true"}, True),
+        (ONE_FILE, "--auto-resume", {"action": argparse.BooleanOptionalAction}, True),
+        (ONE_FILE, "--resume", {"nargs": "?", "const": "auto"}, "out/last.pth"),
+        (ONE_FILE, "--resume-dir", {}, "out"),
+        (ONE_FILE, "--resume", {"choices": ["never", "auto"]}, "auto"),
+        (["out/model_{}.pth", "out/checkpoint.pth", "out/best.pth"], "--resume", {}, "out/checkpoint.pth"),
+        (FOLDERS, "--resume_from_checkpoint", {}, "out/checkpoint-4"),
+        (ONE_IN_FOLDER, "--resume", {}, "out/step-4"),
+        (ONE_FILE, "--resume", {"help": "a checkpoint, usually in the work directory"}, "out/last.pth"),
+        (NUMBERED, "--resume", {}, "out/model_000004.pt"),
+        (NUMBERED, "--resume-from-step", {"type": int, "default": -1}, 4),
+        (ONE_FILE, "--from_resume", {"type": int, "choices": [0, 1], "default": 0}, 1),
+        (ONE_FILE, "--resume", {"type": int, "default": 0, "help": "whether to resume"}, 1),
+        (ONE_FILE, "--resume", {"choices": ["no", "yes"], "default": "no"}, "yes"),
+        (ONE_FILE, "--do-resume", {"default": "False"}, "True"),
+        (ONE_FILE, "--continue_train", {"action": "store_true"}, True),
+        (ONE_FILE, "--checkpoint", {"help": "the file to resume from"}, "out/last.pth"),
+        # It is unclear what these want.
+        (ONE_FILE, "--checkpoint", {"help": "pretrained weights"}, None),
+        (ONE_FILE, "--load", {"help": "load weights without resuming"}, None),
+        (ONE_FILE, "--continue", {"action": "store_true", "help": "after an error"}, False),
+        (ONE_FILE, "--resume", {"type": int, "default": 0, "help": "epoch 1 or later; 0 for none"}, 0),
+        (NUMBERED, "--resume-epoch", {"type": int}, None),
+        (NUMBERED, "--resume", {"type": int, "default": 0}, 0),
+        (ONE_FILE, "--resume", {"type": float}, None),
+        (ONE_FILE, "--resume", {"help": "the wandb run to continue"}, None),
+        (ONE_FILE, "--resume", {"default": "start.pth"}, "start.pth"),
+        (ONE_FILE, "--no-resume-opt", {"action": "store_true"}, False),
+    ],
+)
+def test_the_option_gets_the_form_that_it_asks_for(start, parse, names, option, settings, expected):
+    run(start(1), *names)
+    start(2)
+    assert parse((option, settings)) == expected
+
+
+def test_what_the_user_chose_is_kept(start, parse):
+    resume = ("--resume", {})
+    run(start(1), *ONE_FILE)
+    assert parse(resume) is None
+    start(2)
+    assert parse(resume, words=["--res", "mine.pth"]) == "mine.pth"
+    assert parse(resume, words=["--resume="]) == ""
+    assert parse(resume, ("--no-resume", {"action": "store_true"}), words=["--no-resume"]) is None
+    assert parse(resume, ("--resume-path", {})) is None
+    start(3, resume="never")
+    assert parse(resume) is None
+
+
+def test_the_command_line_is_followed_through_several_parsers(start, monkeypatch):
+    run(start(1), *ONE_FILE)
+    start(2)
+    monkeypatch.setattr(sys, "argv", ["train.py", "--config", "a.yaml", "fit"])
+    first, main = argparse.ArgumentParser(), argparse.ArgumentParser()
+    first.add_argument("--config")
+    fit = main.add_subparsers().add_parser("fit")
+    fit.add_argument("--resume", type=Path)
+    assert fit.parse_args([]).resume is None  # a library that asks for the defaults
+    assert main.parse_args(first.parse_known_args()[1]).resume == Path("out/last.pth").absolute()
+
+
+def test_a_newer_export_is_not_taken_for_the_checkpoint(start, parse):
+    first = run(start(1), *ONE_FILE)
+    save(first, 5, "out/best.pth", "out/tmp.pth")
+    start(2)
+    assert parse(("--resume", {})) == "out/last.pth"
+
+
+def test_a_filled_option_that_loses_weights_stops_the_script(start, parse):
+    run(start(1), *ONE_FILE)
+    second = start(2)
+    second.load(parse(("--resume", {})), without="bias")
+    with pytest.raises(ResumeRiskError, match=r"0\.bias, 1\.bias"):
+        second.train()
+
+
+def test_a_flag_that_finds_another_jobs_checkpoint_stops_the_script(start, parse):
+    run(start(1), *ONE_FILE)
+    second = start(2)
+    assert parse(("--resume", {"action": "store_true"}))
+    with hooks.current().paused():
+        second.save("last.pth")
+    with pytest.raises(ResumeRiskError):
+        second.load("last.pth").train()
+
+
+def refuse(error):
+    """End the script as the bootstrap does, and return the code in its report."""
+    error = hooks.refusal(error) or error
+    return error and describe(error).get("code")
+
+
+def test_each_value_is_tried_and_then_the_first_again(start, parse):
+    run(start(1), *ONE_FILE)
+    tried = []
+    for number, error in enumerate([KeyError("epoch"), SystemExit(0), None, SystemExit(2), OSError(), OSError()], 2):
+        start(number)
+        tried.append((parse(("--resume-from", {"nargs": "?", "const": "bare"})), refuse(error)))
+    assert tried == [
+        *((value, ErrorCode.OPTION_REFUSED) for value in ("out/last.pth", "bare", "out", "latest")),
+        ("out/last.pth", ErrorCode.OPTION_EXHAUSTED),
+        ("out/last.pth", ErrorCode.OPTION_REFUSED),
+    ]
+
+
+@pytest.mark.parametrize("error", [RuntimeError("[gloo] closed by peer"), KeyboardInterrupt(), SystemExit(0), None])
+def test_other_ends_are_not_the_options_failure(start, parse, error):
+    run(start(1), *ONE_FILE)
+    start(2).load(parse(("--resume", {})))
+    assert refuse(error) is None
+    start(3)
+    assert parse(("--resume", {})) == "out/last.pth"
+
+
+def test_the_last_refusal_names_the_scripts_error_and_the_remedy(start, parse):
+    run(start(1), *ONE_FILE)
+    for number in (2, 3):
+        start(number, torchrun_form=True)
+        assert parse(("--resume", {"action": "store_true"}))
+        error = hooks.refusal(KeyError("epoch"))
+    assert str(error) == "the script did not resume with --resume: KeyError: 'epoch'"
+    assert "--restart-args=--resume" in error.hint
+
+
+@pytest.mark.parametrize("framework", [False, True])
+def test_only_a_script_without_a_framework_is_asked_how_it_resumes(start, framework):
+    run(start(1), *ONE_FILE)
+    if framework:
+        hooks.current().ledger.append("training", call={})
+    start(2, torchrun_form=True)
+    assert ("--restart-args" in hooks.current().handover.advice) is not framework
+
+
+def test_a_value_that_the_script_ignores_is_refused(start, parse):
+    run(start(1), *ONE_FILE)
+    second = start(2)
+    parse(("--resume", {}))
+    with pytest.raises(ResumeRiskError, match="without reading the checkpoint") as raised:
+        second.train(2).save("out/last.pth")
+    assert refuse(raised.value) == ErrorCode.OPTION_REFUSED
+    start(3)
+    assert parse(("--resume", {})) == "out"
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "expected"),
+    [
+        ("DIED", (0, False)),
+        ("DIED STOPPED STOPPED", (0, False)),
+        ("DIED DIED", (1, False)),
+        ("DIED TRAINED DIED", (0, False)),
+        ("REFUSED TRAINED", (1, False)),
+        ("REFUSED TRAINED REFUSED REFUSED", (0, False)),
+        ("REFUSED TRAINED REFUSED REFUSED REFUSED", (1, True)),
+    ],
+)
+def test_the_next_value_follows_from_the_earlier_outcomes(outcomes, expected):
+    assert next_try([Outcome[name] for name in outcomes.split()], 3) == expected
+
+
+@pytest.mark.parametrize("name", ["out/checkpoint.pth", "out/net.pth"])
+def test_the_checkpoint_is_the_file_with_the_trained_tensors(start, parse, name):
+    first = start(1)
+    Path("out/eval").mkdir(parents=True)
+    for files in ([name, "scores"], [name, "scores"], ["scores"], [name], []):
+        first.train()
+        for file in files:
+            if file == name:
+                torch.save({"net": copy.deepcopy(first.model.state_dict()), "epoch": 1}, name)
+            else:
+                torch.save({"scores": torch.ones(10_000)}, "out/eval/latest.pth")
+    start(2)
+    assert parse(("--resume", {})) == name
+
+
+def test_a_path_that_the_user_gave_is_only_the_starting_point(start, parse):
+    Path("pretrained.pth").touch()
+    run(start(1), "out/epoch-{}.pth")
+    start(2)
+    for given in ("pretrained.pth", "https://models.example/pretrained.pth"):
+        assert parse(("--resume", {}), words=["--resume", given]) == "out/epoch-4.pth"
+    for given in ("out", "out/epoch-2.pth", "auto"):
+        assert parse(("--resume", {}), words=["--resume", given]) == given
+
+
+def test_restart_args_name_the_checkpoint(start):
+    words = ["--from={checkpoint}", "{dir}", "{step}", '{"lr": 1}']
+    assert restart_args.extra_arguments(start(2, restart_args=words).train().rank) == []
+    run(start(3), *NUMBERED)
+    out = Path("out").absolute()
+    expected = [f"--from={out}/model_000004.pt", str(out), "4", '{"lr": 1}']
+    assert restart_args.extra_arguments(start(4, restart_args=words).rank) == expected
+
+
+def listing(folder):
+    return sorted(str(path.relative_to(folder)) for path in Path(folder).rglob("*"))
+
+
+@pytest.mark.parametrize("names", [FOLDERS, NUMBERED, ONE_IN_FOLDER])
+@pytest.mark.parametrize("cut", ["between files", "within a file"])
+def test_a_save_that_was_cut_off_is_moved_aside(start, names, cut):
+    first = run(start(1), *names)
+    complete = listing("out")
+    save(first, 5, *names[: -1 if cut == "between files" else None])
+    if cut == "within a file":
+        with Path(names[0].format(5)).open("r+b") as file:
+            file.truncate(100)
+    second = start(2, restart_args=["{step}"])
+    assert listing("out") == complete
+    assert Path(names[0].format(5)).name in str(listing("run/preserved/attempt-1/unfinished-step-5"))
+    assert restart_args.extra_arguments(second.rank) == ["4"]
+
+
+def test_a_save_is_cut_off_if_another_rank_died_before_it_wrote_its_shard(start):
+    """The rank that lives reaches its optimizer's step, because a sharded optimizer communicates only inside it."""
+    first = run(start(1), *NUMBERED, "out/optim_{:06d}_rank1.pt")
+    complete = listing("out")
+    save(first, 5, *NUMBERED)
+    optimizer_steps_of(first.rank).before_step(first.optimizers[0])
+    start(2)
+    assert listing("out") == complete
+
+
+def test_the_empty_directory_of_a_save_is_moved_aside(start):
+    run(start(1), *FOLDERS)
+    complete = listing("out")
+    Path("out/checkpoint-5").mkdir()
+    start(2)
+    assert listing("out") == complete
+
+
+@pytest.mark.parametrize(
+    ("names", "last", "steps_after"),
+    [
+        (FOLDERS, FOLDERS, 0),
+        ([*FOLDERS, "out/checkpoint-{}/best.pt"], FOLDERS, 0),
+        (FOLDERS, FOLDERS[:1], 2),
+        (FOLDERS, ["out/final.pt"], 0),
+        (["out/model.pt", "out/optimizer.pt"], ["out/model.pt"], 0),
+    ],
+)
+def test_other_saves_stay(start, names, last, steps_after):
+    first = run(start(1), *names)
+    save(first, 5, *last)
+    first.train(steps_after)
+    before = listing("out")
+    start(2)
+    assert listing("out") == before
+
+
+def test_a_rank_shows_its_save_until_it_is_over(start, monkeypatch):
+    now = [1000.0]
+    monkeypatch.setattr(open_save.time, "monotonic", lambda: now[0])
+    monkeypatch.setattr(open_save, "_bytes_written", lambda _: 0)
+    first = start(1).train()
+
+    def is_saving(after_s):
+        now[0] += after_s
+        first.rank.poll(at_boundary=False)
+        return first.rank.has_flag(Flag.SAVING)
+
+    save(first, 1, *FOLDERS)
+    assert is_saving(5)
+    first.train()
+    assert not is_saving(0)
+    save(first, 2, FOLDERS[0])
+    assert is_saving(9)
+    save(first, 2, FOLDERS[1])
+    assert not is_saving(2)
+    save(first.train(), 3, FOLDERS[0])
+    monkeypatch.setattr(open_save, "_bytes_written", lambda _: int(now[0]) << 20)
+    assert is_saving(60)
+    monkeypatch.setattr(open_save, "_bytes_written", lambda _: 0)
+    assert not is_saving(11)

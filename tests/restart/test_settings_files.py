@@ -1,0 +1,53 @@
+"""Which of the files that a script opens define its training."""
+
+from pathlib import Path
+from types import SimpleNamespace
+
+from tests.worker.hooked import install
+
+from zrun.core import sources as record
+from zrun.core.ipc.settings import RankSettings
+from zrun.restart import sources
+from zrun.watch.rank.context import RankContext
+
+__all__ = ["install"]
+
+
+def test_settings_are_small_text_files_that_are_read_before_training_and_never_written(tmp_path, monkeypatch, install):
+    monkeypatch.chdir(tmp_path)
+    settings, named = ["settings.json", "conf/model.yaml", "prompt.txt"], ["prompt.txt", "weights.pt", "log.txt"]
+    others = ["notes.txt", ".cache/a.json", "progress.json", "best.json", "large.json", "weights.pt", "log.txt"]
+    for path in map(Path, [*settings, *others, "late.json"]):
+        path.parent.mkdir(exist_ok=True)
+        path.write_bytes({"weights.pt": b"\0", "large.json": b"1" * (2 << 20)}.get(path.name, b"1"))
+    rank, done = RankContext(0, 1, 1, RankSettings()), []
+    install(rank, "settings-files")
+    rank.heartbeat = SimpleNamespace(completed=done.__len__)
+    monkeypatch.setattr(sources, "_watched", [sources.Sources(place := record.locate(tmp_path / "run", 0), named)])
+    monkeypatch.setattr(sources, "_writers", sources._watched)
+
+    for name in (*settings, *others):
+        Path(name).read_bytes()
+    done.append(1)
+    Path("late.json").read_bytes()
+    for name in ("progress.json", "log.txt", "best.tmp"):
+        Path(name).write_text("2")
+    Path("best.tmp").replace("best.json")
+    for folder in (".cache", "conf"):
+        sources.writes_to(tmp_path / folder)
+    monkeypatch.setattr(sources, "_writers", [])
+    for name in (*settings, *others, "late.json"):
+        Path(name).write_text("edited")
+    assert sources.Sources(place).edited() == list(record.digests(settings))
+    assert [file for file, digest in record.read(place).items() if digest == record.OUTPUT] == [str(tmp_path / "conf")]
+
+
+def test_a_file_that_another_rank_rewrites_is_not_edited(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    first, other = (sources.Sources(record.locate(tmp_path / "run", rank)) for rank in (0, 1))
+    for name in ("settings.json", "status.json"):
+        Path(name).write_text("1")
+        first.read(name)
+        Path(name).write_text("2")
+    other.written("status.json")
+    assert first.edited() == [str(tmp_path / "settings.json")]

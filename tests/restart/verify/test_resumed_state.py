@@ -1,0 +1,172 @@
+"""After a restart, the optimizer and the data are compared with the save too."""
+
+import pytest
+import torch
+from tests.restart.verify.test_verification import start
+from tests.worker.hooked import install
+from torch.utils.data import DataLoader
+
+from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.core.ipc.events import RankEventKind
+from zrun.restart.verify.verification import verifier_of
+from zrun.state.components.train_state import TrainState
+
+__all__ = ["install", "start"]
+RESET = "the optimizer's momentum or other state was reset"
+
+
+def results(attempt):
+    """The parts that agreed, and the risks."""
+    assert attempt.of(RankEventKind.WARNING, "message") == []
+    risks = [what.removeprefix("after the resume, ") for what in attempt.of(RankEventKind.RESUME_RISK, "what")]
+    return attempt.of(RankEventKind.STATE_CHECKED, "part"), risks
+
+
+def adam(attempt, *, split=False):
+    attempt.optimizers = [torch.optim.Adam(one.parameters()) for one in (attempt.model if split else [attempt.model])]
+    return attempt
+
+
+def save(attempt):
+    torch.save([one.state_dict() for one in (attempt.model, *attempt.optimizers)], "last.pt")
+    return attempt
+
+
+def load(attempt, parts=None):
+    for one, state in list(zip((attempt.model, *attempt.optimizers), torch.load("last.pt"), strict=True))[:parts]:
+        one.load_state_dict(state)
+    return attempt
+
+
+def set_rate(attempt, rate):
+    attempt.optimizers[0].param_groups[0]["lr"] = rate
+    return attempt
+
+
+@pytest.mark.parametrize(
+    ("split", "parts", "expected"),
+    [
+        (False, 2, (["optimizer"], [])),
+        (False, 1, ([], [RESET])),
+        (True, 3, (["optimizer"], [])),
+        (True, 2, ([], [RESET])),
+    ],
+)
+def test_every_optimizer_must_get_its_state_back(start, split, parts, expected):
+    save(adam(start(1), split=split).train(3)).train()
+    assert results(load(adam(start(2), split=split), parts).train(2)) == expected
+
+
+def test_the_state_of_another_step_is_noticed(start):
+    first = save(adam(start(1)).train(3)).train()
+    torch.save([first.model.state_dict(), torch.load("last.pt")[1]], "last.pt")
+    (risk,) = results(load(adam(start(2))).train())[1]
+    assert risk.endswith("differs from the saved one")
+
+
+@pytest.mark.parametrize(
+    ("steps_after", "rate", "expected"),
+    [
+        (1, 0.0005, (["optimizer"], [])),
+        (1, 0.001, ([], ["the learning rate is 0.001 instead of 0.0005"])),
+        (0, 0.0005, ([], [])),  # zrun has not seen the rate of the next update
+    ],
+)
+def test_the_rate_is_that_of_the_update_after_the_save(start, steps_after, rate, expected):
+    set_rate(save(adam(start(1)).train(3)), 0.0005).train(steps_after)
+    assert results(set_rate(load(adam(start(2))), rate).train()) == expected
+
+
+@pytest.mark.parametrize("steps_in_stage", [0, 2])
+def test_the_optimizer_of_an_earlier_stage_is_not_missed(start, steps_in_stage):
+    first = adam(start(1)).train(3)
+    (earlier,) = first.optimizers
+    save(adam(first).train(steps_in_stage)).train()
+    earlier.state.clear()
+    assert results(load(adam(start(2))).train())[1] == []
+
+
+@pytest.mark.parametrize(("parts", "risks"), [(2, []), (1, [RESET])])
+def test_a_rank_that_did_not_save_may_have_another_shard_but_not_none(start, parts, risks):
+    save(adam(start(1, world_size=2)).train(3)).train()
+    second = load(adam(start(2, rank=1, world_size=2)), parts)
+    for state in second.optimizers[0].state.values():
+        state["exp_avg"].add_(1)
+    assert results(second.train()) == ([], risks)
+
+
+@pytest.mark.parametrize(
+    ("after_hooks", "change", "expected"),
+    [
+        (False, lambda _: None, (["optimizer"], [])),
+        (False, lambda one: set_rate(one, 0.5), (["optimizer"], [])),  # a loop may set it in every step
+        (False, lambda one: one.optimizers[0].state.clear(), ([], [])),
+        (True, lambda one: one.optimizers[0].state.clear(), ([], [RESET])),
+        (True, lambda one: set_rate(one, 0.5), ([], ["the learning rate is 0.5 instead of 0.001"])),
+    ],
+)
+def test_zruns_own_state_is_compared_as_it_was_restored(start, after_hooks, change, expected):
+    attempt = adam(start(2)).train(3)
+    (state := TrainState(attempt.model, attempt.optimizers)).flatten()
+    verifier_of(attempt.rank).restored(state, 3)
+    change(attempt)
+    verifier_of(attempt.rank).check_restored(after_hooks=after_hooks)
+    assert results(attempt.train()) == expected
+    assert attempt.outcome[1] == [True]
+
+
+def test_a_callback_that_changes_restored_weights_ends_the_job(start):
+    attempt = start(2).train()
+    (state := TrainState(attempt.model, attempt.optimizers)).flatten()
+    verifier_of(attempt.rank).restored(state, 1)
+    attempt.model[0].bias.data.zero_()
+    with pytest.raises(ResumeRiskError, match=r"a callback changed 1 of 4 tensors \(.*0\.bias\)"):
+        verifier_of(attempt.rank).check_restored(after_hooks=True)
+
+
+ORDER = list(range(12))
+
+
+def read(attempt, order, *, size=12, save_after=None, skip=0, prefetch=False):
+    batches = iter(DataLoader(range(size), 2, sampler=order))
+    if prefetch:
+        next(batches)
+    for index, _ in enumerate(batches, 1):
+        if index > skip:
+            attempt.train()
+        if index == save_after:
+            attempt.save()
+    return attempt
+
+
+OTHER = "step {} got other samples than before, so its epoch may repeat some and omit others"
+
+
+@pytest.mark.parametrize(
+    ("order", "options", "expected"),
+    [
+        (ORDER[6:], {}, (["data"], [])),
+        (ORDER, {"skip": 3}, (["data"], [])),
+        (ORDER, {}, ([], [OTHER.format(4), "this epoch repeats 6 samples"])),
+        (ORDER[::-1], {"skip": 3}, ([], [OTHER.format(4), "this epoch repeats 6 samples"])),
+        ([6, 7, 8, 9, 0, 11], {}, (["data"], [OTHER.format(6), "this epoch repeats 1 samples"])),
+        # The records cannot tell: the script has cut the used samples off its dataset, or it reads ahead.
+        (ORDER[:6], {"size": 6}, ([], [])),
+        (ORDER[6:], {"prefetch": True}, ([], [])),
+    ],
+)
+def test_repeated_steps_must_get_the_same_samples(start, order, options, expected):
+    read(start(1), ORDER, save_after=3)
+    parts, risks = results(read(start(2).load(), order, **options))
+    assert (parts[1:], risks) == expected
+
+
+def test_another_order_in_a_new_epoch_repeats_nothing(start):
+    read(read(start(1), ORDER, save_after=6), ORDER)
+    assert results(read(start(2).load(), ORDER[::-1]))[1] == ["step 7 got other samples than before"]
+
+
+def test_the_first_batch_after_a_resume_is_filed_under_its_step(start):
+    read(start(1), ORDER, save_after=3)
+    record = read(start(2).load(), ORDER[6:]).rank.batch_record.read()
+    assert {step: record.used_in(step) for step in record.steps} == {4: ["6", "7"], 5: ["8", "9"], 6: ["10", "11"]}

@@ -1,0 +1,36 @@
+"""What is charged for snapshots, on a clock that the test moves."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from zrun.state.memory import exchange as snapshot_exchange
+from zrun.state.snapshot.save import Snapshot
+from zrun.watch.rank.consensus import Consensus
+
+
+@pytest.mark.parametrize(("lead_s", "lost_s"), [(0.0, 0.0), (0.25, 0.25), (30.0, 1.0)])
+def test_allocating_copying_sealing_and_the_lost_lead_are_each_charged_once(monkeypatch, lead_s, lost_s):
+    now = [0.0]
+
+    def spend(seconds):
+        now[0] += seconds
+
+    monkeypatch.setattr(snapshot_exchange, "time", SimpleNamespace(perf_counter=lambda: now[0]))
+    monkeypatch.setattr(snapshot_exchange, "synchronize", lambda _: spend(lead_s))
+    exchange = snapshot_exchange.SnapshotExchange(Consensus(0, 1), 1, 0)
+    snapshots = SimpleNamespace(sealing=False, pending=None, lent=lambda: (False, False))
+
+    def meet(step, *, accumulating=False):
+        spend(1)
+        exchange.step_done()
+        return exchange.meet(snapshots, step, accumulating=accumulating, tracking=False, device_s=0).measured
+
+    exchange.await_devices(set())
+    exchange.meet(snapshots, 1, accumulating=False, tracking=False, device_s=0)
+    with exchange.pause():
+        spend(10)
+    snapshots.pending = Snapshot(1, 0, setup_s=8, indices=[], contended_s=3, sealed=True)
+    meet(2, accumulating=True)
+    for measured in (meet(3), meet(4)):
+        assert (measured.step_s, measured.cost_s, measured.spent_s) == (1, 5 + lost_s, 13 + lost_s)

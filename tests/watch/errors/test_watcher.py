@@ -1,0 +1,147 @@
+"""The events that a rank sends while an exception unwinds. Uses real processes without torch."""
+
+from typing import Any
+
+import pytest
+from tests.worker.stage import Stage
+
+REPORTED = {"last-words", "leaving", "caught", "handled", "thread-ended"}
+
+
+def reported(stage: Stage, text: str) -> list[str]:
+    """The kinds of notes about exceptions, in order; `last-words!` for final ones."""
+    stage.script("import time\n" + text)
+    stage.run("train.py")
+    return [note["kind"] + ("!" if note.get("final") else "") for note in of_exceptions(stage)]
+
+
+def of_exceptions(stage: Stage) -> list[dict[str, Any]]:
+    return [note for note in stage.notes() if note["kind"] in REPORTED]
+
+
+SLOW_FINALLY = """
+try:
+    raise ValueError("bad sample")
+finally:
+    time.sleep(0.6)
+"""
+RETRY = """
+for wait_s in (0.4, 0.3):
+    try:
+        try:
+            raise OSError("away")
+        finally:
+            time.sleep(wait_s)
+    except OSError:
+        time.sleep(wait_s)
+time.sleep(0.3)
+"""
+SWALLOWED_WITH = """
+class Deaf:
+    def __enter__(self): return self
+    def __exit__(self, *_):
+        time.sleep(0.4)
+        return True
+with Deaf():
+    raise ValueError
+time.sleep(0.3)
+"""
+THREAD = """
+import threading
+def work():
+    raise ValueError("in a thread")
+thread = threading.Thread(target=work, name="prefetch")
+thread.start()
+thread.join()
+"""
+ALARMS = """
+import signal
+def again(*_):
+    raise RuntimeError("alarm")
+signal.signal(signal.SIGALRM, again)
+signal.setitimer(signal.ITIMER_REAL, 0.05, EVERY_S)
+time.sleep(10)
+"""
+LOADER = """
+import os, signal, torch
+class Samples(torch.utils.data.Dataset):
+    def __len__(self): return 64
+    def __getitem__(self, index):
+        if index == 5:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return torch.ones(4) * index
+for _ in torch.utils.data.DataLoader(Samples(), num_workers=1):
+    pass
+"""
+
+
+def test_an_escaping_exception_is_reported_during_cleanup_with_its_raise_time(bare: Stage) -> None:
+    assert reported(bare, SLOW_FINALLY) == ["last-words", "leaving", "last-words!"]
+    first, leaving, final = of_exceptions(bare)
+    assert final["at"] == first["at"]
+    assert leaving["at"] - first["at"] < 0.5, "while the cleanup still runs"
+
+
+def test_a_retry_loop_is_never_reported_as_escaping(bare: Stage) -> None:
+    kinds = reported(bare, RETRY)
+    assert kinds[0] == "last-words"
+    assert kinds[-1] == "handled"
+    assert not {"leaving", "last-words!"} & {*kinds}
+
+
+def test_an_exception_suppressed_by_a_context_manager_is_reported_as_handled(bare: Stage) -> None:
+    kinds = reported(bare, SWALLOWED_WITH)
+    assert (kinds[0], kinds[-1]) == ("last-words", "handled")
+    assert "leaving" not in kinds
+
+
+def test_a_loop_that_is_left_early_raises_nothing_however_long_its_generator_takes_to_close(bare: Stage) -> None:
+    text = """
+def batches():
+    try:
+        yield from range(9)
+    finally:
+        time.sleep(0.5)
+for batch in batches():
+    break
+time.sleep(0.2)
+"""
+    assert reported(bare, text) == []
+
+
+def test_an_exception_that_ends_a_thread_is_reported_with_the_threads_name(bare: Stage) -> None:
+    assert reported(bare, THREAD) == ["thread-ended"]
+    (note,) = of_exceptions(bare)
+    assert (note["thread"], note["exception"], note["message"]) == ("prefetch", "ValueError", "in a thread")
+    assert note["where"].startswith("train.py:")
+    assert "Exception in thread prefetch" in bare.err(), "python prints it as ever"
+
+
+@pytest.mark.parametrize("every_s", ["0.004", "0.0002"])
+def test_a_repeatedly_raising_signal_handler_does_not_block_the_error_report(bare: Stage, every_s: str) -> None:
+    kinds = reported(bare, ALARMS.replace("EVERY_S", every_s))
+    assert kinds[-1] == "last-words!", bare.story()
+    assert of_exceptions(bare)[-1]["message"] == "alarm"
+
+
+def test_a_killed_loader_worker_is_named_however_the_rank_first_notices(stage: Stage) -> None:
+    assert "last-words!" in reported(stage, LOADER), stage.story()
+    final = next(note for note in of_exceptions(stage) if note.get("final"))
+    assert final["message"].startswith("DataLoader worker (pid "), stage.story()
+    assert "is killed by signal: Killed" in final["message"]
+    assert final["where"].startswith("train.py:")
+
+
+def test_an_exception_that_an_extra_save_is_handling_is_not_reported(stage: Stage) -> None:
+    """shutil.move copies inside an except clause, and the grace period may end there."""
+    script = """
+from zrun.restart.saves.save_adapter import problem_of
+def move():
+    try:
+        raise OSError("another file system")
+    except OSError:
+        time.sleep(0.6)
+problem_of(move)
+"""
+    assert reported(stage, script) == []
+    assert stage.notes("finished")

@@ -1,0 +1,123 @@
+"""The features that follow a DataLoader share one wrapper of each method, and leave a caught error alone."""
+
+import gc
+import multiprocessing
+import pickle
+from contextlib import suppress
+
+import pytest
+import torch
+from tests.watch.steps.test_step_count import rank
+from tests.worker.hooked import install
+from torch.utils.data import DataLoader, dataloader
+
+from zrun.core.hooks.patches import Patches
+from zrun.core.hooks.table import FEATURES
+from zrun.watch.errors import samples
+from zrun.watch.guard import Guard
+from zrun.watch.steps import reads
+
+__all__ = ["install", "rank"]
+pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+DEFAULT = ("data-loader", "bad-samples", "read-times", "batch-ids", "failing-sample")
+
+
+class Ragged:
+    """Sample 5 has another shape. It counts its reads in all processes."""
+
+    def __init__(self):
+        self.reads = multiprocessing.Value("i", 0)
+
+    def __len__(self):
+        return 12
+
+    def __getitem__(self, index):
+        self.reads.value += 1
+        return torch.ones(2 if index == 5 else 1)
+
+
+@pytest.fixture
+def listen(rank):
+    added = []
+
+    def listen(name, guard=None, **functions):
+        added.append(Patches(FEATURES[name], dataloader))
+        reads.listen(added[-1], rank.rank, reads.ReadListener(guard or Guard(name, pytest.fail), **functions))
+        return added[-1]
+
+    yield listen
+    for patches in added:
+        patches.remove()
+
+
+def test_each_method_is_wrapped_once(rank, install):
+    install(rank.rank, *DEFAULT)
+    for name in ("__next__", "_next_index"):
+        assert not hasattr(getattr(dataloader._BaseDataLoaderIter, name).__wrapped__, "__wrapped__")
+
+
+def test_listeners_nest_in_the_stated_order_and_outlive_each_other(listen):
+    calls = []
+
+    def observer(name):
+        def observe(_batches, _record):
+            calls.append(f"before {name}")
+            yield
+            calls.append(f"after {name}")
+
+        return observe
+
+    first = listen("data-loader", observe=observer("inner"))
+    listen("batch-ids", observe=observer("outer"))
+    batches = iter(DataLoader(range(2)))
+    next(batches)
+    first.remove()
+    next(batches)
+    assert calls == ["before outer", "before inner", "after inner", "after outer", "before outer", "after outer"]
+
+
+def test_a_failing_listener_affects_neither_the_batches_nor_the_others(listen):
+    warnings = []
+    listen("batch-ids", Guard("naming", warnings.append), request=lambda *_: 1 / 0)
+    listen("bad-samples", request=lambda _batches, _record, indices: [index + 1 for index in indices])
+    assert [batch.item() for batch in DataLoader(range(4), sampler=[0, 1, 2])] == [1, 2, 3]
+    assert len(warnings) == 1
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"num_workers": 2, "persistent_workers": True}, {"num_workers": 2, "in_order": False}]
+)
+def test_the_record_has_the_indices_of_the_batch_that_was_read(listen, options):
+    seen = []
+
+    def observe(_batches, record):
+        batch, error = yield
+        if error is None:
+            seen.append((record.indices == batch.tolist(), record.is_evaluation))
+
+    listen("batch-ids", observe=observe)
+    loader = DataLoader(range(12), 2, shuffle=True, **options)
+    next(iter(loader))
+    with torch.no_grad():
+        list(loader)
+    assert seen == [(True, False), *[(True, True)] * 6]
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_a_caught_error_costs_no_read_and_no_scan_and_a_fatal_one_names_the_sample(rank, install, monkeypatch, workers):
+    install(rank.rank, *DEFAULT)
+    scans = []
+    monkeypatch.setattr(gc, "get_objects", lambda: scans.append(1) or [])
+    data = Ragged()
+    batches = iter(DataLoader(data, 4, num_workers=workers))
+    next(batches)
+    with pytest.raises(RuntimeError, match="stack expects") as caught:
+        next(batches)
+    with suppress(StopIteration):
+        list(batches)
+    assert (data.reads.value, scans) == (12, [])
+    assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)
+
+    samples.investigate([caught.value])
+    assert samples.describe([caught.value])["failed_read"]["index"] == 5
+    assert scans == [1]
