@@ -1,5 +1,8 @@
 import pytest
 from tests.capture.attempts import Job
+from tests.worker.conftest import bare, cache, make_stage, stage
+
+__all__ = ["bare", "cache", "make_stage", "stage"]
 
 
 @pytest.fixture

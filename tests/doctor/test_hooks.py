@@ -7,6 +7,7 @@ import pytest
 
 from zrun.cli.main import main
 from zrun.core.errors import Exit
+from zrun.core.hooks.layers import Layer
 from zrun.core.hooks.table import FEATURES, names
 from zrun.doctor import hooks
 from zrun.spec.load import load_job
@@ -31,7 +32,7 @@ def test_doctor_lists_every_name_and_marks_what_the_job_turns_off(job, capsys):
     assert main(["doctor", file, "--hooks", "--json"]) == Exit.DONE
     features = json.loads(capsys.readouterr().out)["hooks"]
     listed = {name for one in features for name in (one["feature"], *(hook["name"] for hook in one["hooks"]))}
-    assert listed == set(names()) - {"all", "gpu"}
+    assert listed == set(names()) - {"all", "gpu", *Layer}
     off = {one["feature"] for one in features if not one["enabled"]}
     resumes = {"resume-option", "trainer-resume", "trainer-engine", "lightning-resume", "lightning-engine"}
     assert off == {"checkpoint-tracking", "settings-files", "safetensors-files", *resumes}

@@ -24,6 +24,7 @@ FORKING = (
     "tests/golden/",
     "tests/integrations/",
     "tests/null_gpu/",
+    "tests/watch/",
     "tests/worker/",
 )
 COLD = ("tests/transparency/",)

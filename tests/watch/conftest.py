@@ -1,4 +1,4 @@
-"""The tests of a training use the fixtures of a rank."""
+"""The tests of a layer use the fixtures of a rank."""
 
 from tests.worker.conftest import bare, cache, make_stage, stage
 

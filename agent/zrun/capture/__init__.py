@@ -1,4 +1,6 @@
-"""Saves and resumes an unedited training loop, for `checkpoint.capture_loop`. Nothing else imports this package.
+"""The fourth layer inside a rank: saves and resumes an unedited training loop, for `checkpoint.capture_loop`.
+
+It builds on the other three layers, and `install` is all that the rest of zrun uses of it.
 
     start.py      the entry: decides before the script runs whether this attempt resumes
     capture.py    connects the folders to the rank's hooks and its Training
@@ -39,3 +41,20 @@ free (resuming/exits.py).
 
 This module must not import torch.
 """
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from zrun.watch.rank.context import RankContext
+
+
+def install(rank: "RankContext") -> None:
+    """Surround the script, if the job asks for that. Otherwise nothing more is imported."""
+    if not rank.settings.capture_loop or rank.heartbeat is None:
+        return
+    from zrun.capture.start import Loops
+    from zrun.watch.script_hooks import script_hooks_of
+
+    loops = Loops(rank)
+    script_hooks_of(rank).preparing.append(loops.prepare)
+    script_hooks_of(rank).surrounding.append(loops)

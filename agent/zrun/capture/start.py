@@ -28,7 +28,7 @@ from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.guard import Guard, summarize
 from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.rank.context import RankContext
-from zrun.worker import script
+from zrun.watch.script_hooks import script_hooks_of
 
 if TYPE_CHECKING:
     from zrun.capture.capture import Capture
@@ -46,7 +46,7 @@ class Loops:
     def prepare(self, arguments: list[str]) -> None:
         """Call before `restart.args` are added."""
         rank = self._rank
-        is_wanted = not rank.settings.observe and rank.settings.resume != "never" and env.get(env.CHECKPOINT_DIR)
+        is_wanted = rank.settings.resume != "never" and env.get(env.CHECKPOINT_DIR)
         if not is_wanted:
             return
         try:
@@ -103,7 +103,7 @@ class Loops:
         setattr(builtins, rewriting.HOOKS, self)
         for module in {level.module for level in nest.levels}:
             if module == "__main__":
-                script.code_editors.append(partial(_edit_script, nest))
+                script_hooks_of(self._rank).code_editors.append(partial(_edit_script, nest))
             else:
                 when_imported(module, partial(_edit_module, nest, module))
         return replace(start, plan=planned, nest=nest)

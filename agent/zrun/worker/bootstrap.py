@@ -1,13 +1,14 @@
 """Starts a rank and runs the user's script in it.
 
-The order matters: heartbeat, rank events, output, stack dumps, signals and error reporting come first, then the
-script. Seeds and instrumentation follow its imports, and the process exits like any Python process. Without an agent's
-environment variables, the script runs unmonitored.
+The order matters: the heartbeat, the rank's events and its output come first, then the layers that are on and their
+hooks, then the script. Seeds and instrumentation follow its imports, and the process exits like any Python process.
+Without an agent's environment variables, the script runs unmonitored.
 """
 
 import atexit
 import contextlib
 import gc
+import importlib
 import io
 import os
 import signal
@@ -18,34 +19,25 @@ import traceback
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from types import ModuleType
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.hooks.layers import layers_in_use
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase
-from zrun.core.storage.path import parse_location
 from zrun.core.strings.secret_references import reveal_variables, reveal_words
-from zrun.formats.checkpoint.manifest import newest_step
 from zrun.formats.logs.spools import inlet_path, spool_path
-from zrun.restart import sources
-from zrun.restart.script_saves import hooks as saved_work
-from zrun.restart.script_saves import restart_args
 from zrun.watch import hook_installer
-from zrun.watch.collectives.flight_recorder import FlightDump
 from zrun.watch.errors import hook_frames
 from zrun.watch.errors import report as errors_report
-from zrun.watch.errors.watcher import Watcher
 from zrun.watch.guard import Guard
 from zrun.watch.process import own_modules
-from zrun.watch.process.import_hooks import when_imported
-from zrun.watch.process.script_children import ScriptChildren, Termination
-from zrun.watch.rank import stack_dumps
+from zrun.watch.process.script_children import ScriptChildren
 from zrun.watch.rank.context import RankContext, arm
 from zrun.watch.rank.marked_stream import MarkedStream
 from zrun.watch.rank.metrics import recorder_of
 from zrun.watch.rank.script_kinds import script_kinds_of
-from zrun.watch.rank.sigterm import SigtermHandler
+from zrun.watch.script_hooks import script_hooks_of
 from zrun.worker.command.host import Host
 from zrun.worker.script import load_module, load_script, without_our_frames
 from zrun.worker.startup import descriptors, import_record, launcher_variables, output, script_globals, seeds
@@ -70,22 +62,25 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
     with own_modules.without_script_dir():
         rank = _start_rank(arguments)
         host = Host(rank)
+    hooks = script_hooks_of(rank)
     try:
         with own_modules.without_script_dir():
-            loops = _capture_loops(rank, arguments)
+            for prepare in hooks.preparing:
+                prepare(arguments)
             arguments = _prepare_script(rank, host, arguments)
         script = _load(arguments)
         own_modules.prefer_users_modules()
         if not rank.settings.observe:
             seeds.seed_script(rank, arguments)
-        if rank.heartbeat is not None:
-            _observe_torch(rank)
+        for start in hooks.starting:
+            start(arguments)
         rank.enter_phase(Phase.SETUP)
-        sources.watch(rank, arguments)
         _prepare_imports(rank, hide_preloaded)
-        with host.running(), loops:
+        with host.running(), contextlib.ExitStack() as layers:
+            for context in hooks.surrounding:
+                layers.enter_context(context)
             script()
-        if refusal := saved_work.refusal(None):
+        if refusal := hooks.refusal(None):
             raise refusal  # noqa: TRY301 - it ends the script like an error of its own
     except BaseException as error:  # report every exception before the process exits
         try:
@@ -112,38 +107,16 @@ def _start_rank(arguments: list[str]) -> RankContext:
         rank.spools = {number: MarkedStream.open(number, inlet_path(folder, rank.rank, number)) for number in (1, 2)}
         rank.stderr_spool = spool_path(folder, rank.rank, 2)
     output.unbuffer()
-    _export_resume_step(rank)
-    stack_dumps.allow_ptrace()
-    stacks = stack_dumps.StackDumper(folder / f"rank-{rank.rank}.stacks") if folder is not None else None
+    if env.get(env.CHECKPOINT_DIR):
+        env.put(env.RESUME_STEP, "0")  # unless zrun.state finds a checkpoint
     if rank.heartbeat is not None:
-        term = SigtermHandler(rank, Termination(rank))
-        term.arm()
-        watcher = Watcher(rank, term, main.__code__, stacks)
-        watcher.start()
-        atexit.register(script_globals.release_at_teardown)
-        atexit.register(term.ignore)
-        atexit.register(watcher.stop)
-        if folder is not None:
-            rank.pollers.append(FlightDump(rank, folder / f"rank-{rank.rank}.flight").poll)
         rank.script_caller = main.__code__
-        script_kinds_of(rank).watch()
-        hook_installer.install(rank)
-        if stacks is not None:
-            stacks.arm()
-            rank.raise_flag(Flag.DUMP_READY)
+        atexit.register(script_globals.release_at_teardown)
+    for layer in layers_in_use(rank.settings.disable_hooks, observe=rank.settings.observe):
+        importlib.import_module(f"zrun.{layer}").install(rank)
+    if rank.heartbeat is not None:
+        hook_installer.install(rank)  # for all layers at once, because the table's order nests their wrappers
     return rank
-
-
-def _export_resume_step(rank: RankContext) -> None:
-    """Set ZRUN_RESUME_STEP from the newest checkpoint, without verifying it. Session corrects it later."""
-    directory, resume = env.get(env.CHECKPOINT_DIR), rank.settings.resume
-    if not directory:
-        return
-    job = env.get(env.JOB) if rank.settings.fresh or resume != "auto" else None  # ignore other jobs' checkpoints
-    step = newest_step(parse_location(directory), job) if resume != "never" else None
-    if step is None and resume not in ("auto", "never"):
-        step = newest_step(parse_location(resume))
-    env.put(env.RESUME_STEP, str(step or 0))
 
 
 def _load(arguments: list[str]) -> Callable[[], None]:
@@ -158,38 +131,6 @@ def _load(arguments: list[str]) -> Callable[[], None]:
 def _run_module(name: str, arguments: list[str]) -> None:
     """Find and run a module. Call after seeding, because finding a module imports its parent packages."""
     load_module(name, arguments)()
-
-
-def _observe_torch(rank: RankContext) -> None:
-    """Arrange for torch to be instrumented when the script imports it, or now if it is already loaded."""
-
-    def after_import(_torch: ModuleType) -> None:
-        if rank.heartbeat is not None:  # not in a forked child
-            with Guard("instrumentation of torch", rank.warn):
-                _instrument_torch(rank)
-            if rank.phase()[0] is Phase.BOOT:
-                rank.enter_phase(Phase.SETUP)
-
-    rank.raise_flag(Flag.RECORDER)  # without torch, no collective can be missed
-    when_imported("torch", after_import)
-
-
-def _instrument_torch(rank: RankContext) -> None:
-    from zrun.watch.collectives import recorder
-    from zrun.watch.native import crc32
-    from zrun.watch.steps.first_steps import FirstSteps
-
-    if not recorder.is_installed():
-        rank.lower_flag(Flag.RECORDER)
-    with Guard("native CRC-32", rank.warn):
-        crc32.install()
-    with Guard("measurement of the first steps", rank.warn):
-        rank.first_steps = FirstSteps(rank)
-    if asked := env.get(env.DRILL):
-        with Guard("fault injection", rank.warn):
-            from zrun.restart.drill import fault_injection
-
-            fault_injection.arm(rank, asked)  # after the step counter, whose numbers it uses
 
 
 def _prepare_imports(rank: RankContext, hide_preloaded: Callable[[RankContext], bool] | None) -> None:
@@ -220,9 +161,9 @@ def _handle_uncaught(rank: RankContext, host: Host, error: BaseException) -> Bas
     """Report `error` and print it as Python would. Return the exception that ends the process."""
     refusal: BaseException | None = None
     if errors_report.is_own_exit(error) or errors_report.exit_code_of(error) == 0:
-        refusal = saved_work.refusal(error)
+        refusal = script_hooks_of(rank).refusal(error)
     elif errors_report.is_failure(error):
-        refusal = host.failure() or saved_work.refusal(error)
+        refusal = host.failure() or script_hooks_of(rank).refusal(error)
     if refusal:
         error.__traceback__ = without_our_frames(error)
     errors_report.retry_if_interrupted(partial(_report_exit, rank, refusal or error))
@@ -248,7 +189,8 @@ def _report_exit(rank: RankContext, error: BaseException) -> None:
     if errors_report.exit_code_of(error) == 0 or errors_report.is_own_exit(error):
         _report_finished(rank, errors_report.exit_code_of(error))
     elif errors_report.is_failure(error) and not rank.child:
-        saved_work.script_failed(error)
+        for listener in script_hooks_of(rank).failed:
+            listener(error)
         errors_report.send_final(rank, error, partial(_flush_files, rank, error))
         errors_report.write_error_file(error)
 
@@ -273,17 +215,6 @@ def _flush_files(rank: RankContext, error: BaseException) -> None:
             flush.join(_SLOW_FLUSH_S)
 
 
-def _capture_loops(rank: RankContext, arguments: list[str]) -> contextlib.AbstractContextManager[None]:
-    """Return what surrounds the script for `checkpoint.capture_loop`. Without that, nothing is imported for it."""
-    if not rank.settings.capture_loop or rank.heartbeat is None:
-        return contextlib.nullcontext()
-    from zrun.capture.start import Loops
-
-    loops = Loops(rank)
-    loops.prepare(arguments)
-    return loops
-
-
 def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list[str]:
     """Let an unedited script behave as under torchrun and keep its work. Returns its arguments for this attempt."""
     # torchrun fills in this placeholder, but standbys and replays start without it.
@@ -299,10 +230,9 @@ def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list
         signal.signal(int(number), signal.SIG_IGN)
     env.drop(env.IGNORED_SIGNALS)
     host.prepare(arguments)
-    rank.pollers.append(host.unless_launching(ScriptChildren(rank, saved_work.workers_have_stepped).poll))
-    if rank.settings.observe:
-        return arguments
-    return [*arguments, *reveal_words(restart_args.extra_arguments(rank), env.snapshot())]
+    hooks = script_hooks_of(rank)
+    rank.pollers.append(host.unless_launching(ScriptChildren(rank, hooks.workers_have_stepped).poll))
+    return [*arguments, *reveal_words(hooks.extra_arguments(), env.snapshot())]
 
 
 def _start_flush() -> threading.Thread:

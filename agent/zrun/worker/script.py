@@ -12,8 +12,8 @@ from collections.abc import Callable
 from pathlib import Path
 from types import CodeType, ModuleType, TracebackType
 
-code_editors: list[Callable[[CodeType], CodeType]] = []
-"""Each may replace the script's code before it runs."""
+from zrun.watch.rank.context import current_rank
+from zrun.watch.script_hooks import script_hooks_of
 
 
 def _fresh_main() -> ModuleType:
@@ -85,7 +85,7 @@ def _find(name: str) -> importlib.machinery.ModuleSpec | None:
 
 
 def _execute(code: CodeType, module: ModuleType) -> None:
-    for edit in code_editors:
+    for edit in script_hooks_of(current_rank()).code_editors:
         code = edit(code)
     exec(code, module.__dict__)  # noqa: S102 - running the user's script is what this program is for
 
@@ -96,12 +96,12 @@ def _discard(_: object) -> None:
 
 def without_our_frames(error: BaseException) -> TracebackType | None:
     """Return the traceback without the bootstrap's outer frames."""
-    folder = f"{Path(__file__).parent}/"
+    folders = [f"{Path(__file__).parents[1] / package}/" for package in ("worker", "watch")]
     trace = error.__traceback__
     # A script that does not compile never had a frame of its own.
     while trace is not None and (trace.tb_next is not None or isinstance(error, SyntaxError)):
         file = trace.tb_frame.f_code.co_filename
-        if not file.startswith((folder, "<frozen")) and file != runpy.__file__:
+        if not file.startswith((*folders, "<frozen")) and file != runpy.__file__:
             break
         trace = trace.tb_next
     return trace

@@ -17,8 +17,16 @@ job. `zrun doctor --hooks` lists both, and says what you lose without each featu
 ```sh
 zrun --set disable_hooks=log-flushing train.py                    # a feature
 zrun --set disable_hooks=wandb,torch.serialization.save train.py  # a feature and a single hook
+zrun --set disable_hooks=state train.py                           # a layer, and those after it
 zrun --set disable_hooks=gpu train.py                             # all that call into the GPU's driver
 ```
+
+| Layer | Without it |
+|---|---|
+| `watch` | The same as `disable_hooks=all` |
+| `restart` | Nothing protects or resumes the script's own checkpoints, or replaces a bad sample. |
+| `state` | zrun keeps no state of its own, and does not name further models that Trainer's checkpoint lacks. |
+| `capture` | `--capture-loop` does nothing. |
 
 | Case | Result |
 |---|---|
@@ -53,6 +61,7 @@ def to_json(disabled: Collection[str]) -> list[dict[str, Any]]:
         {
             "feature": feature.name,
             "library": feature.library,
+            "layer": feature.layer.value,
             "modules": list(feature.modules),
             "enabled": (enabled := not is_disabled(feature, disabled)),
             "on_request": feature.installer is None,

@@ -68,14 +68,6 @@ def test_torchrun_starts_in_a_directory_that_shadows_a_standard_module(tmp_path:
     assert "--nproc-per-node" in subprocess.check_output([*command[:3], "--help"], cwd=tmp_path, text=True)
 
 
-def test_a_rank_can_import_only_the_rank_side_packages(tmp_path: Path) -> None:
-    torchrun.link_rank_path(tmp_path)
-    torchrun.link_rank_path(tmp_path)
-    rooms = {path.name for path in (tmp_path / "zrun").iterdir()}
-    assert {"core", "worker"} <= rooms <= set(torchrun.RANK_PACKAGES)
-    assert (tmp_path / "zrun" / "core" / "ipc" / "heartbeat.py").exists()
-
-
 @pytest.mark.parametrize(
     ("spec", "text"),
     [
@@ -130,19 +122,6 @@ def test_torchrun_accepts_the_numa_binding(tmp_path):
     spec = JobSpec("toy", ["train.py"], numa_binding="core-complex")
     assert parse_args(torchrun.command(spec, PLAN, "toy", 2, 1234, tmp_path)[3:]).numa_binding == "core-complex"
     assert not spec.wants_standbys
-
-
-def test_agents_with_the_same_pid_can_link_one_folder_concurrently(tmp_path, monkeypatch):
-    replace = Path.replace
-
-    def replace_after_another_agent(source, target):
-        monkeypatch.setattr(Path, "replace", replace)
-        torchrun.link_rank_path(tmp_path)
-        return replace(source, target)
-
-    monkeypatch.setattr(Path, "replace", replace_after_another_agent)
-    torchrun.link_rank_path(tmp_path)
-    assert {link.name: link.readlink() for link in (tmp_path / "zrun").iterdir()} == torchrun.find_rank_packages()
 
 
 def test_gpus_that_are_not_there_are_refused_and_auto_takes_one_rank() -> None:

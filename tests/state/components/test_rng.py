@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from zrun.state.components import rng
-from zrun.state.data.seeding import preserve_states
+from zrun.watch.objects.global_states import preserve_states
 
 
 def draws() -> tuple[float, float, float]:

@@ -27,7 +27,6 @@ from zrun.core.errors import LaunchError
 from zrun.core.host.file_system import free_bytes
 from zrun.core.host.ports import describe_holder, free_port, is_free
 from zrun.core.host.private_files import make_folder, write_text
-from zrun.core.host.trust import why_foreign
 from zrun.core.interpreters import RANK_PATH, default_python
 from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path
 from zrun.core.ipc.peer_snapshots import Peers, key_for
@@ -74,7 +73,7 @@ def line_buffering_env(given: Mapping[str, str]) -> dict[str, str]:
     return {"LD_PRELOAD": f"{before}:{found}" if before else found, "_STDBUF_O": "L", "_STDBUF_E": "L"}
 
 
-RANK_PACKAGES: Final = ("core", "formats", "worker", "training", "state", "data", "integrations", "convert")
+RANK_PACKAGES: Final = ("core", "formats", "watch", "restart", "state", "capture", "worker", "integrations", "convert")
 SHM: Final = vitals.SHM
 GPUS: Final = VISIBLE_DEVICES
 _TORCHRUN_WITHOUT_WORKDIR: Final = (
@@ -402,21 +401,6 @@ def create_heartbeats(paths: AttemptPaths, ranks: list[int]) -> None:
             create_heartbeat(heartbeat_path(paths.shm_dir, rank), rank, paths.attempt, time.time())
     except OSError as error:
         raise LaunchError(f"{describe_error(error, paths.shm_dir)}: cannot create the attempt's files") from error
-
-
-def link_rank_path(rank_path: Path) -> None:
-    """Create a `zrun/` that links only to rank-side packages, so zrun's dependencies cannot shadow the user's."""
-    root = rank_path / "zrun"
-    make_folder(root)
-    if why := why_foreign(rank_path) or why_foreign(root):
-        raise LaunchError(f"zrun does not import from {rank_path}, because {why}", "remove that folder")
-    for package, place in find_rank_packages().items():
-        link = root / package
-        if link.is_symlink() and link.readlink() == place:
-            continue
-        new = root / f".{package}-{uuid.uuid4().hex}"  # not the pid: agents in containers often share one
-        new.symlink_to(place, target_is_directory=True)
-        new.replace(link)  # atomic, because other nodes' agents may do the same
 
 
 def find_rank_packages() -> dict[str, Path]:

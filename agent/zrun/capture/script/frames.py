@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from zrun.capture.refusal import RefusalError
 from zrun.capture.script import liveness, syntax
-from zrun.worker import script
+from zrun.watch.script_hooks import RUNNER
 
 PYTHONS: Final = ((3, 11), (3, 12), (3, 13), (3, 14))
 """On 3.10, a trace function cannot read a frame's variables without keeping them alive."""
@@ -81,7 +81,7 @@ def check_python() -> None:
 
 def callers(frame: FrameType | None) -> Iterator[FrameType]:
     """Yield a frame and those below it on the stack, down to the script's first."""
-    while frame is not None and frame.f_globals is not vars(script):
+    while frame is not None and module_of(frame) != RUNNER:
         yield frame
         frame = frame.f_back
 

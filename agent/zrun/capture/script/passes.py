@@ -23,13 +23,13 @@ from zrun.capture.script import frames
 from zrun.core.hooks.patches import Patches
 from zrun.state.audit.exemptions import Exemptions
 from zrun.state.components import rng
-from zrun.state.data.seeding import GlobalStates, current_states
 from zrun.state.data.walker import Walker, dict_of, set_attribute
 from zrun.state.loaders.epoch_order import RewoundOrder
 from zrun.state.loaders.loader_workers import OtherLoaders
 from zrun.state.loaders.reading import EpochReader
 from zrun.watch.guard import Guard
 from zrun.watch.objects import digests
+from zrun.watch.objects.global_states import GlobalStates, current_states
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps import reads
 from zrun.watch.steps.reads import ReadListener

@@ -1,7 +1,7 @@
 """Reports the script's file operations to the tracker.
 
 Python's audit events cover everything that is opened, renamed or deleted from Python. Writers and readers in native
-code (torch.save, safetensors) are reported by zrun.watch.pytorch.saves.
+code (torch.save, safetensors) are reported by native_files.py.
 """
 
 import os
@@ -12,7 +12,7 @@ from zrun.core import env
 from zrun.core.hooks.patches import Patches
 from zrun.formats.script_saves.file_types import kind_of_name
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.script_saves import room, shield
+from zrun.restart.script_saves import shield
 from zrun.restart.script_saves.announcements import Announcer
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.tracker import Tracker
@@ -70,11 +70,6 @@ def workers_have_stepped() -> bool:
         with tracker.guard, tracker.paused():
             return tracker.resumption.workers_have_stepped()
     return False
-
-
-def script_failed(error: BaseException) -> None:
-    """Call with the error that ends the script."""
-    room.make_room(error)
 
 
 def refusal(error: BaseException | None) -> BaseException | None:

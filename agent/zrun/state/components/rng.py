@@ -10,9 +10,10 @@ from typing import Any, Final
 import torch
 
 from zrun.formats.batches.step_seeds import derive_seeds
-from zrun.state.data.seeding import GlobalStates, current_states, numpy_random, seed_globals
+from zrun.state.data.seeding import seed_globals
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.values import decode, flatten_into
+from zrun.watch.objects.global_states import GlobalStates, current_states, numpy_random
 from zrun.watch.objects.shards import Shard
 
 

@@ -12,7 +12,8 @@ from torch.utils.data import BatchSampler, DistributedSampler
 
 from zrun.core.errors import UsageError
 from zrun.state.data.sampler_state import has_state_dict
-from zrun.state.data.seeding import preserve_states, sample_seed, seed_sample
+from zrun.state.data.seeding import sample_seed, seed_sample
+from zrun.watch.objects.global_states import preserve_states
 
 LARGE: Final = 5_000_000
 """Warn when an epoch has this many samples. Its order takes 8 bytes per sample on every rank."""

@@ -1,4 +1,4 @@
-"""Derives seeds, and seeds, saves and restores the global generators of Python, torch (CPU) and NumPy.
+"""Derives seeds, and seeds the global generators of Python, torch (CPU) and NumPy.
 
 NumPy is included only if the script has imported it. A checkpoint of one release is resumed by the next, so derived
 seeds must never change: tests/state/session/test_golden_seeds.py pins them.
@@ -6,7 +6,6 @@ seeds must never change: tests/state/session/test_golden_seeds.py pins them.
 
 import random
 import struct
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -17,14 +16,8 @@ import torch
 from torch.utils.data import get_worker_info
 
 from zrun.state.data.generators import Seeder, find_seeders
-
-
-def numpy_random() -> Any:
-    """Return `numpy.random` if the script has imported NumPy.
-
-    NumPy 2.4 imports the submodule lazily. Reading the attribute loads it, so that it is seeded before the first draw.
-    """
-    return getattr(sys.modules.get("numpy"), "random", None)
+from zrun.watch.objects.global_states import current_states, numpy_random, preserve_states
+from zrun.watch.objects.indices import WrappedIndices
 
 
 def sample_seed(seed: int, epoch: int, draw: int) -> int:
@@ -65,35 +58,6 @@ class GlobalSeeds(NamedTuple):
         seed_globals(*self)
 
 
-class GlobalStates(NamedTuple):
-    """The states of the global generators. `numpy` is None if NumPy was not imported."""
-
-    python: Any
-    torch: Any
-    numpy: Any
-
-    def apply(self) -> None:
-        random.setstate(self.python)
-        torch.default_generator.set_state(self.torch)
-        if self.numpy is not None:
-            numpy_random().set_state(self.numpy)
-
-
-def current_states() -> GlobalStates:
-    numpy = numpy_random()
-    return GlobalStates(random.getstate(), torch.default_generator.get_state(), numpy and numpy.get_state())
-
-
-@contextmanager
-def preserve_states() -> Iterator[None]:
-    """Restore the global generators when the block exits."""
-    before = current_states()
-    try:
-        yield
-    finally:
-        before.apply()
-
-
 def current_seeds() -> GlobalSeeds:
     """Draw a seed from each generator without advancing it."""
     with preserve_states():
@@ -120,13 +84,12 @@ class PrivateRng:
 
 
 @dataclass(frozen=True, slots=True)
-class SeededRequest:
+class SeededRequest(WrappedIndices):
     """Indices for a DataLoader worker. Unpickling seeds the worker just before the read, and gives the plain indices.
 
     With `own`, the generators that `init_worker` has found are seeded too.
     """
 
-    indices: Any
     seed: int
     own: bool
 

@@ -17,7 +17,7 @@ import torch
 
 from zrun.core.diagnosis.user_code import UserCode
 from zrun.state.data import generators
-from zrun.state.data.seeding import numpy_random
+from zrun.watch.objects.global_states import numpy_random
 
 GLOBAL_NAMES: Final = frozenset({"python", "torch", "numpy"})
 MAX_GENERATORS: Final = 128

@@ -22,12 +22,12 @@ import torch
 
 from zrun.state.components import rng
 from zrun.state.data import generators, worker_generators
-from zrun.state.data.seeding import current_states
 from zrun.state.loaders.batch_seeding import get_seeder
 from zrun.state.loaders.epoch_order import EpochOrder
 from zrun.state.loaders.loader_workers import OtherLoaders, TrainingWorkers, base_of, undescribed
 from zrun.watch.guard import Guard
 from zrun.watch.objects import digests
+from zrun.watch.objects.global_states import current_states
 from zrun.watch.rank.context import current_rank
 
 _RECORDED_READS: Final = 2

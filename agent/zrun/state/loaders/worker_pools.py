@@ -27,10 +27,10 @@ from torch.utils.data import IterableDataset
 from zrun.core.hooks.patches import acquire
 from zrun.restart.verify.results import Risk
 from zrun.state.data import worker_reports
-from zrun.state.data.seeding import preserve_states
 from zrun.state.data.worker_generators import States
 from zrun.state.data.worker_reports import Report, Restore, Setup
 from zrun.watch.guard import Guard
+from zrun.watch.objects.global_states import preserve_states
 from zrun.watch.rank.context import current_rank
 from zrun.watch.steps import reads
 from zrun.watch.steps.reads import PassRecord, ReadListener

@@ -1,1 +1,1 @@
-"""Checkpoints, requested saves and stops, at a step that all ranks agree on."""
+"""The saver of zrun's own state: when it is saved, and how a save proceeds. Start with state_saver.py."""

@@ -24,16 +24,10 @@ from zrun.state.data.loader import Share
 from zrun.state.data.order_state import OrderState
 from zrun.state.data.passes import EpochPlan, IndexedPass, StreamPass
 from zrun.state.data.sampler_state import has_state_dict, inner_streams
-from zrun.state.data.seeding import (
-    GlobalSeeds,
-    GlobalStates,
-    current_seeds,
-    current_states,
-    preserve_states,
-    sample_seed,
-)
+from zrun.state.data.seeding import GlobalSeeds, current_seeds, sample_seed
 from zrun.state.session.feeder import Feeder
 from zrun.watch.objects.digests import sampled_digest
+from zrun.watch.objects.global_states import GlobalStates, current_states, preserve_states
 from zrun.watch.objects.indices import describe_indices
 from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext

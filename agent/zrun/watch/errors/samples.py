@@ -75,7 +75,7 @@ def has_postponed(errors: list[BaseException]) -> bool:
 
 def investigate(errors: list[BaseException]) -> None:
     """Run the postponed tasks of a fatal chain. The global generators are kept, since a `finally` may save them."""
-    from zrun.state.data.seeding import preserve_states
+    from zrun.watch.objects.global_states import preserve_states
 
     with _investigating:
         for error in errors:

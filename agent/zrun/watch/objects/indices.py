@@ -1,11 +1,17 @@
 """Describes the indices that a sampler yields for one batch."""
 
 import json
+from dataclasses import dataclass
 from typing import Any, Final
 
 import torch
 
-from zrun.state.data.seeding import SeededRequest
+
+@dataclass(frozen=True, slots=True)
+class WrappedIndices:
+    """The indices of a batch, which a later layer has wrapped on their way to a worker."""
+
+    indices: Any
 
 
 def describe_indices(indices: Any) -> str | None:
@@ -19,7 +25,7 @@ def describe_indices(indices: Any) -> str | None:
 
 class _Encoder(json.JSONEncoder):
     def default(self, o: Any) -> Any:
-        if isinstance(o, SeededRequest):
+        if isinstance(o, WrappedIndices):
             return o.indices
         if type(o).__module__ == "numpy" or (isinstance(o, torch.Tensor) and o.is_cpu):
             return o.tolist()

@@ -1,1 +1,1 @@
-"""Sets up a rank's process so that the script finds it as under torchrun."""
+"""Follows the rank's process: its imports, its children, its sockets and the resources that it names."""

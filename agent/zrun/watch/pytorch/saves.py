@@ -1,19 +1,10 @@
-"""Reports saves as a phase, and the files that native code reads or writes, which raises no Python audit event."""
+"""Reports saves as a phase."""
 
-import os
-from collections.abc import Callable
-from functools import partial
-from typing import Any
-
-from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import Kind
 from zrun.core.ipc.heartbeat import Phase
-from zrun.formats.script_saves import file_types
-from zrun.restart.script_saves import hooks, room
 from zrun.watch.observers import Observers
 from zrun.watch.rank.context import RankContext
-from zrun.watch.steps.optimizers import optimizer_steps_of
 
 
 def install_phases(patches: Patches, rank: RankContext) -> None:
@@ -21,53 +12,3 @@ def install_phases(patches: Patches, rank: RankContext) -> None:
     observers = Observers(patches, rank)
     for target in patches.targets(Kind.WRAPPER):
         observers.as_phase(target, Phase.SAVE)
-
-
-def install_torch(patches: Patches, rank: RankContext) -> None:
-    patches.around("save", partial(_save, ("obj", "f")))
-    install_phases(patches, rank)
-
-
-def install_safetensors(patches: Patches, _rank: RankContext) -> None:
-    patches.around("serialize_file", partial(_save, ("tensor_dict", "filename")))
-    if (tracker := hooks.current()) is not None and tracker.awaits_read:
-        patches.replace("safe_open", _reporting_reads)
-
-
-def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """`names` are the first two parameters: the value and the file."""
-    tracker = hooks.current()
-    if tracker is None:
-        return original(*args, **kwargs)
-    value, file = map((dict(zip(names, args, strict=False)) | kwargs).get, names)
-    with tracker.paused():
-        with tracker.guard:
-            path = hooks.real_path(file) or hooks.real_path(getattr(file, "name", None))
-            if path is not None and path.suffix != ".distcp":  # those get one call per tensor
-                trained = {tuple(one.shape) for group in optimizer_steps_of(tracker.rank).optimized() for one in group}
-                holds = file_types.contents_of(value, trained) if trained else None
-                tracker.write(path, file_types.kind_of_value(value, path), holds)
-        write = partial(original, *args, **kwargs)
-        return room.retrying(write, file) if isinstance(file, str | os.PathLike) else write()
-
-
-def _reporting_reads(original: Any) -> type:
-    @dynamo.hidden
-    def report(filename: Any) -> None:
-        if (tracker := hooks.current()) is not None:
-            with tracker.guard, tracker.paused():
-                if path := hooks.real_path(filename):
-                    tracker.read(path)
-
-    class Proxy(type):
-        """The native class cannot be subclassed, and a function would break annotations and isinstance."""
-
-        @dynamo.skipped
-        def __call__(cls, filename: Any, *args: Any, **kwargs: Any) -> Any:
-            report(filename)
-            return original(filename, *args, **kwargs)
-
-        def __instancecheck__(cls, instance: object) -> bool:
-            return isinstance(instance, original)
-
-    return Proxy("safe_open", (), {"__doc__": original.__doc__, "__module__": "safetensors"})

@@ -310,6 +310,12 @@ def _from_environment() -> RankContext:
     )
 
 
+def spool_folder() -> Path | None:
+    """Return the folder of the rank's raw output, events and stacks, or None without an agent."""
+    folder = env.get(env.SPOOL_DIR) or env.get(env.ATTEMPT_DIR)
+    return Path(folder) if folder else None
+
+
 def arm() -> tuple[RankContext, Path | None]:
     """Map the heartbeat and open the event file. The bootstrap calls this once.
 
@@ -322,7 +328,7 @@ def arm() -> tuple[RankContext, Path | None]:
     """
     rank = current_rank()
     shm = env.get(env.SHM_DIR)
-    folder = env.get(env.SPOOL_DIR) or env.get(env.ATTEMPT_DIR)
+    folder = spool_folder()
     os.register_at_fork(after_in_child=rank.forget)
     if shm:
         path = heartbeat_path(Path(shm), rank.rank)
@@ -330,6 +336,6 @@ def arm() -> tuple[RankContext, Path | None]:
         env.put(env.HEARTBEAT, str(path))
     if folder:
         wake = wake_path(Path(shm)) if shm else None
-        rank.notes = RankEventWriter(Path(folder) / f"rank-{rank.rank}.notes", wake)
-        rank.batch_record = RecordWriter(Path(folder), rank.rank)
-    return rank, Path(folder) if folder else None
+        rank.notes = RankEventWriter(folder / f"rank-{rank.rank}.notes", wake)
+        rank.batch_record = RecordWriter(folder, rank.rank)
+    return rank, folder

@@ -1,1 +1,1 @@
-"""What tells a Training of its steps, besides Session: the optimizer hooks, a framework's adapter, and the reads."""
+"""The steps of a rank. training.py owns the step number, and the optimizer hooks or a framework tell it of each."""

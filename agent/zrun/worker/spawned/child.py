@@ -16,7 +16,6 @@ from zrun.core.ipc.events import RankEventFields, RankEventKind, RankEventWriter
 from zrun.core.ipc.heartbeat import create_heartbeat
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
-from zrun.restart.script_saves import hooks
 from zrun.watch import hook_installer
 from zrun.watch.errors import report
 from zrun.watch.rank.context import RankContext
@@ -33,6 +32,7 @@ _FEATURES: Final = (
     "steps",
     "grad-scaler",
     "dcp-state",
+    "torch-files",
     "torch-save",
     "safetensors-files",
     "own-store",
@@ -100,7 +100,11 @@ def set_up(start: WorkerStart) -> None:
     hook_installer.install_in_worker(worker, _FEATURES if start.handover is not None else ("own-store",))
     if start.is_copy and not worker.settings.observe:
         own_group.watch(worker, worker.fail_rank)
-    if start.handover is not None and (tracker := hooks.current()) is not None:
+    if start.handover is None:
+        return
+    from zrun.restart.script_saves import hooks
+
+    if (tracker := hooks.current()) is not None:
         tracker.handover.adopt(start.handover)
         if start.trained_until is not None:
             with tracker.paused():

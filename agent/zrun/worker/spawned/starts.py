@@ -19,9 +19,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.core.hooks.patches import Patches
+from zrun.core.hooks.patches import Patches, is_on
 from zrun.core.host import procfs
-from zrun.restart.script_saves import hooks
 from zrun.watch.guard import Guard
 from zrun.watch.process import own_modules, script_children
 from zrun.watch.process.script_children import Worker
@@ -71,7 +70,11 @@ class _Spawner:
         by_torch = _is_from_torch_spawn(process)
         if rank.child or script_children.has_group_or_session(rank) or not (by_torch or self._may_train(process)):
             return None
-        tracker = hooks.current()
+        tracker = None
+        if is_on("checkpoint-tracking"):
+            from zrun.restart.script_saves import hooks
+
+            tracker = hooks.current()
         if not script_children.living_workers():
             launcher_variables.store.generation += bool(script_children.workers)
             script_children.workers.clear()

@@ -18,6 +18,7 @@ class Layer(StrEnum):
         layers = list(Layer)
         return any(layer.value in disabled for layer in layers[: layers.index(self) + 1])
 
-    def is_on(self, disabled: Collection[str], *, observe: bool) -> bool:
-        """Whether the layer acts on a script that has not asked for it."""
-        return not self.is_disabled(disabled) and (self is Layer.WATCH or not observe)
+
+def layers_in_use(disabled: Collection[str], *, observe: bool) -> list[Layer]:
+    """Return the layers that a rank installs. Without the first, the agent could not tell a rank from a dead one."""
+    return [layer for layer in Layer if layer is Layer.WATCH or not (observe or layer.is_disabled(disabled))]

@@ -58,7 +58,8 @@ def _current() -> _Process:
 
 def is_disabled(feature: Feature, disabled: Collection[str]) -> bool:
     """Whether the names in `disable_hooks` turn the feature off."""
-    if (ALL in disabled and not feature.essential) or (GPU in disabled and feature.on_device):
+    is_left_out = ALL in disabled or feature.layer.is_disabled(disabled)
+    if (is_left_out and not feature.essential) or (GPU in disabled and feature.on_device):
         return True
     names = (feature.name, *(feature.name_of(hook) for hook in feature.hooks if hook.required))
     return any(name in disabled for name in names) or any(is_disabled(FEATURES[one], disabled) for one in feature.needs)

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
+from zrun.core.hooks.layers import Layer
+
 ALL: Final = "all"
 GPU: Final = "gpu"
 """In `disable_hooks`: every feature that calls into the device's driver."""
@@ -64,12 +66,17 @@ class Feature:
     """What happens while the feature is off."""
     hooks: tuple[Hook, ...]
     needs: tuple[str, ...] = ()
-    intervenes: bool = False
-    """It changes what the job does or writes, so `observe` turns it off."""
+    layer: Layer = Layer.WATCH
+    """The last layer that it needs."""
     essential: bool = False
     """What the script asked for cannot work without it, so `all` leaves it on."""
     on_device: bool = False
     """It calls into the device's driver, so `gpu` turns it off."""
+
+    @property
+    def intervenes(self) -> bool:
+        """Whether it changes a job that has not asked for it, so that `observe` turns it off."""
+        return self.installer is not None and self.layer is not Layer.WATCH
 
     @property
     def library(self) -> str:
@@ -154,7 +161,7 @@ _PYTHON: Final = (
         "restart.script_logs:install",
         "a killed rank loses the lines that its own log files still buffer",
         (Hook("open", "Remembers files open for writing text or for appending, to flush them after each step"),),
-        intervenes=True,
+        layer=Layer.RESTART,
     ),
     Feature(
         "shared-memory",
@@ -185,7 +192,7 @@ _PYTHON: Final = (
                 "os.listdir os.scandir", "Hides extra saves from an adapter's rotation", Kind.AUDIT, required=False
             ),
         ),
-        intervenes=True,
+        layer=Layer.RESTART,
     ),
     Feature(
         "settings-files",
@@ -193,6 +200,7 @@ _PYTHON: Final = (
         "restart.sources:install",
         "an edit of a settings file goes unnoticed, unless it is YAML, TOML or gin and on the command line",
         _hooks("open os.rename", "Records the settings that the script reads, and never writes", Kind.AUDIT),
+        layer=Layer.RESTART,
     ),
     Feature(
         "resume-option",
@@ -201,7 +209,7 @@ _PYTHON: Final = (
         "a restarted script gets its resume option only from `restart.args`",
         (Hook("ArgumentParser._parse_known_args", "Finds the script's resume option; fills it in after a restart"),),
         needs=("checkpoint-tracking",),
-        intervenes=True,
+        layer=Layer.RESTART,
     ),
     Feature(
         "workers",
@@ -327,7 +335,7 @@ _TORCH: Final = (
             Hook("_BaseDataLoaderIter.__next__", "Finds out which loaders are trained on"),
         ),
         needs=("steps",),
-        intervenes=True,
+        layer=Layer.RESTART,
     ),
     Feature(
         "read-times",
@@ -395,11 +403,20 @@ _TORCH: Final = (
         needs=("steps",),
     ),
     Feature(
+        "torch-files",
+        ("torch.serialization",),
+        "restart.script_saves.native_files:install_torch",
+        "the files of `torch.save` are not protected",
+        (Hook("save", "Reports the file that is written; writes again if zrun could free disk space"),),
+        needs=("checkpoint-tracking", "torch-save"),
+        layer=Layer.RESTART,
+    ),
+    Feature(
         "torch-save",
         ("torch.serialization",),
-        "watch.pytorch.saves:install_torch",
-        f"{_SAVE_IS_A_STEP}, and its file is not protected",
-        (Hook("save", "Reports the phase `save` and the file; writes again if zrun could free disk space"),),
+        "watch.pytorch.saves:install_phases",
+        _SAVE_IS_A_STEP,
+        (Hook("save", "Reports the phase `save`"),),
     ),
     Feature(
         "dcp-save",
@@ -523,7 +540,7 @@ _TORCH: Final = (
         "restart.compile_cache:install",
         "a new node compiles from scratch",
         (Hook("compile_fx", "Loads the job's compile cache before the first compilation"),),
-        intervenes=True,
+        layer=Layer.RESTART,
     ),
     Feature(
         "tensorboard",
@@ -534,7 +551,7 @@ _TORCH: Final = (
             Hook("SummaryWriter.__init__", "Reuses the directory of the previous attempt"),
             Hook("FileWriter.add_summary", "Marks the steps that were rolled back"),
         ),
-        intervenes=True,
+        layer=Layer.RESTART,
     ),
 )
 
@@ -542,13 +559,14 @@ _LIBRARIES: Final = (
     Feature(
         "safetensors-files",
         ("safetensors",),
-        "watch.pytorch.saves:install_safetensors",
+        "restart.script_saves.native_files:install_safetensors",
         "safetensors files are not protected, and loading one is not seen as a resume",
         (
             Hook("serialize_file", "Reports the file that is written; writes again if zrun could free disk space"),
             Hook("safe_open", "Reports the file that is read, only after a restart"),
         ),
         needs=("checkpoint-tracking",),
+        layer=Layer.RESTART,
     ),
     Feature(
         "safetensors-save",
@@ -568,6 +586,7 @@ _LIBRARIES: Final = (
             Hook("Trainer._load_from_checkpoint", "Loads an adapter of `add_adapter` after a restart", required=False),
         ),
         needs=("checkpoint-tracking",),
+        layer=Layer.RESTART,
     ),
     Feature(
         "trainer-retention",
@@ -580,7 +599,7 @@ _LIBRARIES: Final = (
             Hook("Trainer._save_checkpoint", "Notices that the best evaluation was at the step of an extra save"),
             Hook("TrainerState.save_to_json", "Keeps that from becoming the best checkpoint", Kind.INSTANCE),
         ),
-        intervenes=True,
+        layer=Layer.RESTART,
     ),
     Feature(
         "trainer-steps",
@@ -623,7 +642,7 @@ _LIBRARIES: Final = (
             Hook("speed_metrics", "Adds the time of earlier attempts", required=False),
         ),
         needs=("trainer-resume", "trainer-steps"),
-        intervenes=True,
+        layer=Layer.STATE,
     ),
     Feature(
         "trainer-metrics",
@@ -667,6 +686,7 @@ _LIBRARIES: Final = (
             ),
         ),
         needs=("checkpoint-tracking",),
+        layer=Layer.RESTART,
     ),
     Feature(
         "lightning-steps",
@@ -704,7 +724,7 @@ _LIBRARIES: Final = (
             *_hooks("__iter__ __next__", "Follows the data position", prefix="pl.loops.fetchers._PrefetchDataFetcher."),
         ),
         needs=("lightning-resume", "lightning-steps"),
-        intervenes=True,
+        layer=Layer.STATE,
     ),
     Feature(
         "fabric-save",
@@ -763,7 +783,7 @@ _LIBRARIES: Final = (
             Hook("BaseCheckpointManager._purge_stale_checkpoints", "Attaches the other hook for one rotation"),
             Hook("BaseCheckpointManager._parse_step", _LEAVES_OUT_EXTRA, Kind.INSTANCE),
         ),
-        intervenes=True,
+        layer=Layer.RESTART,
     ),
     Feature(
         "megatron-checkpoints",
@@ -774,7 +794,7 @@ _LIBRARIES: Final = (
             *_hooks("get_checkpoint_name get_checkpoint_tracker_filename", "Writes an extra save in a hidden folder"),
             Hook("_async_delete_checkpoint_impl", _LEAVES_OUT_EXTRA),
         ),
-        intervenes=True,
+        layer=Layer.RESTART,
     ),
     Feature(
         "megatron",
@@ -798,7 +818,7 @@ _LIBRARIES: Final = (
             Hook("init", "Continues the run of the previous attempt"),
             Hook("Config._sanitize", "Lets the config of a continued run change"),
         ),
-        intervenes=True,
+        layer=Layer.RESTART,
     ),
     Feature(
         "mlflow",
@@ -809,7 +829,7 @@ _LIBRARIES: Final = (
             Hook("MlflowClient.create_run", "Continues the run of the previous attempt"),
             *_hooks("log_param log_batch", "Stores a changed parameter as a tag", prefix="MlflowClient."),
         ),
-        intervenes=True,
+        layer=Layer.RESTART,
     ),
 )
 
@@ -891,6 +911,7 @@ _ON_REQUEST: Final = (
             Hook("Trainer._save_rng_state", "Waits for all ranks before older checkpoints are deleted", Kind.INSTANCE),
             Hook("Trainer._maybe_log_save_evaluate", "Makes an extra save for a request", Kind.INSTANCE),
         ),
+        layer=Layer.STATE,
     ),
     Feature(
         "lightning-callback",
@@ -904,6 +925,7 @@ _ON_REQUEST: Final = (
             Hook("_TrainingEpochLoop.on_run_start", "Seeds the epoch", Kind.INSTANCE),
             Hook("Trainer.save_checkpoint", "Seals the checkpoint", Kind.INSTANCE),
         ),
+        layer=Layer.STATE,
     ),
     Feature(
         "batch-seeding",
@@ -916,6 +938,7 @@ _ON_REQUEST: Final = (
                 "__init__ _reset", "Skips the batches that were read before a restart", prefix="_BaseDataLoaderIter."
             ),
         ),
+        layer=Layer.STATE,
     ),
     Feature(
         "loader-workers",
@@ -926,6 +949,7 @@ _ON_REQUEST: Final = (
             Hook("_MultiProcessingDataLoaderIter.__init__", "Starts workers that report their generators"),
             Hook("_BaseDataLoaderIter._next_index", "Records the workers' generators, and restores them"),
         ),
+        layer=Layer.STATE,
     ),
     Feature(
         "loop-capture",
@@ -937,6 +961,7 @@ _ON_REQUEST: Final = (
             Hook("optim.Optimizer.__init__", "Lets go of the saved optimizers when the script creates another"),
             Hook("nn.parallel.DistributedDataParallel.__init__", "Notes the wrapper, to record its bucket order"),
         ),
+        layer=Layer.CAPTURE,
     ),
     Feature(
         "loop-passes",
@@ -947,6 +972,7 @@ _ON_REQUEST: Final = (
             Hook("DataLoader.__iter__", "Records the generators at the start of a pass"),
             Hook("_BaseDataLoaderIter.__next__", "Counts the batches of a pass, and continues a saved one"),
         ),
+        layer=Layer.CAPTURE,
     ),
     Feature(
         "device-monitor",
@@ -989,6 +1015,7 @@ _ON_REQUEST: Final = (
         "snapshots and checkpoints are copied from the GPU to pageable memory, which pauses training for longer",
         (Hook("cuda.cudart", "Page-locks the host memory that receives the state", Kind.CALL),),
         on_device=True,
+        layer=Layer.STATE,
     ),
     Feature(
         "bucket-order",
@@ -1000,6 +1027,7 @@ _ON_REQUEST: Final = (
             "Records the order of DDP's first gradients",
             Kind.REGISTERED,
         ),
+        layer=Layer.STATE,
     ),
     Feature(
         "accumulation",
@@ -1007,6 +1035,7 @@ _ON_REQUEST: Final = (
         None,
         "`Session` tells the end of gradient accumulation only from the gradients and parameters",
         (Hook(AFTER_STEP, "Notes that a step has ended with an update", Kind.REGISTERED),),
+        layer=Layer.STATE,
     ),
     Feature(
         "fault-copy",
@@ -1014,6 +1043,7 @@ _ON_REQUEST: Final = (
         None,
         "a CPU job with `Session` repeats the steps since its last snapshot",
         (Hook(BEFORE_STEP, "Keeps the copy at a fault from overlapping an update", Kind.REGISTERED),),
+        layer=Layer.STATE,
     ),
     Feature(
         "snapshot-overlap",
@@ -1022,6 +1052,7 @@ _ON_REQUEST: Final = (
         "even with `checkpoint.memory_overlap`, training on a GPU waits for each snapshot",
         (Hook(BEFORE_STEP, "Makes the update wait for the snapshot in progress", Kind.REGISTERED),),
         on_device=True,
+        layer=Layer.STATE,
     ),
     Feature(
         "optimizer-audit",
@@ -1029,6 +1060,7 @@ _ON_REQUEST: Final = (
         None,
         "an optimizer that was not passed to `Session` is not reported",
         (Hook(AFTER_STEP, "Notes which optimizers step", Kind.REGISTERED),),
+        layer=Layer.STATE,
     ),
     Feature(
         "scheduler-audit",
@@ -1036,6 +1068,7 @@ _ON_REQUEST: Final = (
         None,
         "a scheduler that was not passed to `Session` is not reported",
         (Hook("LRScheduler.step", "Notes which schedulers step, also in each subclass"),),
+        layer=Layer.STATE,
     ),
     Feature(
         "input-audit",
@@ -1049,6 +1082,7 @@ _ON_REQUEST: Final = (
             prefix="Module.",
         ),
         on_device=True,
+        layer=Layer.STATE,
     ),
     Feature(
         "session-loader",
@@ -1065,6 +1099,7 @@ _ON_REQUEST: Final = (
             Hook("_BaseDataLoaderIter.__next__", "Seeds each batch that a wrapper receives", required=False),
         ),
         essential=True,
+        layer=Layer.STATE,
     ),
     Feature(
         "stream-workers",
@@ -1073,6 +1108,7 @@ _ON_REQUEST: Final = (
         "`Loader` refuses an iterable dataset",
         (Hook("_worker_info", "Keeps the dataset from splitting its samples among workers", Kind.ATTRIBUTE),),
         essential=True,
+        layer=Layer.STATE,
     ),
     Feature(
         "pipeline-resume",
@@ -1080,6 +1116,7 @@ _ON_REQUEST: Final = (
         None,
         "a pipeline's shape inference changes random numbers and buffers after a resume",
         (Hook("_PipelineStageBase._prepare_forward_infra", "Undoes the effects of its forward pass", Kind.INSTANCE),),
+        layer=Layer.STATE,
     ),
     Feature(
         "standby-libraries",
@@ -1096,6 +1133,7 @@ _ON_REQUEST: Final = (
         "`zrun drill` injects no faults and compares no rates",
         (Hook(BEFORE_STEP, "Records the learning rates, and injects a fault", Kind.REGISTERED),),
         essential=True,
+        layer=Layer.RESTART,
     ),
 )
 
@@ -1112,4 +1150,4 @@ RETIRED: Final[tuple[str, ...]] = (
 def names() -> list[str]:
     """The current names for `disable_hooks`."""
     hooks = (feature.name_of(hook) for feature in FEATURES.values() for hook in feature.hooks)
-    return list(dict.fromkeys([ALL, GPU, *FEATURES, *hooks]))
+    return list(dict.fromkeys([ALL, GPU, *map(str, Layer), *FEATURES, *hooks]))

@@ -1,0 +1,66 @@
+"""Starts the threads and signal handlers that watch a rank, and instruments torch once the script has imported it."""
+
+import atexit
+from functools import partial
+from types import ModuleType
+
+from zrun.core.ipc.heartbeat import Flag, Phase
+from zrun.watch.collectives.flight_recorder import FlightDump
+from zrun.watch.errors.watcher import Watcher
+from zrun.watch.guard import Guard
+from zrun.watch.process.import_hooks import when_imported
+from zrun.watch.process.script_children import Termination
+from zrun.watch.rank import stack_dumps
+from zrun.watch.rank.context import RankContext, spool_folder
+from zrun.watch.rank.script_kinds import script_kinds_of
+from zrun.watch.rank.sigterm import SigtermHandler
+from zrun.watch.script_hooks import script_hooks_of
+
+
+def start(rank: RankContext) -> None:
+    """Without an agent, a rank gets only its stack dumps at fatal signals."""
+    folder = spool_folder()
+    stack_dumps.allow_ptrace()
+    stacks = stack_dumps.StackDumper(folder / f"rank-{rank.rank}.stacks") if folder is not None else None
+    if rank.heartbeat is None or rank.script_caller is None:
+        return
+    term = SigtermHandler(rank, Termination(rank))
+    term.arm()
+    watcher = Watcher(rank, term, rank.script_caller, stacks)
+    watcher.start()
+    atexit.register(term.ignore)
+    atexit.register(watcher.stop)
+    if folder is not None:
+        rank.pollers.append(FlightDump(rank, folder / f"rank-{rank.rank}.flight").poll)
+    script_kinds_of(rank).watch()
+    if stacks is not None:
+        stacks.arm()
+        rank.raise_flag(Flag.DUMP_READY)
+    script_hooks_of(rank).starting.append(lambda _: _await_torch(rank))
+
+
+def _await_torch(rank: RankContext) -> None:
+    """Arrange for torch to be instrumented when the script imports it, or now if it is already loaded."""
+    rank.raise_flag(Flag.RECORDER)  # without torch, no collective can be missed
+    when_imported("torch", partial(_torch_imported, rank))
+
+
+def _torch_imported(rank: RankContext, _torch: ModuleType) -> None:
+    if rank.heartbeat is not None:  # not in a forked child
+        with Guard("instrumentation of torch", rank.warn):
+            _instrument_torch(rank)
+        if rank.phase()[0] is Phase.BOOT:
+            rank.enter_phase(Phase.SETUP)
+
+
+def _instrument_torch(rank: RankContext) -> None:
+    from zrun.watch.collectives import recorder
+    from zrun.watch.native import crc32
+    from zrun.watch.steps.first_steps import FirstSteps
+
+    if not recorder.is_installed():
+        rank.lower_flag(Flag.RECORDER)
+    with Guard("native CRC-32", rank.warn):
+        crc32.install()
+    with Guard("measurement of the first steps", rank.warn):
+        rank.first_steps = FirstSteps(rank)

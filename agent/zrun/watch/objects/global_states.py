@@ -1,0 +1,46 @@
+"""Reads and puts back the global generators of Python, torch (CPU) and, if the script has imported it, NumPy."""
+
+import random
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import torch
+
+
+def numpy_random() -> Any:
+    """Return `numpy.random` if the script has imported NumPy.
+
+    NumPy 2.4 imports the submodule lazily. Reading the attribute loads it, so that it is seeded before the first draw.
+    """
+    return getattr(sys.modules.get("numpy"), "random", None)
+
+
+class GlobalStates(NamedTuple):
+    """The states of the global generators. `numpy` is None if NumPy was not imported."""
+
+    python: Any
+    torch: Any
+    numpy: Any
+
+    def apply(self) -> None:
+        random.setstate(self.python)
+        torch.default_generator.set_state(self.torch)
+        if self.numpy is not None:
+            numpy_random().set_state(self.numpy)
+
+
+def current_states() -> GlobalStates:
+    numpy = numpy_random()
+    return GlobalStates(random.getstate(), torch.default_generator.get_state(), numpy and numpy.get_state())
+
+
+@contextmanager
+def preserve_states() -> Iterator[None]:
+    """Restore the global generators when the block exits."""
+    before = current_states()
+    try:
+        yield
+    finally:
+        before.apply()

@@ -1,0 +1,36 @@
+"""The places at which the layers take part in a script's start and end. worker/bootstrap.py calls them."""
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from types import CodeType
+from typing import Final
+
+from zrun.watch.rank.context import RankContext
+
+RUNNER: Final = "zrun.worker.script"
+"""The module that calls the script. The frames below its own are not the script's."""
+
+
+class ScriptHooks:
+    """A layer's `install` adds to these, and the bootstrap uses them in the order in which they stand here."""
+
+    def __init__(self, _rank: RankContext) -> None:
+        self.preparing: list[Callable[[list[str]], object]] = []
+        """Called with the script's own arguments, once the features of the hook table are installed."""
+        self.extra_arguments: Callable[[], list[str]] = list
+        """Returns the arguments that this attempt adds."""
+        self.starting: list[Callable[[list[str]], object]] = []
+        """Called with all its arguments, just before the script runs."""
+        self.code_editors: list[Callable[[CodeType], CodeType]] = []
+        """Each may replace the script's code."""
+        self.surrounding: list[AbstractContextManager[None]] = []
+        self.workers_have_stepped: Callable[[], bool] = bool
+        """Returns whether a process that the script has started has taken a step."""
+        self.refusal: Callable[[BaseException | None], BaseException | None] = lambda _: None
+        """Gets the error that has ended the script, if any. Returns the error to report in its place, if any."""
+        self.failed: list[Callable[[BaseException], object]] = []
+        """Called with the script's error, before that is reported."""
+
+
+def script_hooks_of(rank: RankContext) -> ScriptHooks:
+    return rank.part(ScriptHooks)
