@@ -36,7 +36,7 @@ from zrun.state.components.compatibility import Layout
 from zrun.state.components.progress import Progress
 from zrun.state.snapshot.files import Node, SnapshotPaths
 from zrun.state.snapshot.save import Snapshots
-from zrun.state.snapshot.slot import Origin
+from zrun.state.snapshot.slot import CopyOrigin
 from zrun.state.tensors.planner import FEW_WRITERS
 from zrun.watch.objects.shards import Replication, Shard
 from zrun.watch.rank import consensus
@@ -210,7 +210,7 @@ class Job:
             warn=print,
         )
         made.claim(0)
-        snapshots = Snapshots({rank: paths.snapshots}, Origin("j", 1, rank, self.world, {"seed": 0}), 1, 0)
+        snapshots = Snapshots({rank: paths.snapshots}, CopyOrigin("j", 1, rank, self.world, {"seed": 0}), 1, 0)
         for phase in (FIRST, LATER):
             with measure(phase):
                 captured = made.capture(state, progress)

@@ -27,7 +27,7 @@ from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
 from zrun.state.snapshot.files import find_local_files
 from zrun.state.snapshot.save import Snapshots
-from zrun.state.snapshot.slot import Origin
+from zrun.state.snapshot.slot import CopyOrigin
 from zrun.watch.native import crc32
 
 ROWS = {
@@ -54,7 +54,7 @@ def one_rank(gigabytes: float, tensors: int) -> str:
     with tempfile.TemporaryDirectory() as folder:
         saver = Checkpointer(Path(folder), job="j", name="j", attempt=1, rank=0, world_size=1, seed=0, warn=print)
         saver.claim(0)
-        snapshots = Snapshots({0: find_local_files()[0].snapshots}, Origin("j", 1, 0, 1, {"seed": 0}), 1, 0)
+        snapshots = Snapshots({0: find_local_files()[0].snapshots}, CopyOrigin("j", 1, 0, 1, {"seed": 0}), 1, 0)
 
         def snapshot(step: int) -> Any:
             snapshots.confirm()

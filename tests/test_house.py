@@ -3,6 +3,7 @@
 import ast
 import graphlib
 import tomllib
+from collections import Counter
 from pathlib import Path
 
 import grimp
@@ -33,3 +34,11 @@ def test_no_modules_import_each_other_in_a_cycle() -> None:
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     assert "zrun.client.lookup" in imports["zrun.client.job"]
     graphlib.TopologicalSorter(imports).prepare()  # raises CycleError, which lists the modules
+
+
+def test_no_two_classes_of_a_rank_share_a_name() -> None:
+    packages = ("watch", "restart", "state", "capture", "worker")
+    files = [path for package in packages for path in (ROOT / "agent/zrun" / package).rglob("*.py")]
+    nodes = (node for path in files for node in ast.walk(ast.parse(path.read_text())))
+    counts = Counter(node.name for node in nodes if isinstance(node, ast.ClassDef))
+    assert [name for name, count in counts.items() if count > 1] == []

@@ -17,10 +17,10 @@ from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress
 from zrun.state.components.replicas import Replicas
 from zrun.state.components.train_state import TrainState
-from zrun.state.components.verified_state import Capture
+from zrun.state.components.verified_state import CapturedState
 from zrun.state.disk import fencing
 from zrun.state.disk.frozen import SavePlan
-from zrun.state.disk.save import JobIdentity, Saver
+from zrun.state.disk.save import DiskSaver, JobIdentity
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.watch.objects.shards import Replication, Shard
 
@@ -131,8 +131,8 @@ def record_format_3(directory):
 
     def save(consensus):
         shards, values = state_of(consensus.rank)
-        state = Capture(shards, values, Progress(7), Replicas(consensus, print).compare(shards, ()), frozenset())
-        saver = Saver(directory, consensus, 1, print)
+        state = CapturedState(shards, values, Progress(7), Replicas(consensus, print).compare(shards, ()), frozenset())
+        saver = DiskSaver(directory, consensus, 1, print)
         saver.commit(saver.stage(state, None, fits=True), JobIdentity("golden", "golden", {}), claim)
 
     Wires().run(4, save)

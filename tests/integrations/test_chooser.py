@@ -14,7 +14,7 @@ from zrun.formats.checkpoint.safetensors import Entry, encode_header
 from zrun.integrations.hf import checkpoints as hf_checkpoints
 from zrun.integrations.lightning import checkpoints as lightning_checkpoints
 from zrun.restart.resume import chooser
-from zrun.restart.resume.chooser import FEW_STEPS, Candidate, Lack, Origin, Selection, Source
+from zrun.restart.resume.chooser import FEW_STEPS, Candidate, CheckpointList, Lack, Origin, Selection
 from zrun.state.resume.sealed_checkpoints import SealedCheckpoints
 
 
@@ -38,7 +38,7 @@ def find_defect(folder: Path, world_size: int = 1) -> str | None:
 
 def chosen(output: Path, job: str = "") -> Selection:
     """Among the checkpoints of `job`, or else among all, as a script that asks for the newest."""
-    source = Source(hf_checkpoints.list_checkpoints(output), output, "move it away")
+    source = CheckpointList(hf_checkpoints.list_checkpoints(output), output, "move it away")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(env.JOB, job)
         return SealedCheckpoints().choose(source, None if job else source, find_defect, reader=True)

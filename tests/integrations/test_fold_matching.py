@@ -7,7 +7,7 @@ import time
 import pytest
 import torch
 
-from zrun.restart.resume.call_matching import Call, Training, follow_edits, is_same_folder, match
+from zrun.restart.resume.call_matching import Call, TrainingRecord, follow_edits, is_same_folder, match
 from zrun.restart.resume.framework_checkpoints import describe
 
 
@@ -21,7 +21,7 @@ from zrun.restart.resume.framework_checkpoints import describe
     ],
 )
 def test_a_finished_training_is_found_in_a_new_directory_unless_that_counts_up(before, now, same):
-    finished = Training("a", Call(before, "train.py:9", "model"), finished=True)
+    finished = TrainingRecord("a", Call(before, "train.py:9", "model"), finished=True)
     assert (match(Call(now, "train.py:9", "model"), [finished], ())[0] is finished) == same
     assert match(Call(now, "train.py:9", "model", in_loop=True), [finished], ())[0] is None
     assert match(Call(now, "train.py:20", "model"), [finished], ())[0] is None
@@ -32,8 +32,8 @@ def test_of_several_folds_with_the_time_in_their_folders_only_a_named_one_is_fou
     def call(fold, time):
         return Call(folder.format(fold, time), "train.py:9", "model", in_loop=True)
 
-    done = Training("a", call(1, "2026-03-01_23-50-00"), finished=True)
-    interrupted = Training("b", call(2, "2026-03-01_23-55-00"))
+    done = TrainingRecord("a", call(1, "2026-03-01_23-50-00"), finished=True)
+    interrupted = TrainingRecord("b", call(2, "2026-03-01_23-55-00"))
     found = match(call(2, "2026-03-02_00-05-00"), [done, interrupted], ())
     assert found == ((interrupted, []) if resumes else (None, [interrupted]))
     assert match(call(1, "2026-03-02_00-05-00"), [done, interrupted], ())[0] is None
@@ -42,10 +42,10 @@ def test_of_several_folds_with_the_time_in_their_folders_only_a_named_one_is_fou
 def test_a_finished_training_is_matched_only_outside_a_loop():
     model = torch.nn.Linear(1, 1)
     first, second = [describe("out", model, (), None, {}) for _ in range(2)]
-    finished, interrupted = Training("a", first, finished=True), Training("a", first)
+    finished, interrupted = TrainingRecord("a", first, finished=True), TrainingRecord("a", first)
     assert match(second, [finished], ()) == (None, [finished])
     assert match(second, [interrupted], ()) == (interrupted, [])
-    only = Training("b", describe("out", model, (), None, {}), finished=True)
+    only = TrainingRecord("b", describe("out", model, (), None, {}), finished=True)
     assert match(only.call, [only], ()) == (only, [])
 
 
@@ -67,7 +67,7 @@ def test_a_finished_training_is_found_after_an_edit_has_moved_its_line(tmp_path,
 
     model = torch.nn.Linear(1, 1)
     recorded, now = map(calls_of, (before, after))
-    earlier = [Training(str(index), call, finished=True) for index, call in enumerate(recorded)]
+    earlier = [TrainingRecord(str(index), call, finished=True) for index, call in enumerate(recorded)]
     matched = [match(follow_edits(call, earlier), earlier, ())[0] for call in now]
     assert [one and int(one.id) for one in matched] == found
 
@@ -82,7 +82,7 @@ def trial(rate, seed=0, **settings):
 
 def matches(before, now, *, interrupted=True):
     """For each of the calls `now`, the position of the earlier training that it continues."""
-    earlier = [Training(str(index), call, finished=True) for index, call in enumerate(before)]
+    earlier = [TrainingRecord(str(index), call, finished=True) for index, call in enumerate(before)]
     earlier[-1].finished = not interrupted
     taken, found = set(), []
     for call in now:

@@ -20,7 +20,7 @@ from zrun.state.loaders.loader_workers import OtherLoaders
 from zrun.state.loaders.reading import EpochReader
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
-from zrun.watch.steps.training import Source, training_of
+from zrun.watch.steps.training import StepSource, training_of
 
 __all__ = ["risks"]
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
@@ -89,7 +89,7 @@ def seed(value):
 
 def undisturbed(make, epochs=2, limit=None, make_held_out=None):
     """Plain torch: the loaders of a Session are not followed."""
-    training_of(current_rank()).source = Source.SESSION
+    training_of(current_rank()).source = StepSource.SESSION
     seed(0)
     loader = make()
     held_out = make_held_out and make_held_out()
@@ -98,7 +98,7 @@ def undisturbed(make, epochs=2, limit=None, make_held_out=None):
         trace += [(batch, torch.rand(()).item()) for batch in islice(prefetched(loader), limit)]
         if held_out is not None:
             trace[-1] += tuple(islice(held_out, 2))
-    training_of(current_rank()).source = Source.OPTIMIZERS
+    training_of(current_rank()).source = StepSource.OPTIMIZERS
     return trace
 
 

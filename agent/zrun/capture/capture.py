@@ -21,10 +21,10 @@ from zrun.capture.resuming.changed_files import ChangedFiles
 from zrun.capture.resuming.files import PrologueWatch
 from zrun.capture.resuming.reentry import Reentry
 from zrun.capture.saving import plan
-from zrun.capture.saving.components import Components, find_routes, follow
+from zrun.capture.saving.components import LoopComponents, find_routes, follow
 from zrun.capture.saving.logs import Logs
 from zrun.capture.saving.loop_state import LoopState
-from zrun.capture.saving.plan import Plan
+from zrun.capture.saving.plan import LoopPlan
 from zrun.capture.saving.repeated_steps import RepeatedSteps
 from zrun.capture.saving.saver import LoopSaver
 from zrun.capture.script import finding
@@ -51,14 +51,14 @@ from zrun.watch.objects.shards import is_sharded
 from zrun.watch.rank import consensus, sigterm
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of
-from zrun.watch.steps.training import Source, training_of
+from zrun.watch.steps.training import StepSource, training_of
 
 _SESSION: Final = "zrun.state.session.session"
 _MAX_SEARCHED_STEPS: Final = 100
 _NOT_CAPTURED: Final = "zrun does not save this loop"
 
 
-class _Stage(Enum):
+class _CaptureStage(Enum):
     """Where a Capture is. It only moves down this list, except that a resume that finds no state searches."""
 
     REENTERING = auto()
@@ -91,13 +91,13 @@ class Capture:
         self._guard = Guard.calling(self._fail)
         self._tracer = Tracer(self._arrived, self._raised)
         self._steps = RepeatedSteps(rank)
-        self._stage = _Stage.SEARCHING
-        self._plan: Plan | None = None
+        self._stage = _CaptureStage.SEARCHING
+        self._plan: LoopPlan | None = None
         self._nest: Nest | None = None
         self._state: LoopState | None = None
         self._saver: LoopSaver | None = None
         self._prologue: PrologueWatch | None = None
-        self._components: Components | None = None
+        self._components: LoopComponents | None = None
         self._saved: Mapping[str, Any] = {}
         self._restored: Progress | None = None
         self._around_backward: set[LoopKey] = set()
@@ -107,7 +107,7 @@ class Capture:
         self._knows_of_debugger = False
         self._give_up_at: float | None = None
         if facts.plan is not None and facts.nest is not None:
-            self._stage = _Stage.REENTERING
+            self._stage = _CaptureStage.REENTERING
             self._plan = facts.plan
             self._use_nest(facts.nest)
             self.reentry = Reentry(self, facts.plan, facts.nest, self._loop_state)
@@ -152,15 +152,15 @@ class Capture:
         self._wrappers.add(wrapper)
 
     def _create_optimizer(self, original: Callable[..., None], optimizer: Any, /, *args: Any, **kwargs: Any) -> None:
-        if self._stage is _Stage.SAVING and self._training.in_training_thread():
+        if self._stage is _CaptureStage.SAVING and self._training.in_training_thread():
             self._check_still_inside()
-            if self._stage is _Stage.SAVING:
+            if self._stage is _CaptureStage.SAVING:
                 line = self._loops.own.frames(sys._getframe())[-1].f_lineno  # noqa: SLF001 - documented
                 self._refuse_while_healthy(RefusalError(f"line {line} creates another optimizer during the training"))
         original(optimizer, *args, **kwargs)
 
     def _backward(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if self._stage is not _Stage.OFF and self._training.in_training_thread():
+        if self._stage is not _CaptureStage.OFF and self._training.in_training_thread():
             with self._guard:
                 self._before_backward(args[0] if args else kwargs.get("tensors"))
         return original(*args, **kwargs)
@@ -168,20 +168,20 @@ class Capture:
     def _before_backward(self, roots: Any) -> None:
         if self._tracer.was_displaced:
             raise RuntimeError("another trace function has replaced zrun's")
-        if self._stage is _Stage.SEARCHING and self._is_plain_loop():
+        if self._stage is _CaptureStage.SEARCHING and self._is_plain_loop():
             self._around_backward |= finding.keys_of(finding.loops_around(sys._getframe()))  # noqa: SLF001 - documented
             for wrapper in self._wrappers:
                 ddp_buckets.record_early(wrapper)
         self._steps.backward(self._training.step + 1, roots)
 
     def _before_update(self, _optimizer: object) -> None:
-        if self._stage is not _Stage.REENTERING or self.reentry is None or self._plan is None:
+        if self._stage is not _CaptureStage.REENTERING or self.reentry is None or self._plan is None:
             return
         if self.reentry.has_begun or self._training.step >= self._plan.steps_before:
             self.refuse(RefusalError("the script trains before it has come to the saved pass of its loop"))
 
     def _step_counted(self, step: int) -> None:
-        if self._stage in {_Stage.OFF, _Stage.REENTERING} or self._training.has_stopped:
+        if self._stage in {_CaptureStage.OFF, _CaptureStage.REENTERING} or self._training.has_stopped:
             return
         try:
             self._steps.step_done(step)
@@ -197,11 +197,11 @@ class Capture:
 
     def _trace_if_due(self, innermost: FrameType) -> bool:
         """Return whether the step ends elsewhere than here."""
-        if self._stage is _Stage.SEARCHING:
+        if self._stage is _CaptureStage.SEARCHING:
             self._search(innermost)
-        if self._stage in {_Stage.SEARCHING, _Stage.OFF}:
+        if self._stage in {_CaptureStage.SEARCHING, _CaptureStage.OFF}:
             return True
-        if self._stage is _Stage.LEFT or not self._is_inside(innermost):
+        if self._stage is _CaptureStage.LEFT or not self._is_inside(innermost):
             raise RefusalError(f"the script trains outside the loop at {self._loops.levels[0].place} too")
         if self._prologue is not None:
             self._prologue.report()
@@ -235,7 +235,7 @@ class Capture:
 
     def _end_step(self) -> None:
         try:
-            if self._stage is _Stage.SAVING:
+            if self._stage is _CaptureStage.SAVING:
                 self._training.end_step()
         finally:
             if self._saver is not None:
@@ -252,7 +252,7 @@ class Capture:
 
     def _is_plain_loop(self) -> bool:
         is_followed_otherwise = self._training.savers or self._training.saves_for_framework or _SESSION in sys.modules
-        return self._training.source is Source.OPTIMIZERS and not is_followed_otherwise
+        return self._training.source is StepSource.OPTIMIZERS and not is_followed_otherwise
 
     def _search(self, innermost: FrameType) -> None:
         if not self._is_plain_loop():
@@ -280,7 +280,7 @@ class Capture:
         self._use_nest(found[0])
         found[0].bind(found[1], self._left)
         self.logs.set_up_ended()
-        self._stage = _Stage.FOUND
+        self._stage = _CaptureStage.FOUND
 
     def _check_ranks_step_together(self) -> None:
         """The ranks meet after certain steps. That would hang a job in which one of them may take fewer."""
@@ -313,7 +313,7 @@ class Capture:
         ):
             self._loop_state.refusal = RefusalError("no variable leads to the optimizer")
 
-        self._plan = Plan(
+        self._plan = LoopPlan(
             training=ranks.broadcast_from_rank_zero(uuid.uuid4().hex),
             python=plan.python_version(),
             ranks=self.rank.world_size,
@@ -331,13 +331,13 @@ class Capture:
         saver.on_first_state = self._record_plan
         saver.start(components, self._plan.training)
         self.files.begin(self._plan.training)
-        self._stage = _Stage.SAVING
+        self._stage = _CaptureStage.SAVING
 
-    def _attach(self, models: list[Any], optimizers: list[Any]) -> Components:
+    def _attach(self, models: list[Any], optimizers: list[Any]) -> LoopComponents:
         """Raises RefusalError on every rank if any cannot."""
         problem = None
         try:
-            self._components = Components(self.rank, models, optimizers, self._state)
+            self._components = LoopComponents(self.rank, models, optimizers, self._state)
         except CheckpointError as error:
             problem = str(error)
         finally:
@@ -364,7 +364,7 @@ class Capture:
 
     # Resuming, for the Reentry
 
-    def choose_state(self, planned: Plan) -> Mapping[str, Any] | None:
+    def choose_state(self, planned: LoopPlan) -> Mapping[str, Any] | None:
         try:
             planned.check_ranks(self.rank.world_size)
         except RefusalError as changed:
@@ -384,10 +384,10 @@ class Capture:
         refusal.record(declined)
         if self.rank.rank == 0:
             self.rank.say(f"the loop does not resume from zrun's state, because {reason}")
-        self._stage = _Stage.SEARCHING
+        self._stage = _CaptureStage.SEARCHING
         return None
 
-    def load(self, models: list[Any], optimizers: list[Any]) -> Components:
+    def load(self, models: list[Any], optimizers: list[Any]) -> LoopComponents:
         assert self._plan is not None
         components = self._attach(models, optimizers)
         saver = self._sequence.saver
@@ -422,7 +422,7 @@ class Capture:
         with self.tracker.paused():
             self._record_plan()
             self._steps.expect_after(step, self._saved["attempt"])
-        self._stage = _Stage.SAVING
+        self._stage = _CaptureStage.SAVING
         self._training.begin_step(step + 1)
         if self.rank.rank == 0:
             self.rank.say(f"resuming the loop at {self._loops.levels[-1].place} from zrun's state of step {step}")
@@ -433,7 +433,7 @@ class Capture:
     # Ending
 
     def _poll(self, at_boundary: bool) -> None:
-        if self._stage is not _Stage.SAVING or self._saver is None:
+        if self._stage is not _CaptureStage.SAVING or self._saver is None:
             return
         if at_boundary:
             if self._training.in_training_thread():
@@ -452,7 +452,7 @@ class Capture:
     @dynamo.skipped
     def _collecting(self, phase: str, _details: object) -> None:
         """A script that calls gc.collect() after its loop may count on its models being freed."""
-        if phase == "start" and self._stage is _Stage.SAVING:
+        if phase == "start" and self._stage is _CaptureStage.SAVING:
             caller = sys._getframe().f_back  # noqa: SLF001 - documented
             if caller is not None and "collect" in caller.f_code.co_names and self._training.in_training_thread():
                 self._check_still_inside()
@@ -471,14 +471,14 @@ class Capture:
             self._leave(failed=isinstance(sys.exc_info()[1], Exception))
 
     def _leave(self, *, failed: bool) -> None:
-        if self._stage in {_Stage.FOUND, _Stage.SAVING}:
-            self._stage = _Stage.LEFT
+        if self._stage in {_CaptureStage.FOUND, _CaptureStage.SAVING}:
+            self._stage = _CaptureStage.LEFT
             self._release(failed=failed)
 
     def script_ended(self, error: BaseException | None) -> None:
         if self.rank.child:
             return
-        if self._stage is _Stage.REENTERING and self.reentry is not None:
+        if self._stage is _CaptureStage.REENTERING and self.reentry is not None:
             exits.end_before_resume(self.rank, error, has_begun=self.reentry.has_begun)
         if (declined := self.files.explain(error)) is not None:
             self.refuse(declined)
@@ -514,7 +514,7 @@ class Capture:
         self._components = None
 
     def _switch_off(self) -> None:
-        self._stage = _Stage.OFF
+        self._stage = _CaptureStage.OFF
         self.files.end()
         self._release(failed=False)
 
@@ -526,7 +526,7 @@ class Capture:
 
     def _fail(self, error: Exception) -> None:
         """Other errors than refusals leave the earlier states valid."""
-        if self._stage is _Stage.OFF:
+        if self._stage is _CaptureStage.OFF:
             return
         if isinstance(error, RefusalError):
             self._refuse_while_healthy(error)

@@ -23,13 +23,13 @@ from zrun.state.components.export_info import describe_models
 from zrun.state.components.progress import Progress, RestoreResult, SaveOutcome, SaveResult
 from zrun.state.components.replicas import Divergence, Replicas
 from zrun.state.components.train_state import TrainState
-from zrun.state.components.verified_state import Capture, HostCopy, capture
+from zrun.state.components.verified_state import CapturedState, HostCopy, capture
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.disk.fencing import FencingToken
 from zrun.state.disk.frozen import COMPLETE, FrozenTensors, SavePlan, frozen_bytes
 from zrun.state.disk.restore import Restorer, describe_missing
-from zrun.state.disk.save import JobIdentity, Saver, StagedState
+from zrun.state.disk.save import DiskSaver, JobIdentity, StagedState
 from zrun.state.disk.write_errors import explain_error
 from zrun.state.snapshot.files import this_node
 from zrun.state.snapshot.restore import Gathered, SnapshotRestorer
@@ -95,7 +95,7 @@ class Checkpointer:
         self._on_misfit = on_misfit
         self._aborted = aborted
         self._finite_loss = finite_loss
-        self._saver = Saver(
+        self._saver = DiskSaver(
             directory, Consensus(rank, world_size, background=True), self.cores, self._warn_on_rank_zero
         )
         self._saver.collect = first_node.collect if self.unshared else None
@@ -297,7 +297,7 @@ class Checkpointer:
         """A description of the current stage of the save in flight."""
         return self._saver.doing
 
-    def capture(self, train_state: TrainState, progress: Progress) -> Capture:
+    def capture(self, train_state: TrainState, progress: Progress) -> CapturedState:
         """The verified state of the step just done; see zrun.state.components.verified_state."""
         state = capture(train_state, progress, self._replicas, self._aborted)
         if state.replicas is not self._sized:
@@ -313,7 +313,7 @@ class Checkpointer:
         train_state: TrainState,
         progress: Progress,
         fingerprint: dict[str, Any],
-        state: Capture | None = None,
+        state: CapturedState | None = None,
         copy: HostCopy | None = None,
         *,
         hold_s: float = 0.0,

@@ -93,7 +93,7 @@ class _RemoteFolder(SnapshotFiles):
         return super().open(f"{self.folder}/{name}@0")
 
     def close_files(self) -> None:
-        """They share one connection."""
+        """Close all files at once, because they share one connection."""
 
 
 class _Buffer(bytearray):

@@ -34,7 +34,7 @@ _PIN_BYTES: Final = 5 << 29
 """Some kernels refuse to pin more than 2 GiB at once."""
 
 
-class Training:
+class CheckTraining:
     """A small DDP model whose data depends only on the step and the rank."""
 
     def __init__(self) -> None:
@@ -81,7 +81,7 @@ class Training:
         torch.cuda._sleep(_HANG_CYCLES)  # type: ignore[no-untyped-call]  # noqa: SLF001 - no public name
 
 
-def _train_in_session(training: Training, faults: list[str]) -> dict[str, Any]:
+def _train_in_session(training: CheckTraining, faults: list[str]) -> dict[str, Any]:
     from zrun.core import env
     from zrun.core.hooks.patches import is_on
     from zrun.state.tensors.side_copy import SideCopy
@@ -136,7 +136,7 @@ def main(mode: str, folder: Path, faults: list[str]) -> None:
         names = [torch.cuda.get_device_name(gpu) for gpu in range(torch.cuda.device_count() if usable else 0)]
         (folder / "gpus.json").write_text(json.dumps(names))
         return
-    training = Training()
+    training = CheckTraining()
     seen = _train_in_session(training, faults) if mode == "session" else training.run(range(1, STEPS + 1))
     (folder / f"rank-{training.rank}.json").write_text(json.dumps(seen))
     dist.destroy_process_group()

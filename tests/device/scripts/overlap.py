@@ -17,7 +17,7 @@ from zrun.state.components.verified_state import capture
 from zrun.state.memory.overlap import SnapshotOverlap
 from zrun.state.snapshot import slot
 from zrun.state.snapshot.save import Snapshots
-from zrun.state.snapshot.slot import Origin
+from zrun.state.snapshot.slot import CopyOrigin
 from zrun.state.tensors.side_copy import SideStream
 from zrun.watch.rank.consensus import Consensus
 
@@ -29,7 +29,7 @@ state = TrainState(model, optimizer)
 overlap, other_stream = SnapshotOverlap(state, print, wanted=True), module.Stream()
 for name in "ab":
     Path(name).touch()
-snapshots = Snapshots({0: ["a", "b"]}, Origin("toy", 1, 0, 1, {}), 1, 0)
+snapshots = Snapshots({0: ["a", "b"]}, CopyOrigin("toy", 1, 0, 1, {}), 1, 0)
 
 
 def backward():

@@ -14,7 +14,7 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.heartbeat import Flag
 from zrun.restart.script_saves import hooks, open_save, restart_args
-from zrun.restart.script_saves.option_tries import Outcome, next_try
+from zrun.restart.script_saves.option_tries import TryOutcome, next_try
 from zrun.watch.errors.report import describe
 from zrun.watch.steps.optimizers import optimizer_steps_of
 
@@ -220,7 +220,7 @@ def test_a_value_that_the_script_ignores_is_refused(start, parse):
     ],
 )
 def test_the_next_value_follows_from_the_earlier_outcomes(outcomes, expected):
-    assert next_try([Outcome[name] for name in outcomes.split()], 3) == expected
+    assert next_try([TryOutcome[name] for name in outcomes.split()], 3) == expected
 
 
 @pytest.mark.parametrize("name", ["out/checkpoint.pth", "out/net.pth"])

@@ -286,17 +286,17 @@ def test_a_quarantined_batch_is_no_risk(attempt):
 @pytest.mark.parametrize(
     "target",
     [
-        "audit.changes.Scan",
-        "audit.changes.Changes.check",
-        "audit.unregistered.Unregistered._observe",
-        "audit.unregistered.Unregistered.check",
-        "audit.inputs.leaves",
-        "verify.repeated_measures.RepeatedMeasures.record",
+        "state.audit.changes.Scan",
+        "state.audit.changes.Changes.check",
+        "state.audit.unregistered.Unregistered._observe",
+        "state.audit.unregistered.Unregistered.check",
+        "state.audit.inputs.leaves",
+        "restart.verify.repeated_measures.RepeatedMeasures.record",
     ],
 )
 @pytest.mark.disables_hooks
 def test_an_error_in_a_check_costs_one_warning(attempt, monkeypatch, target):
-    monkeypatch.setattr(f"zrun.training.{target}", lambda *_: 1 / 0)
+    monkeypatch.setattr(f"zrun.{target}", lambda *_: 1 / 0)
     script = Script()
     (warning,) = attempt(script.step, **script.objects)
     assert "was disabled after an error (ZeroDivisionError" in warning

@@ -13,7 +13,7 @@ from zrun.state.components.train_state import TrainState
 from zrun.state.saves.state_saver import StateSaver
 from zrun.watch.rank.context import current_rank
 from zrun.watch.steps.stops import StopHandler
-from zrun.watch.steps.training import Source, training_of
+from zrun.watch.steps.training import StepSource, training_of
 
 
 class Trainer:
@@ -40,7 +40,7 @@ class Trainer:
         saver.save_initial(restored)
         saver.start_snapshots(restored)
         training = training_of(current_rank())
-        training.begin(Source.FRAMEWORK, self.step)
+        training.begin(StepSource.FRAMEWORK, self.step)
         training.add_saver(saver)
         while self.step < total:
             self.step += 1

@@ -11,12 +11,12 @@ from tests.state.threads import Wires
 from zrun.core.ipc.snapshots import label, pack_trailer, read_sealed
 from zrun.state.components.progress import Progress
 from zrun.state.components.replicas import Replicas
-from zrun.state.components.verified_state import Capture
+from zrun.state.components.verified_state import CapturedState
 from zrun.state.snapshot import merge
 from zrun.state.snapshot.files import SnapshotPaths
 from zrun.state.snapshot.index import SnapshotKey, build_index
 from zrun.state.snapshot.save import Snapshots
-from zrun.state.snapshot.slot import Origin
+from zrun.state.snapshot.slot import CopyOrigin
 from zrun.watch.objects.shards import Replication, Shard
 
 ROWS = torch.arange(24.0).view(12, 2)
@@ -54,8 +54,10 @@ class Cluster:
     def take(self, consensus):
         rank, own = consensus.rank, shards(consensus.rank, 6)
         slots = {one: self.paths(rank // 2, one).snapshots for one in (rank, rank ^ 1)}
-        state = Capture(own, {"rank": rank}, Progress(5), Replicas(consensus, print).compare(own, ()), frozenset())
-        Snapshots(slots, Origin("j", 1, rank, 6, {}), 1, 0).take(state)
+        state = CapturedState(
+            own, {"rank": rank}, Progress(5), Replicas(consensus, print).compare(own, ()), frozenset()
+        )
+        Snapshots(slots, CopyOrigin("j", 1, rank, 6, {}), 1, 0).take(state)
 
     def mirror(self, source, target):
         header, data = read_sealed(str(source)).header, bytearray(source.read_bytes()[:4096])

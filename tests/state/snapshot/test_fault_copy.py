@@ -21,7 +21,7 @@ from zrun.state.snapshot.fault_copy import FaultCopy
 from zrun.state.snapshot.files import SnapshotPaths
 from zrun.state.snapshot.index import AssembledSnapshot, SnapshotKey
 from zrun.state.snapshot.merge import SnapshotReader
-from zrun.state.snapshot.slot import Origin, Slot
+from zrun.state.snapshot.slot import CopyOrigin, Slot
 from zrun.watch.rank.consensus import Consensus
 
 
@@ -45,7 +45,9 @@ class Job:
         self.optimizer: torch.optim.Optimizer = torch.optim.AdamW(self.net.parameters(), lr=0.1)
         self.scheduler = torch.optim.lr_scheduler.StepLR(self.optimizer, 2)
         self.train_state = TrainState(self.net, self.optimizer, self.scheduler, extras=extras)
-        self.copy = FaultCopy(self.train_state, places.page, Slot(places.fault), Origin("toy", 1, 0, 1, {"seed": 3}), 1)
+        self.copy = FaultCopy(
+            self.train_state, places.page, Slot(places.fault), CopyOrigin("toy", 1, 0, 1, {"seed": 3}), 1
+        )
         self.step = 0
 
     def top(self) -> dict[str, Any]:

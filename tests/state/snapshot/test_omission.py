@@ -14,7 +14,7 @@ from zrun.state.snapshot import survey
 from zrun.state.snapshot.files import SnapshotPaths
 from zrun.state.snapshot.persist import persist_newest
 from zrun.state.snapshot.save import Snapshots
-from zrun.state.snapshot.slot import Origin
+from zrun.state.snapshot.slot import CopyOrigin
 from zrun.state.tensors.frozen_sources import ModelFiles
 
 __all__ = ["at_exit"]
@@ -31,7 +31,7 @@ def fail(tmp_path, monkeypatch):
     def fail(attempt, meanwhile=lambda: None, note=None):
         one.touch()
         other.touch()
-        origin = Origin("j", 1, 0, 1, {"seed": 0}, frozen=note or attempt.frozen.note)
+        origin = CopyOrigin("j", 1, 0, 1, {"seed": 0}, frozen=note or attempt.frozen.note)
         snapshots = Snapshots({0: paths.snapshots}, origin, 1, 0)
         snapshots.take(attempt.checkpoints.capture(attempt.state, Progress(3)))
         snapshots.wait()

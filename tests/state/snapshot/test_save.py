@@ -18,7 +18,7 @@ from zrun.state.snapshot.fault_copy import FaultCopy
 from zrun.state.snapshot.files import SnapshotPaths
 from zrun.state.snapshot.merge import SnapshotReader
 from zrun.state.snapshot.save import Snapshots
-from zrun.state.snapshot.slot import Origin, Slot
+from zrun.state.snapshot.slot import CopyOrigin, Slot
 from zrun.state.tensors.safetensors_file import digest_of
 from zrun.state.tensors.staging import copy_pairs
 
@@ -40,7 +40,7 @@ class Node:
             page, first, second, fault = paths = [str(folder / f"{rank}-{kind}") for kind in "pabc"]
             for path in paths:
                 Path(path).touch()
-            origin = Origin("toy", attempt, rank, 2, {})
+            origin = CopyOrigin("toy", attempt, rank, 2, {})
             self.places[rank] = SnapshotPaths(page, (first, second), fault)
             self.snapshots.append(Snapshots(slots, origin, 1, resumed))
             self.copies.append(FaultCopy(self.train_state[rank], page, Slot(fault), origin, 1))

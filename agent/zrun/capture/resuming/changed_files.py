@@ -50,7 +50,7 @@ class ChangedFiles:
         self._tracker = tracker
         self._training = training_of(tracker.rank)
         self._id: str | None = None
-        """Of the training whose changes are being recorded."""
+        """The id of the training whose changes are being recorded."""
         self._state_step = 0
         self._recorded: set[Path] = set()
         self._appended: set[Path] = set()

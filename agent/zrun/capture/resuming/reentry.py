@@ -13,7 +13,7 @@ from zrun.capture.refusal import RefusalError
 from zrun.capture.resuming.changed_files import ChangedFiles
 from zrun.capture.resuming.files import PrologueFiles
 from zrun.capture.saving import surroundings
-from zrun.capture.saving.components import Components, Loaded, follow, names_by_id
+from zrun.capture.saving.components import Loaded, LoopComponents, follow, names_by_id
 from zrun.capture.saving.logs import Logs
 from zrun.capture.saving.loop_state import (
     Facts,
@@ -24,16 +24,16 @@ from zrun.capture.saving.loop_state import (
     mark_of,
     scope_of_loaders,
 )
-from zrun.capture.saving.plan import Plan
+from zrun.capture.saving.plan import LoopPlan
 from zrun.capture.script import frames, headers, passes
 from zrun.capture.script.frames import Scope
 from zrun.capture.script.nest import Nest
-from zrun.capture.script.passes import Pass, Passes
+from zrun.capture.script.passes import LoopPass, Passes
 from zrun.capture.script.tracer import Feeders, trace_feeders
 from zrun.capture.variables.atoms import MISSING
-from zrun.capture.variables.comparison import Comparison
+from zrun.capture.variables.comparison import GraphComparison
 from zrun.capture.variables.graph import Graph, Node
-from zrun.capture.variables.restoring import Restorer
+from zrun.capture.variables.restoring import GraphRestorer
 from zrun.capture.variables.views import Kind, Viewer
 from zrun.core.strings.formatting import format_list
 from zrun.restart import sources
@@ -50,7 +50,7 @@ _SETTINGS_CLASSES: Final = ("Namespace", "Config", "Arguments", "Args", "Dataset
 _SETTINGS_NAMES: Final = re.compile(r"[._](args|cfg|conf|config|hparams|options|settings|defaults|data|dataset)[.\[]")
 
 
-class Host(Protocol):
+class ReentryHost(Protocol):
     """What a Reentry needs from the Capture. The methods other than `refuse` are collective."""
 
     rank: RankContext
@@ -59,12 +59,12 @@ class Host(Protocol):
     logs: Logs
     files: ChangedFiles
 
-    def choose_state(self, plan: Plan) -> Mapping[str, Any] | None:
+    def choose_state(self, plan: LoopPlan) -> Mapping[str, Any] | None:
         """Return the values of the state to resume from, or None if the script is to run on without one."""
 
     def on_all_ranks(self, own: bool) -> bool: ...
 
-    def load(self, models: list[Any], optimizers: list[Any]) -> Components: ...
+    def load(self, models: list[Any], optimizers: list[Any]) -> LoopComponents: ...
 
     def resumed(self, frame: FrameType, feeders: Feeders) -> None: ...
 
@@ -78,7 +78,7 @@ class Reentry:
     exist, and the variables are put back before each inner header is evaluated, and once more at the end.
     """
 
-    def __init__(self, host: Host, plan: Plan, nest: Nest, state: LoopState) -> None:
+    def __init__(self, host: ReentryHost, plan: LoopPlan, nest: Nest, state: LoopState) -> None:
         self.is_over = False
         self.graph = Graph()
         self.changed: set[str] = set()
@@ -93,7 +93,7 @@ class Reentry:
         self._level = 0
         self._saved: Mapping[str, Any] = {}
         self._facts: Facts | None = None
-        self._components: Components | None = None
+        self._components: LoopComponents | None = None
         self._loaded: Loaded | None = None
         self._generators: dict[str, Any] = {}
         self._edited: list[str] = []
@@ -105,7 +105,7 @@ class Reentry:
         """Each with its level."""
         self._skipped = 0
         self._feeders: Feeders | None = None
-        self._feeding: list[Pass] = []
+        self._feeding: list[LoopPass] = []
         self._risks = 0
 
     @property
@@ -252,7 +252,7 @@ class Reentry:
         if self._is_innermost:
             self._trace(frame)
 
-    def _before_read(self, iterator: Any, found: Pass) -> None:
+    def _before_read(self, iterator: Any, found: LoopPass) -> None:
         """Have each pass from which the header reads continue a saved one, in the same order."""
         assert self._facts is not None
         if found in self._feeding or len(self._feeding) >= len(self._facts.feeding):
@@ -317,11 +317,11 @@ class Reentry:
         scopes += [frames.scope_of_class(kind) for kind in classes if kind is not None]
         return scopes + (self._feeders.scopes() if self._feeders is not None else [])
 
-    def _put(self, frame: FrameType, *, final: bool = False) -> Restorer | None:
+    def _put(self, frame: FrameType, *, final: bool = False) -> GraphRestorer | None:
         if self._components is None:
             return None
         held = self._components.held()
-        restorer = Restorer(self, Viewer(self._nest.own, names_by_id(held)), held, final=final)
+        restorer = GraphRestorer(self, Viewer(self._nest.own, names_by_id(held)), held, final=final)
         restorer.restore(self._scopes(frame))
         if not self._has_put:
             self._has_put = True
@@ -384,7 +384,7 @@ class Reentry:
         host.resumed(frame, feeders)
         rng.apply(generators)
 
-    def _check_layers(self, restorer: Restorer) -> None:
+    def _check_layers(self, restorer: GraphRestorer) -> None:
         """The loops go on with what their headers have given them, even if a variable has got something else."""
         for level, layer in self._all_layers:
             if (path := restorer.misplaced.get(id(layer))) is not None:
@@ -397,7 +397,7 @@ class Reentry:
         assert self._facts is not None
         assert self._components is not None
         held = names_by_id(self._components.held())
-        comparison = Comparison(self.graph, self._nest.own, held, was_edited=self.was_edited)
+        comparison = GraphComparison(self.graph, self._nest.own, held, was_edited=self.was_edited)
         if differences := comparison.compare(self._scopes(frame)):
             raise RefusalError(format_list(differences, 3))
         now = self._state.describe_surroundings()

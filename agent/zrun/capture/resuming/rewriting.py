@@ -22,7 +22,7 @@ from types import CodeType, FunctionType
 from typing import Final
 
 from zrun.capture.script import syntax
-from zrun.capture.script.syntax import Source
+from zrun.capture.script.syntax import SourceFile
 
 HOOKS: Final = "__zrun_loops__"
 """The name in `builtins` of the object that the edited loops call."""
@@ -75,7 +75,7 @@ class _Editor(ast.NodeTransformer):
         return guard
 
 
-def rewrite(source: Source, levels: Mapping[int, int]) -> CodeType:
+def rewrite(source: SourceFile, levels: Mapping[int, int]) -> CodeType:
     """Compile a file with some loops edited. `levels` has the level of each by its first line."""
     tree = _Editor(levels).visit(ast.parse(source.text, source.file))
     code = compile(tree, source.file, "exec", dont_inherit=True)
@@ -83,7 +83,7 @@ def rewrite(source: Source, levels: Mapping[int, int]) -> CodeType:
     return code
 
 
-def replace_functions(source: Source, levels: Mapping[int, int]) -> None:
+def replace_functions(source: SourceFile, levels: Mapping[int, int]) -> None:
     """Give the functions of a module that has been imported their edited code."""
     edited = {(code.co_name, code.co_firstlineno): code for code in syntax.codes_in(rewrite(source, levels))}
     for function in gc.get_objects():

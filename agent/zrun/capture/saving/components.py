@@ -31,7 +31,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.parallelism import strategy_of
 
 
-class _Search(Walker):
+class _ComponentSearch(Walker):
     """Finds modules and optimizers. The context of what it yields is its route."""
 
     def __init__(self, own: OwnCode) -> None:
@@ -66,7 +66,7 @@ def _step_of(key: str) -> str | int:
 
 def find_routes(own: OwnCode, scopes: list[Scope]) -> tuple[list[Route], list[Route]]:
     """Return the routes to the outermost models with parameters, and to the outermost optimizers."""
-    search = _Search(own)
+    search = _ComponentSearch(own)
     early = list(search.routes(scopes, late=False))
     found = early + list(search.routes(scopes, late=True))
     optimizers = [(route, one) for route, one in found if isinstance(one, Optimizer) and "param_groups" in vars(one)]
@@ -102,13 +102,13 @@ def follow(own: OwnCode, scopes: list[Scope], route: Route) -> Any:
 
 
 class Loaded(NamedTuple):
-    """What a restore has put into the Components."""
+    """What a restore has put into the LoopComponents."""
 
     checksums: dict[str, str]
     buffers: dict[str, torch.Tensor]
 
 
-class Components(TrainState):
+class LoopComponents(TrainState):
     """The TrainState of a loop. `variables` is its only extra."""
 
     def __init__(self, rank: RankContext, models: list[nn.Module], optimizers: list[Optimizer], variables: Any) -> None:

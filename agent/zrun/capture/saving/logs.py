@@ -112,7 +112,7 @@ def _size_of(path: str) -> int:
 
 
 def _copy_start(source: Path, target: str, size: int) -> None:
-    """It writes in place, because the script may have the target open."""
+    """Copy the first `size` bytes in place, because the script may have the target open."""
     with source.open("rb") as old, os.fdopen(os.open(target, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as new:
         while block := old.read(min(_BLOCK_BYTES, size - new.tell())):
             new.write(block)

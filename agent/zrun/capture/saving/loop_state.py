@@ -15,12 +15,12 @@ from zrun.capture.saving.logs import Logs
 from zrun.capture.script import passes, syntax
 from zrun.capture.script.frames import Scope
 from zrun.capture.script.nest import Level, Nest
-from zrun.capture.script.passes import Pass, Passes
+from zrun.capture.script.passes import LoopPass, Passes
 from zrun.capture.script.tracer import Feeders
 from zrun.capture.variables import atoms
 from zrun.capture.variables.graph import CONTENT
 from zrun.capture.variables.libraries import LibraryGlobals
-from zrun.capture.variables.survey import MODEL, History, Survey, Watched
+from zrun.capture.variables.survey import MODEL, GraphSurvey, History, Watched
 from zrun.watch.objects import digests
 
 Mark = list[Any]
@@ -65,7 +65,7 @@ def digest_of_item(item: Any) -> int:
     return total
 
 
-def scope_of_loaders(feeding: Sequence[Pass]) -> list[Scope]:
+def scope_of_loaders(feeding: Sequence[LoopPass]) -> list[Scope]:
     """No variable need refer to the loaders in the header."""
     loaders = {f"loader{number}": one.loader for number, one in enumerate(feeding)}
     return [Scope("(loaders)", loaders, lambda _: None)] if loaders else []
@@ -121,7 +121,7 @@ class LoopState:
         self._place = None
         self._taken = None
 
-    def _feeding(self, frame: FrameType) -> list[Pass]:
+    def _feeding(self, frame: FrameType) -> list[LoopPass]:
         loop = self._nest.levels[-1].loop
         return self._passes.read_at(frame.f_code, syntax.header_lines(loop)) if isinstance(loop, ast.For) else []
 
@@ -151,7 +151,7 @@ class LoopState:
         feeding = self._feeding(frame)
         held = names_by_id(self.held())
         inner = [header for number, header in self._nest.headers.items() if number]
-        survey = Survey(self.history, held, {name for one in inner for name in one.variables | one.attributes})
+        survey = GraphSurvey(self.history, held, {name for one in inner for name in one.variables | one.attributes})
         scopes = [*self._nest.scopes(frame, only_live=True), *scope_of_loaders(feeding), *feeders.scopes()]
         graph = survey.run(scopes)
         self._check_headers(survey.watched)
@@ -215,7 +215,7 @@ class LoopState:
                 if is_named and not is_of_outer_loop:
                     raise RefusalError(f"training changes {place.path}, on which the loop at {where} may depend")
 
-    def _check_reached(self, survey: Survey, held: Mapping[int, str]) -> None:
+    def _check_reached(self, survey: GraphSurvey, held: Mapping[int, str]) -> None:
         nodes = survey.graph.nodes
         optimizers = {name for name in held.values() if name.startswith("optimizer ")}
         if not optimizers & {node.get("held") for node in nodes}:

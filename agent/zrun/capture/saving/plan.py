@@ -20,17 +20,17 @@ from zrun.formats.script_saves.ledger import Entry
 PLANNED: Final = "loop"
 """A ledger event: this attempt has taken a state of the loop."""
 FORMAT: Final = 1
-"""Of a plan, and of the states that belong to it."""
+"""The format version of a plan, and of the states that belong to it."""
 Route = list[str | int]
 """A scope's name, and then the attribute names and item positions that lead from it to an object."""
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class LoopPlan:
     """The fields are stored."""
 
     training: str
-    """Its states have this id."""
+    """The id that the plan's states bear."""
     python: str
     ranks: int
     arguments: str
@@ -79,7 +79,7 @@ class Start:
 
     arguments: list[str]
     environment: Mapping[str, str]
-    plan: Plan | None = None
+    plan: LoopPlan | None = None
     nest: Nest | None = None
 
 
@@ -103,11 +103,11 @@ def digest_arguments(arguments: list[str]) -> str:
     return hashlib.sha256(repr(arguments).encode()).hexdigest()[:16]
 
 
-def read_plan(entry: Entry) -> Plan:
+def read_plan(entry: Entry) -> LoopPlan:
     """Raises RefusalError for the entry of a newer release."""
     if entry["plan"].get("format") != FORMAT:
         raise RefusalError("it was saved by another release of zrun", lasting=False)
-    return Plan(**entry["plan"])
+    return LoopPlan(**entry["plan"])
 
 
 def newest_entry(entries: Iterable[Entry]) -> Entry | None:
@@ -119,7 +119,7 @@ def newest_entry(entries: Iterable[Entry]) -> Entry | None:
     return next(lasting, newest)
 
 
-def _find(file: str, line: int, name: str) -> tuple[syntax.Source, ast.stmt]:
+def _find(file: str, line: int, name: str) -> tuple[syntax.SourceFile, ast.stmt]:
     source = syntax.source_of(file) if Path(file).exists() else None
     statement = None if source is None else source.find(name)
     if source is None or statement is None:

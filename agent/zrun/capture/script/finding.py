@@ -64,7 +64,7 @@ def find_nest(
     return nest, step_frame
 
 
-def _current_call(frame: FrameType) -> tuple[syntax.Source, ast.stmt]:
+def _current_call(frame: FrameType) -> tuple[syntax.SourceFile, ast.stmt]:
     source = syntax.source_of(frame.f_code.co_filename)
     place = syntax.describe_line(source.file, frame.f_lineno)
     scope = source.scope_of(frame.f_code)

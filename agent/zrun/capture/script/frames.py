@@ -31,7 +31,7 @@ class Scope:
     late: frozenset[str] = frozenset()
     """The variables that the loops assign, and that may so refer to other objects than after the set-up."""
     position: int | None = None
-    """Of a suspended generator."""
+    """The position of a suspended generator."""
 
 
 def data_of_class(kind: type) -> dict[str, Any]:

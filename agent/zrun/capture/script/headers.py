@@ -10,7 +10,7 @@ from types import CodeType, GeneratorType
 from typing import Any, Final
 
 from zrun.capture.script import liveness, syntax
-from zrun.capture.script.syntax import Source
+from zrun.capture.script.syntax import SourceFile
 
 _DISPLAY: Final = frozenset({"desc", "description", "postfix", "initial", "total", "disable"})
 """Arguments of progress bars."""
@@ -33,9 +33,9 @@ class Header:
     used: frozenset[str]
     """The variables and attributes that are called, passed to a call, or whose method is called."""
     generators: frozenset[str]
-    """Those of the calls that are the script's own generator functions."""
+    """The called names that are the script's own generator functions."""
     shuffling: frozenset[str]
-    """Those of the generators that draw from a global random generator, and do not seed it."""
+    """The generator functions that draw from a global random generator, and do not seed it."""
     shared: frozenset[str]
     """The variables that some function of the file assigns from outside their scope."""
 
@@ -50,7 +50,7 @@ class Header:
         return None
 
 
-def read_header(source: Source, loop: ast.For, texts: Mapping[str, str], *, is_outermost: bool) -> Header:
+def read_header(source: SourceFile, loop: ast.For, texts: Mapping[str, str], *, is_outermost: bool) -> Header:
     """Collect the names in a header, and in the functions that it may call. `texts` has the script's files.
 
     The outermost loop's first value does not count: its passes are found by their values.

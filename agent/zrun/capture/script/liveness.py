@@ -28,7 +28,7 @@ class _Exits:
     raised: Names = frozenset()
 
 
-class _Flow:
+class _LivenessFlow:
     """Works backwards through one scope, and notes what is live before each statement."""
 
     def __init__(self, scope: ast.AST) -> None:
@@ -123,7 +123,7 @@ def _bound(targets: Iterable[ast.expr | None]) -> set[str]:
     return names
 
 
-_flow_of: Final = functools.cache(_Flow)
+_flow_of: Final = functools.cache(_LivenessFlow)
 
 
 @functools.cache

@@ -23,7 +23,7 @@ class Level:
 
     depth: int
     module: str
-    source: syntax.Source
+    source: syntax.SourceFile
     loop: syntax.Loop
 
     @property
@@ -43,7 +43,7 @@ class Nest:
     It holds no frame, because that would keep the script's objects alive.
     """
 
-    def __init__(self, own: OwnCode, levels: list[Level], calls: list[tuple[syntax.Source, ast.stmt]]) -> None:
+    def __init__(self, own: OwnCode, levels: list[Level], calls: list[tuple[syntax.SourceFile, ast.stmt]]) -> None:
         self.own = own
         self.levels = levels
         self.calls = calls
@@ -53,7 +53,7 @@ class Nest:
 
     @functools.cached_property
     def headers(self) -> dict[int, Header]:
-        """Those of the `for` loops, by level. Ask once the script has imported its modules."""
+        """Return the headers of the `for` loops, by level. Ask once the script has imported its modules."""
         texts = self.own.texts()
         return {
             number: read_header(level.source, level.loop, texts, is_outermost=not number)
@@ -74,7 +74,7 @@ class Nest:
     def bind(self, step_frame: FrameType, on_return: Callable[[], object]) -> None:
         """Remember the frame that runs the outermost loop, and call `on_return` when that is gone."""
         self._step_code = step_frame.f_code
-        marker = _Marker()
+        marker = _FrameMarker()
         self._marker = weakref.ref(marker)
         weakref.finalize(marker, on_return).atexit = False
         self.own.frames(step_frame)[self.levels[0].depth].f_trace = marker
@@ -129,7 +129,7 @@ class Nest:
         return frozenset(syntax.stored_names(level.loop for level in self.levels if level.depth == depth))
 
 
-class _Marker:
+class _FrameMarker:
     """Sits in a frame's `f_trace`, where it identifies the frame and dies with it. As a trace function it is idle."""
 
     def __call__(self, *_: object) -> None:

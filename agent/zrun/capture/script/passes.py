@@ -33,10 +33,13 @@ from zrun.watch.objects.global_states import GlobalStates, current_states
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps import reads
 from zrun.watch.steps.reads import ReadListener
-from zrun.watch.steps.training import Source, training_of
+from zrun.watch.steps.training import StepSource, training_of
 
 _ATTRIBUTE: Final = "_zrun_pass"
-"""Of torch's iterator. A table would keep a loader with persistent workers alive, because that refers to its key."""
+"""The attribute of torch's iterator that holds its pass.
+
+A table would keep a loader with persistent workers alive, because that refers to its key.
+"""
 _CALLER_DEPTH: Final = 16
 _SETTINGS_DEPTH: Final = 3
 
@@ -57,7 +60,7 @@ class _Reader(EpochReader):
         raise RefusalError(f"the DataLoader of {self._name} does not give the same batches again")
 
 
-class Pass:
+class LoopPass:
     """One pass over a loader, from `iter(loader)` on."""
 
     def __init__(self, reader: EpochReader, loader: Any) -> None:
@@ -100,8 +103,8 @@ class Pass:
         self.recent.clear()
 
 
-def pass_of(iterator: Any) -> Pass | None:
-    found: Pass | None = vars(iterator).get(_ATTRIBUTE)
+def pass_of(iterator: Any) -> LoopPass | None:
+    found: LoopPass | None = vars(iterator).get(_ATTRIBUTE)
     return found
 
 
@@ -170,11 +173,11 @@ class Passes:
         self.is_on = True
         self.problem: str | None = None
         """Why the passes cannot be saved."""
-        self.before_read: Callable[[Any, Pass], None] | None = None
+        self.before_read: Callable[[Any, LoopPass], None] | None = None
         """Set during a resume. Called with the iterator."""
         self._rank = rank
         self._guard = Guard.calling(self._fail)
-        self._all: weakref.WeakValueDictionary[int, Pass] = weakref.WeakValueDictionary()
+        self._all: weakref.WeakValueDictionary[int, LoopPass] = weakref.WeakValueDictionary()
         """In the order of their beginnings."""
         self._count = 0
         self._is_restoring = False
@@ -192,12 +195,12 @@ class Passes:
 
     def _begin(self, original: Callable[[Any], Any], loader: Any) -> Any:
         found = None
-        is_plain_loop = training_of(self._rank).source is Source.OPTIMIZERS and not self._rank.child
+        is_plain_loop = training_of(self._rank).source is StepSource.OPTIMIZERS and not self._rank.child
         if self.is_on and is_plain_loop and not (self._is_restoring or self._guard.disabled):
             with self._guard:
                 reader = _Reader(self._guard, loader)
                 reader.begin_epoch()
-                found = Pass(reader, loader)
+                found = LoopPass(reader, loader)
         iterator = original(loader)
         if found is not None:
             self._count += 1
@@ -231,7 +234,7 @@ class Passes:
                 found.premises = _premises_of(found.loader)
         return batch
 
-    def _note_read(self, found: Pass) -> None:
+    def _note_read(self, found: LoopPass) -> None:
         if threading.get_ident() != self._thread:
             self.problem = f"another thread reads the DataLoader of {type(found.loader.dataset).__name__}"
         stack = islice(frames.callers(sys._getframe(2)), _CALLER_DEPTH)
@@ -241,11 +244,11 @@ class Passes:
 
     # Saving
 
-    def read_at(self, code: CodeType, lines: range) -> list[Pass]:
+    def read_at(self, code: CodeType, lines: range) -> list[LoopPass]:
         """Return the passes under way whose latest read came from these lines, in the order of their beginnings."""
         return [one for one in self._all.values() if not one.has_ended and one.is_read_at(code, lines)]
 
-    def state_of(self, found: Pass) -> dict[str, Any]:
+    def state_of(self, found: LoopPass) -> dict[str, Any]:
         assert found.reader is not None
         loader = found.loader
         if loader.num_workers > 1 and not getattr(loader, "in_order", True):
@@ -258,7 +261,7 @@ class Passes:
             found.first_read = rng.capture(devices=False, states=found.first_read)
         return {"reader": found.reader.state_dict(), "first_read": found.first_read, "counters": found.counters}
 
-    def state_of_idle(self, loaders: Mapping[str, Any], busy: Collection[Pass]) -> dict[str, Any]:
+    def state_of_idle(self, loaders: Mapping[str, Any], busy: Collection[LoopPass]) -> dict[str, Any]:
         """Return the state of the persistent workers of the loaders that are between two passes."""
         reading = [one.loader for one in busy]
         idle = {name: one for name, one in loaders.items() if not any(one is other for other in reading)}
@@ -286,7 +289,7 @@ class Passes:
             iterator._shutdown_workers()
         _rewind(loader, state.get("counters", []))
         reader = _Reader(self._guard, loader)
-        found = Pass(reader, loader)
+        found = LoopPass(reader, loader)
         self._is_restoring = True
         try:
             reader.load_state_dict(state["reader"])

@@ -36,7 +36,7 @@ def check(nest: Nest, stack: list[FrameType]) -> None:
                 raise RefusalError(f"the context manager at {place} keeps values that are in no variable")
 
 
-def _held_value(frame: FrameType, source: syntax.Source, scope: ast.AST, statement: ast.stmt) -> str | None:
+def _held_value(frame: FrameType, source: syntax.SourceFile, scope: ast.AST, statement: ast.stmt) -> str | None:
     """Name a value that the statement has computed before its current call, and that may have changed since."""
     positions: Iterable[tuple[Any, ...]] = getattr(frame.f_code, "co_positions", tuple)()
     line, _, column, _ = next(islice(positions, frame.f_lasti // 2, None), (None,) * 4)

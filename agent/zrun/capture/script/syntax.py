@@ -19,7 +19,7 @@ _SCOPES: Final = (*FUNCTIONS, ast.ClassDef)
 _WITHOUT_ORDER: Final = frozenset({"add", "update", "discard", "remove", "clear", "len", "sorted", "min", "max"})
 
 
-class Source:
+class SourceFile:
     """One file as it was first read. Get it from `source_of`."""
 
     def __init__(self, file: str) -> None:
@@ -89,10 +89,10 @@ def _ignores_order(parent: ast.AST, use: ast.AST) -> bool:
 
 
 @functools.cache
-def source_of(file: str) -> Source:
+def source_of(file: str) -> SourceFile:
     """Return the source of a file. Raises RefusalError if it has none."""
     try:
-        return Source(file)
+        return SourceFile(file)
     except (OSError, SyntaxError, ValueError) as error:
         raise RefusalError(f"the source of {file} cannot be read ({error})") from None
 

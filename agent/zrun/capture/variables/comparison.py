@@ -17,7 +17,7 @@ from zrun.capture.variables.graph import Graph, Node
 from zrun.capture.variables.views import DIGESTED, Kind, UnseenError, View, Viewer
 
 
-class Comparison:
+class GraphComparison:
     """Walks the graph and the live objects side by side. `held` is as for a Viewer."""
 
     def __init__(self, saved: Graph, own: OwnCode, held: Mapping[int, str], *, was_edited: bool) -> None:
@@ -30,7 +30,7 @@ class Comparison:
         self._values: dict[int, Any] = {}
         self._nodes: dict[int, int] = {}
         self._addresses: dict[int, int] = {}
-        """Of each live value with memory, by its id."""
+        """The address of each live value with memory, by its id."""
         self._waiting: list[int] = []
 
     def compare(self, scopes: list[Scope]) -> list[str]:

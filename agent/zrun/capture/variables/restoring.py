@@ -36,8 +36,8 @@ _IMMUTABLE: Final = frozenset({Kind.TUPLE, Kind.METHOD, Kind.PARTIAL, Kind.ARRAY
 _WITH_MEMORY: Final = frozenset({Kind.STORAGE, Kind.ARRAY, Kind.BUFFER})
 
 
-class Resume(Protocol):
-    """What a Restorer needs from the resume around it."""
+class RestorerHost(Protocol):
+    """What a GraphRestorer needs from the resume around it."""
 
     graph: Graph
     changed: set[str]
@@ -67,10 +67,10 @@ class _Tripwire(torch.autograd.Function):
         context.refuse()
 
 
-class Restorer:
+class GraphRestorer:
     """One pass over the graph. Only the `final` one moves iterators, because the loops have yet to advance theirs."""
 
-    def __init__(self, resume: Resume, viewer: Viewer, held: Mapping[str, Any], *, final: bool) -> None:
+    def __init__(self, resume: RestorerHost, viewer: Viewer, held: Mapping[str, Any], *, final: bool) -> None:
         self.overridden: list[tuple[Node, str]] = []
         """The holder and path of each value that training had not changed, and that the set-up has set differently."""
         self.misplaced: dict[int, str] = {}
@@ -298,7 +298,7 @@ class Restorer:
         return MISSING if kind is None else torch.Tensor._make_subclass(kind, data)  # noqa: SLF001 - calls no constructor
 
     def _attach(self, node: Node, data: torch.Tensor) -> torch.Tensor:
-        """Its autograd graph is lost. It gets another, which notices if the script needs that."""
+        """Give a tensor that has lost its autograd graph another one, which notices if the script needs that."""
         refusal = RefusalError(f"a backward pass goes through {node['path']}, whose graph cannot be saved")
         one = torch.ones((), dtype=data.dtype, device=data.device, requires_grad=True)
         with torch.enable_grad():
@@ -306,7 +306,7 @@ class Restorer:
             return data.mul_(tripwire)
 
     def _sharded(self, node: Node, local: torch.Tensor) -> Any:
-        """It can be made if a parameter is sharded alike, as for a gradient or an average."""
+        """Make a sharded tensor. That needs a parameter that is sharded alike, as for a gradient or an average."""
         for like in filter(is_sharded, self._held.values()):
             if [list(like.shape), str(like.placements)] == node["shape"][2:]:
                 made = torch.empty_like(like.detach(), dtype=local.dtype)

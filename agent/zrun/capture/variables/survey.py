@@ -30,7 +30,7 @@ _INLINE_BYTES: Final = 256
 _WATCHED_ITEMS: Final = 16
 _MAX_TENSORS: Final = 16_384
 _MAX_WEIGHT: Final = 4_000_000
-"""Of a container that training changes."""
+"""The largest weight of a container that training changes."""
 _ADDRESS: Final = 1 << 40
 """A larger key is probably the result of id() or data_ptr()."""
 _MAY_BE_READINGS: Final = frozenset({int, float, datetime})
@@ -80,7 +80,7 @@ class Watched(NamedTuple):
     is_late: bool
 
 
-class Survey(Walker):
+class GraphSurvey(Walker):
     """One walk. Call `run` once.
 
     A value gets its index when its holder is described, and its node when the walk reaches it. The variables that the

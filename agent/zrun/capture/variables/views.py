@@ -80,7 +80,7 @@ class Kind(StrEnum):
     TABLE = "table"
     """A library's data, which is only compared."""
     FIXED = "fixed"
-    """It cannot be made. The set-up must have made it, and only what it holds is restored."""
+    """The value cannot be made. The set-up must have made it, and only what it holds is restored."""
     UNCHANGED = "unchanged"
     """A large container or text, of which a state has only the digest."""
 
@@ -100,7 +100,7 @@ class View:
     members: dict[str, Any] = field(default_factory=dict)
     """A name that ends in `]` is no attribute, and cannot be assigned."""
     data: torch.Tensor | None = None
-    """Its memory as bytes, not copied."""
+    """The value's memory as bytes, not copied."""
 
 
 class UnseenError(Exception):
@@ -314,7 +314,7 @@ def _of_cache(cache: Any) -> View:
 
 
 def _of_container(value: Any) -> View:
-    """It runs none of a subclass's code."""
+    """View a container without running any of a subclass's code."""
     kind = type(value)
     members = _attributes(value) if kind not in CONTAINERS else {}
     if isinstance(value, dict):
@@ -367,7 +367,7 @@ def _of_hooks(name: str, hooks: Mapping[int, Any]) -> dict[str, Any]:
 
 
 def _of_generator(value: Any) -> View:
-    """Its items are the iterators of the loops in which it is suspended."""
+    """View a generator. Its items are the iterators of the loops in which it is suspended."""
     frame = value.gi_frame
     if frame is None:
         return View(Kind.ITERATOR, ENDED)

@@ -20,7 +20,7 @@ from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.field_effects import Script
 from zrun.formats.checkpoint import seal
 from zrun.formats.checkpoint.added_files import describe_added
-from zrun.restart.resume.chooser import Selection, Source, list_steps, rename_skipped, seal_of
+from zrun.restart.resume.chooser import CheckpointList, Selection, list_steps, rename_skipped, seal_of
 from zrun.restart.resume.model_changes import ModelChanges
 from zrun.state.data.passes import length_of
 from zrun.state.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
@@ -219,7 +219,7 @@ class Resumable:
             return Selection(None)
         found = list_steps(self._folder, _NAME)
         job = env.get(env.JOB)
-        source = Source(found, self._folder, _START_OVER_HINT)
+        source = CheckpointList(found, self._folder, _START_OVER_HINT)
         chosen = exact.choose(source, None if job else source, _unsealed, reader=self._writer())
         if chosen.path is None and job and not settings.fresh:
             others = exact.consensus.broadcast_from_rank_zero(

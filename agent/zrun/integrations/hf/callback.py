@@ -12,7 +12,7 @@ from zrun.core.hooks import patches
 from zrun.core.hooks.table import FEATURES
 from zrun.integrations.hf import checkpoints, hooks, train_call
 from zrun.integrations.hf.save_adapter import TrainerSaves
-from zrun.restart.resume.chooser import Selection, Source, newest_first
+from zrun.restart.resume.chooser import CheckpointList, Selection, newest_first
 from zrun.state.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
 from zrun.worker.startup import seeds
 
@@ -97,12 +97,12 @@ class ZrunCallback(train_call.ResumingCallback):
             return Selection(None)
         output = Path(args.output_dir).absolute()
         listed = checkpoints.list_checkpoints(output)
-        own = Source(newest_first([*listed, *map(checkpoints.to_candidate, earlier)]), output, _HINT)
-        requested = Source(listed, output, _HINT) if argument else None
+        own = CheckpointList(newest_first([*listed, *map(checkpoints.to_candidate, earlier)]), output, _HINT)
+        requested = CheckpointList(listed, output, _HINT) if argument else None
         if argument and isinstance(argument, str) and Path(argument).resolve().parent != output.resolve():
             named = Path(argument).absolute()
             hint = "choose another one with resume_from_checkpoint=PATH"
-            requested = Source([checkpoints.to_candidate(named)], named, hint)
+            requested = CheckpointList([checkpoints.to_candidate(named)], named, hint)
         find_defect = functools.partial(checkpoints.find_defect, world_size=exact.world_size)
         return exact.choose(own, requested, find_defect, reader=args.should_save)
 

@@ -32,7 +32,7 @@ from zrun.restart.resume.source import Saved
 from zrun.state.attributes.attribute_state import AttributeState, LoadedAttributes
 from zrun.state.loaders.loader_workers import OtherLoaders
 from zrun.state.loaders.reading import EpochReader
-from zrun.state.resume.managed_state import ManagedTraining, Parts
+from zrun.state.resume.managed_state import ManagedTraining, TrainingParts
 from zrun.watch.rank.context import current_rank
 
 
@@ -171,7 +171,7 @@ class ManagedLoop:
             self._evaluates_first = self.trainer.args.eval_on_start
             self.trainer.args.eval_on_start = False
 
-    def _collect(self) -> Parts:
+    def _collect(self) -> TrainingParts:
         parts = loop_state.collect(self.trainer, self._state, self._reader, self._loaded)
         self._attribute_state = parts.attribute_state
         return parts

@@ -14,7 +14,7 @@ from zrun.state.attributes.attribute_state import AttributeState, LoadedAttribut
 from zrun.state.attributes.attributes import Attributes, by_class
 from zrun.state.data.walker import CONTAINERS
 from zrun.state.loaders.reading import EpochReader
-from zrun.state.resume.managed_state import Parts
+from zrun.state.resume.managed_state import TrainingParts
 from zrun.watch.objects import digests
 from zrun.watch.objects.shards import is_sharded
 
@@ -111,7 +111,7 @@ def find_attributes(trainer: Any) -> Attributes:
     return Attributes(owners, known, (*LOADERS, "_load_rng_state"), counters)
 
 
-def collect(trainer: Any, loop: "LoopState", reader: EpochReader, loaded: LoadedAttributes) -> Parts:
+def collect(trainer: Any, loop: "LoopState", reader: EpochReader, loaded: LoadedAttributes) -> TrainingParts:
     """Call once Trainer has wrapped the model and created the optimizer."""
     model = trainer.model_wrapped
     optimizer = trainer.optimizer
@@ -129,7 +129,7 @@ def collect(trainer: Any, loop: "LoopState", reader: EpochReader, loaded: Loaded
         if loose := [one for group in optimizer.param_groups for one in group["params"] if id(one) not in owned]:
             models["other-parameters"] = nn.ParameterList(loose)
     extras = {**models, "trainer-loop": loop, "trainer-data": reader, "trainer-attributes": attribute_state}
-    return Parts(model, optimizer, scheduler, scaler, extras, attribute_state)
+    return TrainingParts(model, optimizer, scheduler, scaler, extras, attribute_state)
 
 
 class LoopState:

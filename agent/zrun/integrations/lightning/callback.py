@@ -17,7 +17,7 @@ from zrun.formats.checkpoint import seal
 from zrun.integrations.lightning import checkpoints, fit_call
 from zrun.integrations.lightning.save_adapter import SealedSaves
 from zrun.restart.resume import rank_files
-from zrun.restart.resume.chooser import Selection, Source, newest_first
+from zrun.restart.resume.chooser import CheckpointList, Selection, newest_first
 from zrun.restart.script_saves import staging
 from zrun.state.data.sampler_state import has_state_dict
 from zrun.state.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
@@ -69,14 +69,14 @@ class Fit:
         searched = checkpoints.search_dirs(self.trainer)
         recorded = self._call.checkpoints
         earlier = map(checkpoints.to_candidate, recorded.paths if recorded is not None else ())
-        own = Source(newest_first([*checkpoints.list_checkpoints(searched), *earlier]), searched[0], _HINT)
+        own = CheckpointList(newest_first([*checkpoints.list_checkpoints(searched), *earlier]), searched[0], _HINT)
         requested = None
         if argument and not checkpoints.is_remote(argument):
             named = Path(argument).absolute()
             folders = checkpoints.checkpoint_dirs(self.trainer)
             inside = named.resolve().parent in {folder.resolve() for folder in folders}
             candidates = checkpoints.list_checkpoints(folders) if inside else [checkpoints.to_candidate(named)]
-            requested = Source(candidates, named, "choose another one with fit(ckpt_path=PATH)")
+            requested = CheckpointList(candidates, named, "choose another one with fit(ckpt_path=PATH)")
         return self.exact.choose(own, requested, checkpoints.find_defect, reader=self.trainer.is_global_zero)
 
     # Data position

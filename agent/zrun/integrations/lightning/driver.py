@@ -28,7 +28,7 @@ from zrun.restart.resume.source import Saved
 from zrun.restart.script_saves import room
 from zrun.restart.verify.results import Risk
 from zrun.state.attributes.attribute_state import LoadedAttributes
-from zrun.state.resume.managed_state import ManagedTraining, Parts
+from zrun.state.resume.managed_state import ManagedTraining, TrainingParts
 from zrun.watch.rank.context import RankContext, current_rank
 
 _installed: list[Patches] = []
@@ -174,7 +174,7 @@ class ManagedLoop:
             progress.report_training(trainer)
         self._started = True
 
-    def _collect(self) -> Parts:
+    def _collect(self) -> TrainingParts:
         trainer = self.trainer
         model = trainer.strategy.model
         optimizers = list(trainer.optimizers)
@@ -190,7 +190,7 @@ class ManagedLoop:
             "fit-hooks": self._hooks,
             "fit-tensors": attribute_state,
         }
-        return Parts(model, optimizers, schedulers, trainer.precision_plugin, extras, attribute_state)
+        return TrainingParts(model, optimizers, schedulers, trainer.precision_plugin, extras, attribute_state)
 
     def _restore_loop(self, *, finished: bool) -> None:
         self._state.restore_counters()

@@ -21,7 +21,7 @@ from zrun.watch.guard import Guard
 from zrun.watch.objects.shards import Shard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import is_capturing
-from zrun.watch.steps.training import Source, training_of
+from zrun.watch.steps.training import StepSource, training_of
 
 _DIGEST: Final = "sha256"
 
@@ -81,7 +81,7 @@ class Trace:
             "counted": step,
             "batch": batch,
             "session": session,
-            "framework": training_of(self._rank).source is Source.FRAMEWORK,
+            "framework": training_of(self._rank).source is StepSource.FRAMEWORK,
             "metrics": self._metrics,
             "rates": self._rates,
             "weights": weights,

@@ -17,7 +17,7 @@ from zrun.restart.models.module import index_module
 from zrun.restart.verify import live_objects
 
 _SEARCH_SHARE: Final = 0.1
-"""Of the time, for looking for modules that the script has created since."""
+"""The share of the time that may go to looking for modules that the script has created since."""
 
 
 class ModelDigest(NamedTuple):

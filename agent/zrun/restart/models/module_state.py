@@ -58,7 +58,7 @@ def _can_fill(current: torch.Tensor, value: torch.Tensor) -> bool:
 
 
 def _buffers(model: ModuleIndex) -> dict[str, torch.Tensor | None]:
-    """Those that a checkpoint can hold; the audit watches the others."""
+    """Return the buffers that a checkpoint can hold; the audit watches the others."""
     found = {name: buffers.get(own) for name, (buffers, own) in model.non_persistent.items()}
     return {name: buffer for name, buffer in found.items() if is_tracked(buffer)}
 

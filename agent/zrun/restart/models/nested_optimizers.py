@@ -21,7 +21,7 @@ def local_optimizer(optimizer: Optimizer) -> Optimizer:
 
 
 def with_nested(optimizers: Mapping[str, Optimizer]) -> dict[str, Optimizer]:
-    """These optimizers and all that they hold in attributes (SAM, Lookahead), each once, outermost first."""
+    """Return the optimizers and all that they hold in attributes (SAM, Lookahead), each once, outermost first."""
     found = list(optimizers.items())
     seen = {id(optimizer) for _, optimizer in found}
     for name, optimizer in found:  # grows during the iteration

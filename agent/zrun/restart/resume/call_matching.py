@@ -45,27 +45,27 @@ class Call:
 
 
 @dataclass(slots=True)
-class Training:
+class TrainingRecord:
     id: str
     call: Call
     finished: bool = False
     checkpoints: list[Entry] = field(default_factory=list)
     """Oldest first."""
     settings: dict[str, str] = field(default_factory=dict)
-    """Those of its call and of its optimizers, in the last attempt that began it."""
+    """The settings of its call and of its optimizers, in the last attempt that began it."""
     started_from: str | None = None
     """The checkpoint that the script asked for in the first attempt."""
 
 
-def replay(entries: Sequence[Entry], rank: int) -> list[Training]:
+def replay(entries: Sequence[Entry], rank: int) -> list[TrainingRecord]:
     """Return the trainings that `rank` led."""
-    found: dict[str, Training] = {}
-    owners: dict[str, Training] = {}
+    found: dict[str, TrainingRecord] = {}
+    owners: dict[str, TrainingRecord] = {}
     completed: dict[str, int] = {}
     for entry in entries:
         if entry["event"] == "training" and entry["rank"] == rank:
             call = Call(**entry["call"])
-            found.setdefault(entry["id"], Training(entry["id"], call, started_from=call.requested)).call = call
+            found.setdefault(entry["id"], TrainingRecord(entry["id"], call, started_from=call.requested)).call = call
             found[entry["id"]].settings |= call.settings
         elif (training := found.get(entry.get("id", ""))) is None:
             continue
@@ -93,13 +93,15 @@ def replay(entries: Sequence[Entry], rank: int) -> list[Training]:
     return list(found.values())
 
 
-def follow_edits(call: Call, earlier: Sequence[Training]) -> Call:
+def follow_edits(call: Call, earlier: Sequence[TrainingRecord]) -> Call:
     """Return `call` with the site that it had in an earlier attempt, if an edit has moved its lines since."""
     same = [one.call.site for one in earlier if call.lines and one.call.lines == call.lines]
     return replace(call, site=same[0]) if same else call
 
 
-def match(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> tuple[Training | None, list[Training]]:
+def match(
+    call: Call, earlier: Sequence[TrainingRecord], taken: Collection[str]
+) -> tuple[TrainingRecord | None, list[TrainingRecord]]:
     """Return the training that `call` continues, or else the interrupted ones that it might be.
 
     `taken` holds the ids of this attempt's earlier calls.
@@ -120,7 +122,7 @@ def match(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> tu
     return (edited if same_model and edited and edited.call.timeless == call.timeless else None), []
 
 
-def _trial_of_search(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> Training | None:
+def _trial_of_search(call: Call, earlier: Sequence[TrainingRecord], taken: Collection[str]) -> TrainingRecord | None:
     """Match a call in a search: one line has made several trainings in one directory, and the last was interrupted.
 
     A restarted script either skips the finished trials, and begins with the interrupted one, or repeats all its calls.
@@ -149,7 +151,7 @@ def is_same_folder(call: Call, before: Call, now: float) -> bool:
     )
 
 
-def replaced(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> Training | None:
+def replaced(call: Call, earlier: Sequence[TrainingRecord], taken: Collection[str]) -> TrainingRecord | None:
     """Return the interrupted training whose place `call` takes: outside a loop, a line trains only once.
 
     A line that has trained before is in a library's loop, as in a search for hyperparameters.
@@ -158,7 +160,7 @@ def replaced(call: Call, earlier: Sequence[Training], taken: Collection[str]) ->
     return found[0] if len(found) == 1 and not (call.in_loop or found[0].finished or found[0].id in taken) else None
 
 
-def _has_moved(call: Call, training: Training) -> bool:
+def _has_moved(call: Call, training: TrainingRecord) -> bool:
     """Whether a finished training is this call, in a directory that gets a new name at each start.
 
     Outside a loop, a line trains only once. But a script may count what it has finished, and go on to `fold-2`.
@@ -170,7 +172,7 @@ def _has_moved(call: Call, training: Training) -> bool:
     return call.site == before.site and not (call.in_loop or counted)
 
 
-def _may_be_next_iteration(call: Call, training: Training, earlier: Sequence[Training]) -> bool:
+def _may_be_next_iteration(call: Call, training: TrainingRecord, earlier: Sequence[TrainingRecord]) -> bool:
     """A loop that reuses one directory and skips finished folds makes the same call for the next fold."""
     directories = {other.call.directory for other in earlier if other.call.site == call.site}
     return call.in_loop and training.finished and len(directories) == 1

@@ -39,7 +39,7 @@ class Lack(StrEnum):
     NOTHING = ""
     POSITION = "the random generators and the position within an epoch"
     RANKS = "the random generators of some ranks"
-    """It has a defect, but is better than starting over."""
+    """The checkpoint has a defect, but is better than starting over."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class Candidate:
     attempt: int = 0
     lacks: Lack = Lack.NOTHING
     lossy: bool = False
-    """It omits tensors that have changed, or may have been saved in the middle of a step."""
+    """The checkpoint omits tensors that have changed, or may have been saved in the middle of a step."""
     defect: str | None = None
     seal: Seal | None = None
 
@@ -68,7 +68,7 @@ class Selection:
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class CheckpointList:
     """Candidates, newest first, with the place and the hint for the error if none of them is complete."""
 
     candidates: Sequence[Candidate]

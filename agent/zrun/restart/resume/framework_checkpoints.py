@@ -111,16 +111,16 @@ class TrainingMatch(StrEnum):
     CONTINUES = "continues"
     """An earlier attempt began it, and the script asks only for its newest state."""
     BEGINS = "begins"
-    """It is new, or the script asks for another starting point."""
+    """The training is new, or the script asks for another starting point."""
     REPEATS = "repeats"
     """An earlier attempt began it too, but the saved one comes later, and may still be resumed."""
     PRECEDES = "precedes"
-    """It is new, and the saved one may still be resumed later in this attempt."""
+    """The training is new, and the saved one may still be resumed later in this attempt."""
     ABANDONS = "abandons"
-    """It replaces the saved one, and nothing else is going to report that."""
+    """The training replaces the saved one, and nothing else is going to report that."""
 
 
-def _is_newest(requested: str | None, training: call_matching.Training) -> bool:
+def _is_newest(requested: str | None, training: call_matching.TrainingRecord) -> bool:
     """Whether the script has looked for the newest checkpoint itself, which need not be complete."""
     saved = [entry for entry in training.checkpoints if entry["event"] == "saved"]
     ahead = [entry for entry in saved if entry.get("after_stop")]  # of the step from which the job has resumed
@@ -455,7 +455,7 @@ class FrameworkCheckpoints:
 
 @functools.cache
 def _take_mark(mark: Path) -> Path | None:
-    """It counts for this attempt only, if it exists."""
+    """Remove the mark, which counts for this attempt only. Return it if it existed."""
     with suppress(OSError):
         mark.unlink()
         return mark

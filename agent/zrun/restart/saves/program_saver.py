@@ -13,7 +13,7 @@ from zrun.core.ipc.settings import RankSettings
 from zrun.restart.saves.cadence import EverySeconds, EverySteps
 from zrun.restart.saves.save_adapter import (
     NOT_SAVED,
-    Outcome,
+    ExtraSaveOutcome,
     SaveAdapter,
     problem_of,
     save_extra,
@@ -60,7 +60,7 @@ class ProgramSaver(Saver):
         self._newest = ""
         """The path of the newest save."""
         self._unannounced = 0
-        """Its step, until it is on disk."""
+        """The step of the newest save, until that is on disk."""
         self._regular: tuple[str, int] | None = None
         """The path and the step of the program's newest regular save, until it has replaced the extra one."""
         self._has_timed = False
@@ -137,10 +137,12 @@ class ProgramSaver(Saver):
     def on_any_rank(self, own: bool) -> bool:
         return self._ranks.on_any_rank(own)
 
-    def _await_regular(self) -> Outcome:
+    def _await_regular(self) -> ExtraSaveOutcome:
         self._extras.serves_user()  # so that no later extra save is taken for the user's
         lacks_path = self._rank.rank == 0 and not self._saved
-        return Outcome(str(self._saved or ""), problem_of(self._adapter.wait) or (NOT_SAVED if lacks_path else ""))
+        return ExtraSaveOutcome(
+            str(self._saved or ""), problem_of(self._adapter.wait) or (NOT_SAVED if lacks_path else "")
+        )
 
     def _replace_extra(self) -> None:
         if self._regular is not None and not self._adapter.is_writing():

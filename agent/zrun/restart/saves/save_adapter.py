@@ -76,7 +76,7 @@ class StagedSaves(SaveAdapter):
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class ExtraSaveOutcome:
     path: str = ""
     """Empty if the save has failed on any rank. A user's adapter may also return it only on rank 0."""
     problem: str = ""
@@ -118,7 +118,7 @@ def save_if_due(adapter: SaveAdapter, step: int) -> str | Path | None:
             rank.warn(f"zrun could not put a checkpoint back after the program's save: {error}")
 
 
-def save_extra(adapter: SaveAdapter, step: int, on_any_rank: OnAnyRank) -> Outcome:
+def save_extra(adapter: SaveAdapter, step: int, on_any_rank: OnAnyRank) -> ExtraSaveOutcome:
     """Make the program save `step`, and return once that is on disk. Collective."""
     rank = current_rank()
     extras = extra_saves_of(rank)
@@ -143,7 +143,7 @@ def _without_making_room() -> Iterator[None]:
 
 def _save_staged(
     adapter: StagedSaves, step: int, staging: Staging, on_any_rank: OnAnyRank, *, requested: bool
-) -> Outcome:
+) -> ExtraSaveOutcome:
     rank = current_rank()
     leads = rank.rank == 0
 
@@ -163,11 +163,11 @@ def _save_staged(
 
     obstacle = staging.obstacle() if leads else ""
     if on_any_rank(bool(obstacle)):
-        return Outcome(problem=obstacle)
+        return ExtraSaveOutcome(problem=obstacle)
     for part in (write, publish):
         if on_any_rank(bool(problem := problem_of(part))):
             staging.abandon()
-            return Outcome(problem=problem)
+            return ExtraSaveOutcome(problem=problem)
     has_published = leads or staging.publish_own(step, requested=requested)
     if has_published:
         staging.clean_up()
@@ -177,12 +177,12 @@ def _save_staged(
     if has_published:
         extra_saves_of(rank).record_follow_up(staging.target)
         supersede(adapter, staging.target)
-    return Outcome(str(staging.target), problem)
+    return ExtraSaveOutcome(str(staging.target), problem)
 
 
 def _save_shielded(
     adapter: SaveAdapter, step: int, shield: Shield, on_any_rank: OnAnyRank, *, requested: bool
-) -> Outcome:
+) -> ExtraSaveOutcome:
     extras = extra_saves_of(current_rank())
     leads = extras.rank.rank == 0
     path = ""
@@ -196,7 +196,7 @@ def _save_shielded(
     problem = problem_of(write) or (NOT_SAVED if leads and not path else "")
     if on_any_rank(bool(problem)):
         undoing = problem_of(shield.undo)
-        return Outcome(problem=problem or undoing)
+        return ExtraSaveOutcome(problem=problem or undoing)
     problem = problem_of(shield.release)
     # Any other name may be that of the program's only checkpoint, or of the folder with all of them.
     is_of_step = step in map(int, re.findall(r"\d+", Path(path).name))
@@ -205,7 +205,7 @@ def _save_shielded(
             if is_remote(path) or shield.is_new(Path(path)):
                 extras.record(path, step, requested=requested)
             supersede(adapter, path)
-    return Outcome(path, problem)
+    return ExtraSaveOutcome(path, problem)
 
 
 def _is_of_rank(path: str, step: int) -> bool:

@@ -44,7 +44,7 @@ class Announcer:
         self._newest: saves.Save | None = None
         """The last save that was announced."""
         self._events = {entry["event"] for entry in tracker.entries}
-        """Those of the job so far."""
+        """The kinds of ledger event that the job has had so far."""
         guard = Guard("the report of the script's saves", rank.warn)
         tracker.ledger.listeners.append(guard.wrap(self._follow))
         atexit.register(guard.wrap(self._at_exit))

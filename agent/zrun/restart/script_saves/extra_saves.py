@@ -20,7 +20,7 @@ from zrun.watch.steps.training import training_of
 
 _SAVED: Final = "extra-save"
 _SCRATCH: Final = "scratch-folder"
-"""These two are ledger events."""
+"""The two names above are ledger events."""
 _STARTED_AT: Final = time.time()
 
 

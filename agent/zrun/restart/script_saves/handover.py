@@ -18,7 +18,7 @@ from zrun.formats.script_saves import file_types, history, saves
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves import latest, resume_names
 from zrun.restart.script_saves.latest import Checkpoint
-from zrun.restart.script_saves.option_tries import Outcome, Try, next_try
+from zrun.restart.script_saves.option_tries import Try, TryOutcome, next_try
 from zrun.watch.rank.context import RankContext
 
 _NOT_THE_SCRIPTS_FAULT: Final = re.compile(
@@ -125,12 +125,12 @@ class Handover:
         causes = attempts | {self._rank.attempt: env.get(env.RESTART_CAUSE)}
         events = {(one["attempt"], one["event"]) for one in self._entries}
 
-        def outcome(attempt: int) -> Outcome:
+        def outcome(attempt: int) -> TryOutcome:
             if (attempt, "option-failed") in events:
-                return Outcome.REFUSED
+                return TryOutcome.REFUSED
             if (attempt, "stepped") in events:
-                return Outcome.TRAINED
-            return Outcome.DIED if causes.get(attempt + 1, "").endswith(("crash", "hang")) else Outcome.STOPPED
+                return TryOutcome.TRAINED
+            return TryOutcome.DIED if causes.get(attempt + 1, "").endswith(("crash", "hang")) else TryOutcome.STOPPED
 
         self._try = next_try(map(outcome, attempts), count)
         self._count = count

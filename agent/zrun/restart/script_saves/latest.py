@@ -17,7 +17,7 @@ from zrun.restart.script_saves import backups
 
 _NEWEST: Final = 8
 _CHECKED_FILES: Final = 8
-"""Of a save that the script has finished. Every rank may be looking, and a save may have thousands of shards."""
+"""How many files of a finished save are checked. Every rank may be looking, and a save may have thousands of shards."""
 _FULL_SHARE: Final = 0.6
 """A save that is smaller than this share of another one is taken for an export without the optimizer's state."""
 _WEIGHTS: Final = re.compile(r"model|weights", re.IGNORECASE)

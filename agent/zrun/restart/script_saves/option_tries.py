@@ -9,14 +9,17 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 
-class Outcome(Enum):
+class TryOutcome(Enum):
     """How an attempt went that was given a value."""
 
     TRAINED = auto()
     REFUSED = auto()
     """The script raised or exited before its first step, or trained without reading the checkpoint."""
     DIED = auto()
-    """It crashed or hung before its first step. The first time, that is more likely a fault than a wrong value."""
+    """The attempt crashed or hung before its first step.
+
+    The first time, that is more likely a fault than a wrong value.
+    """
     STOPPED = auto()
 
 
@@ -26,19 +29,19 @@ class Try(NamedTuple):
     last: bool
 
 
-def next_try(outcomes: Iterable[Outcome], count: int) -> Try:
+def next_try(outcomes: Iterable[TryOutcome], count: int) -> Try:
     """`outcomes` are those of the earlier attempts, oldest first, and `count` is the number of candidates."""
     first = 0
     tried = 0
     died = False
     for outcome in outcomes:
-        if outcome is Outcome.TRAINED:
+        if outcome is TryOutcome.TRAINED:
             first = first + tried
             tried = 0
             died = False
-        elif outcome is Outcome.REFUSED or (outcome is Outcome.DIED and died):
+        elif outcome is TryOutcome.REFUSED or (outcome is TryOutcome.DIED and died):
             tried = (tried + 1) % (count + 1)
             died = False
         else:
-            died |= outcome is Outcome.DIED
+            died |= outcome is TryOutcome.DIED
     return Try((first + tried) % count, last=tried == count)

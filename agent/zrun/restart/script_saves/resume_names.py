@@ -20,7 +20,7 @@ RARER: Final = re.compile(
     rf"|continue(_({_PART}|train))+"
 )
 VAGUE: Final = re.compile(rf"(restore|load)(_({_PART}))*|(from_)?(checkpoint|ckpt)(_(path|file))?|continue|c|r")
-"""These may as well name the weights to start from, or the place to save to."""
+"""Options that may as well name the weights to start from, or the place to save to."""
 
 _USES: Final = (
     re.compile(r"""["']--([\w-]+)["']"""),  # click and typer

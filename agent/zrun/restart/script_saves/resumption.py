@@ -12,7 +12,7 @@ from zrun.restart.verify.references import References
 from zrun.restart.verify.verification import Reload, Resume, verifier_of
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of
-from zrun.watch.steps.training import Source, training_of
+from zrun.watch.steps.training import StepSource, training_of
 
 _WARM_UP_STEPS: Final = 25
 
@@ -152,7 +152,9 @@ class Resumption:
         """Decide now, unless the step may be a warm-up before the load."""
         self.stepped = True
         self._ledger.append("stepped", world_size=self._rank.world_size)
-        if self._training.source is not Source.FRAMEWORK and (self._unconfirmed is not None or self._may_load_later()):
+        if self._training.source is not StepSource.FRAMEWORK and (
+            self._unconfirmed is not None or self._may_load_later()
+        ):
             self._verifier.own_resume = self._own_resume
         else:
             self._decide()
@@ -168,7 +170,7 @@ class Resumption:
     def before_update(self) -> None:
         if self._refusal is not None:  # the script has caught it, or it was raised in another thread
             raise self._refusal
-        if self._training.step < _WARM_UP_STEPS and self._training.source is not Source.FRAMEWORK:
+        if self._training.step < _WARM_UP_STEPS and self._training.source is not StepSource.FRAMEWORK:
             self._verifier.own_resume = self._own_resume
         else:
             self._decide()

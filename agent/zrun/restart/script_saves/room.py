@@ -31,14 +31,14 @@ _PROBE_BLOCKS: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Holder:
+class SpaceHolder:
     """`free` deletes what zrun holds in `directory`, after which it takes no space there again."""
 
     directory: Path
     free: Callable[[], None]
 
 
-holders: list[Holder] = []
+holders: list[SpaceHolder] = []
 
 
 def make_room(error: BaseException | None, target: object = None) -> bool:

@@ -18,7 +18,7 @@ from zrun.watch.steps.training import training_of
 
 _HELD: Final = "held"
 _RELEASED: Final = "held-released"
-"""These two are ledger events."""
+"""The two names above are ledger events."""
 _OPERATIONS: Final = ("written", "moved", "removed")
 _FILE_CLOCK: Final = 5
 """CLOCK_REALTIME_COARSE. Files get their times from it, and it lags the exact clock by some milliseconds."""

@@ -62,7 +62,10 @@ class Tracker:
         self._written: dict[Path, SaveId | None] = {}
         self._logged: set[Path] = set()
         self._original_paths: dict[Path, Path] = {}
-        """Of renamed files. Backups use these, because a rotation gives several files the same name in turn."""
+        """The first paths of renamed files.
+
+        Backups use these, because a rotation gives several files the same name in turn.
+        """
         self._workdir = Path.cwd()
         self._backup_dir = run_dir / "preserved"
         self._last_healthy = LastHealthySave(rank, self._backup_dir)

@@ -24,7 +24,7 @@ Digest = dict[str, str]
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
+class DigestComparison:
     """Every name of the recorded digest is in one of the fields."""
 
     equal: list[str] = field(default_factory=list)
@@ -86,9 +86,9 @@ def _accepted(entry: str) -> set[str]:
     return {entry, *(f"{shape}:{_encode(values.to(dtype).tolist())}" for dtype in (torch.float16, torch.bfloat16))}
 
 
-def compare(recorded: Digest, live: Digest, *, named: bool = True) -> Comparison:
+def compare(recorded: Digest, live: Digest, *, named: bool = True) -> DigestComparison:
     """Compare two digests. Unless the tensors are `named`, their keys are positions, and their order may change."""
-    result = Comparison()
+    result = DigestComparison()
     anywhere = set() if named else set(live.values())
     unmatched: list[str] = []
     expected = set(recorded.values())

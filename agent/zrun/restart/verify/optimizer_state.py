@@ -13,7 +13,7 @@ _MAX_TENSORS: Final = 256
 class Sample(TypedDict):
     state: digests.Digest
     rates: list[list[float]]
-    """Of each optimizer's groups."""
+    """The learning rates of each optimizer's groups."""
 
 
 def take(optimizers: Iterable[Any], limit: int | None = _MAX_TENSORS) -> Sample:

@@ -43,7 +43,10 @@ _RISKS: Final = {
 
 
 class RepeatedMeasures:
-    """Of one rank. `context` is a checksum of whatever legitimately changes a step, such as the world size."""
+    """The measures of one rank's steps.
+
+    `context` is a checksum of whatever legitimately changes a step, such as the world size.
+    """
 
     def __init__(self, path: Path, context: int, attempt: int, resumed_step: int, *, on_device: bool) -> None:
         self._context = context

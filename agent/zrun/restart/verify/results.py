@@ -8,7 +8,7 @@ from zrun.core.diagnosis.risks import CAPTURE_ADVICE
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.rank.context import RankContext
-from zrun.watch.steps.training import Source, training_of
+from zrun.watch.steps.training import StepSource, training_of
 
 
 class Risk(StrEnum):
@@ -64,7 +64,7 @@ class FoundRisk(NamedTuple):
     def report(self, rank: RankContext) -> None:
         """Report the risk. Raises ResumeRiskError with `checkpoint.strict`."""
         hint = self.hint or hint_for(self.risk)
-        is_plain_loop = training_of(rank).source is Source.OPTIMIZERS and not rank.has_flag(Flag.STOPS_AT_STEP)
+        is_plain_loop = training_of(rank).source is StepSource.OPTIMIZERS and not rank.has_flag(Flag.STOPS_AT_STEP)
         if self.risk in _OF_OWN_RESUME and is_plain_loop and not rank.settings.capture_loop:
             hint = f"{hint.rstrip('.')}. {CAPTURE_ADVICE}"
         rank.report_risk(self.risk.value, self.what, hint)

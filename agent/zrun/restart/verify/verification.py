@@ -16,7 +16,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.formats.script_saves.history import SaveId
 from zrun.restart.verify import digests, optimizer_state
-from zrun.restart.verify.digests import Comparison, Digest
+from zrun.restart.verify.digests import Digest, DigestComparison
 from zrun.restart.verify.references import Reference, References
 from zrun.restart.verify.repeated_batches import RepeatedBatches
 from zrun.restart.verify.repeated_measures import RepeatedMeasures
@@ -88,7 +88,7 @@ class Verifier:
         self._resume: Resume | None = None
         self._open: tuple[SaveId, Reference] | None = None
         """The newest save, until training continues."""
-        self._loaded: tuple[Reference, Comparison] | None = None
+        self._loaded: tuple[Reference, DigestComparison] | None = None
         """The result for the weights as a framework has loaded them. It counts if no step follows."""
         self._changes_weights = False
         self._spent_s = 0.0
@@ -301,7 +301,9 @@ class Verifier:
     def _check(self, resume: Resume, *, comparable: bool) -> None:
         """Find the save that the weights come from, compare the rest with it, and continue its count of steps."""
         candidates = resume.candidates
-        results = {save: self._weights.compare(one) if comparable else Comparison() for save, one in candidates.items()}
+        results = {
+            save: self._weights.compare(one) if comparable else DigestComparison() for save, one in candidates.items()
+        }
         save = min(results, key=lambda one: (bool(results[one].different), not results[one].equal))
         result = results[save]
         reference = candidates[save]
@@ -321,7 +323,7 @@ class Verifier:
         if self._training.step == save.step:
             self._batches = RepeatedBatches(self._rank, save.step, range(save.attempt, self._rank.attempt)[:3])
 
-    def _repair(self, resume: Resume, save: SaveId, reference: Reference, result: Comparison) -> Comparison:
+    def _repair(self, resume: Resume, save: SaveId, reference: Reference, result: DigestComparison) -> DigestComparison:
         if not (resume.by_zrun and resume.shared and self._weights.can_repair(result.different)):
             return result
         with self._repair_guard:
@@ -341,11 +343,11 @@ class Verifier:
         for result in results:
             result.report(self._rank)
 
-    def _conclude(self, resume: Resume, reference: Reference, result: Comparison) -> None:
+    def _conclude(self, resume: Resume, reference: Reference, result: DigestComparison) -> None:
         """Report how the weights compare, and end the job if they differ after a resume that zrun has started."""
         if result.equal and reference.rank != self._rank.rank and not self._repair_guard.disabled:
             # It has loaded the checkpoint. DDP does not synchronize parameters that were unfrozen after wrapping.
-            result = Comparison(result.equal, {}, [*result.missing, *result.different])
+            result = DigestComparison(result.equal, {}, [*result.missing, *result.different])
         if not result.different:
             self._report([Agreed.WEIGHTS] if result.equal and not result.missing else [])
             return

@@ -6,7 +6,7 @@ from typing import Any
 
 from zrun.core.strings.formatting import format_list
 from zrun.restart.verify import digests, live_objects
-from zrun.restart.verify.digests import Comparison, Digest
+from zrun.restart.verify.digests import Digest, DigestComparison
 from zrun.restart.verify.references import Reference
 from zrun.watch.rank.context import RankContext
 
@@ -18,7 +18,7 @@ class Weights:
 
     def __init__(self, rank: RankContext) -> None:
         self.optimizers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
-        """Those that have stepped, with the number of each one's newest call."""
+        """The optimizers that have stepped, with the number of each one's newest call."""
         self._rank = rank
         self._model: Callable[[], Any] | None = None
 
@@ -44,10 +44,10 @@ class Weights:
         model = self.model
         return bool(self._rank.rank and model is not None and _index(model).synced)
 
-    def compare(self, reference: Reference) -> Comparison:
+    def compare(self, reference: Reference) -> DigestComparison:
         """Compare the weights with those that training had continued from. The result is empty if it cannot."""
         if not reference.reliable or reference.named != (self.model is not None):
-            return Comparison()
+            return DigestComparison()
         expected = reference.saved | reference.changed
         parameters = self._parameters()
         live = digests.take(parameters, limit=None)
@@ -70,7 +70,9 @@ class Weights:
             indexes = map(_index, live_objects.models())
             names = {id(tensor): name for index in indexes for name, tensor in index.parameters.items()}
             different = {old: names.get(id(parameters[new]), f"parameter {new}") for old, new in different.items()}
-        return Comparison(result.equal, different, [*result.missing, *(result.different.keys() - different.keys())])
+        return DigestComparison(
+            result.equal, different, [*result.missing, *(result.different.keys() - different.keys())]
+        )
 
     def is_own(self, reference: Reference) -> bool:
         return (reference.rank, reference.world_size) == (self._rank.rank, self._rank.world_size)
@@ -99,7 +101,7 @@ class Weights:
         return {id(index.parameters[name]) for index in indexes for name in index.synced}
 
 
-def describe(result: Comparison) -> str:
+def describe(result: DigestComparison) -> str:
     names = list(result.different.values())
     total = len(result.equal) + len(names) + len(result.missing)
     return f"{len(names)} of {total} tensors ({format_list(names, 4)})"

@@ -19,7 +19,15 @@ from zrun.restart.resume.model_changes import NOT_RESTORED
 from zrun.restart.verify.results import FoundRisk, Risk
 from zrun.state.attributes import edits, hook_counts
 from zrun.state.attributes.attribute_values import Packer, can_be_built
-from zrun.state.attributes.attributes import MAX_TENSORS, MAX_VALUES, SELF, Attributes, Survey, is_stateful, owner_of
+from zrun.state.attributes.attributes import (
+    MAX_TENSORS,
+    MAX_VALUES,
+    SELF,
+    Attributes,
+    AttributeSurvey,
+    is_stateful,
+    owner_of,
+)
 from zrun.state.attributes.clocks import Clocks
 from zrun.state.attributes.method_source import MethodSource
 from zrun.state.attributes.restoration import HINT, TOO_LONG, Restoration
@@ -139,7 +147,7 @@ class AttributeState:
             for difference in hook_counts.differences(self._saved_hooks, self._resumed_hooks, now):
                 current_rank().report_risk(NOT_RESTORED, f"after the resume, {difference}", _HOOKS_HINT)
 
-    def _begin(self, saves: Callable[[str, list[torch.Tensor]], bool], *, by_hook: bool = True) -> Survey:
+    def _begin(self, saves: Callable[[str, list[torch.Tensor]], bool], *, by_hook: bool = True) -> AttributeSurvey:
         """Take new fingerprints. `saves` decides whether a value that is new since the last ones is saved."""
         built = self._restoration.built if self._restoration is not None else set()
         survey = self._found.find(lambda path, _: path in built)
@@ -162,7 +170,7 @@ class AttributeState:
                 self._try(survey, found, wanted=wanted, by_hook=by_hook)
         return survey
 
-    def _try(self, survey: Survey, found: Found, *, wanted: bool, by_hook: bool) -> None:
+    def _try(self, survey: AttributeSurvey, found: Found, *, wanted: bool, by_hook: bool) -> None:
         """Find out before the first step whether a value can be saved."""
         try:
             self._serialize(survey, found)
@@ -178,7 +186,7 @@ class AttributeState:
             if wanted:
                 self._changed.add(found.path)
 
-    def _outline(self, survey: Survey) -> dict[str, Any]:
+    def _outline(self, survey: AttributeSurvey) -> dict[str, Any]:
         """Describe the values that the set-up has made. After a load they are not the script's own any more."""
         outlines = {}
         for path, found in survey.attributes.items() if not self._loaded.was_loaded else ():
@@ -218,7 +226,7 @@ class AttributeState:
         hooks = hook_counts.count_hooks(self._found)
         return state | ({_HOOKS: hooks} if hooks else {})
 
-    def _serialize(self, survey: Survey, found: Found) -> tuple[dict[str, Any], list[torch.Tensor]]:
+    def _serialize(self, survey: AttributeSurvey, found: Found) -> tuple[dict[str, Any], list[torch.Tensor]]:
         """Return what to save, and its tensors, or raise CheckpointError."""
         where = "state_dict()" if found.key == SELF else found.key
         tensors: dict[str, torch.Tensor] = {}
@@ -237,7 +245,7 @@ class AttributeState:
                 raise CheckpointError(f"{name} is not a dense tensor")
         return {form: content}, list(tensors.values())
 
-    def _content_of(self, survey: Survey, found: Found) -> tuple[str, Any]:
+    def _content_of(self, survey: AttributeSurvey, found: Found) -> tuple[str, Any]:
         value = found.value
         if isinstance(value, nn.Module):
             return "module", self._found.tensors_of(value)
@@ -255,7 +263,7 @@ class AttributeState:
         judge = None if found.key in self._found.loaded else self._clocks
         return "tensors", Packer(survey, found, judge).pack()
 
-    def _report_unreachable(self, survey: Survey, state: dict[str, Any]) -> None:
+    def _report_unreachable(self, survey: AttributeSurvey, state: dict[str, Any]) -> None:
         """Report the objects that the walk has not reached, and those that a restart could not build."""
         if not survey.is_complete and self._training:
             what = f"the script holds too many objects, so the attributes in {next(reversed(survey.cut))} are not saved"
@@ -319,23 +327,23 @@ class AttributeState:
             attribute_record.write(sorted(restoration.restored), restoration.left | restoration.problems, unseen)
 
 
-def _states(survey: Survey) -> dict[str, Any]:
+def _states(survey: AttributeSurvey) -> dict[str, Any]:
     """Leave out what counts as changed whenever it is looked at."""
     attributes = survey.attributes.items()
     return {path: survey.state_of(found) for path, found in attributes if not isinstance(found.value, Iterator)}
 
 
-def _is_exported(survey: Survey, found: Found) -> bool:
+def _is_exported(survey: AttributeSurvey, found: Found) -> bool:
     """Whether the value is saved through its state_dict(), and not as a reference to an owner."""
     return found.key == SELF or (is_stateful(found.value) and id(found.value) not in survey.paths)
 
 
-def _long(survey: Survey) -> dict[str, Any]:
+def _long(survey: AttributeSurvey) -> dict[str, Any]:
     values = survey.cut | {path: found.value for path, found in survey.attributes.items()}
     return {path: one for path, one in values.items() if isinstance(one, CONTAINERS) and _is_sampled(survey, path, one)}
 
 
-def _is_sampled(survey: Survey, path: str, container: Any) -> bool:
+def _is_sampled(survey: AttributeSurvey, path: str, container: Any) -> bool:
     if path in survey.cut or len(container) > MAX_VALUES:
         return True
     has_structure = any(isinstance(one, (torch.Tensor, *CONTAINERS)) for _, one in survey.sample(container, 1))

@@ -18,7 +18,7 @@ from torch import nn
 
 from zrun.core.errors import CheckpointError
 from zrun.state.attributes import clocks
-from zrun.state.attributes.attributes import Attributes, Survey, owner_of
+from zrun.state.attributes.attributes import Attributes, AttributeSurvey, owner_of
 from zrun.state.attributes.clocks import Clocks
 from zrun.state.data.walker import Found, attributes_of, is_pure_python
 from zrun.watch.objects.digests import SCALARS, is_array
@@ -38,7 +38,7 @@ _NOT_NUMBERS: Final = SCALARS - {int, float}
 class Packer:
     """Packs one attribute. `judge` is None if its clock readings must be kept as they are."""
 
-    def __init__(self, survey: Survey, found: Found, judge: Clocks | None) -> None:
+    def __init__(self, survey: AttributeSurvey, found: Found, judge: Clocks | None) -> None:
         self._survey = survey
         self._found = found
         self._judge = judge

@@ -115,7 +115,7 @@ class _Names:
 
 
 class Attributes:
-    """Those of `owners()`, without the `known` objects and the `known_paths`, which are saved as other components.
+    """The attributes of `owners()`, without the `known` objects and `known_paths`, which other components save.
 
     `load_hooks` names the methods in which an owner restores itself from the framework's checkpoint. What is learned
     about a class is kept only here, because its methods may refer to the model, which must not outlive the training.
@@ -140,7 +140,7 @@ class Attributes:
             self._known |= {id(one): one for one in (*model.modules(), *model.parameters(), *model.buffers())}
         self.modules = {one for one in self._known.values() if isinstance(one, nn.Module)}
         self._addresses: set[int] | None = None
-        """Of the known tensors, since the last `find`."""
+        """The addresses of the known tensors, since the last `find`."""
         self._classes: dict[type, _Names] = {}
         roots = [self.names(owner) for owner in owners().values()]
         self._named = set[str]().union(*(one.script for one in roots))
@@ -153,10 +153,10 @@ class Attributes:
             self._classes[kind] = _Names(kind, self._load_hooks)
         return self._classes[kind]
 
-    def find(self, is_late: Callable[[str, Any], bool] = lambda _path, _value: False) -> "Survey":
+    def find(self, is_late: Callable[[str, Any], bool] = lambda _path, _value: False) -> "AttributeSurvey":
         """Look at the attributes as they are now. `is_late` says whether a restart would lack an object."""
         self._addresses = None
-        return Survey(self, is_late)
+        return AttributeSurvey(self, is_late)
 
     def of(self, path: str, owner: Any) -> dict[str, Any]:
         """Return the attributes of the owner at `path` that may be state."""
@@ -220,7 +220,7 @@ class Attributes:
         return {name: tensor for items in named for name, tensor in items if id(tensor) not in self._known}
 
 
-class Survey(Walker):
+class AttributeSurvey(Walker):
     """One walk over the owners. `attributes` has what it found, by `owner.attribute`, each after its owner.
 
     An object with a state_dict() is saved through that, unless it is late: then it has to be built from its attributes.

@@ -42,7 +42,7 @@ _LEAVES_NO_TRACE: Final = re.compile(
     r"|flush|close|_?save\w*|dump|touch|mkdir|makedirs|sleep|kill|raise_signal|barrier|wait\w*|synchronize|collect"
     r"|empty_cache|set_(description|postfix)"
 )
-"""These produce output or wait, so it does not matter to the training whether they run again."""
+"""Calls that produce output or wait, so it does not matter to the training whether they run again."""
 _DRAWS: Final = frozenset({"update", "advance"})
 _DATA: Final = re.compile(r"\w*(dataset|dataloader|sampler)")
 _ORDERINGS: Final = (ast.Lt, ast.LtE, ast.Gt, ast.GtE)
@@ -66,7 +66,7 @@ class _Effects:
     visited: set[FunctionType] = field(default_factory=set)
 
 
-class Markers:
+class DoneMarkers:
     """`is_saved(owner, name)` says whether the state that is being restored has that attribute."""
 
     def __init__(self, found: Attributes, source: MethodSource, is_saved: Callable[[Any, str], bool]) -> None:

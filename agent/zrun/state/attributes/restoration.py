@@ -21,7 +21,7 @@ from zrun.state.attributes import edits
 from zrun.state.attributes.attribute_values import Unpacker, is_clock, is_object
 from zrun.state.attributes.attributes import MAX_TENSORS, MAX_VALUES, SELF, Attributes, holds_tensors, is_stateful
 from zrun.state.attributes.clocks import Clocks
-from zrun.state.attributes.markers import Markers, Verdict
+from zrun.state.attributes.markers import DoneMarkers, Verdict
 from zrun.state.attributes.method_source import MethodSource
 from zrun.state.data import generators
 from zrun.state.data.walker import CONTAINERS, attributes_of, set_attribute
@@ -200,7 +200,10 @@ class Restoration:
         return was_set_up and not is_mentioned and key not in attributes_of(owner) and not hasattr(type(owner), key)
 
     def _verdict(self, path: str, owner: Any) -> Verdict:
-        """It is reached once, before the first restore hides what the new process had."""
+        """Return the verdict on an attribute.
+
+        It is reached once, before the first restore hides what the new process had.
+        """
         if path not in self._verdicts:
             key = _split(path)[1]
             record = self._records[path]
@@ -215,7 +218,7 @@ class Restoration:
         """One verdict holds for all instances of a class."""
         if (type(owner), key) not in self._by_class:
             try:
-                verdict = Markers(self._found, self._source, self._is_saved).judge(owner, key)
+                verdict = DoneMarkers(self._found, self._source, self._is_saved).judge(owner, key)
             except Exception:  # odd source must not cost the whole state
                 verdict = Verdict.UNSURE
             self._by_class[type(owner), key] = verdict

@@ -16,7 +16,10 @@ from zrun.watch.objects.devices import record_event
 from zrun.watch.objects.digests import is_dense, leaves, sample_of, sampled_digest
 
 _HOOK_ID: Final = -1
-"""The same in every step, unlike the ids that torch assigns, so that compiled code is not recompiled."""
+"""The hook's id.
+
+It is the same in every step, unlike the ids that torch assigns, so that compiled code is not recompiled.
+"""
 _LEAVES: Final = 16
 _MAX_PENDING: Final = 64
 _listeners: list[Callable[[Any], None]] = []

@@ -37,7 +37,7 @@ _TENSOR_COST: Final = 8
 _identities: Final = WeakIdKeyDictionary()
 
 
-class Scope(NamedTuple):
+class Heritage(NamedTuple):
     """What an object inherits from the object that holds it."""
 
     component: str
@@ -50,7 +50,7 @@ class Scope(NamedTuple):
 class Entry(NamedTuple):
     fingerprint: Any
     """None for a value that is absent, derived, saved elsewhere or opaque."""
-    scope: Scope
+    scope: Heritage
     owner: type
     attribute: str
     tensor: bool = False
@@ -58,7 +58,7 @@ class Entry(NamedTuple):
 
 class _Root(NamedTuple):
     value: Any
-    scope: Scope
+    scope: Heritage
     restored: frozenset[str]
     """The attributes that it loads itself."""
 
@@ -66,7 +66,7 @@ class _Root(NamedTuple):
 class Scan(Walker):
     """One pass over the objects. `entries` maps paths such as `model.head.scale` to fingerprints.
 
-    The roots are the modules, optimizers, extras and parts of the loader. The context of what is found is its Scope.
+    The roots are the modules, optimizers, extras and parts of the loader. The context of what is found is its Heritage.
     `captured`: the state has just been listed, so its index of the modules is current.
     """
 
@@ -91,17 +91,17 @@ class Scan(Walker):
         generators = [getattr(one, "generator", None) for one in others.values()]
         self._saved = set(map(id, [*modules, *others.values(), *generators]))
         self._roots: dict[str, _Root] = {}
-        self._scope = Scope("")
-        """Of the value that is being fingerprinted."""
+        self._scope = Heritage("")
+        """The scope of the value that is being fingerprinted."""
         for component, model in self.models.items():
             self._add_model(component, model)
         for component, one in others.items():
-            scope = Scope(component, data=any(one is source for source in data.values()))
+            scope = Heritage(component, data=any(one is source for source in data.values()))
             self._roots[label_of(component)] = _Root(one, scope, _restored(one))
         for name, one in data.items():
             if id(one) not in self._saved:
                 restored = _restored(one) if name == "sampler" else frozenset()
-                self._roots[name] = _Root(one, Scope(name, data=True), restored)
+                self._roots[name] = _Root(one, Heritage(name, data=True), restored)
         for found in self.walk((path, root.value) for path, root in self._roots.items()):
             if found.holder is None:
                 found.context = self._roots[found.path].scope
@@ -110,7 +110,7 @@ class Scan(Walker):
 
     def _add_model(self, component: str, model: ModuleIndex) -> None:
         restored: dict[str, frozenset[str]] = {}
-        scope = Scope(component)
+        scope = Heritage(component)
         transient = tuple({prefix for adapter in model.adapters.values() for prefix in adapter.transient})
         for name, module in model.modules.items():
             if name in model.adapters and model.adapters[name].engine is module:

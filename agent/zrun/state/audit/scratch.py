@@ -31,7 +31,7 @@ def is_scratch(kind: type, attribute: str, *, tensor: bool) -> bool:
         methods = _methods(kind, attribute)
     except (OSError, TypeError, SyntaxError):  # no source
         return False
-    flow = _Flow(attribute, methods)
+    flow = _AttributeFlow(attribute, methods)
     called = {name for one in methods.values() for node in ast.walk(one[-1]) if (name := _called_method(node))}
     for name in methods.keys() - (called - _CALLED_FROM_OUTSIDE):
         for method in methods[name]:
@@ -68,7 +68,7 @@ def _is_everything(index: ast.AST) -> bool:
     return ast.unparse(index) in {":", "...", "()"}
 
 
-class _Flow:
+class _AttributeFlow:
     """Follows one attribute through methods in the order of evaluation, and into the methods that they call."""
 
     def __init__(self, attribute: str, methods: dict[str, list[ast.AST]]) -> None:

@@ -81,7 +81,7 @@ class Audit:
         self._report()
 
     def _measure_batch(self, step: int, batch: Any) -> None:
-        """Of fast steps, measure only those that a resume is likely to repeat first."""
+        """Measure the batch. If steps are fast, measure only those that a resume is likely to repeat first."""
         now = time.monotonic()
         likely = step - self._resumed_step <= _FIRST_STEPS or self._steps_since_scan < _STEPS_AFTER_CAPTURE
         if likely or now - self._measured_at >= _MEASURE_EVERY_S:

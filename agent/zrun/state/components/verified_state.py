@@ -18,7 +18,7 @@ from zrun.watch.objects.shards import Shard
 
 
 @dataclass(frozen=True, slots=True)
-class Capture:
+class CapturedState:
     """`shards` are the live tensors: copy them before training continues. Everything else is already a copy."""
 
     shards: list[Shard]
@@ -38,7 +38,9 @@ class HostCopy:
     """Waits for the digests of the copies. The result is empty if they could not be computed."""
 
 
-def capture(train_state: TrainState, progress: Progress, replicas: Replicas, aborted: Callable[[], bool]) -> Capture:
+def capture(
+    train_state: TrainState, progress: Progress, replicas: Replicas, aborted: Callable[[], bool]
+) -> CapturedState:
     """Collective. Raises CheckpointError on every rank if the state of any rank cannot be saved or trusted.
 
     A device error is raised unchanged: it comes from a kernel of the script.
@@ -63,7 +65,7 @@ def capture(train_state: TrainState, progress: Progress, replicas: Replicas, abo
     parameters = train_state.parameters()
     comparison = replicas.compare(shards, parameters, problem)
     frozen = frozenset(name for name, parameter in parameters.items() if not parameter.requires_grad)
-    return Capture(shards, values, replace(progress, cursor=deepcopy(progress.cursor)), comparison, frozen)
+    return CapturedState(shards, values, replace(progress, cursor=deepcopy(progress.cursor)), comparison, frozen)
 
 
 def encode_progress(progress: Progress) -> Any:

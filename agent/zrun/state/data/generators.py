@@ -15,7 +15,7 @@ from zrun.watch.objects.digests import is_array
 Seeder = Callable[[int], object]
 
 
-class _Search(Walker):
+class _GeneratorSearch(Walker):
     """Seeds and saved states go by a generator's position among those found, so the order must never change."""
 
     max_entered = 2000
@@ -51,7 +51,7 @@ def find_seeders(*holders: Any) -> list[Seeder]:
 
 def find_generators(*holders: Any, excluded: Any = None) -> list[Any]:
     """Return the generators that are reachable from `holders` without passing through `excluded`."""
-    search = _Search()
+    search = _GeneratorSearch()
     search.pass_over(excluded)
     generators = search.generators(holders)
     # If the first items of a long list have generators, as the parts of a ConcatDataset may, so do the others.

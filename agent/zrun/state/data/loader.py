@@ -21,7 +21,7 @@ from zrun.formats.batches.index import BatchIndex, DataFacts
 from zrun.formats.batches.order import Epochs
 from zrun.state.data import samplers
 from zrun.state.data.kinds import kind_of
-from zrun.state.data.plans import CachedShuffle, Plan, Plans
+from zrun.state.data.plans import BatchPlan, CachedShuffle, Plans
 from zrun.state.data.sampler_state import SamplerState
 from zrun.state.data.sampling import SeededDataset, as_is
 from zrun.state.data.sharded import ShardedDataset
@@ -303,7 +303,7 @@ class Loader:
         """Return the batch index, updated with a stream's known epoch lengths."""
         return BatchIndex(self.facts()) if self._kind == "stream" else self._batches()
 
-    def plan(self, after: int) -> Plan | None:
+    def plan(self, after: int) -> BatchPlan | None:
         """Plan the first batch after `after` that is not quarantined. Return None if the data is exhausted."""
         if self._place is None:
             raise UsageError("this Loader is not attached to a rank", "pass it to Session(data=loader)")
@@ -325,7 +325,7 @@ class Loader:
         draws = range(span.start, span.start + span.size) if self._kind == "sampler" else indices
         keys = [(span.epoch, index, draw) for index, draw in zip(indices, draws, strict=True)]
         # An empty micro-batch must still join the step's collectives, so it gets one sample with weight 0.
-        return Plan(name, skipped, share, [keys[a:b] or keys[:1] for a, b in share.ranges])
+        return BatchPlan(name, skipped, share, [keys[a:b] or keys[:1] for a, b in share.ranges])
 
     def upcoming(self) -> BatchId | None:
         """Return the id of the next batch without reading it, or None if the data is exhausted.

@@ -17,7 +17,7 @@ _BLOCK_SIZE: Final = 4096
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class BatchPlan:
     """An unread global batch: its id, the batches skipped before it, and this rank's share."""
 
     batch_id: BatchId
@@ -30,14 +30,14 @@ class Plan:
 class Plans:
     """The batch sampler: makes plans as far ahead as DataLoader prefetches, and remembers them until data arrives."""
 
-    def __init__(self, plan: Callable[[int], Plan | None], ordinal_done: int) -> None:
+    def __init__(self, plan: Callable[[int], BatchPlan | None], ordinal_done: int) -> None:
         """`plan` returns the next batch after an ordinal, or None if the data is exhausted."""
         self._plan = plan
         self._last = ordinal_done
-        self._flight: deque[Plan] = deque()
-        self._made: Plan | None = None
+        self._flight: deque[BatchPlan] = deque()
+        self._made: BatchPlan | None = None
 
-    def _make(self) -> Plan | None:
+    def _make(self) -> BatchPlan | None:
         if self._made is None:
             self._made = self._plan(self._last)
             if self._made is not None:
@@ -50,10 +50,10 @@ class Plans:
             self._flight.append(plan)
             yield plan.keys
 
-    def upcoming(self) -> Plan | None:
+    def upcoming(self) -> BatchPlan | None:
         return self._flight[0] if self._flight else self._make()
 
-    def arrived(self) -> Plan:
+    def arrived(self) -> BatchPlan:
         return self._flight.popleft()
 
 

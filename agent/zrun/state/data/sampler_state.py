@@ -151,7 +151,7 @@ def _update(current: Any, saved: Any) -> Any:
 
 
 class _Exact(Walker):
-    """Its fingerprints cover every element, and it notes whether it has met anything but plain data."""
+    """A walker whose fingerprints cover every element. It notes whether it has met anything but plain data."""
 
     budget = sys.maxsize
 

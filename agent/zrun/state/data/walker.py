@@ -85,7 +85,7 @@ class Walker:
 
     def __init__(self) -> None:
         self.paths: dict[int, str] = {}
-        """Of the values that were entered, by their id."""
+        """The paths of the values that were entered, by their id."""
         self.aliases: dict[str, str] = {}
         """For each further path to such a value, the first."""
         self.cut: dict[str, Any] = {}

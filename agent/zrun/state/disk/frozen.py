@@ -35,7 +35,7 @@ from zrun.core.strings.formatting import format_size
 from zrun.state.components.base_models import find_model_files, is_quantized
 from zrun.state.components.replicas import Replicas
 from zrun.state.components.train_state import TrainState
-from zrun.state.components.verified_state import Capture
+from zrun.state.components.verified_state import CapturedState
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.disk.frozen_writer import FrozenWriter
 from zrun.state.tensors.frozen_sources import FrozenShard, ModelFiles, StoredShards, content_ids, stamp_files
@@ -91,7 +91,7 @@ class FrozenTensors:
         """The size of what all ranks together expect to omit."""
         self._names: list[str] = []
         self._stamps: dict[str, list[int]] = {}
-        """Of the files, before the comparison."""
+        """The stamps of the files, before the comparison."""
         self._began: dict[str, FrozenShard] = {}
         """By Shard.key, as are the next four."""
         self._owned: dict[str, FrozenShard] = {}
@@ -154,7 +154,7 @@ class FrozenTensors:
         except (CheckpointError, MemoryError, RuntimeError) as error:
             writer.failed = f"{type(error).__name__}: {error}"
 
-    def omitted(self, state: Capture, stop_by: float | None) -> dict[int, str]:
+    def omitted(self, state: CapturedState, stop_by: float | None) -> dict[int, str]:
         """Return the content ids of the shards that this rank need not write, by index. Collective.
 
         `stop_by` is given for a stop's save: the Unix time until which the store may be completed after it.

@@ -53,7 +53,7 @@ _UNREPORTED_PREFIXES: Final = ("rng/", "hook/", "arrival/")
 """Keys omitted from the warning about per-rank values: rank 0's copy is either never used or always used."""
 
 
-class Candidate(NamedTuple):
+class CheckpointFolder(NamedTuple):
     """One checkpoint folder, as rank 0 saw it; `reason` says why it cannot be used, if so."""
 
     path: str
@@ -77,7 +77,7 @@ class Restorer:
         self._allowed = frozenset(allowed)
         self._warn = warn
         self._manifest: Manifest | None = None
-        """Of the checkpoint that was loaded last, unless it is an imported one."""
+        """The manifest of the checkpoint that was loaded last, unless it is an imported one."""
 
     def restore(
         self,
@@ -137,7 +137,7 @@ class Restorer:
 
     def _candidates(
         self, directory: StoragePath, given: StoragePath | None, committed: int | None, *, others: bool
-    ) -> tuple[list[Candidate], bool]:
+    ) -> tuple[list[CheckpointFolder], bool]:
         """Return rank 0's list of checkpoints, newest first, and whether the newest attempt started from scratch."""
         answer: list[Any] = [[], False, None]
         if self._consensus.rank == 0:
@@ -157,7 +157,7 @@ class Restorer:
         listed, started_fresh, problem = self._consensus.broadcast_from_rank_zero(answer)
         if problem is not None:
             raise CheckpointError(problem)
-        candidates = [Candidate(*fields) for fields in listed]
+        candidates = [CheckpointFolder(*fields) for fields in listed]
         foreign = sorted({c.job for c in candidates if c.job is not None} - {self._job})
         if foreign and not others:
             raise CheckpointError(
@@ -167,7 +167,7 @@ class Restorer:
             )
         return candidates, started_fresh
 
-    def _try(self, candidate: Candidate, train_state: TrainState, fingerprint: dict[str, Any]) -> str | None:
+    def _try(self, candidate: CheckpointFolder, train_state: TrainState, fingerprint: dict[str, Any]) -> str | None:
         """Load a candidate. Return None, or the same reason for skipping it on every rank.
 
         Raises CheckpointError if it is intact but incompatible, or if a read error may be transient.
@@ -347,13 +347,15 @@ def _per_rank_names(manifest: Manifest) -> list[str]:
     return sorted(_OWN_NAMES.get(key, key) for key in values | tensors if not key.startswith(_UNREPORTED_PREFIXES))
 
 
-def _find_candidates(directory: StoragePath, given: StoragePath | None, job: str, *, others: bool) -> list[Candidate]:
+def _find_candidates(
+    directory: StoragePath, given: StoragePath | None, job: str, *, others: bool
+) -> list[CheckpointFolder]:
     """List the candidates in both locations, retrying once after a disk error or a missing file. Raises OSError.
 
     With `others`, only this job's checkpoints are taken from `directory`.
     """
 
-    def look() -> list[Candidate]:
+    def look() -> list[CheckpointFolder]:
         found = _scan_candidates(directory, job if others else None)
         for place in _resolve_locations(given, directory, job) if given is not None else ():
             found += _scan_candidates(place)
@@ -387,16 +389,16 @@ def _same(one: StoragePath, other: StoragePath) -> bool:
     return one.resolve() == other.resolve() if isinstance(one, Path) and isinstance(other, Path) else one == other
 
 
-def _scan_candidates(folder: StoragePath, own: str | None = None) -> list[Candidate]:
+def _scan_candidates(folder: StoragePath, own: str | None = None) -> list[CheckpointFolder]:
     """The checkpoints in a folder, or the folder itself if it is one; with `own`, that job's only."""
     if get_storage(folder).exists(folder / MANIFEST):
         found = [f for f in scan(folder.parent, tensors=False) if f.path.name == folder.name]
         if not found:
-            return [Candidate(str(folder), "complete", "", None)]
+            return [CheckpointFolder(str(folder), "complete", "", None)]
     else:
         found = scan(folder, tensors=False)
     return [
-        Candidate(
+        CheckpointFolder(
             str(f.path),
             f.state,
             f.reason,

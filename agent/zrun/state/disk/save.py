@@ -23,7 +23,7 @@ from zrun.restart.models.byte_view import dense
 from zrun.state.components.comparison import collect_catalog, stored_as
 from zrun.state.components.merged_values import collect_values
 from zrun.state.components.progress import Progress
-from zrun.state.components.verified_state import Capture, HostCopy
+from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.fencing import FencingToken
 from zrun.state.disk.write_errors import DiskFullError, explain_error
@@ -65,7 +65,7 @@ class StagedState:
     model_files: list[str] = field(default_factory=list)
 
 
-class Saver:
+class DiskSaver:
     """Saves one rank's shards into `directory`. `back` is used in the background."""
 
     def __init__(self, directory: StoragePath, back: Consensus, cores: int, warn: Callable[[str], None]) -> None:
@@ -78,7 +78,7 @@ class Saver:
         self._buffers = StagingBuffers(cores)
         self._warn = warn
 
-    def missing_bytes(self, state: Capture, omitted: Collection[int] = ()) -> int:
+    def missing_bytes(self, state: CapturedState, omitted: Collection[int] = ()) -> int:
         """How much memory a copy of the shards that this rank writes would allocate."""
         size = sum(state.shards[index].bytes for index in state.replicas.writes if index not in omitted)
         return max(0, size - self._buffers.bytes)
@@ -88,7 +88,7 @@ class Saver:
         self._buffers.release()
 
     def stage(
-        self, state: Capture, copy: HostCopy | None, *, fits: bool, omitted: Mapping[int, str] | None = None
+        self, state: CapturedState, copy: HostCopy | None, *, fits: bool, omitted: Mapping[int, str] | None = None
     ) -> StagedState:
         """Copy the shards that this rank writes, if a copy `fits` in memory and `copy` does not already hold them.
 

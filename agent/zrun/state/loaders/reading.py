@@ -79,7 +79,7 @@ class EpochReader:
         direct = _find_generators(loader)
         self._places = direct | _find_nested_generators([one.loader for one in self._workers], direct)
         self._places_of_read = direct if self._has_workers else self._places
-        """Those that a read can change. Workers use their own copies of the nested ones."""
+        """The generators that a read can change. Workers use their own copies of the nested ones."""
         self._planned = False
         """The workers' states at the position to which `replay` will skip are known."""
         self._start: _GeneratorRecord | None = None

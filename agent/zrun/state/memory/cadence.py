@@ -42,7 +42,7 @@ class Occasion(Enum):
 
     PERIODIC = 0.0
     FRAMEWORK_SAVE = 0.5
-    """It spares a restart the framework's checkpoint, so periodic snapshots give way to it."""
+    """A snapshot at this occasion spares a restart the framework's checkpoint, so periodic snapshots give way to it."""
     NEEDED = math.inf
     """A checkpoint would copy the state anyway, or the training is over."""
 
@@ -53,7 +53,7 @@ class Measurements:
 
     step_s: float
     cost_s: float | None = None
-    """Of the previous snapshot, without allocation. None if there was none, or it failed."""
+    """The cost of the previous snapshot, without allocation. None if there was none, or it failed."""
     node_bytes: float = 0
     fallback: bool = False
     """The state is also tracked for the copy at a fault."""

@@ -45,7 +45,7 @@ from zrun.core.ipc.heartbeat import Phase, RankMemory
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
-from zrun.state.components.verified_state import Capture, HostCopy
+from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.memory.cadence import Measurements, MemoryCadence, Occasion
 from zrun.state.memory.exchange import SnapshotExchange
 from zrun.state.memory.fault_responder import FaultResponder
@@ -53,7 +53,7 @@ from zrun.state.memory.overlap import SnapshotOverlap
 from zrun.state.snapshot.fault_copy import WARMUP_STEPS, FaultCopy
 from zrun.state.snapshot.files import SnapshotPaths, find_local_files, this_node
 from zrun.state.snapshot.save import Snapshots
-from zrun.state.snapshot.slot import Origin, Slot
+from zrun.state.snapshot.slot import CopyOrigin, Slot
 from zrun.state.tensors import allowance
 from zrun.state.tensors.staging import copy_threads, staging_limit
 from zrun.watch.device.threads import start_thread
@@ -90,7 +90,7 @@ class MemoryTier:
         context: RankContext,
         train_state: TrainState,
         checkpoints: Checkpointer,
-        origin: Origin,
+        origin: CopyOrigin,
         resumed: int,
         *,
         files: Mapping[int, SnapshotPaths],
@@ -110,7 +110,7 @@ class MemoryTier:
         self._overlap = SnapshotOverlap(train_state, context.warn, wanted=context.settings.memory_overlap)
         self._warned: set[str] = set()
         self._copying = False
-        self._captured: Capture | None = None
+        self._captured: CapturedState | None = None
         """The state of the step just done, if a snapshot has captured it."""
         self._inherited = resumed if in_memory and node.nodes == 1 else None
         """The step that an earlier attempt left in memory. Tracking would overwrite a part of it.
@@ -158,7 +158,9 @@ class MemoryTier:
         if self._captured is None and progress.step != self._inherited:
             self._snapshot(progress, Occasion.NEEDED if last else Occasion.FRAMEWORK_SAVE, accumulating=accumulating)
 
-    def before_checkpoint(self, progress: Progress, *, accumulating: bool) -> tuple[Capture | None, HostCopy | None]:
+    def before_checkpoint(
+        self, progress: Progress, *, accumulating: bool
+    ) -> tuple[CapturedState | None, HostCopy | None]:
         """Return what the save of the step just done can reuse from its snapshot. Collective.
 
         No save may be in flight.
@@ -293,7 +295,7 @@ class MemoryTier:
             self._guard.wrap(self._copy)(state)
         self._responder.track(lambda fault_copy: fault_copy.verify(state))
 
-    def _copy(self, state: Capture) -> None:
+    def _copy(self, state: CapturedState) -> None:
         try:
             snapshot = self._snapshots.take(state, self._overlap.prepare(self._device))
         except (CheckpointError, OSError, MemoryError) as error:
@@ -315,7 +317,7 @@ def open_memory_tier(
     context: RankContext,
     train_state: TrainState,
     checkpoints: Checkpointer,
-    origin: Origin,
+    origin: CopyOrigin,
     resumed: int,
     *,
     in_memory: bool,

@@ -34,7 +34,7 @@ _WRITTEN: Final = "cache-written"
 _REQUESTED: Final = "save-requested"
 _FULL: Final = "disk-full"
 _DELETED: Final = "cache-deleted"
-"""These four are ledger events."""
+"""The four names above are ledger events."""
 _Choice = Callable[[Sequence[CheckpointInfo]], list[CheckpointInfo]]
 
 
@@ -102,7 +102,7 @@ class Cache:
 
     def training_begins(self, state: TrainState, keep_last: int) -> None:
         """zrun's checkpoints must not be what makes the script's own save fail."""
-        room.holders[:] = [room.Holder(Path(str(self._directory)), self._give_way)] if self._enabled else []
+        room.holders[:] = [room.SpaceHolder(Path(str(self._directory)), self._give_way)] if self._enabled else []
         if self._context.rank != 0:
             return
         frozen = self._saver.checkpoints.frozen

@@ -58,7 +58,7 @@ _STATE: Final = Path("zrun")
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
+class TrainingParts:
     """What a training consists of. Each is given as to Session."""
 
     model: Any
@@ -70,7 +70,7 @@ class Parts:
     """One of the extras."""
 
 
-class _Stage(Enum):
+class _ManagedStage(Enum):
     """Where a ManagedTraining is. It only moves down this list."""
 
     READY = "the framework sets the training up"
@@ -123,7 +123,7 @@ class ManagedTraining(Saver, DiskPolicy):
 
         self._report_ignored_resume()
         is_available = self._is_wanted() and self._sequence.use is Use.FREE
-        self._stage = _Stage.READY if is_available else _Stage.OFF
+        self._stage = _ManagedStage.READY if is_available else _ManagedStage.OFF
         if self.active and _SESSION in sys.modules:
             self.step_aside("the script imports Session, which may need the job's checkpoints later")
         if self.active and not world_size == _group_size() == self._context.world_size:
@@ -134,12 +134,12 @@ class ManagedTraining(Saver, DiskPolicy):
 
     @property
     def active(self) -> bool:
-        return self._stage is not _Stage.OFF and not self._training.has_stopped
+        return self._stage is not _ManagedStage.OFF and not self._training.has_stopped
 
     @property
     def _is_running(self) -> bool:
         """After a stop this is false, but the sequence stays taken until the rank has gone."""
-        return self._stage is _Stage.RUNNING and not self._training.has_stopped
+        return self._stage is _ManagedStage.RUNNING and not self._training.has_stopped
 
     def _is_wanted(self) -> bool:
         context = self._context
@@ -185,7 +185,7 @@ class ManagedTraining(Saver, DiskPolicy):
         if owner == self._id and self._match is TrainingMatch.CONTINUES:
             return Candidate(_STATE, values["step"], Origin.STATE, values["attempt"])
         if self._match is TrainingMatch.REPEATS:
-            self._stage = _Stage.OFF
+            self._stage = _ManagedStage.OFF
         elif self._match is TrainingMatch.PRECEDES:
             self.step_aside("its saved state belongs to another training of this job")
         elif is_leader and self._match is TrainingMatch.ABANDONS:
@@ -211,7 +211,9 @@ class ManagedTraining(Saver, DiskPolicy):
         self._reason = reason
         return self._saved
 
-    def start(self, build: Callable[[], Parts], done: int, make_adapter: Callable[[], SaveAdapter] | None) -> None:
+    def start(
+        self, build: Callable[[], TrainingParts], done: int, make_adapter: Callable[[], SaveAdapter] | None
+    ) -> None:
         """Restore the accepted state, if any, and join the Training's savers. Collective.
 
         Args:
@@ -243,14 +245,14 @@ class ManagedTraining(Saver, DiskPolicy):
         self._saver.after_snapshot = self._snapshot_frameworks_save
         sequence.newest = None
         sequence.use = Use.TAKEN
-        self._stage = _Stage.RUNNING
+        self._stage = _ManagedStage.RUNNING
         self._training.add_saver(self, first=True)
         if make_adapter is not None:
             self._extra_saver = ExtraSaver(self._context, make_adapter, after=self)
             self._training.add_saver(self._extra_saver)
         sigterm.hold_handler(self._context)  # the first read may take long
 
-    def _attach(self, build: Callable[[], Parts]) -> tuple[TrainState, str]:
+    def _attach(self, build: Callable[[], TrainingParts]) -> tuple[TrainState, str]:
         """Return the state and its strategy. Raises CheckpointError on every rank if any cannot build it."""
         context = self._context
         problem = None
@@ -273,7 +275,7 @@ class ManagedTraining(Saver, DiskPolicy):
         self._state = state
         return state, strategy
 
-    def _adopt(self, build: Callable[[], Parts], done: int) -> None:
+    def _adopt(self, build: Callable[[], TrainingParts], done: int) -> None:
         try:
             state, strategy = self._attach(build)
         except CheckpointError as error:
@@ -289,7 +291,7 @@ class ManagedTraining(Saver, DiskPolicy):
         self._offset = self._sequence.step - done
         self._done = done
 
-    def _resume(self, saved: Saved, build: Callable[[], Parts]) -> None:
+    def _resume(self, saved: Saved, build: Callable[[], TrainingParts]) -> None:
         context = self._context
         with self.restoring():
             if not self.active:
@@ -488,7 +490,7 @@ class ManagedTraining(Saver, DiskPolicy):
         if self._extra_saver is not None:
             self._training.remove_saver(self._extra_saver)
             self._extra_saver = None
-        self._stage = _Stage.OFF
+        self._stage = _ManagedStage.OFF
 
     # Failures
 
@@ -500,7 +502,7 @@ class ManagedTraining(Saver, DiskPolicy):
 
     def _fail(self, error: Exception) -> None:
         """Switch the saving off. A lost peer gets no notice: it has given its own, or its failure ends the attempt."""
-        if self._stage is _Stage.OFF:
+        if self._stage is _ManagedStage.OFF:
             return
         if not consensus.is_lost_peer(error):
             self._context.warn(_notice(f"of an error ({summarize(error)})"))

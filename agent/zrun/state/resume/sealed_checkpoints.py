@@ -28,7 +28,7 @@ from zrun.core.ipc.heartbeat import Phase, StopKind
 from zrun.formats.checkpoint import seal
 from zrun.formats.checkpoint.seal import Seal
 from zrun.restart.resume import chooser, rank_files, renamed_weights
-from zrun.restart.resume.chooser import Candidate, DefectCheck, Origin, Selection, Source
+from zrun.restart.resume.chooser import Candidate, CheckpointList, DefectCheck, Origin, Selection
 from zrun.restart.resume.model_changes import NOT_RESTORED, ModelChanges
 from zrun.restart.saves.save_adapter import SaveAdapter, save_extra
 from zrun.restart.script_saves import hooks
@@ -74,7 +74,9 @@ class SealedCheckpoints(Saver):
 
     # Resume
 
-    def choose(self, own: Source, requested: Source | None, find_defect: DefectCheck, *, reader: bool) -> Selection:
+    def choose(
+        self, own: CheckpointList, requested: CheckpointList | None, find_defect: DefectCheck, *, reader: bool
+    ) -> Selection:
         """Select this job's checkpoint in `own`, or else any job's in `requested`, and rename the damaged newer ones.
 
         Rank 0's candidates count, and every rank must find the chosen one complete. `find_defect` checks a checkpoint

@@ -25,14 +25,14 @@ from zrun.state.components.export_info import describe_models
 from zrun.state.components.progress import Progress, RestoreResult, SaveOutcome, SaveResult
 from zrun.state.components.replicas import Divergence
 from zrun.state.components.train_state import TrainState
-from zrun.state.components.verified_state import Capture, HostCopy
+from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk import space
 from zrun.state.disk.space import Retention
 from zrun.state.disk.write_errors import DiskFullError
 from zrun.state.memory.memory_tier import MemoryTier, NoMemoryTier, open_memory_tier
 from zrun.state.saves import stages
 from zrun.state.saves.frozen_saves import FrozenSaves
-from zrun.state.snapshot.slot import Origin
+from zrun.state.snapshot.slot import CopyOrigin
 from zrun.state.tensors import allowance
 from zrun.watch.errors.phases import in_phase
 from zrun.watch.rank import groups
@@ -55,7 +55,7 @@ _AWAITED_BYTES: Final = 32 << 20
 _HELD_S: Final = 10.0
 """A larger one is written after the first step, or after this long: a step that compiles or hangs must not delay it."""
 
-Reusable = Callable[[], tuple[Capture | None, HostCopy | None]]
+Reusable = Callable[[], tuple[CapturedState | None, HostCopy | None]]
 """Returns what a snapshot of the step to save has already captured and copied. Collective."""
 
 
@@ -259,7 +259,7 @@ class CheckpointManager:
         """The memory tier that goes with these checkpoints. Call it after `restore`. Collective."""
         context = self._context
         fingerprint = self._fingerprint | {"seed": context.settings.seed}
-        origin = Origin(
+        origin = CopyOrigin(
             self._job,
             context.attempt,
             self._rank,

@@ -178,7 +178,7 @@ def _copied(value: Any) -> Any:
 
 
 class SizedBatches:
-    """Its length is that of the whole epoch, even after a resume, because schedules are computed from it."""
+    """Batches whose length is that of the whole epoch, even after a resume, because schedules are computed from it."""
 
     def __init__(self, batches: Iterator[Any], length: int) -> None:
         self._batches = batches

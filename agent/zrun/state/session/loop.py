@@ -28,7 +28,7 @@ from zrun.watch.rank.groups import ensure_group
 from zrun.watch.rank.metrics import recorder_of
 from zrun.watch.rank.parallelism import inspect_model, strategy_of
 from zrun.watch.rank.reports import Reports
-from zrun.watch.steps.training import Source, training_of
+from zrun.watch.steps.training import StepSource, training_of
 
 END_OF_DATA: Final = object()
 """Returned instead of a batch when the feeder has none."""
@@ -127,7 +127,7 @@ class Loop:
             self._audit = Audit(context, self.train_state, self.rank, self._world_size, self.step)
         self.saver.start_snapshots(restored)
         self.saver.after_snapshot = self._audit_step
-        self.training.begin(Source.SESSION, self.step)
+        self.training.begin(StepSource.SESSION, self.step)
         self.training.add_saver(self.saver)
         if context.heartbeat is not None:
             context.device_steps = DeviceSteps(self.components.model, self.step, settings.sync_steps, context.warn)

@@ -4,19 +4,19 @@ The idea: between two steps lies a *safe point*, where the whole state of the ru
 position and `run.state`. zrun copies the state of a safe point, and a restarted script is put back at one. The script
 runs again from its first line, so everything else is rebuilt by its own code. docs/reference/glossary.md has the terms.
 
-Session only presents the API. The work is done by parts of zrun.training with one job each:
+Session only presents the API. The work is done by parts with one job each:
 
     Loop                 the stages below; reads and seeds each step                        session/loop.py
       EpochLoop          drives it for `epochs()` and `batches()`                           session/epochs.py
       Feeder             the data and its position                                          session/feeder.py
-    Training             counts the steps, and acts at each safe point                      training.py
-      StopHandler        agrees with the agent on the step of a stop or requested save      stops.py
+    Training             counts the steps, and acts at each safe point                      zrun.watch.steps
+      StopHandler        agrees with the agent on the step of a stop or requested save      zrun.watch.steps
       StateSaver         restores the state, and takes snapshots and checkpoints            saves/state_saver.py
-        MemoryTier       snapshots in the node's memory, which outlives the rank            snapshots/
+        MemoryTier       snapshots in the node's memory, which outlives the rank            memory/
         CheckpointManager  checkpoints on disk, written in the background                   saves/saving.py
 
-A part that is switched off is replaced by one that does nothing. Below them, zrun.state turns objects into named shards
-(TrainState) and stores those, zrun.state.data reads and seeds batches, and zrun.state.audit looks for unsaved state.
+A part that is switched off is replaced by one that does nothing. Below them, components/ turns objects into named
+shards (TrainState), data/ reads and seeds batches, and audit/ looks for unsaved state.
 
 Stages
     CREATED   Nothing has happened. `with`, or `epochs()` by itself, enters.

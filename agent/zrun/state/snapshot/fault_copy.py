@@ -17,9 +17,9 @@ from zrun.core.hooks.patches import acquire
 from zrun.core.hooks.table import BEFORE_STEP
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
-from zrun.state.components.verified_state import Capture
+from zrun.state.components.verified_state import CapturedState
 from zrun.state.snapshot.page import PageWriter
-from zrun.state.snapshot.slot import Origin, Slot
+from zrun.state.snapshot.slot import CopyOrigin, Slot
 from zrun.state.snapshot.step_state import StepState, values_of
 from zrun.state.tensors.families import describe_shard
 
@@ -31,7 +31,7 @@ _to_json: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False).
 class FaultCopy:
     """`step_done` and `verify` run on the training thread, `take` on any. They raise CheckpointError or OSError."""
 
-    def __init__(self, train_state: TrainState, page: str, slot: Slot, origin: Origin, threads: int) -> None:
+    def __init__(self, train_state: TrainState, page: str, slot: Slot, origin: CopyOrigin, threads: int) -> None:
         self._train_state, self._origin, self._threads = train_state, origin, threads
         self._page_path, self._slot = page, slot
         self._lock = threading.Lock()
@@ -85,7 +85,7 @@ class FaultCopy:
             self._steps += 1
             self._updating = False
 
-    def verify(self, snapshot: Capture) -> None:
+    def verify(self, snapshot: CapturedState) -> None:
         """Check the tracked state against a full capture of the same step, and note which ranks are replicas."""
         with self._lock:
             state = self._state

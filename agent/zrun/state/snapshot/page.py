@@ -29,7 +29,7 @@ _TENSORS_AT: Final = aligned(_RECORD.size)
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class PageRecord:
     """One finished step. `spans`: [start, end, digest] of each small tensor in the file."""
 
     value: Any
@@ -41,7 +41,7 @@ class Page:
     """`about` as given to the writer, and the records by step. `file` is the page's name in a manifest."""
 
     about: dict[str, Any]
-    records: dict[int, Record] = field(default_factory=dict)
+    records: dict[int, PageRecord] = field(default_factory=dict)
     file: str = ""
     checksum: str = ""
     """The SHA-256 of the file."""
@@ -105,7 +105,7 @@ def parse(data: bytes) -> Page | None:
             complete, step, size = _RECORD.unpack_from(data, at)
             if complete:
                 spans = [(at + _TENSORS_AT + start, at + _TENSORS_AT + end) for start, end in about["spans"]]
-                page.records[step] = Record(
+                page.records[step] = PageRecord(
                     json.loads(data[at + about["value_at"] : at + about["value_at"] + size]),
                     [[start, end, digest(memoryview(data)[start:end])] for start, end in spans],
                 )

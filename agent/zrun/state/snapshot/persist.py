@@ -51,7 +51,7 @@ from zrun.state.snapshot.index import SnapshotKey, StoredShard
 from zrun.state.snapshot.merge import GatheredSnapshot, gather_snapshot
 from zrun.state.snapshot.omission import Omission
 from zrun.state.snapshot.open_files import SnapshotFiles
-from zrun.state.snapshot.survey import Survey
+from zrun.state.snapshot.survey import SnapshotSurvey
 from zrun.watch.rank.consensus import Consensus
 
 _Stored = list[tuple[str, StoredShard]]
@@ -71,7 +71,7 @@ def persist_newest(directory: StoragePath, job: str, name: str, node_rank: int) 
         OSError: If the checkpoint cannot be written.
 
     """
-    survey = Survey(job, node_rank)
+    survey = SnapshotSurvey(job, node_rank)
     problems: list[str] = []
     for key in _newer_than_disk(survey.keys(), directory, job):
         snapshot = gather_snapshot(Consensus(0, 1), key, survey.index(key))

@@ -20,10 +20,10 @@ from zrun.core.errors import CheckpointError
 from zrun.core.ipc.snapshots import SlotHeader
 from zrun.restart.models.checksums import pack_checksums
 from zrun.state.components.replicas import Comparison, Ranks
-from zrun.state.components.verified_state import Capture, HostCopy
+from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.snapshot import slot as snapshot_slot
-from zrun.state.snapshot.slot import Origin, Slot
+from zrun.state.snapshot.slot import CopyOrigin, Slot
 from zrun.state.tensors.families import describe_shard
 from zrun.state.tensors.side_copy import SideCopy, SideStream
 from zrun.state.tensors.staging import Spread
@@ -71,13 +71,13 @@ class _Share:
     indices: list[int]
     bytes: int
     described: dict[str, Any]
-    """Its part of the slot's header."""
+    """The share's part of the slot's header."""
 
 
 class Snapshots:
     """`paths`: the slots of each rank on this node. `resumed`: the step that this attempt resumed from."""
 
-    def __init__(self, paths: Mapping[int, Sequence[str]], origin: Origin, threads: int, resumed: int) -> None:
+    def __init__(self, paths: Mapping[int, Sequence[str]], origin: CopyOrigin, threads: int, resumed: int) -> None:
         self._origin, self._neighbours, self._threads = origin, frozenset(paths), threads
         # The first slot is written next.
         ordered = sorted(paths[origin.rank], key=lambda path: _usefulness(path, origin.job, resumed))
@@ -91,16 +91,16 @@ class Snapshots:
         self._lent: Slot | None = None
         self._in_use: Callable[[], bool] | None = None
 
-    def size_of(self, state: Capture) -> int:
+    def size_of(self, state: CapturedState) -> int:
         """The bytes of this rank's share."""
         return self._share_of(state).bytes
 
-    def _share_of(self, state: Capture) -> _Share:
+    def _share_of(self, state: CapturedState) -> _Share:
         if self._share is None or self._share.replicas is not state.replicas:
             self._share = _find_share(state, self._origin.rank, self._neighbours)
         return self._share
 
-    def take(self, state: Capture, overlap: Overlap | None = None) -> Snapshot:
+    def take(self, state: CapturedState, overlap: Overlap | None = None) -> Snapshot:
         """Copy this rank's share. Large snapshots are sealed in the background. Raises CheckpointError or OSError."""
         self.wait()
         self.pending = None
@@ -233,7 +233,7 @@ def _seal(
     snapshot.finished.set()
 
 
-def _find_share(state: Capture, rank: int, neighbours: frozenset[int]) -> _Share:
+def _find_share(state: CapturedState, rank: int, neighbours: frozenset[int]) -> _Share:
     holders = _holders(state, rank, neighbours)
     indices = [index for index, holder in enumerate(holders) if holder == rank]
     described: dict[str, Any] = {
@@ -256,7 +256,7 @@ def _on_other_nodes(equal: Sequence[Ranks], neighbours: frozenset[int]) -> dict[
     return {ranks: indices for ranks, indices in groups.items() if not neighbours.issuperset(ranks)}
 
 
-def _holders(state: Capture, own: int, neighbours: Container[int]) -> list[int]:
+def _holders(state: CapturedState, own: int, neighbours: Container[int]) -> list[int]:
     """The rank that stores each shard. All members of a replica group compute the same split.
 
     A shard stays with the rank that writes it to checkpoints, if that rank is on this node.

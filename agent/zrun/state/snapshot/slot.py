@@ -36,7 +36,7 @@ from zrun.watch.objects.shards import Shard
 
 
 @dataclass(frozen=True, slots=True)
-class Origin:
+class CopyOrigin:
     """The rank and attempt that made a copy."""
 
     job: str

@@ -12,7 +12,7 @@ from zrun.state.snapshot.index import RankSnapshot, SnapshotIndex, SnapshotKey, 
 from zrun.state.snapshot.open_files import SnapshotFiles, read_header, read_range
 
 
-class Survey:
+class SnapshotSurvey:
     """Asks every agent for its list of slots once. Headers are large, so they are read for one snapshot at a time.
 
     A node that does not answer is left out, because its neighbour may have mirrored what it held.

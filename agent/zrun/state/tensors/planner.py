@@ -51,7 +51,7 @@ class Comparison:
     writes: dict[int, str]
     """The shards that this rank writes to a checkpoint, and under which name."""
     writers: list[tuple[int, ...]]
-    """Those of the `equal` ranks that write the shard to a checkpoint."""
+    """The ranks among the `equal` ones that write the shard to a checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)

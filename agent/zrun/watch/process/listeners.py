@@ -20,5 +20,8 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 
 def _of_multiprocessing(address: object) -> bool:
-    """It listens in order to pass descriptors, such as those of a DataLoader's tensors."""
+    """Whether multiprocessing listens there.
+
+    It does so to pass descriptors, such as those of a DataLoader's tensors.
+    """
     return isinstance(address, str) and ("/pymp-" in address or address.startswith("\0listener-"))

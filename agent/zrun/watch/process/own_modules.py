@@ -41,7 +41,7 @@ def is_user_module(name: str) -> bool:
 
 
 def is_user_package(name: str) -> bool:
-    """The same for a top-level name, which may also be a folder without `__init__.py`."""
+    """Whether a top-level name is the user's. It may also be a folder without `__init__.py`."""
     folders = _attributes(name).get("__path__") if file_of(name) is None else None
     if type(folders).__name__ != "_NamespacePath":
         return is_user_module(name)

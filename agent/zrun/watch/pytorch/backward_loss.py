@@ -28,7 +28,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.metrics import recorder_of
 from zrun.watch.rank.reports import Reports, is_readable
 from zrun.watch.steps.optimizers import is_capturing, optimizer_steps_of
-from zrun.watch.steps.training import Source, training_of
+from zrun.watch.steps.training import StepSource, training_of
 
 _SCALED: Final = f"scaled_{BACKWARD_LOSS}"
 _WRITE_AFTER_S: Final = 0.5
@@ -133,7 +133,7 @@ class BackwardLoss:
                     raise
 
     def _is_plain_training(self) -> bool:
-        if self._training.source is not Source.OPTIMIZERS or not self._training.in_training_thread():
+        if self._training.source is not StepSource.OPTIMIZERS or not self._training.in_training_thread():
             return False
         is_traced = torch._C._len_torch_dispatch_stack() > 0  # noqa: SLF001 - no public name
         return self._rank.phase()[0] is not Phase.EVAL and not is_traced and not is_capturing()

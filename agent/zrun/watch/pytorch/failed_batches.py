@@ -22,7 +22,7 @@ from zrun.watch.steps import reads
 from zrun.watch.steps.reads import OwnRequests, PassRecord, ReadListener
 
 _FEWEST_FOR_MISFIT: Final = 3
-"""Of two samples that do not fit together, either may be the odd one."""
+"""If only two samples do not fit together, either may be the odd one."""
 _WORKER_TIMEOUT_S: Final = 60
 
 

@@ -27,7 +27,7 @@ from zrun.watch.pytorch import backward_loss
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of
 from zrun.watch.steps.reads import PassRecord
-from zrun.watch.steps.training import Source, training_of
+from zrun.watch.steps.training import StepSource, training_of
 
 _USUAL_LEAD: Final = 3
 """The reads that may precede the training on a pass's first batch, until the loader has shown its own number."""
@@ -163,7 +163,7 @@ class LoaderRoles:
         """Return what the batches that the pass reads now are for."""
         if record.is_evaluation:
             return LoaderRole.EVALUATION
-        if self._training.source is Source.FRAMEWORK:
+        if self._training.source is StepSource.FRAMEWORK:
             if _is_in_callback():
                 return LoaderRole.EVALUATION
             return LoaderRole.TRAINING if record.in_training_thread else LoaderRole.UNKNOWN

@@ -6,7 +6,7 @@ from zrun.core.field_effects import Script
 from zrun.core.ipc.events import RankEventKind
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.script_kinds import script_kinds_of
-from zrun.watch.steps.training import Source, training_of
+from zrun.watch.steps.training import StepSource, training_of
 
 
 class FrameworkSteps:
@@ -25,7 +25,7 @@ class FrameworkSteps:
 
     @property
     def _is_source(self) -> bool:
-        return self._training.source is Source.FRAMEWORK
+        return self._training.source is StepSource.FRAMEWORK
 
     def on_train_begin(self, done: int, total: int | None, kind: Script = Script.TRAINER) -> None:
         """Record that a framework of this `kind` enters its loop after `done` of `total` steps."""
@@ -40,7 +40,7 @@ class FrameworkSteps:
         if job_total and self._rank.heartbeat is not None:
             self._rank.heartbeat.set_total(job_total)
         self._rank.note(RankEventKind.SESSION, resumed_step=job_done, total_steps=job_total)
-        self._training.begin(Source.FRAMEWORK, job_done)
+        self._training.begin(StepSource.FRAMEWORK, job_done)
 
     def on_step_begin(self, step: int) -> None:
         """Begin `step`, or another micro-batch of it."""

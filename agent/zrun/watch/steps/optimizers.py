@@ -20,7 +20,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
-from zrun.watch.steps.training import AFTER_TRAINING, Source, training_of
+from zrun.watch.steps.training import AFTER_TRAINING, StepSource, training_of
 
 _NOT_TRAINING: Final = {Phase.EVAL, Phase.SAVE}
 """Phases whose batches are not training batches."""
@@ -58,7 +58,7 @@ class OptimizerSteps:
 
     @property
     def _is_source(self) -> bool:
-        return self._training.source is Source.OPTIMIZERS
+        return self._training.source is StepSource.OPTIMIZERS
 
     def training_ended(self) -> bool:
         """Return whether steps were done, but no optimizer or framework loop remains."""

@@ -47,7 +47,7 @@ _OUTSIDE_STEPS: Final = frozenset({Phase.BOOT, Phase.SETUP, Phase.FIRST_STEP, Ph
 """Phases that a completed step ends. One that is completed within an evaluation or a save is part of it."""
 
 
-class Source(Enum):
+class StepSource(Enum):
     """What reports the steps."""
 
     OPTIMIZERS = auto()
@@ -60,7 +60,7 @@ class Training:
 
     def __init__(self, rank: RankContext) -> None:
         self.rank = rank
-        self.source = Source.OPTIMIZERS
+        self.source = StepSource.OPTIMIZERS
         self.step = 0
         """The number of completed steps. It continues across the trainings of a script, unless a Session begins."""
         self.stops = StopHandler(rank)
@@ -89,7 +89,7 @@ class Training:
 
     @property
     def uses_session(self) -> bool:
-        return self.source is Source.SESSION
+        return self.source is StepSource.SESSION
 
     def in_training_thread(self) -> bool:
         """Return whether the caller is the main or training thread of a monitored script that is still running."""
@@ -100,7 +100,7 @@ class Training:
 
     def use_session(self) -> None:
         """Make Session the source for the rest of the process. A stop then waits for its loop."""
-        self.source = Source.SESSION
+        self.source = StepSource.SESSION
         script_kinds_of(self.rank).add(Script.SESSION)
         self.rank.raise_flag(Flag.USES_SESSION)
         self.rank.raise_flag(Flag.STOPS_AT_STEP)
@@ -129,7 +129,7 @@ class Training:
         self._asked_until = step
         self._ended_step = step
 
-    def begin(self, source: Source, done: int) -> None:
+    def begin(self, source: StepSource, done: int) -> None:
         """Start a loop that `source` reports, after `done` steps of the job."""
         self.source = source
         self.continue_after(done)
@@ -256,7 +256,7 @@ class Training:
 
     def end(self) -> None:
         """Leave a framework's loop. The optimizer hooks count any later steps."""
-        self.source = Source.OPTIMIZERS
+        self.source = StepSource.OPTIMIZERS
         self.rank.enter_phase(Phase.OWN, AFTER_TRAINING)
 
 

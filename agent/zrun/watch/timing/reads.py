@@ -23,7 +23,7 @@ class ReadTimer:
         self._guard = guard
         self._keeper = keeper
         self._part: Part | None = None
-        """That of the read in progress."""
+        """The part of the time account to which the read in progress is charged."""
         self._mark = 0.0
         self._idle: IdleTimer | None = None
         self._looked_for_device = False

@@ -47,7 +47,7 @@ class WorkerStart:
     """What a worker needs from its rank."""
 
     rank: int
-    """Its number in the ledger. Only the first worker of rank 0 has 0."""
+    """The worker's number in the ledger. Only the first worker of rank 0 has 0."""
     variables: dict[str, str | None]
     """Changes of the environment. None unsets a variable."""
     store: Store

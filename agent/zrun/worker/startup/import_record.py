@@ -55,7 +55,7 @@ class Import:
 
 
 @dataclass(frozen=True)
-class Record:
+class ImportRecord:
     imports: list[Import] = field(default_factory=list)
     zrun_modules: list[str] = field(default_factory=list)
     """What zrun loaded meanwhile, to instrument those imports."""
@@ -63,13 +63,15 @@ class Record:
     """As they were after the first step, without secrets."""
 
     @staticmethod
-    def read(path: Path) -> "Record":
+    def read(path: Path) -> "ImportRecord":
         """A missing or damaged file gives an empty record, and so does another user's."""
         try:
             stored = json.loads(read_own(path))
-            return Record([Import(**one) for one in stored["imports"]], stored["zrun_modules"], stored["variables"])
+            return ImportRecord(
+                [Import(**one) for one in stored["imports"]], stored["zrun_modules"], stored["variables"]
+            )
         except (OSError, ValueError, TypeError, KeyError):
-            return Record()
+            return ImportRecord()
 
 
 class ProcessState:
@@ -180,7 +182,7 @@ class ImportRecorder:
             ):
                 imports.append(one)
         final = without_secrets(self._state.variables()) if self._done else None
-        record = Record(imports, [*self._zrun_modules], final)
+        record = ImportRecord(imports, [*self._zrun_modules], final)
         unfinished = self._path.with_name(f".{self._path.name}.{secrets.token_hex(4)}")
         write_text(unfinished, json.dumps(asdict(record)))
         unfinished.replace(self._path)

@@ -21,8 +21,8 @@ from zrun.watch.rank.context import RankContext
 from zrun.worker.startup import seeds
 from zrun.worker.startup.import_record import (
     Import,
+    ImportRecord,
     ProcessState,
-    Record,
     Variables,
     is_importing,
     is_standard,
@@ -78,14 +78,14 @@ class Preload:
         self._variables: Variables = {}
         """What the imports changed in the environment."""
         self._late_variables: Variables = {}
-        """The same for torch's submodules, which torch mostly imports on first use, long after the script's imports."""
+        """What the imports of torch's submodules changed. Most happen on first use, long after the script's."""
         self._read: set[str] = set()
         """The variables that the imports read."""
         self._verify: Callable[[], None] = lambda: None
 
     def load(self, left_out: Collection[str], *, same_rank: bool) -> None:
         """`same_rank` is False if the record may be another rank's. Raises NotPreloadableError."""
-        record, state, environment = Record.read(self._record), ProcessState(None), env.snapshot()
+        record, state, environment = ImportRecord.read(self._record), ProcessState(None), env.snapshot()
         path, finders, diverged = [*sys.path], [*sys.meta_path], False
         for recorded in record.imports:
             package = recorded.module.partition(".")[0]
@@ -164,7 +164,7 @@ class Preload:
 
     def _warn_of_variables(self, rank: RankContext, now: Variables) -> None:
         read, self._read = self._read - self._variables.keys(), set()
-        then = Record.read(self._record).variables
+        then = ImportRecord.read(self._record).variables
         if then is not None and (names := sorted({name for name, _ in now.items() ^ then.items()} & read)):
             rank.warn(
                 f"the script sets {', '.join(names)} differently than in the previous attempt, but a standby had "
