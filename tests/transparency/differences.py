@@ -162,6 +162,7 @@ PREEMPTION = _row(
     "[resumes](../guides/torchrun.md#running-a-command-again), and repeats what comes before the training.",
     rules.becomes("status", 1, 105),
     *_SECOND_ATTEMPT,
+    rules.repeated_lines("stdout|stderr"),
 )
 
 # In front of a command

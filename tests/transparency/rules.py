@@ -64,3 +64,16 @@ def repeated_part(patterns):
         return len(zrun) >= len(bare) and bare.endswith(rest)
 
     return when(patterns, is_allowed)
+
+
+def repeated_lines(patterns):
+    """At one point, some of the earlier lines come again in their order, as from a script that skips finished work."""
+
+    def is_allowed(bare, zrun):
+        expected, got = bare.splitlines(keepends=True), zrun.splitlines(keepends=True)
+        point = len(os.path.commonprefix([expected, got]))  # noqa: RUF071 - not paths
+        end = point + len(got) - len(expected)
+        earlier = iter(expected[:point])
+        return end > point and got[end:] == expected[point:] and all(line in earlier for line in got[point:end])
+
+    return when(patterns, is_allowed)

@@ -23,6 +23,7 @@ def test_the_page_is_current():
         ("status", 0, 105),
         ("starts", 1, 0),
         ("stdout", b"a\nb\n", b"a\n"),
+        ("stdout", b"a\nb\n", b"a\nnew\nb\n"),
         ("stdout", b"a\n", b"a\nzrun: a line\n"),
         ("stderr", b"", b"job-0a1b2c SUCCEEDED: well\n  logs  here\nan error\n"),
         ("variable OMP_NUM_THREADS", None, "1"),
