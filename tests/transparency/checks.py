@@ -66,7 +66,7 @@ def said(text):
 
 def resumed(_bare, zrun):
     """The preempted member went on from its save. Training it again would give the same weights."""
-    first, last = ((zrun.root / f"{which}-step-of-2").read_text() for which in ("first", "last"))
+    first, last = ((zrun.root / f"{which}-2").read_text() for which in ("began", "ended"))
     assert first != last, "one process has made all of its steps"
 
 

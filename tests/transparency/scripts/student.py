@@ -36,8 +36,8 @@ class Lingering(TrainerCallback):
 
     def on_step_end(self, _args, state, _control, **_):
         if state.global_step in (1, state.max_steps):
-            which = "first" if state.global_step == 1 else "last"
-            (probe.ROOT / f"{which}-step-of-{self.name}").write_text(str(os.getpid()))
+            which = "began" if state.global_step == 1 else "ended"
+            (probe.ROOT / f"{which}-{self.name}").write_text(str(os.getpid()))
         if state.global_step >= 10 and probe.is_held(self.name):
             time.sleep(0.3)
 
