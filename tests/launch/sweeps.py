@@ -68,8 +68,8 @@ class Project:
     def end(self, status):
         close_launches(self.folder, status)
 
-    def train(self, member, arguments=(), variables=None, *, state="SUCCEEDED", reads=(), saves=None):
-        """Run one member until `state`, unless it is passed over."""
+    def train(self, member, arguments=(), variables=None, *, state="SUCCEEDED", reads=(), saves=None, row_in=None):
+        """Run one member until `state`, unless it is passed over. If it succeeds, it adds a row to `row_in`."""
         spec = JobSpec(
             "train",
             ["train.py", *map(str, arguments)],
@@ -99,6 +99,10 @@ class Project:
             if part:
                 part.uses(folder)
             self._act_as_ranks(folder, state, ["train.py", *reads], saves or f"model-{member}.pt")
+            if row_in and state == "SUCCEEDED":
+                folder.result_mark(str(row_in)).write_text(str(row_in))
+                with row_in.open("a") as table:
+                    table.write(f"{member}\n")
             if part:
                 part.finish(0 if state == "SUCCEEDED" else 105)
         owner = self.owners.setdefault(folder.job, member)

@@ -221,3 +221,33 @@ def test_a_requeue_resumes_despite_a_variable_that_the_code_does_not_mention(tmp
     project.train(0, ["--out", "out-20200101"], {name: "a"}, state="PREEMPTED")
     project.begin(variables={"SLURM_JOB_ID": "7", "SLURM_RESTART_COUNT": "1"})
     assert project.train(0, ["--out", time.strftime("out-%Y%m%d")], {name: "b"}).how == expected
+
+
+@pytest.mark.parametrize(
+    ("change", "how", "said"),
+    [
+        (lambda table: None, "passed", ""),
+        (lambda table: table.write_text("member\n"), "new", "this command has overwritten"),
+        (Path.unlink, "passed", "results.csv no longer holds what that launch wrote"),
+    ],
+)
+def test_a_launch_is_not_passed_over_in_silence_if_its_row_of_results_is_lost(project, change, how, said):
+    project.begin()
+    (table := project.workdir / "results.csv").write_text("member\n")
+    for member, state in enumerate(["SUCCEEDED", "SUCCEEDED", "PREEMPTED"]):
+        project.train(member, ["--seed", member], state=state, row_in=table)
+    project.end(105)
+    project.begin()
+    change(table)
+    assert project.train(0, ["--seed", 0], row_in=table).how == how
+    remarks = [message for message in project.messages if "results.csv" in message]
+    assert [said in remark for remark in remarks] == ([True] if said else [])
+
+
+def test_a_new_run_names_the_file_whose_content_differs(project):
+    for content in "12":
+        project.begin()
+        (project.workdir / "grid.csv").write_text(content)
+        project.train(0, ["--grid", "grid.csv"], state="PREEMPTED")
+        project.end(105)
+    assert "was started with another content of grid.csv; starting over" in project.messages[-1]

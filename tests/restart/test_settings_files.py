@@ -7,6 +7,8 @@ from tests.worker.hooked import install
 
 from zrun.core import sources as record
 from zrun.core.ipc.settings import RankSettings
+from zrun.core.run_dir import RunFolder
+from zrun.launch.launch_output import describe_results
 from zrun.restart import sources
 from zrun.watch.rank.context import RankContext
 
@@ -15,8 +17,11 @@ __all__ = ["install"]
 
 def test_settings_are_small_text_files_that_are_read_before_training_and_never_written(tmp_path, monkeypatch, install):
     monkeypatch.chdir(tmp_path)
-    settings, named = ["settings.json", "conf/model.yaml", "prompt.txt"], ["prompt.txt", "weights.pt", "log.txt"]
-    others = ["notes.txt", ".cache/a.json", "progress.json", "best.json", "large.json", "weights.pt", "log.txt"]
+    settings, named = (
+        ["settings.json", "conf/model.yaml", "prompt.txt", "hparams"],
+        ["prompt.txt", "weights.pt", "log.txt"],
+    )
+    others = [".cache/a.json", "progress.json", "best.json", "large.json", "weights.pt", "log.txt"]
     for path in map(Path, [*settings, *others, "late.json"]):
         path.parent.mkdir(exist_ok=True)
         path.write_bytes({"weights.pt": b"\0", "large.json": b"1" * (2 << 20)}.get(path.name, b"1"))
@@ -51,3 +56,24 @@ def test_a_file_that_another_rank_rewrites_is_not_edited(tmp_path, monkeypatch):
         Path(name).write_text("2")
     other.written("status.json")
     assert first.edited() == [str(tmp_path / "settings.json")]
+
+
+def test_a_data_set_does_not_hide_the_settings_that_are_read_after_it(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    watched = sources.Sources(place := record.locate(tmp_path / "run", 0))
+    for name in (*(f"{number}.txt" for number in range(200)), "settings.yaml"):
+        Path(name).write_text("1")
+        watched.read(name)
+    assert len(record.read(place)) == 65
+    assert str(tmp_path / "settings.yaml") in record.read(place)
+
+
+def test_a_new_log_that_the_script_also_reads_is_a_result(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    watched = sources.Sources(record.locate(tmp_path / "run", 0), marks_new_files=True)
+    watched.written("train.log")
+    with Path("train.log").open("w", buffering=1) as log:
+        watched.read("train.log")
+        log.write("step 1\n")
+    assert watched.edited() == []
+    assert list(describe_results(RunFolder(tmp_path / "run"))) == [str(tmp_path / "train.log")]

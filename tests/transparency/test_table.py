@@ -146,7 +146,7 @@ SWEEPS = [
         preempted(f"folds-in-one-folder-{members}", f"[zrun] python folds.py {members} out", 3, LONE, check=None, warns=warns or UNSAVED),
         *(
             preempted(f"{way}-{members}", f"[zrun] bash sweep.sh {way} {members}", 2, (allowed.RENDEZVOUS,))
-            for way in ("TEMP", "LORA_RANK", "mktemp", "rewritten")
+            for way in ("TEMP", "LORA_RANK", "mktemp", "rewritten", "unnamed")
         ),
     ]
 ]

@@ -19,26 +19,47 @@ from zrun.watch.process.own_modules import file_of, is_user_module
 from zrun.watch.rank.context import RankContext
 
 _ARGUMENT_SUFFIXES: Final = (".py", ".yaml", ".yml", ".toml", ".gin")
-_SETTINGS_SUFFIXES: Final = (".json", ".yaml", ".yml", ".toml", ".gin", ".ini", ".cfg")
 _MAX_SETTINGS_BYTES: Final = 1 << 20
-_MAX_SETTINGS_FILES: Final = 64
-"""A script that reads more is loading its data."""
+_MOST_OF_ONE_SUFFIX: Final = 64
+"""A script that opens more is loading its data, or writing a series."""
+_MOST_SUFFIXES: Final = 32
+
+
+class _FirstFiles:
+    """The first files of each suffix. So a data set does not crowd out the settings that are read after it."""
+
+    def __init__(self) -> None:
+        self._by_suffix: dict[str, set[str]] = {}
+
+    def admit(self, file: str) -> bool:
+        """Add the file if it is new and there is room for it. Return whether it was added."""
+        suffix = os.path.splitext(file)[1]  # noqa: PTH122 - called for each file that the script opens
+        if suffix not in self._by_suffix and len(self._by_suffix) >= _MOST_SUFFIXES:
+            return False
+        files = self._by_suffix.setdefault(suffix, set())
+        if file in files or len(files) >= _MOST_OF_ONE_SUFFIX:
+            return False
+        files.add(file)
+        return True
 
 
 class Sources:
     """Records a digest of each of the user's modules soon after its import, and of the script's settings.
 
     Settings are small text files that the script reads before its first step, if they are `named` on the command line,
-    or lie below the working directory and have a usual suffix. A file that any rank writes is a result instead.
+    or lie below the working directory. A file that any rank writes is a result instead, and gets a mark. Only with
+    `marks_new_files` does that include a file that did not exist, because each rank may write its own shards.
     """
 
-    def __init__(self, record: Path, named: Iterable[str] = ()) -> None:
+    def __init__(self, record: Path, named: Iterable[str] = (), *, marks_new_files: bool = False) -> None:
         self._record = record
+        self._marks_new_files = marks_new_files
         self._run = RunFolder(record.parents[1])
-        self._workdir = Path.cwd()
+        self._below_workdir = os.path.join(Path.cwd(), "")  # noqa: PTH118 - with a final slash
         self._named = set(map(_absolute, named))
-        self._opened: set[str] = set()
-        self._written: set[str] = set()
+        self._opened = _FirstFiles()
+        self._written = _FirstFiles()
+        self._marked: set[str] = set()
         self._digests: dict[str, str] = {}
         self._seen: set[str] = set()
         self._module_count = 0
@@ -51,14 +72,8 @@ class Sources:
         return [file for file in sources.edited(previous, self._digests) if not self._run.result_mark(file).exists()]
 
     def read(self, name: str) -> None:
-        if (
-            name.endswith(".pyc")
-            or len(self._opened) >= _MAX_SETTINGS_FILES
-            or (file := _absolute(name)) in self._opened
-        ):
-            return
-        if self._may_be_settings(file):
-            self._opened.add(file)
+        file = _absolute(name)
+        if not file.endswith(".pyc") and self._may_be_settings(file) and self._opened.admit(file):
             with suppress(OSError):
                 path = Path(file)
                 if path.is_file() and path.stat().st_size <= _MAX_SETTINGS_BYTES and b"\0" not in path.read_bytes():
@@ -66,29 +81,25 @@ class Sources:
 
     def _may_be_settings(self, file: str) -> bool:
         """Libraries and tools keep theirs in site-packages and in hidden folders."""
-        if file in self._named or not file.endswith(_SETTINGS_SUFFIXES):
-            return file in self._named
-        path = Path(file)
-        if not path.is_relative_to(self._workdir) or path.is_relative_to(self._run.root):
+        if file in self._named:
+            return True
+        if not file.startswith(self._below_workdir) or file.startswith(f"{self._run.root}/"):
             return False
-        return not any(
-            part.startswith(".") or part == "site-packages" for part in path.relative_to(self._workdir).parts
-        )
+        parts = file.removeprefix(self._below_workdir).split("/")
+        return not any(part.startswith(".") or part in ("site-packages", "__pycache__") for part in parts)
 
     def written(self, name: str) -> None:
-        """A file that does not exist yet cannot have been read as settings, and running code is never a result."""
+        """Running code is never a result."""
         file = _absolute(name)
         if file.endswith(".py") and any(_absolute(file_of(one) or "") == file for one in list(sys.modules)):
             return
-        recorded = file in self._digests
-        if file not in self._written and (
-            recorded or (len(self._written) < _MAX_SETTINGS_FILES and self._may_be_settings(file))
-        ):
-            with suppress(OSError):
-                if Path(file).exists():
-                    self._written.add(file)
-                    make_folder(self._record.parent)
-                    write_text(self._run.result_mark(file), "")
+        if file in self._marked or not (file in self._digests or self._may_be_settings(file)):
+            return
+        with suppress(OSError):
+            if file in self._digests or ((self._marks_new_files or Path(file).exists()) and self._written.admit(file)):
+                self._marked.add(file)
+                make_folder(self._record.parent)
+                write_text(self._run.result_mark(file), file)
 
     def writes_to(self, folder: Path) -> None:
         if self._digests.get(str(folder)) != sources.OUTPUT:
@@ -142,7 +153,7 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
         return
     with Guard("the source file audit", rank.warn):
         named = [argument.rpartition("=")[2].removeprefix("@") for argument in arguments]
-        watched = Sources(sources.locate(Path(env.get(env.RUN_DIR)), rank.rank), named)
+        watched = Sources(sources.locate(Path(env.get(env.RUN_DIR)), rank.rank), named, marks_new_files=rank.rank == 0)
         _writers[:] = [watched]
         if env.get("LOCAL_RANK", "0") != "0":
             return

@@ -53,7 +53,7 @@ class RunFolder:
         return self.root / "continued-unasked"
 
     def result_mark(self, file: str) -> Path:
-        """Exists if some rank has written `file`, which is then a result and not a setting."""
+        """Exists if some rank has written `file`, which is then a result and not a setting. It holds that path."""
         return self.root / "audit" / f"result-{zlib.crc32(os.fsencode(file)):08x}"
 
     @property

@@ -70,6 +70,7 @@ class Match:
         is_incidental: Those differences may have come about by themselves, as with today's date in a name.
         is_recorded: Releases up to 0.2.0 kept no record, so their runs continue only on request.
         has_twin: Another run had the same identity, at the same time or below the same command.
+        other_contents: Those of the other arguments that name a file which the command has written.
 
     """
 
@@ -78,6 +79,7 @@ class Match:
     is_incidental: bool = False
     is_recorded: bool = True
     has_twin: bool = False
+    other_contents: tuple[str, ...] = ()
 
     @property
     def distance(self) -> int:
@@ -89,6 +91,8 @@ class Match:
 
     def describe(self) -> str:
         """Say how the run was started."""
+        if self.other_arguments and self.other_arguments == len(self.other_contents):
+            return f"another content of {', '.join(self.other_contents[:_MOST_NAMED])}"
         if self.other_arguments:
             return "other arguments"
         return f"other values of {', '.join(self.changed[:_MOST_NAMED])}" if self.changed else "another release"

@@ -16,7 +16,15 @@ from zrun.core.ids import to_job_name
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
-from zrun.launch import command_record, finished_launches, launch_command, launch_environment, launch_record, runs
+from zrun.launch import (
+    command_record,
+    finished_launches,
+    launch_command,
+    launch_environment,
+    launch_output,
+    launch_record,
+    runs,
+)
 from zrun.launch.choice import PastRun
 from zrun.launch.finished_launches import EarlierLaunch
 from zrun.launch.launch_command import LaunchCommand
@@ -166,11 +174,15 @@ class CommandPart(RunObserver):
         last = self._earlier(run.folder)
         if last is None or not self._continues(last):
             return False
-        if obstacle := self._find_obstacle(run, last):
+        lost = launch_output.lost_results(last.record.results)
+        if obstacle := self._find_obstacle(run, last) or self._find_reset(lost):
             self._say(f"zrun: {run.job} had finished this launch, but {obstacle}; running it again")
             return False
         last.note_pass()
         self._note_passed(last)
+        if lost:
+            self._say(f"zrun: warning: {lost[0]} no longer holds what that launch wrote; --fresh would run it again")
+        launch_output.print_again(run.folder, self._context.host_pid)
         return True
 
     def _continues(self, last: EarlierLaunch) -> bool:
@@ -196,6 +208,14 @@ class CommandPart(RunObserver):
             return f"{edited[0]} was edited"
         return last.obstacle()
 
+    def _find_reset(self, lost: list[str]) -> str:
+        """A command that begins a table of results anew expects each launch to add its row."""
+        for file in lost:
+            with suppress(OSError):
+                if Path(file).stat().st_mtime >= self._command_folder.started_at():
+                    return f"this command has overwritten {file}"
+        return ""
+
     def is_passed_over(self) -> bool:
         caller = self._command.invocation.caller
         for earlier in filter(None, map(self._earlier, self._family)):
@@ -208,7 +228,7 @@ class CommandPart(RunObserver):
 
     def _note_passed(self, earlier: EarlierLaunch) -> None:
         self._open(earlier.path)
-        self._say(f"zrun: passing over this launch: {earlier.folder.job} has finished it, and its files are there")
+        self._say(f"zrun: passing over this launch: {earlier.folder.job} has finished it, and its saves are there")
 
     # The record
 
@@ -236,7 +256,8 @@ class CommandPart(RunObserver):
         if code or self.folder is None or not self.is_first:
             return
         saved = [file for file in finished_launches.saved_files(self.folder) if Path(file).exists()]
-        record = msgspec.structs.replace(self._record(self.folder), saved=saved)
+        results = launch_output.describe_results(self.folder)
+        record = msgspec.structs.replace(self._record(self.folder), saved=saved, results=results)
         record.write(launch_record.locate(self.folder, self._node))
         if saved:
             self._command_folder.note("trained")

@@ -28,6 +28,7 @@ class LaunchRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         variables: Those that the command and its launcher had set for the ranks. None stands for one that was unset.
         withheld: The names of those that are left out, because they look like credentials.
         saved: The files that the launch has left, once it has succeeded.
+        results: Its other output files then; see `launch_output.describe_results`.
         passes_seen: On a further node, how many of the first node's decisions to pass the launch over it has followed.
         words: In format 1, the launch's words.
         key: In format 1, what stood for those words in command.json.
@@ -40,6 +41,7 @@ class LaunchRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     variables: dict[str, str | None] = {}
     withheld: list[str] = []
     saved: list[str] | None = None
+    results: dict[str, tuple[int, str]] = {}
     passes_seen: int = 0
     words: list[Word] = []
     key: str = ""

@@ -207,7 +207,20 @@ class CommandRun(StoredRun):
             return Match(is_recorded=False) if has_same_arguments else None
         if (changed := self.command.compare(record)) is None:
             return None
-        return Match(changed.variables, len(changed.words), self._is_incidental(changed), has_twin=record.has_twin)
+        return Match(
+            changed.variables,
+            len(changed.words),
+            self._is_incidental(changed),
+            has_twin=record.has_twin,
+            other_contents=self._rewritten(record, changed),
+        )
+
+    def _rewritten(self, record: CommandRecord, changed: Differences) -> tuple[str, ...]:
+        """Return the arguments that have the same text as then, and differ only in the content of their file."""
+        if record.identity is None:
+            return ()
+        pairs = ((self.command.invocation.identity.words[at], record.identity.words[at]) for at in changed.words)
+        return tuple(now.text for now, before in pairs if now.hidden(record.folder.job).text == before.text)
 
     def _is_incidental(self, changed: Differences) -> bool:
         """Whether only today's date differs, and variables that neither the job's code nor its settings mention."""

@@ -1,7 +1,8 @@
 """One member of a sweep: a tiny Trainer run, which zrun saves at a preemption.
 
-As a program, it takes its value from the variable that `--variable` names, or from the JSON file `--config`. The value
-changes the loss alone, and all members share an output folder. So nothing that Trainer knows tells them apart.
+As a program, it takes its value from the variable that `--variable` names, from the JSON file `--config`, or from the
+text file `--stem`. The value changes the loss alone, and all members share an output folder. So nothing that Trainer
+knows tells them apart.
 """
 
 import probe
@@ -57,5 +58,10 @@ def train(value, *, temperature, data=DATA, output="out"):
 
 if __name__ == "__main__":
     option, source = sys.argv[1:]
-    value = int(os.environ[source]) if option == "--variable" else json.loads(Path(source).read_text())["value"]
+    if option == "--variable":
+        value = int(os.environ[source])
+    elif option == "--stem":
+        value = int(Path(f"{source}.txt").read_text())
+    else:
+        value = json.loads(Path(source).read_text())["value"]
     train(value, temperature=value)

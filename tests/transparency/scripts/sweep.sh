@@ -1,4 +1,4 @@
-# `sweep.sh WAY all|missing`: one launch for each member. WAY is mktemp, rewritten, or the name of a variable.
+# `sweep.sh WAY all|missing`: one launch for each member. WAY is mktemp, rewritten, unnamed, or the name of a variable.
 set -eu
 trap 'rm -f "${temporary-}"' EXIT
 for value in 1 2; do
@@ -12,6 +12,9 @@ for value in 1 2; do
         rewritten)
             echo "{\"value\": $value}" > config.json
             torchrun --standalone student.py --config config.json ;;
+        unnamed)
+            echo $value > hparams.txt
+            torchrun --standalone student.py --stem hparams | tee "log-$value" ;;
         *) env "$1=$value" torchrun --standalone student.py --variable "$1" ;;
     esac
 done

@@ -14,7 +14,7 @@ import msgspec
 from zrun.agent.launch.command import command_context
 from zrun.cli.commands.running.torchrun_form import name_for
 from zrun.cli.output import console
-from zrun.client.stored import read_spec
+from zrun.client.stored import read_spec, read_state
 from zrun.core import env, stdio
 from zrun.core.command import injection, processes
 from zrun.core.errors import Exit, UsageError
@@ -23,6 +23,7 @@ from zrun.core.host.trust import make_temporary_folder
 from zrun.core.interpreters import training_folders
 from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandFolder
 from zrun.core.run_dir import RunFolder
+from zrun.core.states import JobState
 from zrun.core.strings.secret_references import reveal_words
 from zrun.launch import command_record, runs
 from zrun.launch.observer import has_only_launched, has_stepped
@@ -78,7 +79,7 @@ def _host(spec: JobSpec, runs_dir: Path) -> int:
         if (ended := folder.ended()) is not None:
             processes.end_command(ending_signal)
             processes.close_launches(folder, ended)
-            again = "; run the same command to resume" if ended == Exit.PREEMPTED else ""
+            again = "; run the same command to resume" if ended == Exit.PREEMPTED and not _has_advised(folder) else ""
             console.say(f"zrun: the rest of the command was not run{again}")
             return -signal.SIGINT if ended == Exit.INTERRUPTED else ended
         if not folder.has_launched():
@@ -106,6 +107,11 @@ def _start(words: list[str], variables: dict[str, str]) -> "subprocess.Popen[byt
         return subprocess.Popen(words, env=variables, close_fds=False)
     except OSError as error:
         raise UsageError(f"{words[0]} cannot be run: {error.strerror}") from None
+
+
+def _has_advised(folder: CommandFolder) -> bool:
+    """The verdict of a preempted launch says how to resume it, which may need an option."""
+    return any(read_state(RunFolder(Path(record).parent)) == JobState.PREEMPTED for record in folder.notes("records"))
 
 
 def _follow(child: "subprocess.Popen[bytes]", folder: CommandFolder, signals: SignalQueue) -> tuple[int, int]:
