@@ -88,9 +88,9 @@ LAUNCHERS = [
          (allowed.LAUNCHER_LINES, allowed.SESSION, allowed.TORCHRUN_VARIABLES), marks=FRAMEWORK),
     Case("lightning-one-device", "[zrun] python fit.py 1", "experiment-of-the-first/rank-0.pt", LONE, marks=FRAMEWORK),
     Case("lightning", "[zrun] python fit.py 2", "experiment-of-the-first/rank-0.pt experiment-of-the-first/rank-1.pt",
-         (*LONE, allowed.RENDEZVOUS), unordered=("stderr",), marks=FRAMEWORK),
+         (*LONE_CHILD, allowed.RENDEZVOUS), unordered=("stderr",), marks=FRAMEWORK),
     Case("fabric", "[zrun] python fabric_loop.py", "experiment-of-the-first/rank-0.pt experiment-of-the-first/rank-1.pt",
-         (*LONE, allowed.RENDEZVOUS), unordered=("stderr",), marks=FRAMEWORK),
+         (*LONE_CHILD, allowed.RENDEZVOUS), unordered=("stderr",), marks=FRAMEWORK),
 ]
 
 LOGGING = "--log-dir logs --role trainer --tee 0:3,1:1,2:1 --redirects 1:2 --local-ranks-filter 0,1,3 --duplicate-stdout-filters 1,,,UTF"
