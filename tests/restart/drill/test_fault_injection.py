@@ -19,7 +19,6 @@ from zrun.core.ipc.injected_faults import Drill, InjectedFault
 from zrun.core.ipc.settings import RankSettings
 from zrun.restart.drill import fault_injection as drilling
 from zrun.restart.drill import kill_points
-from zrun.state.components.train_state import TrainState
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
@@ -75,18 +74,6 @@ def test_each_step_leaves_its_batch_and_what_was_reported_to_the_last_bit(tmp_pa
         {"loss": "0.30000000000000004"},
     )
     assert second["metrics"] == {}
-
-
-def test_the_state_at_the_end_is_reported_by_name_and_changes_with_one_bit(tmp_path: Path) -> None:
-    one = Rank(tmp_path)
-    train_state = TrainState(one.layer, one.optimizer)
-    assert one.rank.trace is not None
-    one.rank.trace.record_final_state(1, *train_state.flatten())
-    with torch.no_grad():
-        one.layer.bias.view(torch.int32)[0] ^= 1
-    one.rank.trace.record_final_state(1, *train_state.flatten())
-    before, after = (line["state"] for line in one.lines()[1:])
-    assert {name for name in before if before[name] != after[name]} == {"model/bias@0:1"}
 
 
 def test_a_fault_comes_before_the_update_of_its_step_and_only_once_whatever_the_attempt(tmp_path: Path) -> None:

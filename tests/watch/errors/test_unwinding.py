@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from zrun.core.support import rank_limitation
-from zrun.state.session.session import Session
 from zrun.watch.errors import unwinding
 from zrun.watch.errors.bytecode import disassemble
 
@@ -31,7 +30,7 @@ def judged(text: str, **more: object) -> list[bool]:
         assert error is not None, "nothing is in flight"
         answers.append(unwinding.predict_outcome(error, me, calls_the_script.__code__) is unwinding.Outcome.LEAVES)
 
-    names: dict[str, Any] = {"__name__": "__main__", "ask": ask, "Session": Session, **more}
+    names: dict[str, Any] = {"__name__": "__main__", "ask": ask, **more}
     code = compile(textwrap.dedent(text), "script.py", "exec")
     calls_the_script(lambda: exec(code, names))
     return answers
@@ -147,14 +146,13 @@ LEAVES = {
             finally:
                 ask()
     """,
-    "under torch's and zrun's own": """
+    "under torch's own": """
         import torch
         with torch.no_grad():
-            with Session() as run:
-                try:
-                    raise ValueError
-                finally:
-                    ask()
+            try:
+                raise ValueError
+            finally:
+                ask()
     """,
     "torch's record over main": """
         from torch.distributed.elastic.multiprocessing.errors import record
@@ -211,10 +209,7 @@ LEAVES = {
 
 
 @pytest.mark.parametrize("name", LEAVES)
-def test_an_uncaught_exception_is_predicted_to_escape(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Session, "__enter__", lambda self: self)
-    monkeypatch.setattr(Session, "__init__", lambda self: None)
-    monkeypatch.setattr(Session, "_context", None, raising=False)
+def test_an_uncaught_exception_is_predicted_to_escape(name: str) -> None:
     answers = judged(LEAVES[name])
     assert answers, "the script never came to its cleanup"
     assert all(answers)

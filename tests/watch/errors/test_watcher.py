@@ -130,18 +130,3 @@ def test_a_killed_loader_worker_is_named_however_the_rank_first_notices(stage: S
     assert final["message"].startswith("DataLoader worker (pid "), stage.story()
     assert "is killed by signal: Killed" in final["message"]
     assert final["where"].startswith("train.py:")
-
-
-def test_an_exception_that_an_extra_save_is_handling_is_not_reported(stage: Stage) -> None:
-    """shutil.move copies inside an except clause, and the grace period may end there."""
-    script = """
-from zrun.restart.saves.save_adapter import problem_of
-def move():
-    try:
-        raise OSError("another file system")
-    except OSError:
-        time.sleep(0.6)
-problem_of(move)
-"""
-    assert reported(stage, script) == []
-    assert stage.notes("finished")

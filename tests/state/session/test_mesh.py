@@ -34,7 +34,7 @@ REFUSED = [
 
 def test_ranks_of_one_replica_share_samples_and_seeds_and_ambiguous_layouts_are_refused(tmp_path):
     folder = tmp_path / "ranks"
-    command = [sys.executable, "-m", "tests.watch.rank.mesh_program", folder]
+    command = [sys.executable, "-m", "tests.state.session.mesh_program", folder]
     done = subprocess.run(command, cwd=Path(__file__).parents[3], check=False)
     assert done.returncode == 0, [path.read_text() for path in folder.glob("*.out")]
     seen = [json.loads((folder / f"{rank}.json").read_text()) for rank in range(4)]
