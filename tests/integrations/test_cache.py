@@ -88,7 +88,7 @@ def test_it_holds_one_also_after_a_resume_and_is_announced_once(start, capsys):
 def test_what_the_user_has_configured_is_no_cache(start, chosen):
     job = start(**chosen)
     job.save(5)
-    hooks.script_failed(QUOTA)
+    room.make_room(QUOTA)
     job.cache.training_ended(framework_saved=True)
     assert (job.steps(), job.cache.admits(covered=lambda: True)) == ([5], True)
 
@@ -176,7 +176,7 @@ def test_a_full_disk_ends_the_cache_for_the_rest_of_the_job(start, monkeypatch, 
     monkeypatch.setattr(pruning, "make_control_dir", over_quota)
     monkeypatch.setattr(room.tempfile, "TemporaryFile", over_quota)
     (wrapped := RuntimeError("the save failed")).__cause__ = error
-    hooks.script_failed(wrapped)
+    room.make_room(wrapped)
     assert job.steps() == ([] if full else [5])
     assert [one.cache.admits(covered=bool) for one in (job, start(2))] == [not full] * 2
 
@@ -196,7 +196,7 @@ def test_it_stays_if_another_file_system_is_full(start, write):
     job.save(5)
     with pytest.raises((OSError, RuntimeError)) as raised:
         write()
-    hooks.script_failed(raised.value)
+    room.make_room(raised.value)
     assert (job.steps(), job.cache.admits(covered=bool)) == ([5], True)
 
 

@@ -30,7 +30,7 @@ def fail(*_, **__):
 
 @pytest.fixture
 def hooked(rank, install):
-    install(rank.rank, "torch-save", "data-loader", "grad-scaler", "eval-mode")
+    install(rank.rank, "torch-files", "torch-save", "data-loader", "grad-scaler", "eval-mode")
     return rank
 
 

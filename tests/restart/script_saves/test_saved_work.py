@@ -34,7 +34,7 @@ def attempt(tmp_path, monkeypatch, install):
         here, node = RankContext(rank, 2, number, RankSettings(**settings)), tmp_path / "run" / f"node-{rank}"
         node.mkdir(parents=True, exist_ok=True)
         monkeypatch.setenv(env.ATTEMPT_DIR, str(node / f"attempt-{number}"))
-        install(here, "checkpoint-tracking", "torch-save", "safetensors-files", "safetensors-save")
+        install(here, "checkpoint-tracking", "torch-files", "torch-save", "safetensors-files", "safetensors-save")
         return hooks._installed[0]
 
     yield start

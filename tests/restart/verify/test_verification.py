@@ -28,7 +28,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.framework import framework_steps_of
 
 __all__ = ["install"]
-FEATURES = ("checkpoint-tracking", "resume-option", "torch-save", "steps", "batch-ids")
+FEATURES = ("checkpoint-tracking", "resume-option", "torch-files", "torch-save", "steps", "batch-ids")
 
 
 class Attempt:
