@@ -235,7 +235,8 @@ def make_huge(path: Path) -> os.stat_result:
     return path.stat()
 
 
-def test_a_huge_file_that_the_run_could_write_in_place_is_refused(project: Path, anywhere: Path) -> None:
+def test_a_huge_file_that_the_run_could_write_in_place_is_refused(project, anywhere, monkeypatch) -> None:
+    monkeypatch.setattr(protection, "_end_descendants", lambda: None)  # here those are the servers of other tests
     before = make_huge(anywhere / "tokens.bin")
     with (
         pytest.raises(protection.UnprotectedError, match=r"tokens\.bin.*too large to copy: 2\.0 GiB") as refused,

@@ -19,10 +19,11 @@ from zrun.spec.syntax.env_file import read_env_files
 from zrun.spec.syntax.problem import Wrong
 
 _OWN: Final = ("fault", "steps", "within", "env", "env-file", "set", "json", "help")
+_OF_A_RESUME: Final = ("step", "skip-batches")
 _PARSER: Final = replace(
     torchrun_form.PARSER,
     launcher="zrun drill",
-    names=sorted({*torchrun_form.PARSER.names, *_OWN}),
+    names=sorted({*torchrun_form.PARSER.names, *_OWN}.difference(_OF_A_RESUME)),
     flags=(*torchrun_form.PARSER.flags, "json"),
     short={**torchrun_form.PARSER.short, "-e": "env"},
 )
