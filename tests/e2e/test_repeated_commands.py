@@ -39,7 +39,7 @@ class Interrupt(TrainerCallback):
 
 
 torch.manual_seed(0)
-folder = open("folder.txt").read()
+folder = open(".folder").read()
 arguments = TrainingArguments(folder, max_steps=60, save_strategy="no", use_cpu=True, report_to=[], disable_tqdm=True)
 Trainer(Model(8, 1), arguments, train_dataset=[{"x": x} for x in torch.randn(99, 8)], callbacks=[Interrupt()]).train()
 """
@@ -66,12 +66,12 @@ def test_a_restart_reads_the_inherited_files_again_and_is_warned_of_a_pipe(folde
 @pytest.mark.extended
 def test_another_output_folder_starts_a_new_run(folder):  # noqa: F811
     folder.write("fit.py", TRAINER)
-    folder.write("folder.txt", "student-4")
+    folder.write(".folder", "student-4")
     folder.write("preempt", "")
     folder.ends("python", "fit.py", status=105)
     first = folder.run_dir.name
     (folder.folder / "preempt").unlink()
-    folder.write("folder.txt", "student-1")
+    folder.write(".folder", "student-1")
     output = folder.ends("python", "fit.py")
     assert re.findall(r"begins after (\d+)", output) == ["0"]
     assert f"student-4, not {folder.folder}/student-1; starting over (--resume={first} " in output
@@ -80,7 +80,7 @@ def test_another_output_folder_starts_a_new_run(folder):  # noqa: F811
 @pytest.mark.extended
 def test_a_launch_goes_back_through_the_command_that_zrun_resume_names(folder):  # noqa: F811
     folder.write("fit.py", TRAINER)
-    folder.write("folder.txt", "out")
+    folder.write(".folder", "out")
     folder.write("preempt", "")
     script = "config=$(mktemp); trap 'rm $config' EXIT; echo 1 > $config\nPRECISION=bf16 torchrun fit.py $config"
     folder.write("run.sh", script)

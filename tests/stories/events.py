@@ -39,7 +39,7 @@ def _suffer(run, kind, rank, position):
         ended = {fault.attempt for fault in run.faults}
         return [Fault(at, kind, rank, line["step"]) for at, line in lines if "fault" in line and at not in ended]
 
-    run.tell("fault", {"kind": kind, "rank": rank, "position": position})
+    run.tell(".fault", {"kind": kind, "rank": rank, "position": position})
     run.faults += run.until(f"the {kind} of rank {rank}", suffered)
 
 
@@ -88,8 +88,8 @@ class Bug(Event):
         done = run.records[attempt, 0].values("completed")[-1]
         step = None if self.after_training else (done + 60) // 100 * 100 + 50  # the script does not save there
         assert step is None or step > done + 10
-        run.tell("bug", {"rank": self.rank, "step": step})
-        run.tell("pace", 0)
+        run.tell(".bug", {"rank": self.rank, "step": step})
+        run.tell(".pace", 0)
         last = _find_failed(run, least_step=LAST_STEP if step is None else step - 1)
         # A Session gets a third attempt, without the batch of that step.
         met = [number for (number, _), record in run.records.items() if "bug" in record.values("fault")]
@@ -99,7 +99,7 @@ class Bug(Event):
         run.unwatched |= {*met[1:], last + 1} if self.after_training else set(met[1:])
         script = run.job.folder / "train.py"
         script.write_text(f"# The fix moves every line.\n{script.read_text()}")
-        (run.job.folder / "bug").unlink()
+        (run.job.folder / ".bug").unlink()
         run.launch(resume=True)
 
 
@@ -155,10 +155,10 @@ class KillEarly(Event):
     """A rank gets SIGKILL before the script's first save."""
 
     def happen(self, run):
-        run.tell("pace", 8 * PACE_S)
+        run.tell(".pace", 8 * PACE_S)
         run.until_training()
         _suffer(run, "kill", 1, 17)
-        run.tell("pace", PACE_S)
+        run.tell(".pace", PACE_S)
         assert run.faults[-1].step == 17
 
 
@@ -183,9 +183,9 @@ class StandbysReady(Event):
             return sum(len(node["standbys"]) for node in run.job.status().get("nodes", [])) == len(RANKS)
 
         run.from_standbys.append(run.until_training() + 1)
-        run.tell("pace", 8 * PACE_S)
+        run.tell(".pace", 8 * PACE_S)
         run.until("ready standbys", ready)
-        run.tell("pace", PACE_S)
+        run.tell(".pace", PACE_S)
 
 
 @dataclass
@@ -213,11 +213,11 @@ class Save(Event):
                 return step in own_checkpoints(run.job.folder)
 
         run.until_position(1)
-        run.tell("pace", 8 * PACE_S)
+        run.tell(".pace", 8 * PACE_S)
         step = json.loads(run.job.zrun("save", "--json").stdout)["step"]
         run.requested.append(step)
         run.until(f"the script's checkpoint of step {step}", is_there)
-        run.tell("pace", PACE_S)
+        run.tell(".pace", PACE_S)
 
 
 @dataclass
@@ -233,11 +233,11 @@ class Snapshots(Event):
 
     def happen(self, run):
         attempt = run.until_position(1)
-        run.tell("count-overlaps", value=True)
+        run.tell(".count-overlaps", value=True)
         for rank in RANKS:
             counts = run.until("a count", lambda rank=rank: run.records[attempt, rank].values("overlapped"))
             assert (counts[-1] > 1) == self.overlap
-        (run.job.folder / "count-overlaps").unlink()
+        (run.job.folder / ".count-overlaps").unlink()
 
 
 @dataclass
@@ -288,7 +288,7 @@ class LoseNode(Event):
                 return steps and max(steps) >= max(own_checkpoints(run.job.folder), default=0)
 
         attempt = run.until_position(self.position)
-        run.tell("pace", 8 * PACE_S)  # so that the next save is far off
+        run.tell(".pace", 8 * PACE_S)  # so that the next save is far off
         run.until("a mirror", mirrored)
         run.faults.append(Fault(attempt, "node", node=self.node))
         run.job.until("the end of the node's processes", gone)
@@ -317,10 +317,10 @@ class KillFromOutside(Event):
 
     def happen(self, run):
         attempt = run.until_training()
-        run.tell("pace", PACE_S / 5)  # so that the moment often falls outside the sleep
+        run.tell(".pace", PACE_S / 5)  # so that the moment often falls outside the sleep
         time.sleep(self.after_s)
         _send([one["pid"] for one in run.watched[attempt] if one["rank"] == self.rank], signal.SIGKILL)
-        run.tell("pace", PACE_S)
+        run.tell(".pace", PACE_S)
         run.faults.append(Fault(attempt, "kill", self.rank))
 
 

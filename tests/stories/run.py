@@ -133,7 +133,7 @@ class Run:
 
     def launch(self, *nodes, resume=False):
         """Type the command on these nodes, or on each."""
-        self.tell("pace", PACE_S)
+        self.tell(".pace", PACE_S)
         several = f"--nnodes {self.nodes} --master-addr 127.0.0.1 --master-port {self.port} --node-rank {{}}"
         options = [f"--set={setting}" for setting in self.settings]
         options += [f"--resume={self.job.run_dir.name}"] if resume else []
@@ -212,5 +212,5 @@ class Run:
     def finish(self):
         if len(self.faults) + 1 not in self.unwatched:
             self.until_training()
-        self.tell("pace", 0)
+        self.tell(".pace", 0)
         assert self.wait_for_exit() == {0}, "the job did not succeed"

@@ -41,7 +41,7 @@ class CommandRun(Run):
     words: tuple[str, ...] = ()
 
     def launch(self, *nodes):
-        self.tell("pace", PACE_S)
+        self.tell(".pace", PACE_S)
         options = [f"--set={setting}" for setting in self.settings]
         for node in nodes or range(self.nodes):
             env = self.on(node).env | {"NODE_RANK": str(node), "PORT": str(self.port)}

@@ -28,7 +28,7 @@ def test_torchrun_continues_from_the_step_of_the_stop(script, tmp_path):
         job.end()
     stopped = run.records[1, 0].values("completed")[-1]
     (tmp_path / "records").rename(tmp_path / "records-under-zrun")
-    run.tell("pace", 0)
+    run.tell(".pace", 0)
     old, new = RESUMES[script]
     new = new.format(checkpoint=str(own_checkpoints(tmp_path)[stopped]))
     (tmp_path / "train.py").write_text((tmp_path / "train.py").read_text().replace(old, new))

@@ -1,8 +1,9 @@
 """The record that a story's script keeps of itself, and the faults that it suffers on request. Does not use zrun.
 
 Each process writes JSON lines to a file of its own in `records/`. The test steers it through files in the working
-directory: `pace` holds the seconds that a step sleeps, `fault` holds the next fault, and `bug` an error that recurs in
-every attempt. Without them, as in the reference run, the script trains at full speed.
+directory: `.pace` holds the seconds that a step sleeps, `.fault` holds the next fault, and `.bug` an error that recurs
+in every attempt. Without them, as in the reference run, the script trains at full speed. They are hidden, because a
+change of a visible file that the script reads at its start is an edit.
 """
 
 import atexit
@@ -77,10 +78,10 @@ def begins(step, index):
     _samples[:] = index.tolist()
     _list_checkpoints()
     _note(begun=step)
-    if _read("count-overlaps"):  # the one thing that only zrun knows
+    if _read(".count-overlaps"):  # the one thing that only zrun knows
         _note(overlapped=sys.modules["zrun.state.tensors.side_copy"].SideCopy.verified)
     _suffer(step)
-    time.sleep(_read("pace") or 0)
+    time.sleep(_read(".pace") or 0)
 
 
 def completes(step):
@@ -129,17 +130,17 @@ def _list_checkpoints():
 
 def _meet_bug(step):
     """`step` is that of an evaluation, or None after the training."""
-    if _read("bug") == {"rank": RANK, "step": step}:
+    if _read(".bug") == {"rank": RANK, "step": step}:
         _note(fault="bug", step=step)
         raise KeyError("the story's bug")
 
 
 def _suffer(step):
     """`position` counts the steps since the script's last save. It is null for a fault during the set-up."""
-    fault = _read("fault")
+    fault = _read(".fault")
     if not fault or fault["rank"] != RANK or fault["position"] != (step and step % SAVE_STEPS):
         return
-    Path("fault").unlink()
+    Path(".fault").unlink()
     _note(fault=fault["kind"], step=step)
     if fault["kind"] == "kill":
         os.kill(os.getpid(), signal.SIGKILL)
