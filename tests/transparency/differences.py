@@ -133,6 +133,13 @@ RESTART = _row(
     "`TORCHELASTIC_RESTART_COUNT` counts restarts and resumes, and `TORCHELASTIC_MAX_RESTARTS` is never less.",
     *_SECOND_ATTEMPT,
 )
+PRELOADED = _row(
+    Form.BOTH,
+    "Imports",
+    "After a restart or a resume, the script may find its libraries "
+    "[already imported](../guides/other-scripts.md#imports).",
+    rules.when("packages", lambda bare, zrun: bool(bare and zrun) and set(bare) < set(zrun)),
+)
 _row(Form.BOTH, "Hangs", "They [end the attempt](../guides/watchdog.md).")
 _row(
     Form.BOTH,

@@ -140,7 +140,7 @@ SWEEPS = [
     case
     for members, warns in [("all", f"{UNSAVED}|model-1.pt of attempt 1 was never loaded"), ("missing", "")]
     for case in [
-        preempted(f"hydra-{members}", f"[zrun] python multirun.py --multirun +members={members} +value=1,2,3", 3, LONE, warns=warns),
+        preempted(f"hydra-{members}", f"[zrun] python multirun.py --multirun +members={members} +value=1,2,3", 3, (*LONE, allowed.PRELOADED), warns=warns),
         preempted(f"folds-{members}", f"[zrun] python folds.py {members} fold-{{}}", 3, LONE, warns=warns),
         # Nothing that zrun sees tells these folds apart, so it must resume none.
         preempted(f"folds-in-one-folder-{members}", f"[zrun] python folds.py {members} out", 3, LONE, check=None, warns=warns or UNSAVED),
@@ -183,7 +183,8 @@ def test_case(sides, case):
     assert case.jobs in (None, len(zrun.verdicts()))
     if {allowed.RESTART, allowed.FAILURE}.isdisjoint(case.differences):
         incidents = [incident for verdict in zrun.verdicts() for incident in verdict["incidents"]]
-        assert [incident for incident in incidents if incident["class"] != "exit"] == []
+        suspected = [one for one in incidents if one["suspicion"] and not one["decision"]] if case.warns else []
+        assert [one for one in incidents if one["class"] != "exit" and one not in suspected] == []
     if case.check:
         case.check(bare, zrun)
 
