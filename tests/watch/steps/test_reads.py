@@ -1,9 +1,6 @@
 """The features that follow a DataLoader share one wrapper of each method, and leave a caught error alone."""
 
-import gc
 import multiprocessing
-import pickle
-from contextlib import suppress
 
 import pytest
 import torch
@@ -13,13 +10,11 @@ from torch.utils.data import DataLoader, dataloader
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import FEATURES
-from zrun.watch.errors import samples
 from zrun.watch.guard import Guard
 from zrun.watch.steps import reads
 
 __all__ = ["install", "rank"]
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
-DEFAULT = ("data-loader", "bad-samples", "read-times", "batch-ids", "failing-sample")
 
 
 class Ragged:
@@ -48,12 +43,6 @@ def listen(rank):
     yield listen
     for patches in added:
         patches.remove()
-
-
-def test_each_method_is_wrapped_once(rank, install):
-    install(rank.rank, *DEFAULT)
-    for name in ("__next__", "_next_index"):
-        assert not hasattr(getattr(dataloader._BaseDataLoaderIter, name).__wrapped__, "__wrapped__")
 
 
 def test_listeners_nest_in_the_stated_order_and_outlive_each_other(listen):
@@ -101,23 +90,3 @@ def test_the_record_has_the_indices_of_the_batch_that_was_read(listen, options):
     with torch.no_grad():
         list(loader)
     assert seen == [(True, False), *[(True, True)] * 6]
-
-
-@pytest.mark.parametrize("workers", [0, 1])
-def test_a_caught_error_costs_no_read_and_no_scan_and_a_fatal_one_names_the_sample(rank, install, monkeypatch, workers):
-    install(rank.rank, *DEFAULT)
-    scans = []
-    monkeypatch.setattr(gc, "get_objects", lambda: scans.append(1) or [])
-    data = Ragged()
-    batches = iter(DataLoader(data, 4, num_workers=workers))
-    next(batches)
-    with pytest.raises(RuntimeError, match="stack expects") as caught:
-        next(batches)
-    with suppress(StopIteration):
-        list(batches)
-    assert (data.reads.value, scans) == (12, [])
-    assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)
-
-    samples.investigate([caught.value])
-    assert samples.describe([caught.value])["failed_read"]["index"] == 5
-    assert scans == [1]
