@@ -22,7 +22,7 @@ JOB_FOLDERS = ("tests/e2e/", "tests/clusters/", "tests/device/", "tests/null_gpu
 JOB_FIXTURES = {"make_job", "make_job_once", "sides"}
 """A test in one of those folders, or with one of these fixtures, starts a training job."""
 
-pytest_plugins = ["tests.costs", "tests.disabled_hooks", "tests.forking.starts", "tests.scheduling"]
+pytest_plugins = ["tests.costs", "tests.disabled_hooks", "tests.forking.starts", "tests.layers", "tests.scheduling"]
 pytest.register_assert_rewrite("tests.stories.checker", "tests.stories.events")
 
 _skipped = []

@@ -7,10 +7,10 @@ import sys
 import pytest
 from tests.e2e.conftest import SCRIPTS
 from tests.e2e.test_takeover import folder  # noqa: F401 - a fixture
+from tests.layers import LAYERS, packages_after
 
 pytestmark = [pytest.mark.e2e, pytest.mark.cold, pytest.mark.timeout(600)]
 
-LAYERS = ["watch", "restart", "state", "capture"]
 SCRIPT = str(SCRIPTS / "layered.py")
 BLOCKER = """
 import os, sys
@@ -28,8 +28,7 @@ if "ZRUN_ATTEMPT" in os.environ:
 
 def run(job, last_layer, *words):
     """Return the steps that the script has run, and its weights."""
-    blocked = [f"zrun.{layer}" for layer in LAYERS[LAYERS.index(last_layer) + 1 :]]
-    job.write("bin/sitecustomize.py", BLOCKER.format(blocked=blocked))
+    job.write("bin/sitecustomize.py", BLOCKER.format(blocked=packages_after(last_layer)))
     job.env["PYTHONPATH"] = str(job.folder / "bin")
     output = job.ends(*words)
     assert "BLOCKED" not in output, output
@@ -60,6 +59,14 @@ def test_a_killed_trainer_resumes_as_far_as_its_layers_allow(folder, bare_weight
 def test_a_killed_lightning_resumes_from_its_own_checkpoint_without_zruns_state(folder):  # noqa: F811
     steps, _ = run(folder, "restart", "--set", "disable_hooks=state", "python", SCRIPT, "lightning", "kill")
     assert steps[:15] == [*range(1, 15), 11]
+
+
+def test_a_killed_loop_resumes_from_its_captured_state(folder, tmp_path_factory):  # noqa: F811
+    options = ["--capture-loop", "--set", "checkpoint.memory_every=4 steps"]
+    steps, weights = run(folder, "capture", *options, "python", SCRIPT, "loop", "kill")
+    assert steps == [*range(1, 15), *range(13, 21)]
+    bare = subprocess.check_output([sys.executable, SCRIPT, "loop"], cwd=tmp_path_factory.mktemp("bare"), text=True)
+    assert weights == weights_in(bare)
 
 
 @pytest.mark.parametrize("kind", ["loop", "trainer", "lightning"])

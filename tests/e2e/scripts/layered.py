@@ -55,7 +55,8 @@ def with_lightning(model, rows):
 
 def with_loop(model, rows):
     optimizer = torch.optim.Adam(model.parameters())
-    for step, x in enumerate(torch.utils.data.DataLoader(rows.repeat(4, 1), batch_size=8, num_workers=1), 1):
+    loader = torch.utils.data.DataLoader(rows.repeat(4, 1), batch_size=8, num_workers=1)
+    for step, x in enumerate(loader, 1):
         step_begins(step)
         optimizer.zero_grad()
         model(x)["loss"].backward()
