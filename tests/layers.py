@@ -43,3 +43,11 @@ def pytest_configure(config):
     sys.meta_path.insert(0, Blocker(blocked))
     if config.args == ["tests"]:
         config.args = [f"tests/{layer}", STORIES[layer]]
+
+
+def pytest_collection_modifyitems(config, items):
+    """The other long tests are left to their shards."""
+    if layer := config.getoption("--layer"):
+        left = [item for item in items if item.get_closest_marker("long") and item.nodeid != STORIES[layer]]
+        config.hook.pytest_deselected(items=left)
+        items[:] = [item for item in items if item not in left]
