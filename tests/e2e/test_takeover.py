@@ -296,7 +296,8 @@ def test_the_real_launcher_decides(folder, command, rank, arguments):
 
 @pytest.mark.extended
 def test_fabric_gets_the_ranks_that_it_asks_for(folder):
-    folder.write("fit.py", f"import lightning\nlightning.Fabric(accelerator='cpu', devices=2).launch()\n{FAILS_ONCE}")
+    fails_once = FAILS_ONCE.replace('"RANK"', '"LOCAL_RANK"')  # Fabric's launcher sets no RANK
+    folder.write("fit.py", f"import lightning\nlightning.Fabric(accelerator='cpu', devices=2).launch()\n{fails_once}")
     assert "rank 1: killed by SIGKILL" in folder.ends("python", "fit.py", "x")
     assert (folder.seen(1)["argv"], folder.seen(1)["env"]["WORLD_SIZE"]) == (["x"], "2")
 
