@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from tests.launch.sweeps import Project
 
 CARRIERS = ("argument", "TEMP", "LORA_RANK", "FROM_SCRATCH", "mktemp", "mktemp-d", "rewritten", "folder", "unnamed")
-"""How a member is told who it is. `unnamed` is a settings file that is on no command line."""
+"""How a member receives its settings. `unnamed` is a settings file that is on no command line."""
 
 
 @dataclass(frozen=True)

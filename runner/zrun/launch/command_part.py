@@ -209,7 +209,7 @@ class CommandPart(RunObserver):
         return last.obstacle()
 
     def _find_reset(self, lost: list[str]) -> str:
-        """A command that begins a table of results anew expects each launch to add its row."""
+        """A command that truncates a table of results expects each launch to add its row."""
         for file in lost:
             with suppress(OSError):
                 if Path(file).stat().st_mtime >= self._command_folder.started_at():

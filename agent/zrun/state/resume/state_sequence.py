@@ -65,7 +65,7 @@ class StateSequence:
     def recover(self) -> None:
         """Before a training, connect the ranks again if an error has ended the saving of an earlier one. Collective.
 
-        An error leaves the ranks at different points, so everything that exchanges values among them is made anew.
+        An error leaves the ranks at different points, so everything that exchanges values among them is re-created.
         """
         if self._ranks is None:
             return
