@@ -183,7 +183,8 @@ def test_case(sides, case):
     assert case.jobs in (None, len(zrun.verdicts()))
     if {allowed.RESTART, allowed.FAILURE}.isdisjoint(case.differences):
         incidents = [incident for verdict in zrun.verdicts() for incident in verdict["incidents"]]
-        suspected = [one for one in incidents if one["suspicion"] and not one["decision"]] if case.warns else []
+        expects_pause = case.warns and re.search(f"suspected: .*(?:{case.warns})", said)
+        suspected = [one for one in incidents if one["suspicion"] and not one["decision"]] if expects_pause else []
         assert [one for one in incidents if one["class"] != "exit" and one not in suspected] == []
     if case.check:
         case.check(bare, zrun)
