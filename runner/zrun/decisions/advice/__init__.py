@@ -1,0 +1,1 @@
+"""What the user can do about a fault that has failed the job."""
