@@ -27,7 +27,7 @@ def launch(python, folder):
 @pytest.mark.parametrize("version", ["3.12", "3.13", "3.14"])
 def test_a_killed_loop_resumes_exactly(tmp_path, version):
     python = conda_python(f"python-{version}", [f"python={version}", "pytorch=*=cpu_*", "numpy"])
-    run([python, ROOT / "tests/capture/test_frames.py"], tmp_path / "frames.out", environment(tmp_path, ""))
+    run([python, ROOT / "tests/capture/script/test_frames.py"], tmp_path / "frames.out", environment(tmp_path, ""))
     console = launch(python, tmp_path)
     assert "from zrun's state of step 24" in console
     assert "3 repeated steps agree" in console

@@ -10,7 +10,7 @@ from itertools import islice
 import numpy as np
 import pytest
 import torch
-from tests.integrations.test_engine_parts import prefetched, risks, stored
+from tests.state.resume.test_engine_parts import prefetched, risks, stored
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset, get_worker_info
 
 from zrun.state.components import rng

@@ -20,7 +20,7 @@ from zrun.core.states import OVER_UNWRITTEN
 from zrun.launch.supervisor import main as supervisor_main
 from zrun.launch.supervisor import start as supervisor_start
 
-FAKE = Path(__file__).parents[1] / "fakes" / "fake_program.py"
+FAKE = Path(__file__).with_name("fake_program.py")
 PROGRAM = """
 import sys
 from pathlib import Path

@@ -12,7 +12,7 @@ from tests.state.threads import Wires
 
 from zrun.watch.rank.consensus import Consensus, disconnect
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 @pytest.mark.parametrize("world", [1, 2, 6, 23])
@@ -49,7 +49,7 @@ def test_ranks_that_make_different_calls_get_an_error_and_no_value():
 
 
 def test_real_ranks_need_few_sockets_and_no_group_and_all_learn_of_a_failure(tmp_path):
-    done = starts.run([sys.executable, "-m", "tests.state.test_consensus", str(tmp_path)], cwd=ROOT)
+    done = starts.run([sys.executable, "-m", "tests.watch.rank.test_consensus", str(tmp_path)], cwd=ROOT)
     assert done.returncode == 0, done.stderr + "".join(path.read_text() for path in tmp_path.glob("*/*.out"))
     found = [json.loads((tmp_path / f"{rank}.json").read_text()) for rank in range(6)]
     # A listener, and a connection to each neighbour: 0 has 1, 3 and 5 below it, and each of those the next rank.

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from tests.integrations.test_engine_parts import risks, stored
+from tests.state.resume.test_engine_parts import risks, stored
 from torch import nn
 
 from zrun.core.errors import CheckpointError
