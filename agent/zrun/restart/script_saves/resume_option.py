@@ -181,11 +181,14 @@ def values_for(action: argparse.Action, checkpoint: Checkpoint, *, wants_folder:
         named = re.search(r"step|iter", f"{name} {text}")
         return [[str(checkpoint.number)]] if named and checkpoint.number is not None else []
     keywords = _KEYWORD.findall(text)[:1]
-    if action.type is bool or (isinstance(action.default, bool) and not keywords):
-        return [] if "path" in text or action.type in (None, str) else [["True"]]
+    may_be_switch = isinstance(action.default, bool) and not keywords
+    takes_path = action.type in (None, str, Path) or "path" in text
+    if action.type is bool or (may_be_switch and not takes_path):
+        return [["True"]]
     first = checkpoint.folder if wants_folder or _FOLDER.search(name) else checkpoint.path
     bare = "" if action.nargs == "?" and action.const else None
-    words = dict.fromkeys([first, checkpoint.file, bare, *keywords, checkpoint.folder, *(keywords or ["latest"])])
+    last = keywords or ["True" if may_be_switch else "latest"]
+    words = dict.fromkeys([first, checkpoint.file, bare, *keywords, checkpoint.folder, *last])
     return [[word] if word else [] for word in words if word is not None]
 
 
