@@ -26,7 +26,7 @@ def test_meters_clocks_flags_and_the_starting_checkpoint(make_job, tmp_path, fra
     assert (job.folder / "results.jsonl").read_text().splitlines() == 2 * expected
     assert job.verdict["resume_risks"] == []
     record = json.loads(job.zrun("describe", "toy", "--json").stdout)["attributes"]
-    assert {loaded, "Callback.meters[1].count"} <= set(record["restored"])
+    assert {loaded, "Callback.meters[1].count", "trainer.state.rows"} <= set(record["restored"])
     assert "trainer._globalstep_last_logged" not in record["restored"], "the loop's state has it"
     shown = job.zrun("describe", "toy").stdout
     assert "  Callback.meters[*].count (2)\n" in shown

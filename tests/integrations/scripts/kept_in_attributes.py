@@ -6,6 +6,7 @@ there appends its results to `results.jsonl`.
 """
 
 import collections
+import functools
 import io
 import json
 import os
@@ -32,6 +33,17 @@ def kill_once(name):
 @dataclass(slots=True)
 class Meter:
     count: int = 0
+
+
+def count_on(*owners):
+    """Count in attributes that the framework's objects do not have."""
+    for owner in owners:
+        owner.tokens = {"total": getattr(owner, "tokens", {"total": torch.zeros(1)})["total"] + 1}
+        owner.rows = getattr(owner, "rows", 0) + 4
+
+
+def counted_on(*owners):
+    return [[owner.tokens["total"].item(), owner.rows] for owner in owners]
 
 
 class Habits:
@@ -72,6 +84,7 @@ def with_trainer(start):
             self.begin()
 
         def on_step_begin(self, args, state, control, model, **_):
+            count_on(args, state, control)
             self.step(model, state.global_step + 1)
 
         def on_step_end(self, args, state, control, **_):
@@ -79,6 +92,10 @@ def with_trainer(start):
 
     class Weighted(transformers.Trainer):
         weight = 1.0
+
+        @functools.wraps(transformers.Trainer.create_accelerator_and_postprocess)
+        def create_accelerator_and_postprocess(self):
+            super().create_accelerator_and_postprocess()
 
         def _load_optimizer_and_scheduler(self, checkpoint):
             super()._load_optimizer_and_scheduler(checkpoint)
@@ -94,11 +111,14 @@ def with_trainer(start):
 
     options = {"use_cpu": True, "report_to": [], "disable_tqdm": True, "per_device_train_batch_size": 4}
     options |= {"max_steps": 40, "save_strategy": "no"} if start else {"max_steps": 10, "save_steps": 10}
-    arguments = transformers.TrainingArguments("out" if start else str(START), logging_steps=7, **options)
+    options |= {"logging_steps": 7, "eval_strategy": "steps", "eval_steps": 9}
+    arguments = transformers.TrainingArguments("out" if start else str(START), **options)
     model, callback = Net(4, 1), Callback()
-    trainer = Weighted(model, arguments, train_dataset=[{"x": x} for x in ROWS], callbacks=[callback])
+    rows = [{"x": x} for x in ROWS]
+    trainer = Weighted(model, arguments, train_dataset=rows, eval_dataset=rows[:4], callbacks=[callback])
     loss = trainer.train(str(START / "checkpoint-10") if start else None).training_loss
-    return model, callback, [loss, trainer.state.log_history[:-1]]
+    history = [entry for entry in trainer.state.log_history[:-1] if "eval_runtime" not in entry]
+    return model, callback, [loss, history, counted_on(arguments, trainer.state, trainer.control)]
 
 
 def with_lightning(start):
@@ -125,6 +145,7 @@ def with_lightning(start):
             self.begin()
 
         def on_train_batch_start(self, trainer, model, *_):
+            count_on(trainer, trainer.state)
             self.step(model.layer, trainer.global_step + 1)
 
     model, callback = Net(), Callback()
@@ -148,7 +169,7 @@ def with_lightning(start):
     trainer.fit(model, torch.utils.data.DataLoader(ROWS, 4), ckpt_path=START / "start.ckpt" if start else None)
     if not start:
         trainer.save_checkpoint(START / "start.ckpt")
-    return model, callback, model.weight
+    return model, callback, [model.weight, counted_on(trainer, trainer.state) if start else None]
 
 
 train = {"trainer": with_trainer, "lightning": with_lightning}[sys.argv[1]]

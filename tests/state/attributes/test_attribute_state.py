@@ -1,6 +1,7 @@
 """Every attribute that changes during training is saved, or reported while the job is healthy."""
 
 import collections
+import functools
 import gc
 import random
 import threading
@@ -106,6 +107,35 @@ def test_a_models_own_attributes_are_saved_but_not_those_of_a_wrapper():
     assert (second.temperature, second.drop.p, hasattr(second, "ds_grads_remaining")) == (0.5, 0.25, False)
 
 
+def test_an_override_under_wraps_is_the_scripts_code_and_what_it_wraps_is_not(risks):
+    class Documented(torch.no_grad):
+        @functools.wraps(torch.no_grad.__enter__)
+        def __enter__(self):
+            return super().__enter__()
+
+    class Net(nn.Linear):
+        @functools.wraps(nn.Linear.forward)
+        def forward(self, x):
+            self.calls = getattr(self, "calls", 0) + 1
+            return super().forward(x) * self.calls
+
+    held = follow(owner := Documented(), first := Net(1, 1))
+    owner.prev = threading.Lock()  # only torch's code uses it
+    first(torch.ones(1))
+    assert (list(held.state_dict()), risks) == (["model.calls"], [])
+
+
+def test_a_scripts_patch_of_a_frameworks_class_hides_no_attribute(monkeypatch):
+    def count(self):
+        self.patched_calls = 1
+
+    monkeypatch.setattr(torch.no_grad, "count", count, raising=False)
+    held = follow(owner := torch.no_grad())
+    owner.count()
+    owner.prev = True
+    assert list(held.state_dict()) == ["no_grad.patched_calls"]
+
+
 def test_what_is_large_is_saved_only_once_it_changes(risks):
     rows = [{"ids": [1, 2, 3], "x": torch.zeros(1)}] * 100_000
     vocabulary, teacher = dict.fromkeys(range(100_000), "word"), nn.Linear(2100, 2100, bias=False)
@@ -197,7 +227,8 @@ def test_the_records_of_the_previous_release_are_restored(risks):
             self.wait = state["wait"]
 
     module, callback = nn.Sequential(nn.Dropout()), Stateful(opened=False)
-    hooks = HookState(SimpleNamespace(lightning_module=module, datamodule=None, callbacks=[callback]), [], [module])
+    trainer = SimpleNamespace(lightning_module=module, datamodule=None, callbacks=[callback], state=Callback())
+    hooks = HookState(trainer, [], [module])
     changed = {
         "module.0": {"values": {"p": 0.25, "seen": [torch.ones(1), 2]}, "created": [], "on_host": ["p", "seen"]},
         "Stateful": {"values": {"opened": True}, "created": ["file"], "on_host": ["opened"]},

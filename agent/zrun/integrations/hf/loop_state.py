@@ -98,17 +98,20 @@ def _sample(parameters: Iterable[Any]) -> int:
 
 
 def find_attributes(trainer: Any) -> Attributes:
-    """Return those of the trainer, its callbacks, its collator and its model."""
+    """Return those of the trainer, its state, control and arguments, its callbacks, its collator and its model."""
     known = [trainer.model_wrapped, trainer.model, *second_models(trainer).values()]
     known += [trainer.optimizer, trainer.lr_scheduler, getattr(trainer.accelerator, "scaler", None)]
     known += [trainer.train_dataset, trainer.eval_dataset, vars(trainer).get("_tr_loss")]
 
     def owners() -> dict[str, Any]:
         roots = {"trainer": trainer, "collator": trainer.data_collator} | by_class(trainer.callback_handler.callbacks)
-        return roots | dict(trainer.model.named_modules(prefix="model"))
+        parts = {f"trainer.{name}": getattr(trainer, name) for name in ("state", "control", "args")}
+        return roots | parts | dict(trainer.model.named_modules(prefix="model"))
 
-    counters = {f"trainer.{name}" for name in _COUNTERS}  # LoopState saves them, even if a subclass uses them
-    return Attributes(owners, known, (*LOADERS, "_load_rng_state"), counters)
+    # LoopState saves these, even if a subclass uses them.
+    saved = {f"trainer.{name}" for name in _COUNTERS}
+    saved |= {f"trainer.state.{field.name}" for field in dataclasses.fields(trainer.state)}
+    return Attributes(owners, known, (*LOADERS, "_load_rng_state"), saved)
 
 
 def collect(trainer: Any, loop: "LoopState", reader: EpochReader, loaded: LoadedAttributes) -> TrainingParts:

@@ -1,4 +1,4 @@
-"""What the module, the callbacks, the data module and the collators have accumulated during training.
+"""What the module, the callbacks, the data module, the collators and the trainer have accumulated during training.
 
 Their `on_save_checkpoint` hooks are never called for a snapshot, because they may write files. Instead, AttributeState
 saves their `state_dict()` and their attributes. This adds what ModelCheckpoint needs.
@@ -13,21 +13,26 @@ from zrun.state.attributes.attribute_state import AttributeState, LoadedAttribut
 from zrun.state.attributes.attributes import SELF, Attributes, by_class
 
 _CHECKPOINT_COUNTERS: Final = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
+_LIGHTNINGS_OWN: Final = frozenset(
+    f"trainer.{name}"
+    for name in ("fit_loop", "validate_loop", "test_loop", "predict_loop", "_train_start_time", "_last_val_time")
+)
+"""The trainer's attributes that would pass for the script's state. LoopState saves the loops."""
 
 
 def find_attributes(trainer: Any, loaders: list[Any], known: list[Any]) -> Attributes:
-    """Return those of the module, the data module, the callbacks and the collators."""
+    """Return those of the module, the data module, the callbacks, the collators, and the trainer with its state."""
     collators = [getattr(loader, "collate_fn", None) for loader in loaders]
 
     def owners() -> dict[str, Any]:
         _, *modules = trainer.lightning_module.named_modules(prefix="module")
         roots = trainer.lightning_module, trainer.datamodule, *trainer.callbacks, *collators
-        return by_class(roots) | dict(modules)
+        return by_class(roots) | dict(modules) | {"trainer": trainer, "trainer.state": trainer.state}
 
     data = [getattr(loader, "dataset", None) for loader in loaders]
     # A DataLoader is known by its class. Listing it would keep its persistent workers alive after a reload.
     other_loaders = [loader for loader in loaders if not isinstance(loader, DataLoader)]
-    return Attributes(owners, [*known, *other_loaders, *data], ["on_load_checkpoint"])
+    return Attributes(owners, [*known, *other_loaders, *data], ["on_load_checkpoint"], _LIGHTNINGS_OWN)
 
 
 class HookState:

@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from zrun.state.audit.exemptions import Exemptions, declared_transient
-from zrun.state.audit.usage import REFLECTION, Usage, code_of
+from zrun.state.audit.usage import REFLECTION, Usage, functions_of, module_of, names_in
 from zrun.state.data.sampler_state import is_plain_data
 from zrun.state.data.walker import (
     CONTAINERS,
@@ -85,7 +85,11 @@ def package_of(definition: Any) -> str:
 
 
 class _Names:
-    """The names that a class uses: in the `script`, only in a `framework`, and in the script's load hooks."""
+    """The names that a class uses: in the `script`, only in a `framework`, and in the script's load hooks.
+
+    A function counts only if it is defined on the same side as its class. So a framework's method does not become the
+    script's by being wrapped, and a script's patch of a framework's class hides no attribute.
+    """
 
     def __init__(self, kind: type, load_hooks: Collection[str]) -> None:
         methods: dict[str, set[str]] = {}
@@ -95,7 +99,9 @@ class _Names:
             for name, member in vars(base).items():
                 own = package_of(base) in self.packages
                 names = methods.setdefault(name, set()) if own else framework
-                names.update(one for code in code_of(member) for one in code.co_names)
+                for function in functions_of(member):
+                    if own != (module_of(function).partition(".")[0] in FRAMEWORKS):
+                        names |= names_in(function)
         self.script = set[str]().union(*methods.values())
         self.framework = framework - self.script
         self.inherited = framework

@@ -8,7 +8,7 @@ from dataclasses import dataclass, fields, is_dataclass
 from types import FunctionType
 from typing import Any, Final, TypeGuard
 
-from zrun.state.audit.usage import code_of
+from zrun.state.audit.usage import functions_of, names_in
 
 _INSERTS: Final = frozenset({"add", "append", "appendleft", "setdefault"})
 
@@ -32,8 +32,8 @@ class MethodSource:
     def using(self, kind: type, attribute: str) -> list[Method]:
         """Return the methods of a class and of its bases that mention `attribute`."""
         members = (member for base in kind.__mro__ for member in vars(base).values())
-        users = (one for one in members if any(attribute in code.co_names for code in code_of(one)))
-        return [method for one in users if (method := self.parse(one)) is not None]
+        users = (one for member in members for one in functions_of(member) if attribute in names_in(one))
+        return [method for one in users if (method := self._parse(one)) is not None]
 
     def set_by_constructor(self, kind: Any) -> set[str]:
         """Return the attributes that every new instance of a class gets."""
@@ -48,14 +48,15 @@ class MethodSource:
 
     def parse(self, member: Any) -> Method | None:
         """Return the function behind a method, property or decorator, with its tree."""
-        for name in ("__func__", "fget"):
-            member = getattr(member, name, member)
-        function = inspect.unwrap(member) if isinstance(member, FunctionType) else None
-        if not isinstance(function, FunctionType):
-            return None
+        functions = list(functions_of(member))
+        # A decorator's wrapper has only borrowed the method's name. An override under `wraps` was defined with it.
+        named = (one for one in functions if one.__code__.co_name == one.__name__)
+        return self._parse(next(named, functions[-1])) if functions else None
+
+    def _parse(self, function: FunctionType) -> Method | None:
         if function not in self._parsed:
             try:
-                source = inspect.getsource(function)
+                source = inspect.getsource(function.__code__)
                 # Unlike removing the indentation, this also works with strings of several lines.
                 tree = ast.parse(f"if True:\n{textwrap.indent(source, ' ')}")
                 self._parsed[function] = Method(function, tree)

@@ -73,18 +73,40 @@ class Usage:
 usage_of: Callable[[type], Usage] = lru_cache(maxsize=4096)(Usage)
 
 
-def code_of(function: Any) -> Iterator[CodeType]:
-    """The code of a function, method, property or partial, including decorated and nested functions."""
-    if isinstance(function, CodeType):
-        yield function
-        for constant in function.co_consts:
-            yield from code_of(constant)
-    elif isinstance(function, FunctionType):
-        yield from code_of(getattr(function, "__wrapped__", function.__code__))
-    elif type(function).__module__ in _WRAPPER_MODULES and not isinstance(function, type):
+def code_of(member: Any) -> Iterator[CodeType]:
+    """Yield the code of a function, method, property or partial, without that of the libraries' decorators."""
+    for function in functions_of(member):
+        if not hasattr(function, "__wrapped__") or is_user_module(module_of(function)):
+            yield from nested_code(function.__code__)
+
+
+def functions_of(member: Any) -> Iterator[FunctionType]:
+    """Yield the functions behind a function, method, property or partial, each wrapper before what it wraps."""
+    if isinstance(member, FunctionType):
+        yield member
+        yield from functions_of(getattr(member, "__wrapped__", None))
+    elif type(member).__module__ in _WRAPPER_MODULES and not isinstance(member, type):
         for name in ("__func__", "func", "fget", "fset", "hook", "__wrapped__"):
-            if (inner := getattr(function, name, None)) is not None:
-                yield from code_of(inner)
+            if (inner := getattr(member, name, None)) is not None:
+                yield from functions_of(inner)
+
+
+def module_of(function: FunctionType) -> str:
+    """Return the module that defines a function. `functools.wraps` overwrites `__module__`."""
+    return str(function.__globals__.get("__name__", ""))
+
+
+def nested_code(code: CodeType) -> Iterator[CodeType]:
+    """Yield a function's code, and that of the functions inside it."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from nested_code(constant)
+
+
+def names_in(function: FunctionType) -> set[str]:
+    """Return the attributes and globals that a function mentions."""
+    return {name for code in nested_code(function.__code__) for name in code.co_names}
 
 
 def _instructions(code: Iterable[CodeType]) -> list[dis.Instruction]:
