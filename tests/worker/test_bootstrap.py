@@ -16,7 +16,7 @@ from tests.worker.stage import Stage, until
 from zrun.core.diagnosis.user_code import UserCode
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.core.ipc.settings import RankSettings
-from zrun.formats.logs.marks import strip_marks
+from zrun.formats.logs.marks import split_at_messages, strip_marks
 
 SEEN = """
 import json, os, sys
@@ -232,6 +232,20 @@ def test_a_forked_child_is_not_warned_of_what_zrun_has_open(bare: Stage) -> None
     )
     assert bare.run("train.py") == 0
     assert bare.err() == ""
+
+
+def test_a_message_can_end_a_progress_bar_although_the_script_has_replaced_stderr(bare: Stage) -> None:
+    bare.script("""
+        import io, sys
+        from zrun.watch.rank.context import current_rank
+        print("50%", end="", file=sys.stderr, flush=True)
+        sys.stderr = own_log = io.StringIO()
+        current_rank().say("saved")
+        assert not own_log.getvalue()
+    """)
+    assert bare.run("train.py") == 0
+    before, message = split_at_messages((bare.logs / "rank-0.err").read_bytes())
+    assert (before.endswith(b"50%"), strip_marks(message)[0]) == (True, b"zrun: saved\n")
 
 
 def test_prints_are_on_disk_before_a_kill(bare: Stage) -> None:

@@ -50,6 +50,15 @@ def test_a_wrong_selection_of_streams_is_refused(value):
         read_layout({"tee": value}, 2, frozenset())
 
 
+@pytest.mark.parametrize("said_by", [0, 1])
+def test_a_ranks_message_does_not_continue_a_progress_bar_in_merged_streams(capfdbinary, said_by):
+    router = Router(PLAIN, merged=True)
+    router.route(Source(1, 0, 0, STDOUT), b"\r50%")
+    router.route(Source(1, said_by, said_by, STDOUT), MARK + b"zrun: first\n" + MARK + b"zrun: second\n")
+    router.route(Source(1, 0, 0, STDOUT), b"\r60%")
+    assert capfdbinary.readouterr() == (b"\r50%\nzrun: first\nzrun: second\n\r60%", b"")
+
+
 def test_a_ranks_message_does_not_continue_a_progress_bar(capfdbinary):
     router = Router(PLAIN, merged=False)
     router.route(Source(1, 0, 0, STDERR), b"\r50%" + MARK + b"zrun: first\n" + MARK + b"zrun: second\nnot zrun: x")

@@ -121,9 +121,17 @@ class RankContext:
         """Print a message of zrun among the script's output. Never raises.
 
         The marker before it lets the console and the log begin a new line, if the script has left one unfinished.
+        It bypasses whatever the script has put in place of `sys.stderr`, such as a copy to its own log.
         """
-        is_marked = sys.stderr is sys.__stderr__ and 2 in self.spools and self.spools[2].is_connected
-        _print(message, encode_mark(*self._marked, time.time()).decode() if is_marked else "")
+        if 2 not in self.spools or not self.spools[2].is_connected:
+            _print(message)
+            return
+        with contextlib.suppress(OSError, ValueError, AttributeError):
+            sys.stderr.flush()
+        with contextlib.suppress(OSError):
+            os.write(
+                2, encode_mark(*self._marked, time.time()) + f"zrun: {message}\n".encode(errors="backslashreplace")
+            )
 
     def print_warning(self, message: str) -> None:
         """Print a warning about something that the agent learns from another event."""
@@ -266,9 +274,9 @@ class RankContext:
         self.step_listeners.clear()
 
 
-def _print(message: str, mark: str = "") -> None:
+def _print(message: str) -> None:
     try:
-        sys.stderr.write(f"{mark}zrun: {message}\n")
+        sys.stderr.write(f"zrun: {message}\n")
         sys.stderr.flush()
     except (OSError, ValueError, AttributeError):
         pass  # stderr is closed, full or None

@@ -87,7 +87,8 @@ class Router:
     def _end_line(self, source: Source) -> None:
         """End the line that the script has left unfinished, as a progress bar does."""
         if self._layout.passes_through(source.local_rank, source.stream):
-            self._write(STDERR, b"\n" if self._mid_line and source.stream == STDERR else b"")
+            shares_line = source.stream == STDERR or self._merged  # a rank's merged streams arrive as its stdout
+            self._write(source.stream, b"\n" if self._mid_line and shares_line else b"")
         elif self._pending[source].line:
             self._emit(source, b"\n", final=False)
 
