@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import Kind
 from zrun.core.ipc.heartbeat import Phase
@@ -64,8 +65,21 @@ def install_steps(patches: Patches, rank: RankContext) -> None:
         observers.as_phase(f"Trainer.{name}", Phase.EVAL)
     for name in ("_save_checkpoint", "save_model"):
         observers.as_phase(f"Trainer.{name}", Phase.SAVE)
+    observers.attach("Trainer._maybe_log_save_evaluate", partial(_phase_for_override, patches, observers))
     observers.as_phase("Trainer.push_to_hub", Phase.OWN, "push to hub")
     _on.steps = observers
+
+
+def _phase_for_override(patches: Patches, observers: Observers, trainer: Any, /, *_: Any, **__: Any) -> Observation:
+    """Have a subclass's own `_save_checkpoint` count as the save, which it may begin by gathering the weights."""
+    may_save = trainer.control.should_save or trainer.control.should_evaluate
+    if not may_save or type(trainer)._save_checkpoint is patches.module.Trainer._save_checkpoint:  # noqa: SLF001
+        return
+    on_trainer = Patches(patches.feature)
+    in_save = partial(observers.in_phase, Phase.SAVE, "")
+    on_trainer.observe("Trainer._save_checkpoint", in_save, observers.guard, on=trainer)
+    yield
+    on_trainer.remove()
 
 
 def install_metrics(patches: Patches, rank: RankContext) -> None:

@@ -616,6 +616,7 @@ _LIBRARIES: Final = (
             *_hooks("on_substep_end on_prediction_step", "Reports progress", prefix="CallbackHandler.", required=False),
             *_phases("Trainer._evaluate Trainer.evaluate Trainer.predict", "eval"),
             *_phases("Trainer._save_checkpoint Trainer.save_model", "save"),
+            Hook("Trainer._maybe_log_save_evaluate", "Extends the phase `save` to a subclass's save", required=False),
             *_phases("Trainer._load_best_model", "load best model"),
             *_phases("Trainer.push_to_hub", "push to hub"),
         ),
