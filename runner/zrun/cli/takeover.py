@@ -36,7 +36,7 @@ from zrun.launch.command_part import CommandPart
 from zrun.launch.launch_record import FIRST_NODE
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.spec.launchers import torchrun
-from zrun.spec.launchers.translation import Translation
+from zrun.spec.launchers.translation import RANK_ARGUMENTS, Translation
 from zrun.spec.syntax.problem import Wrong
 
 _STOPS: Final = (Exit.STOPPED, Exit.TIMED_OUT, Exit.INTERRUPTED)
@@ -163,7 +163,8 @@ def _inherit(spec: JobSpec, fields: dict[str, Any], launch: Launch) -> JobSpec:
 def _run(request: Request, folder: CommandFolder, context: CommandContext) -> int:
     spec = request.spec
     ranks = "1 rank" if spec.nproc_per_node == 1 else f"{spec.nproc_per_node} ranks"
-    shown = console.one_line(shlex.join(spec.run), 100)
+    typed = [word for word in spec.run if word not in RANK_ARGUMENTS]
+    shown = console.one_line(shlex.join(typed), 100)
     if spec.torchrun is not None and spec.torchrun.is_stage:
         console.say(f"zrun: running {shown} as a job, because it imports Lightning")
     else:

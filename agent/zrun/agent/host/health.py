@@ -21,7 +21,7 @@ LIMIT_S: Final = 0.5
 
 
 def full_disks(places: Iterable[Path]) -> list[str]:
-    """Describe each full file system among `places` once: `/data (0 bytes free of 1048576)`."""
+    """Describe each full file system among `places` once, by its mount point: `/data (0 bytes free of 1048576)`."""
     found: list[str] = []
     thread = threading.Thread(target=lambda: found.extend(_find_full_disks(places)), name="zrun-disks", daemon=True)
     thread.start()
@@ -35,14 +35,20 @@ def _find_full_disks(places: Iterable[Path]) -> list[str]:
         place = next((folder for folder in (wanted, *wanted.parents) if folder.exists()), wanted)
         try:
             disk, device = os.statvfs(place), place.stat().st_dev
+            mount = _mount_point(place)  # the write that failed may have gone to any folder on it
         except OSError:
             continue
         free, size = disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
         if size and free < MIN_FREE_BYTES:
-            by_device.setdefault(device, f"{place} ({free} bytes free of {size})")
+            by_device.setdefault(device, f"{mount} ({free} bytes free of {size})")
         elif disk.f_files and not disk.f_favail:
-            by_device.setdefault(device, f"{place} (no inodes free of {disk.f_files})")
+            by_device.setdefault(device, f"{mount} (no inodes free of {disk.f_files})")
     return list(by_device.values())
+
+
+def _mount_point(place: Path) -> Path:
+    real = place.resolve()
+    return next((folder for folder in (real, *real.parents) if os.path.ismount(folder)), real)
 
 
 EVERY_S: Final = 10.0

@@ -10,7 +10,10 @@ from zrun.restart.verify.results import Agreed, FoundRisk, Result, Risk
 from zrun.watch.errors import samples
 from zrun.watch.rank.context import RankContext
 
-_HINT: Final = "Seed each epoch's shuffle by its number, and on a resume skip the batches that it has already used."
+_HINT: Final = (
+    "Make each epoch's order depend only on a seed and the epoch's number, not on the epochs before it, and on a "
+    "resume skip the batches that it has already used."
+)
 
 
 class RepeatedBatches:

@@ -11,6 +11,8 @@ from zrun.spec.syntax.problem import Wrong, quoted
 
 LOCAL_RANK: Final = "${local_rank}"
 """torchrun's placeholder in arguments, replaced in each rank."""
+RANK_ARGUMENTS: Final = (f"--local-rank={LOCAL_RANK}", f"--local_rank={LOCAL_RANK}")
+"""What the launchers of torch and DeepSpeed add to the script's arguments."""
 
 
 @dataclass(frozen=True, slots=True)

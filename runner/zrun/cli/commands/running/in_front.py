@@ -79,8 +79,12 @@ def _host(spec: JobSpec, runs_dir: Path) -> int:
         if (ended := folder.ended()) is not None:
             processes.end_command(ending_signal)
             processes.close_launches(folder, ended)
-            again = "; run the same command to resume" if ended == Exit.PREEMPTED and not _has_advised(folder) else ""
-            console.say(f"zrun: the rest of the command was not run{again}")
+            said = (
+                ["the rest of the command was not run"] if child.returncode != 0 else []
+            )  # 0: it left a launch behind
+            said += ["run the same command to resume"] if ended == Exit.PREEMPTED and not _has_advised(folder) else []
+            if said:
+                console.say(f"zrun: {'; '.join(said)}")
             return -signal.SIGINT if ended == Exit.INTERRUPTED else ended
         if not folder.has_launched():
             console.say(f"zrun: warning: {processes.NO_LAUNCH}", "yellow")

@@ -316,7 +316,7 @@ def _describe_start(spec: JobSpec, wanted: LaunchOptions, choice: RunChoice) -> 
     if choice.folder is not None:
         return "resuming" if runs.has_saved_work(choice.folder) else "a new attempt"
     if spec.may_launch and not wanted.fresh and has_unfinished_launch(wanted.runs, spec.name):
-        return "holding the command for its launches"
+        return "running the command, whose launches are jobs of their own,"
     return "a new run"
 
 
