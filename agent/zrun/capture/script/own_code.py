@@ -11,7 +11,10 @@ from zrun.watch.process.own_modules import file_of, is_user_module
 
 
 class OwnCode:
-    """The script's code: the user's modules, and the installed package that has the step loop, if one has."""
+    """The script's code: the user's modules, the module that was started, and at most two installed packages.
+
+    Those are the `package` that has the step loop, and the package of a module that runs as `python -m`.
+    """
 
     def __init__(self, package: str) -> None:
         self.package = package
@@ -19,8 +22,9 @@ class OwnCode:
 
     def has(self, module: str) -> bool:
         if module not in self._known:
-            is_in_package = module.partition(".")[0] == self.package and file_of(module) is not None
-            self._known[module] = is_in_package or is_user_module(module)
+            started = (getattr(sys.modules["__main__"], "__package__", None) or "").partition(".")[0]
+            is_in_package = module.partition(".")[0] in {self.package, started} and file_of(module) is not None
+            self._known[module] = module == "__main__" or is_in_package or is_user_module(module)
         return self._known[module]
 
     def modules(self) -> list[str]:
