@@ -7,7 +7,7 @@ from types import CodeType, FrameType
 from typing import Final
 
 from zrun.capture.refusal import RefusalError
-from zrun.capture.script import frames, pending, syntax
+from zrun.capture.script import frames, headers, pending, syntax
 from zrun.capture.script.nest import Level, Nest
 from zrun.capture.script.own_code import OwnCode
 from zrun.watch.process.own_modules import is_user_module
@@ -88,16 +88,18 @@ def _check(nest: Nest, stack: list[FrameType]) -> None:
             raise RefusalError(f"{place} trains {'during an import' if is_import else 'inside a generator'}")
     pending.check(nest, stack)
     for number, level in enumerate(nest.levels):
-        if problem := _find_obstacle(nest, number):
+        if problem := _find_obstacle(nest, number, stack[level.depth]):
             raise RefusalError(f"the loop at {level.place} {problem}")
 
 
-def _find_obstacle(nest: Nest, number: int) -> str | None:
+def _find_obstacle(nest: Nest, number: int, frame: FrameType) -> str | None:
     loop = nest.levels[number].loop
     if loop.body[0].lineno in syntax.header_lines(loop):
         return "has its body on the line of its header"
     if not isinstance(loop, ast.For):
         return None
+    if hidden := headers.find_hidden_iterator(loop, frame.f_globals | frames.variables_of(frame)):
+        return f"uses itertools.{hidden}(), whose position cannot be seen"
     header = nest.headers[number]
     assigned = syntax.stored_names(loop.body)
     targets = syntax.stored_names([loop.target])

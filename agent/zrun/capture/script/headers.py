@@ -6,7 +6,7 @@ import itertools
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from types import CodeType, GeneratorType
+from types import CodeType, GeneratorType, ModuleType
 from typing import Any, Final
 
 from zrun.capture.script import liveness, syntax
@@ -19,7 +19,10 @@ DRAWS: Final = re.compile(r"rand(om|int|range|perm|n)?|shuffle|permutation|choic
 _GLOBAL_SHUFFLE: Final = re.compile(r"((np|numpy)\.)?random\.(shuffle|permutation)|torch\.randperm")
 _COUNTING: Final = (range, enumerate, itertools.count, type(iter(range(0))))
 _PASSING_ON: Final = (zip, map, enumerate, itertools.islice)
-_WITH_HIDDEN_STATE: Final = frozenset({"chain", "cycle", "repeat", "tee", "takewhile", "dropwhile"})
+_WITH_HIDDEN_STATE: Final = (
+    *(itertools.chain, itertools.cycle, itertools.repeat),
+    *(itertools.tee, itertools.takewhile, itertools.dropwhile),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,8 +44,6 @@ class Header:
 
     def obstacle(self, *, is_outermost: bool) -> str | None:
         """Return why it would give other items in a resume. The outermost one sees the same set-up both times."""
-        if hidden := self.calls & _WITH_HIDDEN_STATE:
-            return f"uses {min(hidden)}(), whose position cannot be seen"
         if not is_outermost and (draws := set(filter(DRAWS.fullmatch, self.calls))):
             return f"draws random numbers with {min(draws)}(); assign them to a variable first"
         if not is_outermost and self.shuffling:
@@ -86,6 +87,21 @@ def read_header(source: SourceFile, loop: ast.For, texts: Mapping[str, str], *, 
         shuffling=frozenset(one.name for one in generators if _shuffles(one)),
         shared=source.shared,
     )
+
+
+def find_hidden_iterator(loop: ast.For, variables: Mapping[str, Any]) -> str | None:
+    """Return the name of an iterator of itertools that the header makes, and whose position cannot be seen."""
+    calls = (node for node in _relevant(loop.iter, skips_start=False) if isinstance(node, ast.Call))
+    called = [_look_up(part, variables) for call in calls for part in ast.walk(call.func)]
+    return next((one.__name__ for one in _WITH_HIDDEN_STATE if any(one is other for other in called)), None)
+
+
+def _look_up(node: ast.AST, variables: Mapping[str, Any]) -> Any:
+    """Return the value of a variable or of a module's attribute, or else None. Runs none of the script's code."""
+    if isinstance(node, ast.Attribute):
+        owner = _look_up(node.value, variables)
+        return vars(owner).get(node.attr) if type(owner) is ModuleType else None
+    return variables.get(node.id) if isinstance(node, ast.Name) else None
 
 
 def _shuffles(function: ast.FunctionDef) -> bool:
