@@ -67,7 +67,26 @@ def patient():
         if left < 0: return
 """
 
+RULES = """
+class Rule:
+    def __init__(self, key, *others):
+        self.key, self.others, self.uses = key, set(others), []
+        self.check = lambda settings: key in settings
+        self.weight = torch.ones(3)
+first = Rule("steps")
+rules = {first, Rule("rate", first), Rule("rate", first), (Rule("seed"), 1), "name", model[0].weight}
+first.owner = types.SimpleNamespace(rules=rules, frozen=frozenset({first, first.check}), layer=model[0])
+"""
+
 EXACT = {
+    "constant sets of objects": script(set_up=RULES, after="assert first in rules", result="len(rules)"),
+    "a header whose calls are only named like those of itertools": script(
+        set_up="""
+        def chain(rows):
+            return rows.split(8)
+        """,
+        header="number, x in enumerate(chain(data.rows.repeat(2, 1)))",
+    ),
     "cached results that have state": script(
         set_up="""
         @functools.lru_cache(8)
@@ -331,6 +350,18 @@ EXACT = {
 }
 
 AT_ONCE = {
+    "a set that gets another object": (
+        script(set_up=RULES, epilogue="rules.add(Rule(epoch))"),
+        "main.rules is a set of objects that training changes",
+    ),
+    "a set whose member changes": (
+        script(set_up=RULES, epilogue="next(one for one in rules if type(one) is tuple)[0].uses.append(epoch)"),
+        "main.rules is a set of objects that training changes",
+    ),
+    "a chain under another name": (
+        script(set_up="from itertools import chain as joined", header="x in joined.from_iterable([loader])"),
+        "uses itertools.chain()",
+    ),
     "a header that the body changes": (
         script(header="row in range(min(10, 33 - step))", before="x = data.rows[row]"),
         "changes step",

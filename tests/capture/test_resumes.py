@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import signal
 import time
 
@@ -220,10 +221,58 @@ WITH_LIBRARY = "import sys; sys.path.append(os.path.abspath('site-packages')); i
 
 def test_a_library_that_keeps_a_generator_is_refused_unless_that_is_exempt(make_loop):
     job = make_loop(script(set_up=WITH_LIBRARY, epilogue="data.scale += augment.draw()"), LIBRARY)
-    assert "changes augment.noise._state.generator" in job.attempt().risks[0]
+    assert "augment.noise._state.generator belongs to a library" in job.attempt().risks[0]
     job = make_loop(job.files["train.py"], LIBRARY)
     job.change(transient=["augment.*"])
     assert job.attempt().risks == []
+
+
+@pytest.mark.parametrize("module", ["coach", "school.train"])
+def test_an_installed_module_that_runs_with_m_is_the_scripts_code(make_loop, module):
+    """The epochs are in the started module or in its package, and the steps in another package."""
+    steps = """
+    import torch
+
+    def fit(model, optimizer):
+        for _ in range(10):
+            model(torch.randn(4, 3)).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    """
+    epochs = """
+    import fault, torch, gym_loops
+
+    def main():
+        torch.manual_seed(0)
+        model = torch.nn.Linear(3, 1)
+        optimizer = torch.optim.Adam(model.parameters())
+        for epoch in range(4):
+            gym_loops.fit(model, optimizer)
+        torch.save(model.state_dict(), "result.pt")
+
+    if __name__ == "__main__":
+        main()
+    """
+    files = {"gym_loops.py": steps, "coach.py": epochs, "school/__init__.py": "", "school/epochs.py": epochs}
+    files["school/train.py"] = "from school.epochs import main\nmain()"
+    files["installed.dist-info/RECORD"] = "\n".join(files)
+    assert make_loop("", files, arguments=("-m", module)).kill_and_resume() is None
+
+
+def test_a_refusal_names_a_short_setting_that_exempts_the_value(make_loop):
+    set_up = """
+    import hashlib
+    settings = types.SimpleNamespace(digests=[hashlib.md5()])
+    for name in ("mandatory_fields", "compiled_mapping", "validator_of_schemas", "sanitizer"):
+        settings = types.SimpleNamespace(**{name: settings})
+    """
+    text = script(set_up=set_up, after="assert settings")
+    (risk,) = make_loop(text).attempt().risks
+    assert "main.settings.*.mandatory_fields.digests[0] is a" in risk
+    (setting,) = shlex.split(risk.partition("--set ")[2])
+    job = make_loop(text)
+    job.change(transient=[setting.removeprefix("checkpoint.transient=")])
+    assert job.kill_and_resume() is None
 
 
 def test_the_closure_of_a_library_is_restored_and_its_registry_may_grow(make_loop):
@@ -283,6 +332,7 @@ def test_a_second_training_is_refused(make_loop):
     attempt = make_loop(f"{script()}main()\n").attempt()
     assert attempt.code == 0
     assert "trains outside the loop" in attempt.risks[0]
+    assert "transient" not in str(attempt.notes("resume-risk")), "no variable is the cause"
 
 
 def test_a_script_with_a_trace_function_keeps_it_and_is_not_saved(make_loop):

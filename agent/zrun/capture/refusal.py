@@ -1,5 +1,7 @@
 """The error by which any part of this package declines a loop, and its record in the ledger."""
 
+import re
+import shlex
 from typing import Final
 
 from zrun.core.diagnosis.risks import LOOP_NOT_CAPTURED
@@ -9,10 +11,12 @@ from zrun.watch.rank.context import RankContext
 
 REFUSED: Final = "loop-refused"
 """A ledger event: the loop's states of earlier attempts must not be restored. If it is `lasting`, none may be."""
-_HINT: Final = (
-    "The script now resumes in its own way, as without checkpoint.capture_loop. If a variable carries nothing over a "
-    "restart, name it in checkpoint.transient."
-)
+_LONG_PATH: Final = 60
+_UNNAMED_ENDS: Final = re.compile(r"^\(\w+\)\.|(\.\([^()]*\)|\[(?![^\W\d]\w*\])[^\[\]]*\])+$")
+"""What `checkpoint.transient` cannot name: a scope such as `(loaders)`, and last items that have only a position."""
+_NOT_IN_SETTING: Final = re.compile(r"[^\w.\[\]]+")
+_DOT: Final = re.compile(r"\.(?![^\[]*\])")
+"""One that is not part of a key."""
 
 
 class RefusalError(CheckpointError):
@@ -27,6 +31,19 @@ class RefusalError(CheckpointError):
         self.lasting = lasting
 
 
+def refuse_value(path: str, problem: str) -> RefusalError:
+    """Return the refusal of the value at `path`, with the setting that exempts it."""
+    name = _NOT_IN_SETTING.sub("*", _UNNAMED_ENDS.sub("", path))
+    setting = shlex.quote(f"checkpoint.transient={_shorten(name)}")
+    return RefusalError(f"{_shorten(path)} {problem}; if the training does not depend on it, add --set {setting}")
+
+
+def _shorten(path: str) -> str:
+    """Replace the middle of a long path with `*`, which `checkpoint.transient` reads as any text."""
+    parts = _DOT.split(path)
+    return path if len(path) <= _LONG_PATH or len(parts) <= 5 else ".".join([*parts[:2], "*", *parts[-2:]])
+
+
 def record(refusal: RefusalError) -> None:
     """Tell later attempts."""
     if (tracker := hooks.installed()) is not None:
@@ -36,4 +53,4 @@ def record(refusal: RefusalError) -> None:
 
 def report(rank: RankContext, what: str, refusal: RefusalError) -> None:
     """Tell the user. Raises ResumeRiskError under `checkpoint.strict`."""
-    rank.report_risk(LOOP_NOT_CAPTURED, f"{what}: {refusal.reason}", _HINT)
+    rank.report_risk(LOOP_NOT_CAPTURED, f"{what}: {refusal.reason}", "")

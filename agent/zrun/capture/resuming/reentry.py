@@ -9,7 +9,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, Final, NoReturn, Protocol
 
-from zrun.capture.refusal import RefusalError
+from zrun.capture.refusal import RefusalError, refuse_value
 from zrun.capture.resuming.changed_files import ChangedFiles
 from zrun.capture.resuming.files import PrologueFiles
 from zrun.capture.saving import surroundings
@@ -399,7 +399,9 @@ class Reentry:
         held = names_by_id(self._components.held())
         comparison = GraphComparison(self.graph, self._nest.own, held, was_edited=self.was_edited)
         if differences := comparison.compare(self._scopes(frame)):
-            raise RefusalError(format_list(differences, 3))
+            path, problem = differences[0]
+            others = f", and {len(differences) - 1} more differ" if differences[1:] else ""
+            raise refuse_value(path, problem + others)
         now = self._state.describe_surroundings()
         if (name := surroundings.first_difference(self._facts.surroundings, now)) is not None:
             raise RefusalError(f"{name} is not as it was")

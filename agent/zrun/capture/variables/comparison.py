@@ -21,7 +21,7 @@ class GraphComparison:
     """Walks the graph and the live objects side by side. `held` is as for a Viewer."""
 
     def __init__(self, saved: Graph, own: OwnCode, held: Mapping[int, str], *, was_edited: bool) -> None:
-        self.differences: list[str] = []
+        self.differences: list[tuple[str, str]] = []
         self._graph = saved
         self._own = own
         self._viewer = Viewer(own, held)
@@ -33,8 +33,8 @@ class GraphComparison:
         """The address of each live value with memory, by its id."""
         self._waiting: list[int] = []
 
-    def compare(self, scopes: list[Scope]) -> list[str]:
-        """Return a sentence for each difference."""
+    def compare(self, scopes: list[Scope]) -> list[tuple[str, str]]:
+        """Return the path of each value that differs, and the rest of a sentence about it."""
         live = {scope.name: scope for scope in scopes}
         for name, index in self._graph.scopes.items():
             self._match([index], live.get(name, MISSING), name)
@@ -45,7 +45,7 @@ class GraphComparison:
             except (UnseenError, bulk.NotDataError):
                 problem = "is something else now"
             if problem:
-                self.differences.append(f"{node['path']} {problem}")
+                self.differences.append((node["path"], problem))
         if not self.differences:
             self._compare_sharing()
         return self.differences
@@ -54,17 +54,17 @@ class GraphComparison:
         if graph.is_left(reference):
             return
         if value is MISSING:
-            self.differences.append(f"{path} does not exist after the set-up, and cannot be made")
+            self.differences.append((path, "does not exist after the set-up, and cannot be made"))
         elif not graph.is_node(reference):
             is_equal = graph.is_clock(reference) or reference is value or atoms.is_same(reference, atoms.encode(value))
             if not is_equal:
-                self.differences.append(f"{path} could not be restored")
+                self.differences.append((path, "could not be restored"))
         elif reference[0] not in self._values and self._is_free(reference[0], value):
             self._values[reference[0]] = value
             self._nodes[id(value)] = reference[0]
             self._waiting.append(reference[0])
         elif self._values.get(reference[0], MISSING) is not value and not self._is_like(reference[0], value):
-            self.differences.append(f"{path} is not the object that it was")
+            self.differences.append((path, "is not the object that it was"))
 
     def _is_free(self, index: int, value: Any) -> bool:
         return id(value) not in self._nodes or self._has_no_identity(index)
@@ -132,7 +132,7 @@ class GraphComparison:
         for position, (reference, item) in enumerate(zip(items, view.items, strict=True)):
             label = position
             if keys is not None and view.keys is not None:
-                self._match(keys[position], view.keys[position], f"a key of {node['path']}")
+                self._match(keys[position], view.keys[position], f"{node['path']}[key {position}]")
                 label = position if graph.is_node(keys[position]) else keys[position]
             self._match(reference, item, graph.child_path(node, label, is_member=False))
         return None
@@ -145,9 +145,9 @@ class GraphComparison:
                 saved = {part for part, _ in node.get("parts", ()) if part in self._values}
                 moved = saved ^ {part for part, _ in parts.find(value, self._nodes)}
                 paths = [self._graph.nodes[part]["path"] for part in sorted(moved)]
-                self.differences += [f"{path} does not share what it did with {node['path']}" for path in paths]
+                self.differences += [(path, f"does not share what it did with {node['path']}") for path in paths]
             elif "within" in node and node["within"][0] in self._values:
                 owner, offset = node["within"]
                 if self._addresses[id(value)] != self._addresses[id(self._values[owner])] + offset:
                     other = self._graph.nodes[owner]["path"]
-                    self.differences.append(f"{node['path']} no longer shares its memory with {other}")
+                    self.differences.append((node["path"], f"no longer shares its memory with {other}"))

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import torch
 
-from zrun.capture.refusal import RefusalError
+from zrun.capture.refusal import refuse_value
 from zrun.capture.script import frames
 from zrun.capture.script.own_code import OwnCode
 from zrun.capture.variables import views
@@ -96,7 +96,7 @@ class LibraryGlobals:
         scan.run(self._roots())
         for path, now in scan.entries.items():
             if self._first.setdefault(path, now) != now and not Exemptions().covers(path):
-                raise RefusalError(f"training changes {path}, which belongs to a library and is not saved")
+                raise refuse_value(path, "belongs to a library and is not saved, but training changes it")
 
     def _roots(self) -> Iterator[tuple[str, Any]]:
         for name, module in list(sys.modules.items()):

@@ -10,14 +10,14 @@ from zlib import crc32
 import torch
 from torch.utils.data import DataLoader
 
-from zrun.capture.refusal import RefusalError
+from zrun.capture.refusal import refuse_value
 from zrun.capture.script import frames
 from zrun.capture.script.frames import Scope
 from zrun.capture.script.own_code import OwnCode
 from zrun.capture.variables import atoms, bulk, graph, parts, readings
 from zrun.capture.variables.atoms import MISSING, PLAIN
 from zrun.capture.variables.graph import Graph, Node
-from zrun.capture.variables.views import DIGESTED, Kind, UnseenError, View, Viewer
+from zrun.capture.variables.views import DIGESTED, Kind, UnseenError, View, Viewer, is_saved_elsewhere
 from zrun.restart.models.byte_view import view_of
 from zrun.state.attributes.clocks import offset_s
 from zrun.state.audit.exemptions import Exemptions, declared_transient
@@ -159,7 +159,7 @@ class GraphSurvey(Walker):
             if not self.graph.nodes[index]:
                 self._add(found, index)
         if not self.is_complete:
-            raise RefusalError(f"there are too many objects to save, such as those in {next(reversed(self.cut))}")
+            raise refuse_value(next(reversed(self.cut)), "is one of too many objects to save")
 
     def _follow_classes(self) -> None:
         done = 0
@@ -218,7 +218,7 @@ class GraphSurvey(Walker):
         try:
             view = self._viewer.view(value)
         except UnseenError as error:
-            raise RefusalError(f"{found.path} is {error}") from None
+            raise refuse_value(found.path, f"is {error}") from None
         node["kind"] = view.kind
         if view.shape is not None:
             node["shape"] = view.shape
@@ -250,7 +250,7 @@ class GraphSurvey(Walker):
             node["items"] = []
             for position, (key, item) in enumerate(zip(view.keys, view.items, strict=True)):
                 if type(key) is int and key >= _ADDRESS:
-                    raise RefusalError(f"{found.path} has keys that look like addresses, which differ in a restart")
+                    raise refuse_value(found.path, "has keys that look like addresses, which differ in a restart")
                 reference = self._named(node, key, item, None) if type(key) is str else self._reference(item)
                 node["items"].append(reference)
                 items += [(key if view.kind is Kind.DICT else position, item)] if graph.is_node(reference) else []
@@ -303,18 +303,21 @@ class GraphSurvey(Walker):
         if not (is_inner_function or view.kind in {Kind.FIXED, Kind.CACHE, Kind.GENERATOR, Kind.INPUT}):
             return
         history = self._history
+        is_set = isinstance(found.value, (set, frozenset)) and not all(map(is_saved_elsewhere, found.value))
+        if is_set and history.first.setdefault(f"{found.path} (members)", view.shape) != view.shape:
+            raise refuse_value(found.path, "is a set of objects that training changes")
         now = id(found.value), view.shape
         if not history.has_baseline:
             history.fixed |= {found.path: now, id(found.value): now}
             return
         if self._is_late:
             return
-        what = f"{found.path} is a {type(found.value).__name__} that training has"
+        what = f"is a {type(found.value).__name__} that training has"
         first = history.fixed.get(found.path)
         if first is None and id(found.value) not in history.fixed:
-            raise RefusalError(f"{what} created, and that a resume could not create again")
+            raise refuse_value(found.path, f"{what} created, and that a resume could not create again")
         if first is not None and first[0] == now[0] and first != now:
-            raise RefusalError(f"{what} changed, and that a resume could not change again")
+            raise refuse_value(found.path, f"{what} changed, and that a resume could not change again")
 
     # Contents
 
@@ -328,7 +331,7 @@ class GraphSurvey(Walker):
         except bulk.NotDataError:
             digest = None
         if digest is None and bulk.weight_of(value) > _MAX_WEIGHT:
-            raise RefusalError(f"{found.path} is too large to save, and training may change it")
+            raise refuse_value(found.path, "is too large to save, and training may change it")
         return digest
 
     def _digest(self, path: str, value: Any) -> str | None:
@@ -365,16 +368,16 @@ class GraphSurvey(Walker):
         try:
             digest = bulk.digest(bulk.rows_of(found.value))
         except bulk.NotDataError:
-            raise RefusalError(f"{found.path} holds objects that keep their state in native code") from None
+            raise refuse_value(found.path, "holds objects that keep their state in native code") from None
         if not self._is_late and self._history.first.setdefault(f"{found.path} (rows)", digest) != digest:
-            raise RefusalError(f"{found.path} is a {type(found.value).__name__} that training changes")
+            raise refuse_value(found.path, f"is a {type(found.value).__name__} that training changes")
         return digest
 
     def _keep(self, path: str, data: torch.Tensor) -> str:
         """Name it by its path and size, so that equal tensors of several ranks are stored once."""
         tensors = self.graph.tensors
         if len(tensors) >= _MAX_TENSORS:
-            raise RefusalError(f"there are too many tensors to save, such as {path}")
+            raise refuse_value(path, "is one of too many tensors to save")
         name = f"{crc32(path.encode(errors='replace')):08x}-{data.numel()}"
         while name in tensors:
             name += "+"

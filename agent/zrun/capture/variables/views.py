@@ -144,6 +144,8 @@ RANGE_ITERATOR: Final = type(iter(range(0)))
 FINITE_ITERATORS: Final = (*SEQUENCE_ITERATORS, RANGE_ITERATOR)
 ENDED: Final = "ended"
 _LOOKED_AT_ROWS: Final = 4
+_MAX_IN_SET: Final = 50_000
+_MAX_DEPTH_IN_SET: Final = 48
 _COMPARED_MAP_BYTES: Final = 64 << 20
 """NumPy maps a file for writing by default, and a larger one is likely to be a data set."""
 
@@ -161,7 +163,7 @@ class Viewer:
         if kind is Scope:
             return View(Kind.SCOPE, value.position, members=dict(value.variables))
         if issubclass(kind, CONTAINERS):
-            return _of_container(value)
+            return self._of_set(value) if issubclass(kind, (set, frozenset)) else _of_container(value)
         if issubclass(kind, (str, bytes)):
             return View(Kind.TEXT, name_of(kind))
         if issubclass(kind, (torch.Tensor, torch.UntypedStorage)):
@@ -181,6 +183,13 @@ class Viewer:
         if issubclass(kind, io.IOBase) and not self._own.has(kind.__module__):
             return _of_file(value)
         return _of_library_value(value) or self._of_instance(value)
+
+    def _of_set(self, value: Any) -> View:
+        encoded = [atoms.encode(item) for item in value]
+        if any(item is MISSING for item in encoded):  # their order differs between processes, so it is only compared
+            return View(Kind.FIXED, sorted(map(_SetMembers(self, self._held, value).describe, value)))
+        has_fixed_order = all(isinstance(leaf, Number) for leaf in digests.leaves(list(value)))
+        return View(Kind.SET, name_of(type(value)), encoded if has_fixed_order else sorted(encoded, key=repr))
 
     def _of_random(self, value: Any) -> View:
         state = worker_generators.read(value)
@@ -253,6 +262,63 @@ class Viewer:
         return View(Kind.OBJECT, name_of(kind), members=_attributes(value))
 
 
+class _SetMembers:
+    """Describes each member of one set by all that it holds, in a way that is equal in every process."""
+
+    def __init__(self, viewer: Viewer, held: Mapping[int, str], members: Any) -> None:
+        self._viewer = viewer
+        self._held = held
+        self._holders = [id(members)]
+        """The values through which the current one was reached."""
+        self._left = _MAX_IN_SET
+
+    def describe(self, member: Any) -> str:
+        """Raises UnseenError. Parameters, modules and functions are saved elsewhere or have no state."""
+        if (atom := atoms.encode(member)) is not MISSING:
+            return repr(atom)
+        if is_saved_elsewhere(member):
+            return f"{type(member).__name__} {list(getattr(member, 'shape', ()))}"
+        try:
+            return f"{type(member).__name__} {self._digest(member)}"
+        except bulk.NotDataError:
+            raise UnseenError("a set whose members hold too much to compare") from None
+        except UnseenError as error:
+            raise UnseenError(f"a set that holds {error}") from None
+
+    def _digest(self, value: Any) -> str:
+        if (atom := atoms.encode(value)) is not MISSING:
+            return repr(atom)
+        if id(value) in self._held:
+            return self._held[id(value)]
+        if id(value) in self._holders:
+            return f"holder {self._holders.index(id(value))}"
+        self._left -= 1
+        if self._left < 0 or len(self._holders) > _MAX_DEPTH_IN_SET:
+            raise bulk.NotDataError
+        self._holders.append(id(value))
+        digest = bulk.digest(self._contents(value))
+        self._holders.pop()
+        return digest
+
+    def _contents(self, value: Any) -> Any:
+        if isinstance(value, (str, bytes)) or (isinstance(value, CONTAINERS) and bulk.is_large(value)):
+            return value
+        if isinstance(value, (set, frozenset)):
+            return sorted(map(self._digest, value))
+        view = self._viewer.view(value)
+        if view.kind is Kind.TABLE:
+            return bulk.rows_of(value)
+        content = None if view.kind is Kind.FUNCTION else view.content  # its line moves with any edit above it
+        data = None if view.data is None else bulk.digest(view.data)
+        parts = [*(view.keys or ()), *view.items, *view.members.values()]
+        return [repr([view.shape, content, data, *view.members]), *map(self._digest, parts)]
+
+
+def is_saved_elsewhere(member: Any) -> bool:
+    """Whether a set need not look into this member."""
+    return isinstance(member, (nn.Parameter, nn.Module, FunctionType))
+
+
 def is_service(kind: type) -> bool:
     """Whether the instances of a library's class are constants, or belong to one of the SERVICES."""
     name = ".".join(name_of(kind))
@@ -314,7 +380,7 @@ def _of_cache(cache: Any) -> View:
 
 
 def _of_container(value: Any) -> View:
-    """View a container without running any of a subclass's code."""
+    """View a dict or a sequence without running any of a subclass's code."""
     kind = type(value)
     members = _attributes(value) if kind not in CONTAINERS else {}
     if isinstance(value, dict):
@@ -322,24 +388,9 @@ def _of_container(value: Any) -> View:
         if isinstance(value, defaultdict):
             members["default_factory"] = value.default_factory
         return View(Kind.DICT, name_of(kind), None, [key for key, _ in pairs], [item for _, item in pairs], members)
-    if isinstance(value, (set, frozenset)):
-        encoded = [atoms.encode(item) for item in value]
-        if any(item is MISSING for item in encoded):  # their order differs between processes
-            return View(Kind.FIXED, sorted(map(_name_of_member, value)))
-        has_fixed_order = all(isinstance(leaf, Number) for leaf in digests.leaves(list(value)))
-        return View(Kind.SET, name_of(kind), encoded if has_fixed_order else sorted(encoded, key=repr))
     base: Any = next(one for one in (list, tuple, deque) if issubclass(kind, one))
     shape = [*name_of(kind), value.maxlen if base is deque else None]
     return View(Kind.TUPLE if base is tuple else Kind.LIST, shape, items=list(base.__iter__(value)), members=members)
-
-
-def _name_of_member(value: Any) -> str:
-    """A set may hold parameters, modules and functions, which are saved elsewhere or have no state."""
-    if (atom := atoms.encode(value)) is not MISSING:
-        return repr(atom)
-    if not isinstance(value, (nn.Parameter, nn.Module, FunctionType)):
-        raise UnseenError(f"a set with a {type(value).__name__} in it")
-    return f"{type(value).__name__} {list(getattr(value, 'shape', ()))}"
 
 
 def _of_torch_object(value: Any) -> View:
