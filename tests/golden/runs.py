@@ -34,7 +34,7 @@ RUNS = {
 PYTHON = "/GOLDEN_PYTHON"
 _ARCHIVED = {"checkpoints", "journal.db", "job.yaml", "spec.json", "verdict.json", "learned.json", "series.json"}
 _LEDGERS = "node-*/saved-work.jsonl"
-_RECORDS = (_LEDGERS, "node-*/attempt-*/*.loop-steps", "command.json", "launch-*", "audit/sources-*.json")
+_RECORDS = (_LEDGERS, "audit/steps-of-attempt-*", "command.json", "launch-*", "audit/sources-*.json")
 
 
 def record(name, archive):

@@ -21,7 +21,7 @@ def make_job(folder):
 
 
 @pytest.mark.long
-def test_the_loop_continues_and_repeats_its_recorded_steps(tmp_path):
+def test_the_loop_continues_and_its_older_step_records_count_as_not_checked(tmp_path):
     job = make_job(tmp_path)
     with tarfile.open(ARCHIVE) as archive:
         archive.extractall(job.work)
@@ -35,7 +35,8 @@ def test_the_loop_continues_and_repeats_its_recorded_steps(tmp_path):
     assert attempt.code == 0, attempt.story()
     if sys.version_info[:2] == (3, 11):
         assert attempt.resumed_at == SAVED, attempt.story()
-        assert "3 repeated steps agree" in attempt.err()
+        assert attempt.risks == []
+        assert "repeated step" not in attempt.err()
     else:
         assert any("saved by Python 3.11" in risk for risk in attempt.risks)
 
@@ -47,7 +48,7 @@ if __name__ == "__main__":
         recorded.end()
         shutil.rmtree(recorded.attempts[0].shm)
         (recorded.work / LEDGER).write_text((recorded.work / LEDGER).read_text().replace(str(recorded.work), FOLDER))
-        kept = [LEDGER, "run/checkpoints", "run/node-here/attempt-1/rank-0.loop-steps", "log.txt"]
+        kept = [LEDGER, "run/checkpoints", "run/audit/steps-of-attempt-1", "log.txt"]
         with tarfile.open(ARCHIVE, "w:xz") as output:
             for name in kept:
                 output.add(recorded.work / name, name)

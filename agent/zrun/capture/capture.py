@@ -25,7 +25,7 @@ from zrun.capture.saving.components import LoopComponents, find_routes, follow
 from zrun.capture.saving.logs import Logs
 from zrun.capture.saving.loop_state import LoopState
 from zrun.capture.saving.plan import LoopPlan
-from zrun.capture.saving.repeated_steps import RepeatedSteps
+from zrun.capture.saving.repeated_steps import LoopSteps
 from zrun.capture.saving.saver import LoopSaver
 from zrun.capture.script import finding
 from zrun.capture.script.finding import LoopKey
@@ -39,6 +39,7 @@ from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import acquire
 from zrun.core.ipc.heartbeat import Flag
 from zrun.restart.script_saves.tracker import Tracker
+from zrun.restart.verify.verification import verifier_of
 from zrun.state.audit.exemptions import Exemptions
 from zrun.state.components import ddp_buckets
 from zrun.state.components.progress import Progress
@@ -90,7 +91,6 @@ class Capture:
         self._training = training_of(rank)
         self._guard = Guard.calling(self._fail)
         self._tracer = Tracer(self._arrived, self._raised)
-        self._steps = RepeatedSteps(rank)
         self._stage = _CaptureStage.SEARCHING
         self._plan: LoopPlan | None = None
         self._nest: Nest | None = None
@@ -162,17 +162,16 @@ class Capture:
     def _backward(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if self._stage is not _CaptureStage.OFF and self._training.in_training_thread():
             with self._guard:
-                self._before_backward(args[0] if args else kwargs.get("tensors"))
+                self._before_backward()
         return original(*args, **kwargs)
 
-    def _before_backward(self, roots: Any) -> None:
+    def _before_backward(self) -> None:
         if self._tracer.was_displaced:
             raise RuntimeError("another trace function has replaced zrun's")
         if self._stage is _CaptureStage.SEARCHING and self._is_plain_loop():
             self._around_backward |= finding.keys_of(finding.loops_around(sys._getframe()))  # noqa: SLF001 - documented
             for wrapper in self._wrappers:
                 ddp_buckets.record_early(wrapper)
-        self._steps.backward(self._training.step + 1, roots)
 
     def _before_update(self, _optimizer: object) -> None:
         if self._stage is not _CaptureStage.REENTERING or self.reentry is None or self._plan is None:
@@ -180,15 +179,9 @@ class Capture:
         if self.reentry.has_begun or self._training.step >= self._plan.steps_before:
             self.refuse(RefusalError("the script trains before it has come to the saved pass of its loop"))
 
-    def _step_counted(self, step: int) -> None:
+    def _step_counted(self, _step: int) -> None:
         if self._stage in {_CaptureStage.OFF, _CaptureStage.REENTERING} or self._training.has_stopped:
             return
-        try:
-            self._steps.step_done(step)
-        except RefusalError as differs:
-            self.refuse(differs)
-        except Exception as error:
-            self._fail(error)
         is_traced = True
         with self._guard:
             is_traced = self._trace_if_due(sys._getframe())  # noqa: SLF001 - documented
@@ -350,7 +343,7 @@ class Capture:
         return self._components
 
     def _take_baseline(self) -> LoopSaver:
-        saver = LoopSaver(self.rank, self.tracker, self._loop_state, self._steps, self._guard)
+        saver = LoopSaver(self.rank, self.tracker, self._loop_state, self._guard)
         self._saver = saver
         self._prologue = PrologueWatch(self.tracker, self._loops)
         self._loop_state.try_to_take()
@@ -421,7 +414,9 @@ class Capture:
         self.files.resume(step, self.refuse, Exemptions().covers)
         with self.tracker.paused():
             self._record_plan()
-            self._steps.expect_after(step, self._saved["attempt"])
+            on_device = any(not one.is_cpu for one in self._components.parameters().values())
+            repeats = LoopSteps(self.rank, step, self._saved["attempt"], self.refuse, on_device=on_device)
+            verifier_of(self.rank).repeats = repeats
         self._stage = _CaptureStage.SAVING
         self._training.begin_step(step + 1)
         if self.rank.rank == 0:

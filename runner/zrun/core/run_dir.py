@@ -56,6 +56,10 @@ class RunFolder:
         """Exists if some rank has written `file`, which is then a result and not a setting. It holds that path."""
         return self.root / "audit" / f"result-{zlib.crc32(os.fsencode(file)):08x}"
 
+    def step_records(self, attempt: int) -> Path:
+        """What the ranks have measured in the steps that a resume may repeat."""
+        return self.root / "audit" / f"steps-of-attempt-{attempt}"
+
     @property
     def attributes(self) -> Path:
         """What the newest resume of Trainer or Lightning has done with the script's attributes."""

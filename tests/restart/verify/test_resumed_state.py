@@ -1,5 +1,7 @@
 """After a restart, the optimizer and the data are compared with the save too."""
 
+import itertools
+
 import pytest
 import torch
 from tests.restart.verify.test_verification import start
@@ -43,9 +45,9 @@ def set_rate(attempt, rate):
 @pytest.mark.parametrize(
     ("split", "parts", "expected"),
     [
-        (False, 2, (["optimizer"], [])),
+        (False, 2, (["optimizer", "data"], [])),
         (False, 1, ([], [RESET])),
-        (True, 3, (["optimizer"], [])),
+        (True, 3, (["optimizer", "data"], [])),
         (True, 2, ([], [RESET])),
     ],
 )
@@ -64,7 +66,7 @@ def test_the_state_of_another_step_is_noticed(start):
 @pytest.mark.parametrize(
     ("steps_after", "rate", "expected"),
     [
-        (1, 0.0005, (["optimizer"], [])),
+        (1, 0.0005, (["optimizer", "data"], [])),
         (1, 0.001, ([], ["the learning rate is 0.001 instead of 0.0005"])),
         (0, 0.0005, ([], [])),  # zrun has not seen the rate of the next update
     ],
@@ -95,13 +97,13 @@ def test_a_rank_that_did_not_save_may_have_another_shard_but_not_none(start, par
 ORDER = list(range(12))
 
 
-def read(attempt, order, *, size=12, save_after=None, skip=0, prefetch=False):
-    batches = iter(DataLoader(range(size), 2, sampler=order))
+def read(attempt, order, *, first=0, save_after=None, skip=0, prefetch=False):
+    batches = iter(DataLoader(range(first, 12), 2, sampler=order))
     if prefetch:
-        next(batches)
-    for index, _ in enumerate(batches, 1):
+        batches = (batch for batch, _ in itertools.pairwise(itertools.chain(batches, [None])))
+    for index, batch in enumerate(batches, 1):
         if index > skip:
-            attempt.train()
+            attempt.train(scale=batch.sum() / 10)
         if index == save_after:
             attempt.save()
     return attempt
@@ -118,9 +120,10 @@ OTHER = "step {} got other samples than before, so its epoch may repeat some and
         (ORDER, {}, ([], [OTHER.format(4), "this epoch repeats 6 samples"])),
         (ORDER[::-1], {"skip": 3}, ([], [OTHER.format(4), "this epoch repeats 6 samples"])),
         ([6, 7, 8, 9, 0, 11], {}, (["data"], [OTHER.format(6), "this epoch repeats 1 samples"])),
-        # The records cannot tell: the script has cut the used samples off its dataset, or it reads ahead.
-        (ORDER[:6], {"size": 6}, ([], [])),
-        (ORDER[6:], {"prefetch": True}, ([], [])),
+        # Only the loss can tell: the script has cut the used samples off its dataset, or it reads ahead.
+        (ORDER[:6], {"first": 6}, (["data"], [])),
+        (ORDER[6:], {"prefetch": True}, (["data"], [])),
+        (ORDER[:6], {"first": 5}, ([], ["step 4 has another loss than before"])),
     ],
 )
 def test_repeated_steps_must_get_the_same_samples(start, order, options, expected):

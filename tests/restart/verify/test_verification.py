@@ -28,7 +28,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.framework import framework_steps_of
 
 __all__ = ["install"]
-FEATURES = ("checkpoint-tracking", "resume-option", "torch-files", "torch-save", "steps", "batch-ids")
+FEATURES = ("checkpoint-tracking", "resume-option", "torch-files", "torch-save", "steps", "batch-ids", "backward-loss")
 
 
 class Attempt:
@@ -47,6 +47,7 @@ class Attempt:
             optimizer.param_groups.clear()
             optimizer.state.clear()
         self.rank.batch_record.close()
+        verifier_of(self.rank).recorder.close()
 
     def write(self, kind, **fields):
         self.events.append((kind, fields))
@@ -54,9 +55,9 @@ class Attempt:
     def of(self, kind, key):
         return [fields[key] for one, fields in self.events if one is kind]
 
-    def train(self, steps=1):
+    def train(self, steps=1, scale=1.0):
         for _ in range(steps):
-            self.model(torch.ones(20)).square().sum().backward()
+            self.model(scale * torch.ones(20)).square().sum().backward()
             for optimizer in self.optimizers:
                 optimizer.step()
                 optimizer.zero_grad()

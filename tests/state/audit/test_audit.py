@@ -291,7 +291,7 @@ def test_a_quarantined_batch_is_no_risk(attempt):
         "state.audit.unregistered.Unregistered._observe",
         "state.audit.unregistered.Unregistered.check",
         "state.audit.inputs.leaves",
-        "restart.verify.repeated_measures.RepeatedMeasures.record",
+        "restart.verify.step_recorder.StepRecorder.add",
     ],
 )
 @pytest.mark.disables_hooks

@@ -8,12 +8,12 @@ from enum import IntEnum
 from typing import Final
 
 from zrun.capture.refusal import RefusalError
-from zrun.capture.saving import repeated_steps
 from zrun.capture.saving.loop_state import LoopState
-from zrun.capture.saving.repeated_steps import RepeatedSteps
 from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.restart.saves.cadence import EverySeconds
 from zrun.restart.script_saves.tracker import Tracker
+from zrun.restart.verify import repeated_steps
+from zrun.restart.verify.verification import verifier_of
 from zrun.state.components.train_state import TrainState
 from zrun.state.memory import cadence
 from zrun.state.resume.state_sequence import StateSequence, Use
@@ -62,16 +62,14 @@ class LoopSaver(Saver, DiskPolicy):
     `guard` gets every RefusalError that the ranks have agreed on. `on_first_state` is called once one is taken.
     """
 
-    def __init__(
-        self, rank: RankContext, tracker: Tracker, state: LoopState, steps: RepeatedSteps, guard: Guard
-    ) -> None:
+    def __init__(self, rank: RankContext, tracker: Tracker, state: LoopState, guard: Guard) -> None:
         self.guard = guard
         self.on_first_state: Callable[[], object] | None = None
         self.is_saving = False
         self._rank = rank
         self._tracker = tracker
         self._state = state
-        self._steps = steps
+        self._verifier = verifier_of(rank)
         self._training = training_of(rank)
         self._sequence = rank.part(StateSequence)
         self._saver = self._sequence.saver
@@ -170,7 +168,7 @@ class LoopSaver(Saver, DiskPolicy):
         self.agree_on_refusal()
         if self._state.was_taken:
             self._note_first_state()
-            self._steps.record_after(self._training.step, on_disk=self._precedes_failure())
+            self._verifier.record_steps(after_checkpoint=self._precedes_failure())
 
     def _note_first_state(self) -> None:
         if self.on_first_state is not None:
@@ -192,7 +190,7 @@ class LoopSaver(Saver, DiskPolicy):
         self._state.try_to_take()
         self.agree_on_refusal()
         self._note_first_state()
-        self._steps.record_after(self._training.step, on_disk=True)
+        self._verifier.record_steps(after_checkpoint=True)
         self.is_saving = True
         try:
             return self._saver.save(request, last=False)
@@ -223,7 +221,7 @@ class LoopSaver(Saver, DiskPolicy):
                 stop.saved = step
                 stops.report_stop(step, saved=is_saved)
         if self._agree(stop, step_s) is _Next.LEAVE:
-            self._steps.finish()
+            self._verifier.recorder.flush(wait=True)
             has_handler = self.on_any_rank(stops.script_handles_stop())
             self._training.has_stopped = True
             stops.leave(has_handler=has_handler)

@@ -5,6 +5,5 @@ kind of record, and returns `results.Result`s:
 
     weights             a digest from each save (stored by `references`), or from zrun's own restore
     optimizer_state     a sample from the same moments
-    repeated_batches    the samples that an earlier attempt read in the steps that are repeated
-    repeated_measures   under a Session, what it measured in those steps: the batch, the loss and the rate
+    repeated_steps      the record of each step that is repeated, from `step_recorder` and the record of batches
 """

@@ -22,12 +22,20 @@ class Risk(StrEnum):
     CODE_CHANGED = "code-changed"
     BATCH_DIFFERS = "batch-differs"
     LOSS_DIFFERS = "loss-differs"
+    GENERATORS_DIFFER = "generators-differ"
     LEARNING_RATE_DIFFERS = "learning-rate-differs"
     OPTIMIZER_DIFFERS = "optimizer-differs"
     WEIGHTS_DIFFER = "weights-differ"
 
 
-_OF_OWN_RESUME: Final = (Risk.BATCH_DIFFERS, Risk.LEARNING_RATE_DIFFERS, Risk.OPTIMIZER_DIFFERS, Risk.WEIGHTS_DIFFER)
+_OF_OWN_RESUME: Final = (
+    Risk.BATCH_DIFFERS,
+    Risk.GENERATORS_DIFFER,
+    Risk.LOSS_DIFFERS,
+    Risk.LEARNING_RATE_DIFFERS,
+    Risk.OPTIMIZER_DIFFERS,
+    Risk.WEIGHTS_DIFFER,
+)
 """What a script's own resume can get wrong, and a captured loop would not."""
 _HINTS: Final = {
     Risk.STATE_NOT_SAVED: (
@@ -46,6 +54,10 @@ _HINTS: Final = {
         "saved state"
     ),
     Risk.LOSS_DIFFERS: "something that affects the loss was not restored: pass it to Session or keep it in run.state",
+    Risk.GENERATORS_DIFFER: (
+        "The training is still valid unless they choose its data. For an exact resume, save and load the states of "
+        "the random generators, or seed them in each step."
+    ),
     Risk.LEARNING_RATE_DIFFERS: "pass the scheduler to Session, or compute the learning rate from run.step",
     Risk.OPTIMIZER_DIFFERS: (
         "Save the state_dict() of each optimizer and scheduler, and load it after creating them all."

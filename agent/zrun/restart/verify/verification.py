@@ -5,27 +5,26 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
-from pathlib import Path
+from functools import cached_property
 from typing import Any, Final, NoReturn
-from zlib import crc32
 
-from zrun.core import env
 from zrun.core.diagnosis.risks import WEIGHTS_NOT_RESTORED, ResumeRiskError
 from zrun.core.hooks import optimizer_steps
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.formats.script_saves.history import SaveId
-from zrun.restart.verify import digests, optimizer_state
+from zrun.formats.step_records import StepRecord
+from zrun.restart.verify import digests, live_objects, optimizer_state
 from zrun.restart.verify.digests import Digest, DigestComparison
 from zrun.restart.verify.references import Reference, References
-from zrun.restart.verify.repeated_batches import RepeatedBatches
-from zrun.restart.verify.repeated_measures import RepeatedMeasures
+from zrun.restart.verify.repeated_steps import DEVICE_TOLERANCE, HOST_TOLERANCE, STEPS, RepeatedSteps, ScriptSteps
 from zrun.restart.verify.results import Agreed, FoundRisk, Result, Risk, hint_for
+from zrun.restart.verify.step_recorder import StepRecorder
 from zrun.restart.verify.weights import Tensors, Weights, describe
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import is_capturing, optimizer_steps_of
-from zrun.watch.steps.training import training_of
+from zrun.watch.steps.training import StepSource, training_of
 
 _FREE_S: Final = 2.0
 _MAX_SHARE: Final = 0.01
@@ -58,7 +57,7 @@ class Verifier:
 
     There are three ways to record. `saving` is for a checkpoint of the script or its framework. `restored` is for
     zrun's own state, which was read under checksums, so that its record is taken just after the restore.
-    `measure_steps` is for a Session's steps; the samples of any other script are always on record.
+    `record_steps` is for the steps of a plain loop that follow a save. A DataLoader's samples are always on record.
 
     "When training continues" is the same point in both attempts: the start of the next step if a framework has given
     its model to `use_model`, and otherwise the start of the next optimizer step. The digest of a save is taken again at
@@ -82,7 +81,12 @@ class Verifier:
         self._training = training_of(rank)
         self._steps = optimizer_steps_of(rank)
         self._weights = Weights(rank)
-        self._batches: RepeatedBatches | None = None
+        self.repeats: RepeatedSteps | None = None
+        """Compares the steps after the resume."""
+        self._to_record: dict[int, bool] = {}
+        """The coming steps that get a record, and whether they follow a checkpoint."""
+        self._is_recording = False
+        """Some measurements may not have reached the host yet."""
         self._round_began = 0
         self._restored: tuple[weakref.ref[Any], Digest, optimizer_state.Sample] | None = None
         self._resume: Resume | None = None
@@ -95,6 +99,10 @@ class Verifier:
         self._training.update_listeners.append(self._training_continues)
         self._training.epoch_listeners.append(self._epoch_ended)
 
+    @cached_property
+    def recorder(self) -> StepRecorder:
+        return StepRecorder(self._rank)
+
     def use_model(self, model: Any) -> None:
         """Call with the wrapped model once a framework has loaded it, and with None when it has left its loop."""
         self._weights.use_model(model)
@@ -105,7 +113,7 @@ class Verifier:
             self._resume = None
             self._loaded = None
             self._restored = None
-            self._batches = None
+            self.repeats = None
         if self.guard.disabled:
             return
         with self.guard, self.paused():
@@ -136,6 +144,8 @@ class Verifier:
                 self._open = save, self._new_reference(digest)
                 self.references.write(*self._open)
                 self.references.keep_only({save, *kept})
+                if self._training.source is StepSource.OPTIMIZERS:
+                    self.record_steps(after_checkpoint=True)
 
     def restored(self, state: Any, step: int) -> None:
         """Record the TrainState that zrun has just restored."""
@@ -143,19 +153,29 @@ class Verifier:
             optimizers = optimizer_state.take(state.optimizers.values())
             self._restored = weakref.ref(state), digests.take(state.parameters()), optimizers
             if not self._training.uses_session:  # it measures its steps
-                self._batches = RepeatedBatches(self._rank, step, range(self._rank.attempt - 1, 0, -1)[:3])
+                self.repeats = RepeatedSteps(self._rank, step, {}, range(self._rank.attempt - 1, 0, -1)[:3])
 
-    def measure_steps(self, rank: int, world_size: int, resumed: int, *, on_device: bool) -> RepeatedMeasures | None:
-        """Return the record for a Session's steps after `resumed`, or None without a launcher.
+    def record_steps(self, *, after_checkpoint: bool) -> None:
+        """Record the next steps of a plain loop, because its state has just been saved."""
+        for step in range(self._training.step + 1, self._training.step + STEPS + 1):
+            self._to_record[step] = after_checkpoint or self._to_record.get(step, False)
 
-        The Session reports its risks between two steps, so that `checkpoint.strict` never raises within one.
-        """
-        if not (folder := env.get(env.RUN_DIR)):
-            return None
-        settings = self._rank.settings
-        context = crc32(ascii((world_size, sorted(settings.quarantined), sorted(settings.allow_changed))).encode())
-        path = Path(folder, "audit", f"steps-{rank}")
-        return RepeatedMeasures(path, context, self._rank.attempt, resumed, on_device=on_device)
+    def _measure(self, step: int, optimizer: Any) -> StepRecord:
+        """Record the step if it follows a save. Return its values if they are to be compared, which waits for them."""
+        measured = StepRecord(step)
+        is_compared = self.repeats is not None and step in self.repeats.records
+        if step in self._to_record or is_compared:
+            from zrun.restart.verify import loop_measures  # it imports torch
+
+            parts = loop_measures.measure_draws_and_loss()
+            if self._rank.settings.capture_loop:
+                parts |= loop_measures.measure_rates_and_weights(optimizer)
+            self.recorder.listener = lambda record: measured.add(record.parts if record.step == step else {})
+            self.recorder.add(step, parts, after_checkpoint=self._to_record.pop(step, False))
+            self._is_recording = True
+        if self._is_recording:
+            self._is_recording = not self.recorder.flush(wait=is_compared)
+        return measured
 
     def _new_reference(self, digest: Digest) -> Reference:
         swaps = any(hasattr(optimizer, "eval") for optimizer in self._weights.optimizers)  # schedule-free optimizers
@@ -214,9 +234,18 @@ class Verifier:
         if optimizer is not None:
             self._round_began = optimizers.get(optimizer, self._round_began)
             optimizers[optimizer] = self._steps.calls
-        is_due = self._restored or (self._batches and self._batches.is_due(self._training.step + 1))
-        if self.guard.disabled or not (is_due or self._open or self._resume or self.own_resume):
-            return
+        if not self.guard.disabled and (self._restored or self._open or self._resume or self.own_resume):
+            self._continue_from_state(optimizer, is_new_stage=is_new_stage)
+        if (
+            optimizer is not None
+            and (self._to_record or self._is_recording or self.repeats)
+            and not self.guard.disabled
+        ):
+            with self.guard:
+                self._follow_step(optimizer)
+
+    def _continue_from_state(self, optimizer: Any, *, is_new_stage: bool) -> None:
+        """Complete the record of a save, and compare the state of a resume."""
         opened = self._open
         resume = self._resume
         own_resume = self.own_resume
@@ -236,12 +265,18 @@ class Verifier:
                 self._check(resume, comparable=comparable)
             if optimizer is not None and comparable:
                 self.check_restored(after_hooks=False)
-            if optimizer is not None and self._batches is not None:
-                self._report(self._batches.compare(self._training.step + 1))
+
+    def _follow_step(self, optimizer: Any) -> None:
+        """Record and compare the step that `optimizer` is about to complete."""
+        if self._steps.may_complete_step(optimizer) and not is_capturing():
+            measured = self._measure(self._training.step + 1, optimizer)
+            if self.repeats is not None and self.repeats.is_due(measured.step):
+                with self.paused():
+                    self._report(self.repeats.compare_until(measured))
 
     def _epoch_ended(self) -> None:
-        if self._batches is not None:
-            self._report(self._batches.epoch_ended())
+        if self.repeats is not None:
+            self._report(self.repeats.epoch_ended())
 
     def check_restored(self, *, after_hooks: bool) -> None:
         """Compare with what was `restored`, once. Before an update, the script's loop may have had cause to change it.
@@ -311,6 +346,7 @@ class Verifier:
             self._steps.continue_from(save.step, after_warm_up=resume.after_warm_up)
         if result.different and reference.changed:
             result = self._repair(resume, save, reference, result)
+        risks = self._rank.count_risks()
         self._conclude(resume, reference, result)
         if comparable and not result.different and reference.optimizer is not None:
             stepped = list(self._weights.optimizers)
@@ -321,7 +357,19 @@ class Verifier:
                 )
             )
         if self._training.step == save.step:
-            self._batches = RepeatedBatches(self._rank, save.step, range(save.attempt, self._rank.attempt)[:3])
+            self.repeats = self._repeats_after(save, reference, is_as_saved=self._rank.count_risks() == risks)
+
+    def _repeats_after(self, save: SaveId, reference: Reference, *, is_as_saved: bool) -> RepeatedSteps:
+        """Unless the state `is_as_saved`, another loss would be no news."""
+        attempts = range(save.attempt, self._rank.attempt)[:3]
+        if self._training.source is not StepSource.OPTIMIZERS or not is_as_saved:
+            return RepeatedSteps(self._rank, save.step, {}, attempts)
+        on_host = all(one.is_cpu for one in live_objects.optimized(self._weights.optimizers).values())
+        is_unrounded = set(self._weights.take().values()) <= set(reference.saved.values())  # by a save in 16 bits
+        # If the weights changed after the save, the forward pass may have done that, for another batch than now.
+        records = {} if reference.changed else self.recorder.read(save.attempt, save.step)
+        tolerance = HOST_TOLERANCE if on_host and is_unrounded else DEVICE_TOLERANCE
+        return ScriptSteps(self._rank, save.step, records, attempts, tolerance)
 
     def _repair(self, resume: Resume, save: SaveId, reference: Reference, result: DigestComparison) -> DigestComparison:
         if not (resume.by_zrun and resume.shared and self._weights.can_repair(result.different)):

@@ -1,7 +1,6 @@
 """Samples the tensors passed to the first training forward of each step, without waiting for the device."""
 
 import sys
-from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Any, Final
@@ -10,9 +9,7 @@ import torch
 from torch import nn
 
 from zrun.core.hooks.patches import acquire
-from zrun.restart.verify.repeated_measures import Measure
 from zrun.watch.guard import Guard
-from zrun.watch.objects.devices import record_event
 from zrun.watch.objects.digests import is_dense, leaves, sample_of, sampled_digest
 
 _HOOK_ID: Final = -1
@@ -21,7 +18,6 @@ _HOOK_ID: Final = -1
 It is the same in every step, unlike the ids that torch assigns, so that compiled code is not recompiled.
 """
 _LEAVES: Final = 16
-_MAX_PENDING: Final = 64
 _listeners: list[Callable[[Any], None]] = []
 
 
@@ -48,17 +44,19 @@ def _called_eagerly(models: list[nn.Module]) -> list[nn.Module]:
 
 
 class Inputs:
-    """The hook is attached when a step begins and removes itself at its first use."""
+    """The hook is attached when a step begins and removes itself at its first use.
+
+    `record` gets the step, and a checksum of a tensor on the host or a sum over one on a device.
+    """
 
     def __init__(
-        self, models: Iterable[nn.Module], record: Callable[[int, Measure, float], None], guard: Guard
+        self, models: Iterable[nn.Module], record: Callable[[int, int | torch.Tensor], None], guard: Guard
     ) -> None:
         models = models if acquire("input-audit") else ()
         self._models = [model for model in models if not isinstance(model, torch.jit.ScriptModule)]
         self._record = record
         self._listener = guard.wrap(self._observe)
         self._step = 0
-        self._pending: deque[tuple[int, torch.Tensor, torch.Event]] = deque(maxlen=_MAX_PENDING)
 
     def step_begun(self, step: int) -> None:
         self._step = step
@@ -72,16 +70,6 @@ class Inputs:
         if _listeners:  # the script does not call the model itself: the hook would only linger
             self.detach()
             self._models = []
-        self._collect()
-
-    def _collect(self) -> None:
-        """Record the device samples that have reached the host."""
-        try:
-            while self._pending and self._pending[0][2].query():
-                step, sample, _ = self._pending.popleft()
-                self._record(step, Measure.DEVICE_INPUT, sum(at * abs(x) for at, x in enumerate(sample.tolist(), 1)))
-        except RuntimeError:  # a sticky device error, which the script's next device call raises too
-            self._pending.clear()
 
     def detach(self) -> None:
         _listeners.clear()
@@ -96,7 +84,8 @@ class Inputs:
         # The last of the largest: `input_ids` rather than `attention_mask`.
         largest = max(reversed(tensors), key=torch.Tensor.numel)
         if largest.is_cpu:
-            self._record(self._step, Measure.INPUT, sampled_digest(largest))
+            self._record(self._step, sampled_digest(largest))
         elif not getattr(torch.get_device_module(largest.device), "is_current_stream_capturing", lambda: False)():
-            sample = sample_of(largest).reshape(-1).to("cpu", non_blocking=True)
-            self._pending.append((self._step, sample, record_event(largest.device)))
+            sample = sample_of(largest).reshape(-1)
+            sizes = sample.abs() if sample.is_complex() else sample.float().abs()
+            self._record(self._step, sizes.cumsum(0).sum())  # it depends on the order

@@ -8,10 +8,11 @@ from typing import Any, Final
 from torch.utils.data import IterableDataset
 
 from zrun.core.errors import CheckpointError
+from zrun.formats.step_records import Part, StepComparison, StepRecord
 from zrun.restart.models.byte_view import dense, dtype_name
-from zrun.restart.verify.repeated_measures import Measure
-from zrun.restart.verify.results import FoundRisk, Risk
-from zrun.restart.verify.verification import verifier_of
+from zrun.restart.verify.repeated_steps import DEVICE_TOLERANCE, HOST_TOLERANCE, RepeatedSteps
+from zrun.restart.verify.results import FoundRisk, Result, Risk, stream_differs
+from zrun.restart.verify.step_recorder import StepRecorder
 from zrun.state.audit.changes import Changes
 from zrun.state.audit.inputs import Inputs
 from zrun.state.audit.unregistered import Unregistered
@@ -31,6 +32,28 @@ _MEASURE_EVERY_S: Final = 1.0
 _COMPARE_RANKS_EVERY: Final = 256
 _TRIAL_CAPTURES: Final = (1, 8, 64)
 """With gradient accumulation, optimizers create their state only after several steps."""
+_RISKS: Final = {
+    "batch": (Risk.BATCH_DIFFERS, "the batch"),
+    "input": (Risk.BATCH_DIFFERS, "the batch passed to the model"),
+    "loss": (Risk.LOSS_DIFFERS, "the reported loss"),
+    "rates": (Risk.LEARNING_RATE_DIFFERS, "the learning rate"),
+}
+"""By the name of a step's value."""
+
+
+class _SessionSteps(RepeatedSteps):
+    """Words a difference for a Session's script."""
+
+    stream: object = None
+    """The iterable dataset that the batches come from, if any."""
+
+    def judge(self, found: StepComparison) -> Result | None:
+        if not found.changes:
+            return super().judge(found)
+        if found.changes[0].name == "batch" and self.stream is not None:
+            return stream_differs(self.stream, f"in step {found.step}")
+        risk, subject = _RISKS[found.changes[0].name]
+        return FoundRisk(risk, f"{subject} in step {found.step} differs from the previous attempt")
 
 
 class NoAudit:
@@ -61,21 +84,26 @@ class Audit:
         self._on_device = any(not parameter.is_cpu for parameter in train_state.parameters().values())
         self._changes = self._state_guard.wrap(Changes)(train_state)
         self._unregistered = self._optimizer_guard.wrap(Unregistered)(train_state, self._optimizer_guard)
-        measure_steps = self._repeat_guard.wrap(verifier_of(here).measure_steps)
-        self._repeats = measure_steps(rank, world_size, step, on_device=self._on_device)
+        self._recorder = StepRecorder(here)
+        self._recorder.listener = self._compare
+        earlier = self._repeat_guard.wrap(self._recorder.read)(here.attempt - 1, step)
+        self._repeats = _SessionSteps(here, step, earlier or {})
+        of_loss = DEVICE_TOLERANCE if self._on_device else HOST_TOLERANCE
+        self._repeats.tolerances = {Part.SAMPLES: HOST_TOLERANCE, Part.RATES: HOST_TOLERANCE, Part.LOSSES: of_loss}
+        self._reported_step = step
         models = [model for name, model in train_state.models.items() if not name.startswith("extra:")]
-        self._inputs = Inputs(models, self._record, self._repeat_guard)
+        self._inputs = Inputs(models, self._record_input, self._repeat_guard)
         ordered_by_user = train_state.loader is not None and train_state.loader.kind in {"stream", "sampler"}
         dataset = getattr(train_state.loader, "dataset", None)
         is_stream = isinstance(dataset, IterableDataset) or getattr(train_state.loader, "kind", "") == "stream"
-        self._stream = dataset if is_stream else None
+        self._repeats.stream = dataset if is_stream else None
         self._consensus = Consensus(rank, world_size) if ordered_by_user and world_size > 1 else None
         train_state.on_capture = self._state_guard.wrap(self._captured)
         train_state.changed_since_capture = self._changed_since_capture
 
     def step_begun(self, step: int, batch: Any) -> None:
         """`batch`: what the script is about to receive."""
-        if self._repeats is not None and not self._repeat_guard.disabled:
+        if not self._repeat_guard.disabled:
             with self._repeat_guard:
                 self._measure_batch(step, batch)
         self._report()
@@ -88,7 +116,7 @@ class Audit:
             self._measured.append(step)
             self._measured_at = now
             if self._train_state.loader is not None:
-                self._record(step, Measure.BATCH, sampled_digest(batch))
+                self._recorder.add(step, {Part.SAMPLES: {"batch": sampled_digest(batch)}})
             self._inputs.step_begun(step)
         elif self._train_state.loader is None and not self._on_device:
             # A CPU job can resume at any step, and nothing else checks the script's own data pipeline.
@@ -96,21 +124,22 @@ class Audit:
 
     def reported(self, step: int, metrics: Mapping[str, Any]) -> None:
         """The numbers that the script reported for `step`, which may be an earlier one."""
-        if step in self._measured and isinstance(loss := metrics.get("loss"), float):
+        if step > self._reported_step and step in self._measured and isinstance(loss := metrics.get("loss"), float):
+            self._reported_step = step  # only the first of a step's reports is recorded
             with self._repeat_guard:
-                self._record(step, Measure.LOSS, loss)
+                self._recorder.add(step, {Part.LOSSES: {"loss": loss}})
 
     def step_done(self, step: int, run_state: Mapping[str, Any]) -> None:
         """Before the step is saved."""
         done = step - self._resumed_step
-        if self._repeats is not None and not self._repeat_guard.disabled:
+        if not self._repeat_guard.disabled:
             with self._repeat_guard:
                 self._inputs.step_done()
+                self._recorder.flush(wait=False)
                 if step == self._measured[-1]:
-                    rates = [
-                        group.get("lr") for one in self._train_state.optimizers.values() for group in one.param_groups
-                    ]
-                    self._record(step, Measure.LEARNING_RATE, sum(rate for rate in rates if isinstance(rate, float)))
+                    groups = [group for one in self._train_state.optimizers.values() for group in one.param_groups]
+                    rates = [group["lr"] for group in groups if isinstance(group.get("lr"), float)]
+                    self._recorder.add(step, {Part.RATES: {"rates": sum(rates, 0.0)}})
         if self._unregistered is not None and not self._optimizer_guard.disabled:
             with self._optimizer_guard:
                 self._risks += self._unregistered.check()
@@ -128,7 +157,7 @@ class Audit:
         """Remove the hooks and report what is left, without masking the exception of a script that has `failed`."""
         self._train_state.on_capture = None
         self._inputs.detach()
-        for check in (self._unregistered, self._repeats):
+        for check in (self._unregistered, self._recorder):
             if check is not None:
                 check.close()
         if not (failed and self._here.settings.strict):
@@ -138,8 +167,11 @@ class Audit:
         while self._risks:
             self._risks.pop(0).report(self._here)
 
-    def _record(self, step: int, measure: Measure, value: float) -> None:
-        for result in self._repeats.record(step, measure, value, self._stream) if self._repeats is not None else ():
+    def _record_input(self, step: int, value: object) -> None:
+        self._recorder.add(step, {Part.SAMPLES: {"input": value}})
+
+    def _compare(self, measured: StepRecord) -> None:
+        for result in self._repeats.compare_values(measured):
             if isinstance(result, FoundRisk):
                 self._risks.append(result)
             else:

@@ -13,7 +13,7 @@ from zrun.formats.batches.step_seeds import derive_seeds
 from zrun.state.data.seeding import seed_globals
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.values import decode, flatten_into
-from zrun.watch.objects.global_states import GlobalStates, current_states, numpy_random
+from zrun.watch.objects.global_states import GlobalStates, current_states, device_generators, numpy_random
 from zrun.watch.objects.shards import Shard
 
 
@@ -21,17 +21,8 @@ def seed_step(seed: int, rank: int, step: int) -> None:
     """Seed all generators for one step of one rank; equal triples give equal streams, others unrelated ones."""
     for_python, for_torch, for_devices, for_numpy = derive_seeds(seed, rank, step)
     seed_globals(for_python, for_torch, for_numpy)
-    for generator in _device_generators():
+    for generator in device_generators():
         generator.manual_seed(for_devices)
-
-
-def _device_generators() -> tuple[torch.Generator, ...]:
-    """The default generators of the accelerator, if the script has initialized one."""
-    for kind in ("cuda", "xpu", torch._C._get_privateuse1_backend_name()):  # noqa: SLF001 - no public name
-        module: Any = vars(torch).get(kind)
-        if hasattr(module, "default_generators") and hasattr(module, "is_initialized") and module.is_initialized():
-            return tuple(module.default_generators)
-    return ()
 
 
 def capture(*, devices: bool = True, states: GlobalStates | None = None) -> dict[str, Any]:
@@ -41,7 +32,7 @@ def capture(*, devices: bool = True, states: GlobalStates | None = None) -> dict
         "python": [version, torch.tensor(words, dtype=torch.int64, device="cpu"), gauss],
         "torch": of_torch,
     }
-    if devices and (generators := _device_generators()):
+    if devices and (generators := device_generators()):
         state["cuda"] = [generator.get_state() for generator in generators]  # the stored key, for any accelerator
     if of_numpy is not None:
         kind, keys, position, has_gauss, cached = of_numpy
@@ -54,7 +45,7 @@ def apply(state: dict[str, Any]) -> list[str]:
     """Restore the states from `capture` and return warnings. Generators without a saved state are unchanged."""
     warnings: list[str] = []
     if "cuda" in state:
-        here = _device_generators()
+        here = device_generators()
         if len(here) != len(state["cuda"]):
             warnings.append(f"RNG states of {len(state['cuda'])} CUDA devices were saved, {len(here)} are in use here")
         for generator, saved in zip(here, state["cuda"], strict=False):

@@ -17,6 +17,15 @@ def numpy_random() -> Any:
     return getattr(sys.modules.get("numpy"), "random", None)
 
 
+def device_generators() -> tuple[torch.Generator, ...]:
+    """The default generators of the accelerator, if the script has initialized one."""
+    for kind in ("cuda", "xpu", torch._C._get_privateuse1_backend_name()):  # noqa: SLF001 - no public name
+        module: Any = vars(torch).get(kind)
+        if hasattr(module, "default_generators") and hasattr(module, "is_initialized") and module.is_initialized():
+            return tuple(module.default_generators)
+    return ()
+
+
 class GlobalStates(NamedTuple):
     """The states of the global generators. `numpy` is None if NumPy was not imported."""
 

@@ -42,7 +42,7 @@ class BackwardLoss:
 
     A device's scalar goes into the queue `_reports` as a copy, and each update adds an empty report as an end mark. The
     queue delivers them in order once the device has computed them, and the sum is formed on the host. So the host
-    never waits, and no tensor of the script is kept.
+    never waits, and no tensor of the script is kept beyond its update.
     """
 
     def __init__(self, rank: RankContext) -> None:
@@ -57,6 +57,8 @@ class BackwardLoss:
         """The latest results of a scaler, each with the detached loss that it was given."""
         self.passes = 0
         """The backward passes of a plain loop's training."""
+        self.latest: torch.Tensor | None = None
+        """The unscaled scalar of the last backward pass, until its update is done."""
         self._in_backward = False
         self._open_at: int | None = None
         """The number of optimizer calls at the first scalar that has no end mark yet."""
@@ -160,7 +162,9 @@ class BackwardLoss:
             return
         for root in roots if isinstance(roots, list | tuple) else (roots,):
             if _is_loss(root):
-                self._submit(0, self._describe(root))
+                scalars = self._describe(root)
+                self.latest = scalars[BACKWARD_LOSS].detach() if BACKWARD_LOSS in scalars else None
+                self._submit(0, scalars)
                 self._open_at = calls
 
     def _describe(self, root: torch.Tensor) -> dict[str, torch.Tensor]:
@@ -181,6 +185,7 @@ class BackwardLoss:
         self._open_at = None
         self._update_began_at = None
         self._unscaled.clear()
+        self.latest = None
         self._submit(step, {})
 
     def _submit(self, step: int, scalars: dict[str, torch.Tensor]) -> None:
@@ -232,6 +237,11 @@ _installed: list[BackwardLoss] = []
 def count_passes() -> int:
     """Return how many backward passes a plain loop has trained with. It stays 0 while the feature is off."""
     return _installed[0].passes if _installed else 0
+
+
+def latest_loss() -> torch.Tensor | None:
+    """Return the scalar of the last backward pass, if a plain loop has made one for the coming update."""
+    return _installed[0].latest if _installed else None
 
 
 def install(patches: Patches, rank: RankContext) -> None:

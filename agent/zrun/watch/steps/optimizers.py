@@ -166,9 +166,13 @@ class OptimizerSteps:
                 outer.append(inside)
         self._inside = outer
 
+    def may_complete_step(self, optimizer: Any) -> bool:
+        """Return False for an update that follows the one with which this source has counted the step, as in a GAN."""
+        return not (self._is_source and self._round) or optimizer in self._round
+
     def _count(self, optimizer: Any) -> None:
         """Count a step when an optimizer repeats: each live optimizer steps once per round."""
-        if self._round and optimizer not in self._round:
+        if not self.may_complete_step(optimizer):
             self._round.add(optimizer)
             return
         if len(self._round) != 1:

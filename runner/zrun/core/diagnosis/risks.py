@@ -26,6 +26,7 @@ DIFFERING_PART: Final = {
         (OPTIMIZER_DIFFERS, LEARNING_RATE_DIFFERS, "optimizer-not-saved", "scheduler-not-saved"), "optimizer"
     ),
     **dict.fromkeys(("inexact-resume", "loss-differs", "state-not-saved", "model-state-not-restored"), "state"),
+    "generators-differ": "state",
     BATCH_DIFFERS: "data",
 }
 """What a risk shows to be unlike the save. `state` is all that zrun does not compare."""

@@ -1,0 +1,159 @@
+"""Compares the steps that a resume repeats with their records from an earlier attempt, and says what that means."""
+
+from collections.abc import Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import Final
+
+from zrun.core import env
+from zrun.core.run_dir import RunFolder
+from zrun.formats.batches.records import RankRecord
+from zrun.formats.step_records import Part, StepComparison, StepRecord, Tolerances, compare
+from zrun.restart.verify.results import Agreed, FoundRisk, Result, Risk
+from zrun.watch.errors import samples
+from zrun.watch.rank.context import RankContext
+
+STEPS: Final = 3
+"""Computed values are compared only this soon after a resume, because rounding differences grow with every step."""
+HOST_TOLERANCE: Final = 1e-3
+DEVICE_TOLERANCE: Final = 2e-2
+"""More than two units in the last place of bfloat16."""
+_ORDER_HINT: Final = (
+    "Make each epoch's order depend only on a seed and the epoch's number, not on the epochs before it, and on a "
+    "resume skip the batches that it has already used."
+)
+_LOSS_HINT: Final = (
+    "Save and load all that the loss depends on: the position in the data, the states of the random generators, "
+    "buffers, and any other model."
+)
+
+
+class RepeatedSteps:
+    """Follows one rank after a resume from step `resumed`, until the first difference.
+
+    `records` are what an earlier attempt has measured. The indices of a DataLoader's samples come from the record of
+    batches, of the first of `attempts` that has trained on. Reading that is slow, so later steps are compared in runs
+    that double in length. The indices are no longer compared once they cannot tell: after a change of the dataset's
+    length or of the number of ranks, or if a step's record has more or less than its batch, as with a prefetcher.
+
+    A subclass chooses the `tolerances`, and what a comparison means, in `judge`.
+    """
+
+    def __init__(
+        self, rank: RankContext, resumed: int, records: dict[int, StepRecord], attempts: Sequence[int] = ()
+    ) -> None:
+        self.records = records
+        self.tolerances: Tolerances = {}
+        self._rank = rank
+        self._resumed = resumed
+        self._compared = resumed
+        self._has_agreed = False
+        run = RunFolder(Path(env.get(env.RUN_DIR)))
+        batches = (RankRecord.read(run.batch_records(attempt), rank.rank) for attempt in attempts)
+        self._batches = next((one for one in batches if resumed + 1 in one.steps), RankRecord([]))
+        self._last_batch = max(self._batches.steps, default=0)
+        self._trained: set[str] = set()
+        """After a difference in the interrupted epoch: the samples that it had used before the save."""
+
+    def is_due(self, step: int) -> bool:
+        has_uncompared = self._compared < min(step, self._last_batch)
+        ends_run = has_uncompared and step >= min(self._last_batch, 2 * self._compared - self._resumed)
+        return ends_run or (step in self.records and step > self._compared)
+
+    def compare_until(self, newest: StepRecord) -> list[Result]:
+        """Compare the steps up to `newest`, which has what was measured. Call it before the update, if it `is_due`."""
+        writer = self._rank.batch_record
+        batches = writer.read() if writer is not None and self._compared < self._last_batch else RankRecord([])
+        results: list[Result] = []
+        for step in range(self._compared + 1, newest.step + 1):
+            now = newest if step == newest.step else StepRecord(step)
+            before = self.records.pop(step, StepRecord(step))
+            indices = self._batches.used_in(step) if step <= self._last_batch else []
+            if not samples.replaced.isdisjoint(indices):  # a sample has become unreadable, so the weights go apart
+                self.records.clear()
+                continue
+            if indices and step in batches.passes and self._batches.passes[step][1:] == batches.passes[step][1:]:
+                before.add({Part.SAMPLES: {"indices": indices}})
+                now.add({Part.SAMPLES: {"indices": batches.used_in(step)}})
+            found = self._compare(before, now)
+            if step in self._batches.steps and Part.SAMPLES not in found.compared:
+                self._last_batch = 0
+            results += self._conclude(found)
+        self._compared = newest.step
+        return results
+
+    def compare_values(self, now: StepRecord) -> list[Result]:
+        """Compare some values of a step, as they arrive."""
+        before = self.records.get(now.step)
+        return [] if before is None else self._conclude(self._compare(before, now))
+
+    def _compare(self, before: StepRecord, now: StepRecord) -> StepComparison:
+        return compare(before, now, self.tolerances if now.step <= self._resumed + STEPS else {})
+
+    def _conclude(self, found: StepComparison) -> list[Result]:
+        result = self.judge(found)
+        if isinstance(result, FoundRisk):
+            self.records.clear()
+            self._last_batch = 0
+        elif result is None or self._has_agreed:
+            return []
+        self._has_agreed = True
+        return [result]
+
+    def judge(self, found: StepComparison) -> Result | None:
+        """The data is verified if nothing differs, and the samples or the loss are identical."""
+        if not found.changes:
+            return Agreed.DATA if found.identical & {Part.SAMPLES, Part.LOSSES} else None
+        step = f"after the resume, step {found.step}"
+        if found.causes[0] is Part.GENERATORS:
+            return FoundRisk(Risk.GENERATORS_DIFFER, f"{step} drew other random numbers than before")
+        if found.causes[0] is not Part.SAMPLES:
+            return FoundRisk(Risk.LOSS_DIFFERS, f"{step} has another loss than before", _LOSS_HINT)
+        passes = self._batches.passes
+        done = [one for one, name in passes.items() if one <= self._resumed and name == passes[found.step]]
+        self._trained = {sample for one in done for sample in self._batches.used_in(one)}
+        effect = ", so its epoch may repeat some and omit others" if done else ""
+        return FoundRisk(Risk.BATCH_DIFFERS, f"{step} got other samples than before{effect}", _ORDER_HINT)
+
+    def epoch_ended(self) -> list[Result]:
+        """On rank 0, count the samples that it has now used twice."""
+        rank = self._rank
+        trained = self._trained
+        self._trained = set()
+        if not trained or rank.rank != 0 or rank.batch_record is None:
+            return []
+        now = rank.batch_record.read()
+        first = self._resumed + 1
+        later = [one for one, name in now.passes.items() if one > first and name == now.passes.get(first)]
+        used = set(now.used_in(first)[-len(self._batches.used_in(first)) :]).union(*map(now.used_in, later))
+        if not (count := len(trained & used)):
+            return []
+        amount = f"at least {count}" if rank.world_size > 1 else count
+        return [FoundRisk(Risk.BATCH_DIFFERS, f"after the resume, this epoch repeats {amount} samples", _ORDER_HINT)]
+
+
+class ScriptSteps(RepeatedSteps):
+    """After a plain script's own resume, which is verified only if the loss was compared too.
+
+    Most scripts restore no generator, and many need none. So one counts only if each recorded step has drawn from it,
+    and the loss is not identical.
+    """
+
+    def __init__(
+        self, rank: RankContext, resumed: int, records: dict[int, StepRecord], attempts: Sequence[int], tolerance: float
+    ) -> None:
+        records = {step: records[step] for step in range(resumed + 1, resumed + STEPS + 1) if step in records}
+        super().__init__(rank, resumed, records, attempts)
+        self.tolerances = {Part.LOSSES: tolerance}
+        states = [record.parts.pop(Part.GENERATORS, {}) for record in records.values()]
+        self._knows_draws = len(states) > 1
+        idle = {name for one, following in pairwise(states) for name in one if one[name] == following.get(name)}
+        for record, state in zip(records.values(), states if self._knows_draws else (), strict=False):
+            record.parts[Part.GENERATORS] = {name: state[name] for name in state.keys() - idle}
+
+    def judge(self, found: StepComparison) -> Result | None:
+        has_loss = Part.LOSSES in found.compared
+        is_identical = Part.LOSSES in found.identical
+        if is_identical or not has_loss:
+            found.changes = [change for change in found.changes if change.part is not Part.GENERATORS]
+        return super().judge(found) if found.changes or is_identical or (has_loss and self._knows_draws) else None
