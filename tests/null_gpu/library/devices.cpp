@@ -8,7 +8,6 @@
 using namespace null_gpu;
 
 namespace {
-constexpr size_t kDeviceBytes = 80ull << 30;
 constexpr double kCyclesPerSecond = 1.5e9;
 
 const void* sleep_kernel = nullptr;  // behind torch.cuda._sleep, and the only kernel that does anything
@@ -66,7 +65,7 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* device, int index) {
   strcpy(device->name, "Null H100");
   device->uuid.bytes[15] = device->pciBusID = index + 1;
   device->major = 9;
-  device->totalGlobalMem = kDeviceBytes;
+  device->totalGlobalMem = device_bytes();
   device->multiProcessorCount = 132;
   device->warpSize = 32;
   device->maxThreadsPerBlock = 1024;
@@ -88,7 +87,6 @@ cudaError_t cudaDeviceGetAttribute(int* value, cudaDeviceAttr attribute, int) {
 
 cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* most) { return *least = 0, *most = -5, cudaSuccess; }
 cudaError_t cudaDeviceCanAccessPeer(int* can, int, int) { return *can = 0, cudaSuccess; }
-cudaError_t cudaMemGetInfo(size_t* free, size_t* total) { return *free = *total = kDeviceBytes, use_device(); }
 
 // Kernels. The functions with underscores are what nvcc turns a launch into.
 

@@ -70,6 +70,8 @@ inline long setting(const char* name, long otherwise = 0) {
   return value ? atol(value) : otherwise;
 }
 
+inline size_t device_bytes() { return (size_t)setting("NULL_GPU_MEMORY_MB", 80 << 10) << 20; }
+
 inline void log(const std::string& text) {
   const char* path = getenv("NULL_GPU_LOG");
   if (FILE* file = path ? fopen(path, "a") : nullptr) {

@@ -45,6 +45,14 @@ cudaError_t allocate(Ranges& ranges, void** pointer, size_t size, const char* ca
   return cudaSuccess;
 }
 
+// All that the process has allocated counts against the current device.
+size_t free_bytes() {
+  Lock lock;
+  size_t used = (size_t)setting("NULL_GPU_OTHERS_MB") << 20;
+  for (const auto& range : state().device_memory) used += range.second;
+  return device_bytes() - std::min(used, device_bytes());
+}
+
 // io_uring pins its buffers with pin_user_pages(FOLL_LONGTERM), as NVIDIA's driver does. Returns the ring, or -1.
 int pin_in_kernel(void* pointer, size_t size) {
   io_uring_params parameters = {};
@@ -83,7 +91,22 @@ void enqueue_on_engine(cudaStream_t stream, double seconds) {
 
 extern "C" {
 
-cudaError_t cudaMalloc(void** pointer, size_t size) { return allocate(state().device_memory, pointer, size, __func__); }
+cudaError_t cudaMemGetInfo(size_t* free, size_t* total) {
+  *free = free_bytes(), *total = device_bytes();
+  return use_device();
+}
+
+cudaError_t cudaMalloc(void** pointer, size_t size) {
+  if (size > free_bytes()) return fail(cudaErrorMemoryAllocation);
+  return allocate(state().device_memory, pointer, size, __func__);
+}
+
+// The pages stay mapped, because a queued copy may still refer to them.
+cudaError_t cudaFree(void* pointer) {
+  Lock lock;
+  state().device_memory.erase((char*)pointer);
+  return cudaSuccess;
+}
 
 cudaError_t cudaHostAlloc(void** pointer, size_t size, unsigned) {
   return allocate(state().pinned_memory, pointer, size, __func__);
