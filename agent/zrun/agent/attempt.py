@@ -13,10 +13,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final, cast
 
+from zrun.agent.decisions.idle_start import IdleStart, StartingRank, is_before_steps
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.host.health import full_disks
 from zrun.agent.host.oom import MemoryWatch
-from zrun.agent.launch.torchrun import SHM, AttemptPaths, describe_error
+from zrun.agent.launch.torchrun import SHM, AttemptPaths, describe_error, users_code
 from zrun.agent.logs.collector import STREAMS, AttemptLogs, cap_per_rank, unread_attempts
 from zrun.agent.monitor import flight_recorder
 from zrun.agent.monitor import stacks as monitor_stacks
@@ -25,8 +26,10 @@ from zrun.agent.monitor.growth import GrowthMonitor
 from zrun.agent.monitor.heartbeats import HeartbeatMonitor
 from zrun.agent.monitor.log_steps import LogSteps
 from zrun.agent.monitor.profiles import Profiles
+from zrun.agent.monitor.stack_activity import place_of
 from zrun.agent.monitor.stacks import DumpTarget, TakenStacks, stack_of
 from zrun.agent.run_storage import RunStorage
+from zrun.core.diagnosis.user_code import format_call
 from zrun.core.errors import LaunchError
 from zrun.core.ipc.events import RankEvent, RankEventKind, RankEventReader, admission_path
 from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path, wake_path
@@ -77,6 +80,8 @@ class Attempt:
         self.logs.communicator_errors = CommunicatorErrors(spec.env)
         self.memory = MemoryWatch(time.time())
         self.growth = GrowthMonitor(paths.node, spec.max_duration_s, warn)
+        self.idle_start = IdleStart()
+        self._spec = spec
         self.profiles = Profiles(paths.spool_dir, self.heartbeats.request_profile)
         self._redactor = redactor
         self._log_bytes = spec.logs.max_size_bytes
@@ -126,6 +131,7 @@ class Attempt:
         self.heartbeats.sample(pids, time.monotonic())
         self.memory.sample(pids, time.time())
         self._resample_suspects(living)
+        self._watch_start(living)
 
     def read_events(self, rank: int) -> list[RankEvent]:
         """Return the rank's new events, with node-level facts added to error reports."""
@@ -159,6 +165,27 @@ class Attempt:
         except OSError:
             return  # a rank with an unreadable dump does not count as busy
         self.heartbeats.stack_activity.record(stacks, self.heartbeats.read(), time.monotonic())
+
+    def _watch_start(self, living: Sequence[WorkerRecord]) -> None:
+        """Take the stacks of ranks that stand idle before their first step."""
+        if not self._spec.watchdog.enabled or (self._sampling is not None and not self._sampling.done()):
+            return
+        beats = [worker.heartbeat for worker in living if worker.heartbeat is not None]
+        ranks = []
+        if len(beats) == len(living) and all(map(is_before_steps, beats)):
+            working = self.heartbeats.working()
+            ranks = [StartingRank(one.rank, place_of(one), one.rank in working, one.in_collective) for one in beats]
+        if idle := self.idle_start.look(ranks, time.monotonic()):
+            chosen = self.targets(worker for worker in living if worker.rank in idle)
+            self._sampling = asyncio.get_running_loop().create_task(self._name_idle_ranks(chosen))
+
+    async def _name_idle_ranks(self, targets: list[DumpTarget]) -> None:
+        with contextlib.suppress(OSError):
+            stacks = TakenStacks({target.worker.rank: await stack_of(target) for target in targets})
+            users = users_code(self._spec)
+            lines = monitor_stacks.user_lines(stacks, users, Path(self._spec.workdir))
+            calls = monitor_stacks.library_calls(stacks, users, in_torch=True)
+            self.idle_start.name(calls | {rank: format_call(line, calls.get(rank)) for rank, line in lines.items()})
 
     def targets(self, workers: Iterable[WorkerRecord]) -> list[DumpTarget]:
         self.logs.poll()

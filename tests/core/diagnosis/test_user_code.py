@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from zrun.core.diagnosis.user_code import UserCode, format_location
+from zrun.core.diagnosis.user_code import UserCode, format_location, functions_in
 
 STDLIB = sysconfig.get_paths()["stdlib"]
 CODE = UserCode(("/home/u/project/",), ("/opt/zrun/agent/zrun/worker/",))
@@ -69,3 +69,28 @@ def test_the_users_innermost_line_is_found_in_both_kinds_of_stack(text: str) -> 
 def test_a_stack_without_a_line_of_the_users_names_none() -> None:
     assert CODE.in_stack("no stack could be had\n") is None
     assert CODE.in_stack('Thread 0x1 (most recent call first):\n  File "/usr/lib/python3.11/a.py", line 1 in f') is None
+
+
+SITE = "/home/u/project/.venv/lib/python3.11/site-packages"
+IN_FIT = f"""Thread 0x00007f00 (most recent call first):
+  File "{STDLIB}/threading.py", line 320 in wait
+  File "{SITE}/torch/distributed/distributed_c10d.py", line 2900 in all_reduce
+  File "{SITE}/zrun/core/hooks/dynamo.py", line 134 in hooked
+  File "{SITE}/lightning/fabric/utilities/distributed.py", line 220 in <lambda>
+  File "{SITE}/lightning/fabric/utilities/distributed.py", line 221 in _sync_ddp
+  File "{SITE}/lightning/pytorch/trainer/trainer.py", line 560 in fit
+  File "/home/u/project/train.py", line 32 in <module>
+  File "{SITE}/hydra/main.py", line 94 in decorated_main
+"""
+
+
+def test_the_innermost_function_of_a_library_below_the_users_line_is_named() -> None:
+    frames = functions_in(IN_FIT)
+    assert CODE.library_call(frames) == "lightning.fabric.utilities.distributed._sync_ddp"
+    assert CODE.library_call(frames, in_torch=True) == "torch.distributed.distributed_c10d.all_reduce"
+    assert CODE.library_call([*frames[:3], *frames[-2:]]) is None, "hydra only calls the user's code"
+
+
+def test_functions_are_read_from_py_spy_too() -> None:
+    spied = f'Thread 7 (idle): "MainThread"\n    acquire ({SITE}/filelock/__init__.py:9)\n    main (train.py:3)\n'
+    assert CODE.library_call(functions_in(spied)) == "filelock.acquire"

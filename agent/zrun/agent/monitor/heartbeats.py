@@ -57,6 +57,7 @@ class _ProcessSample:
     reported_at: float = 0.0
     cpu: float = 0.0
     moving: bool = False
+    transfers: bool = False
     active: bool = False
     worked_at: float = 0.0
     stopped_s: float = 0.0
@@ -100,6 +101,11 @@ class HeartbeatMonitor:
         if cpu >= WORKING_CPU or moving or sample.active or sample.state in "RD":
             sample.worked_at = now
         return replace(heartbeat, worked_at=sample.worked_at)
+
+    def working(self) -> frozenset[int]:
+        """Return the ranks that computed, moved data or printed when the rows were last built."""
+        samples = self._samples.items()
+        return frozenset(rank for rank, one in samples if one.cpu >= WORKING_CPU or one.moving or one.transfers)
 
     def ring(self, rank: int) -> list[CollectiveRecord]:
         return self._readers[rank].ring() if rank in self._readers else []
@@ -247,9 +253,10 @@ class HeartbeatMonitor:
             family = [worker.pid, *procfs.descendants(worker.pid)]
             sample.io = sum(_io_bytes(pid) for pid in family)
             sample.cpu_s = sum(_cpu_s(pid) for pid in family)
-            sample.active = still_s >= STILL_S and (
-                self.activity.transfers(worker.rank, family, sample.io, still_s, now)
-                or (Flag.IN_LOADER not in worker.flags and has_new_child(family[1:], now - still_s))
+            is_still = still_s >= STILL_S
+            sample.transfers = is_still and self.activity.transfers(worker.rank, family, sample.io, still_s, now)
+            sample.active = sample.transfers or (
+                is_still and Flag.IN_LOADER not in worker.flags and has_new_child(family[1:], now - still_s)
             )
         if sample.cpu_s >= sample.reported_cpu_s:  # otherwise a process left the tree with its CPU time
             sample.cpu = (sample.cpu_s - sample.reported_cpu_s) / passed

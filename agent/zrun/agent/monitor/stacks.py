@@ -18,7 +18,7 @@ from typing import Any, Final
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.monitor import loader_stacks
 from zrun.agent.monitor.loader_stacks import STUCK_SIGNAL
-from zrun.core.diagnosis.user_code import UserCode, format_location
+from zrun.core.diagnosis.user_code import UserCode, format_location, functions_in
 from zrun.core.host import procfs, syscalls
 from zrun.core.host.private_files import make_folder, write_text
 from zrun.core.ipc.heartbeat import Flag
@@ -98,6 +98,13 @@ def user_lines(taken: TakenStacks, users: UserCode, start: Path) -> dict[int, st
     """Map ranks to the file:line of their innermost frame in user code, where there is one."""
     found = {rank: users.in_stack(text) for rank, text in taken.own.items()}
     return {rank: format_location(place, start) for rank, place in found.items() if place is not None}
+
+
+def library_calls(taken: TakenStacks, users: UserCode, *, in_torch: bool = False) -> dict[int, str]:
+    """Map ranks to the library function that they are in, where there is one. See `UserCode.library_call`."""
+    dumps = {rank: text for rank, text in taken.own.items() if not text.startswith("Traceback")}  # in the other order
+    found = {rank: users.library_call(functions_in(text), in_torch=in_torch) for rank, text in dumps.items()}
+    return {rank: call for rank, call in found.items() if call is not None}
 
 
 def loader_lines(taken: TakenStacks, users: UserCode, start: Path) -> dict[int, str]:

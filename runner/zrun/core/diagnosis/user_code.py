@@ -7,6 +7,7 @@ import re
 import sysconfig
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
@@ -16,8 +17,9 @@ _LIBRARY: Final = re.compile(r"^.*?/lib(?:64)?/python\d+(?:\.\d+)?t?/")
 """The standard library of any python."""
 _STDLIB: Final = tuple(f"{sysconfig.get_paths()[name]}/" for name in ("stdlib", "platstdlib"))
 _THREAD: Final = re.compile(r"^(?:Current thread|Thread) .*$", re.MULTILINE)
-_DUMPED: Final = re.compile(r'^ +File "(.+)", line (\d+)', re.MULTILINE)
-_SPIED: Final = re.compile(r"^ +\S.* \((.+):(\d+)\)$", re.MULTILINE)
+_DUMPED: Final = re.compile(r'^ +File "(?P<file>.+)", line (?P<line>\d+)(?:,? in (?P<function>\S+))?', re.MULTILINE)
+_SPIED: Final = re.compile(r"^ +(?P<function>\S.*) \((?P<file>.+):(?P<line>\d+)\)$", re.MULTILINE)
+_INSTALLED: Final = re.compile(r".*/(?:site|dist)-packages/(.+?)(?:/__init__)?\.py")
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,11 +51,33 @@ class UserCode:
         """
         return next((frame for frame in frames_in(text) if self.has(frame[0])), None)
 
+    def library_call(self, frames: Iterable[tuple[str, str]], *, in_torch: bool = False) -> str | None:
+        """Return the innermost function of an installed package below the user's code, as `package.module.function`.
+
+        `frames` are files and functions, innermost first. torch counts only with `in_torch`, since the user's own call
+        of it usually says enough.
+        """
+        passed_over = {"zrun"} if in_torch else {"zrun", "torch"}
+        for file, function in takewhile(lambda frame: not self.has(frame[0]), frames):
+            module = found[1].split("/") if (found := _INSTALLED.fullmatch(file)) else []
+            if module and module[0] not in passed_over and function.isidentifier():
+                return ".".join([*module, function])
+        return None
+
 
 def frames_in(text: str) -> list[tuple[str, int]]:
     """Return the files and lines of the thread that `UserCode.in_stack` uses, innermost first."""
+    return [(frame["file"], int(frame["line"])) for frame in _find_frames(text)]
+
+
+def functions_in(text: str) -> list[tuple[str, str]]:
+    """Return the files and functions of the same frames."""
+    return [(frame["file"], frame["function"] or "") for frame in _find_frames(text)]
+
+
+def _find_frames(text: str) -> list[re.Match[str]]:
     main = _main_thread(text)
-    return [(file, int(line)) for file, line in _DUMPED.findall(main) or _SPIED.findall(main)]
+    return list(_DUMPED.finditer(main)) or list(_SPIED.finditer(main))
 
 
 def _main_thread(text: str) -> str:
@@ -70,6 +94,11 @@ def _longest(file: str, folders: Iterable[str]) -> int:
 def folder(path: str | Path) -> str:
     """Return the path with a trailing slash, as UserCode expects."""
     return f"{str(path).rstrip('/')}/"
+
+
+def format_call(line: str, call: str | None) -> str:
+    """`train.py:32`, or `train.py:32, inside lightning.fabric.utilities.distributed._sync_ddp`."""
+    return f"{line}, inside {call}" if call else line
 
 
 def format_location(place: tuple[str, int], start: Path) -> str:

@@ -1,0 +1,75 @@
+"""Decides when to say that a node's ranks stand idle before their first step. Nothing is ended for it.
+
+The hang detector allows the set-up half an hour, because loading a model shows no progress either.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from zrun.core.ipc.heartbeat import Flag, Phase
+from zrun.core.ipc.heartbeat_reader import HeartbeatState
+from zrun.core.strings.formatting import format_ranks, format_ranks_with
+from zrun.wire.findings import Finding
+
+IDLE_S: Final = 45.0
+CODE: Final = "start-stalled"
+_HINT: Final = "zrun keeps waiting. `zrun stacks` shows the whole stack; look for a lock, a server or a prompt."
+_MAX_PLACES: Final = 3
+
+
+class StartingRank(NamedTuple):
+    rank: int
+    place: object
+    """Changes with any progress."""
+    works: bool
+    """It or a child uses the CPU, moves data or prints."""
+    waits_for_peers: bool
+
+
+def is_before_steps(heartbeat: HeartbeatState) -> bool:
+    """Whether a rank runs its script and has completed no step. One that has left its work to others is idle anyway."""
+    is_watched = not heartbeat.flags & (Flag.REPLACED | Flag.UNWATCHED | Flag.FINISHED | Flag.ERROR_REPORT)
+    is_starting = heartbeat.phase in {Phase.SETUP, Phase.STEP} and not heartbeat.completed
+    return is_watched and (is_starting or heartbeat.phase is Phase.FIRST_STEP)
+
+
+class IdleStart:
+    """Follows one attempt on one node.
+
+    `look` counts how long no rank has worked or progressed, apart from those that wait for their peers, which may spin
+    on a GPU. After IDLE_S it asks once for the idle ranks' stacks, and `name` turns their lines into the finding. Any
+    work or progress withdraws that, and starts the count over.
+    """
+
+    def __init__(self) -> None:
+        self.findings: list[Finding] = []
+        self._places: list[object] = []
+        self._since = 0.0
+        self._asked = False
+
+    def look(self, ranks: Sequence[StartingRank], now: float) -> list[int]:
+        """Return the ranks whose stacks are wanted. `ranks` is empty unless all are watched and before their steps."""
+        free = [one for one in ranks if not one.waits_for_peers]
+        places = [one.place for one in ranks]
+        if not free or places != self._places or any(one.works for one in free):
+            self._places = places
+            self._since = now
+            self._asked = False
+            if self.findings and not self.findings[0].over:
+                self.findings = [replace(self.findings[0], over=True)]
+        if self._asked or now - self._since < IDLE_S:
+            return []
+        self._asked = True
+        return [one.rank for one in free]
+
+    def name(self, lines: Mapping[int, str]) -> None:
+        """Take the line of each idle rank that has one."""
+        if not self._asked or not lines:
+            return
+        by_line = {line: [rank for rank in lines if lines[rank] == line] for line in lines.values()}
+        (line, ranks), *others = [*by_line.items()][:_MAX_PLACES]
+        text = f"before the first step, {format_ranks_with(ranks, 'has', 'have')} been idle for {IDLE_S:g} s at {line}"
+        text += "".join(f"; {format_ranks(ranks)} at {line}" for line, ranks in others)
+        self.findings = [Finding("slow", CODE, text, hint=_HINT, evidence={"ranks": sorted(lines)})]
