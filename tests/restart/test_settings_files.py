@@ -1,11 +1,13 @@
 """Which of the files that a script opens define its training."""
 
+import os
 from pathlib import Path
 from types import SimpleNamespace
 
 from tests.worker.hooked import install
 
 from zrun.core import sources as record
+from zrun.core.host import storage_thread
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.run_dir import RunFolder
 from zrun.launch.launch_output import describe_results
@@ -77,3 +79,24 @@ def test_a_new_log_that_the_script_also_reads_is_a_result(tmp_path, monkeypatch)
         log.write("step 1\n")
     assert watched.edited() == []
     assert list(describe_results(RunFolder(tmp_path / "run"))) == [str(tmp_path / "train.log")]
+
+
+def test_a_stalled_run_directory_does_not_block_the_script(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(storage_thread, "STALL_S", 0.05)
+    watched = sources.Sources(place := record.locate(tmp_path / "run", 0), marks_new_files=True)
+    run = RunFolder(tmp_path / "run")
+    stalled = run.result_mark(str(tmp_path / "first.txt"))
+    stalled.parent.mkdir(parents=True)
+    os.mkfifo(stalled)  # opening it blocks until there is a reader
+    Path("settings.json").write_text("1")
+
+    watched.written("first.txt")
+    watched.written("second.txt")
+    watched.read("settings.json")
+    assert not place.exists()
+
+    assert stalled.read_text() == str(tmp_path / "first.txt")
+    watched._storage.finish()
+    assert run.result_mark(str(tmp_path / "second.txt")).exists()
+    assert list(record.read(place)) == [str(tmp_path / "settings.json")]

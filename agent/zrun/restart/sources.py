@@ -6,12 +6,14 @@ import sys
 import threading
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env, sources
 from zrun.core.hooks.patches import Patches
 from zrun.core.host.private_files import make_folder, write_text
+from zrun.core.host.storage_thread import StorageThread
 from zrun.core.run_dir import RunFolder
 from zrun.restart.verify.results import FoundRisk, Risk
 from zrun.watch.guard import Guard
@@ -49,6 +51,8 @@ class Sources:
     Settings are small text files that the script reads before its first step, if they are `named` on the command line,
     or lie below the working directory. A file that any rank writes is a result instead, and gets a mark. Only with
     `marks_new_files` does that include a file that did not exist, because each rank may write its own shards.
+
+    The script's threads wait for the run directory only while it answers. Writes that meet a stall follow after it.
     """
 
     def __init__(self, record: Path, named: Iterable[str] = (), *, marks_new_files: bool = False) -> None:
@@ -64,6 +68,10 @@ class Sources:
         self._seen: set[str] = set()
         self._module_count = 0
         self._lock = threading.RLock()
+
+    @cached_property
+    def _storage(self) -> StorageThread:
+        return StorageThread()
 
     def edited(self) -> list[str]:
         """The files that differ from the previous attempt's record."""
@@ -98,8 +106,7 @@ class Sources:
         with suppress(OSError):
             if file in self._digests or ((self._marks_new_files or Path(file).exists()) and self._written.admit(file)):
                 self._marked.add(file)
-                make_folder(self._record.parent)
-                write_text(self._run.result_mark(file), file)
+                self._storage.post(partial(_write, self._run.result_mark(file), file))
 
     def writes_to(self, folder: Path) -> None:
         if self._digests.get(str(folder)) != sources.OUTPUT:
@@ -111,10 +118,7 @@ class Sources:
     def add(self, files: Iterable[str]) -> None:
         with self._lock, suppress(OSError):  # a full disk is reported by whatever needs it more
             self._digests |= sources.digests(file for file in files if file not in self._digests)
-            make_folder(self._record.parent)
-            temporary = self._record.with_suffix(".tmp")
-            write_text(temporary, json.dumps(self._digests))
-            temporary.replace(self._record)
+            self._storage.post(partial(_replace, self._record, json.dumps(self._digests)))
 
     def poll(self, _at_boundary: bool) -> None:
         """Called by both the watcher thread and the training thread."""
@@ -130,6 +134,17 @@ class Sources:
                 self.add(files)
         finally:
             self._lock.release()
+
+
+def _write(path: Path, text: str) -> None:
+    make_folder(path.parent)
+    write_text(path, text)
+
+
+def _replace(path: Path, text: str) -> None:
+    temporary = path.with_suffix(".tmp")
+    _write(temporary, text)
+    temporary.replace(path)
 
 
 def _absolute(name: str) -> str:
