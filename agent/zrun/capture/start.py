@@ -70,7 +70,6 @@ class Loops:
         if entry is not None and entry["event"] == REFUSED and entry["lasting"]:
             return
         if entry is not None and entry["event"] == plan.PLANNED:
-            logs.preserve(tracker.entries, entry["attempt"])
             start = self._edit_loops(start, entry)
             tracker.handover.is_withheld = start.plan is not None
             if start.plan is not None:

@@ -18,11 +18,11 @@ from typing import Any
 
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
+from zrun.restart.script_saves import hooks
+from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
-listeners: list[Callable[[Any], object]] = []
-"""Called with the binary buffer of each such file, once it is open."""
 _installed: "list[ScriptLogs]" = []
 
 
@@ -43,8 +43,7 @@ class ScriptLogs:
             if text:  # the binary buffer is thread-safe and the text layer is not, so the latter must hold nothing
                 file.reconfigure(write_through=True)
             self._buffers[buffer.fileno()] = weakref.ref(buffer)
-            for listener in listeners:
-                listener(buffer)
+            hooks.report(FileEvent(Operation.LOG_OPENED, str(buffer.name), buffer=buffer))
 
     def buffers(self) -> list[Any]:
         alive = (reference() for reference in list(self._buffers.values()))

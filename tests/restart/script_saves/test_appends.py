@@ -14,6 +14,7 @@ from zrun.core import env
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.injected_faults import Drill
 from zrun.restart.script_saves.appends import Appends
+from zrun.restart.script_saves.file_events import FileEvent, Operation
 
 __all__ = ["install", "start"]
 
@@ -26,7 +27,7 @@ def test_zruns_own_files_are_not_the_scripts_data(tmp_path, monkeypatch):
     rank = SimpleNamespace(note=lambda _kind, path, **_: reported.append(path), pollers=[])
     appends = Appends(rank, ledger=None, on_metrics=lambda *_: None)
     for name in ("run/saves.jsonl", "spool/rank-0.err", "drill/traces/job/attempt-1.rank-0.jsonl", "spool.csv"):
-        appends.opened(tmp_path / name, os.O_WRONLY | os.O_APPEND)
+        appends.on_event(FileEvent(Operation.EXTEND, tmp_path / name, os.O_WRONLY | os.O_APPEND))
     assert reported == [str(tmp_path / "spool.csv")]
 
 

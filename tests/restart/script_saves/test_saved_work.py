@@ -13,8 +13,9 @@ from tests.worker.hooked import install
 from zrun.core import env
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.settings import RankSettings
+from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.script_saves import backups, hooks, restart_args
+from zrun.restart.script_saves import hooks, restart_args
 from zrun.watch.rank.context import RankContext
 
 __all__ = ["install"]
@@ -189,14 +190,14 @@ def test_a_backup_goes_beside_the_file_if_the_run_directory_cannot_hold_it(attem
     Path("run/preserved").touch()
     attempt(2).step_counted(1)
     torch.save(state(10), "last.pt")
-    assert torch.load(f"{backups.FALLBACK}/run/attempt-1/last.pt") == state(50)
+    assert torch.load(f"{kept_files.FALLBACK}/run/attempt-1/last.pt") == state(50)
 
 
 def test_strict_stops_before_a_file_that_cannot_be_preserved_is_overwritten(attempt):
     attempt(1).step_counted(1)
     torch.save(state(50), "last.pt")
     Path("run/preserved").touch()
-    Path(backups.FALLBACK).touch()
+    Path(kept_files.FALLBACK).touch()
     attempt(2, strict=True)
     with pytest.raises(ResumeRiskError, match="could not be preserved"):
         torch.save(state(0), "last.pt")

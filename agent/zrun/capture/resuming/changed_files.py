@@ -2,7 +2,7 @@
 
 The ledger has the first change of each file after each state. That serves a resume in three ways:
 
-- What the set-up replaces or deletes is copied first, and put back.
+- What the set-up replaces or deletes is copied first, and put back. A log gets back what it held at the state.
 - A file that was changed after the state is *ahead* until the loop has come to that change again. Reading it is
   refused, and so is an error that it causes. Listing its folder gets a warning, because that is how most scripts
   find their old checkpoints to delete.
@@ -12,7 +12,6 @@ This module must not import torch.
 """
 
 import os
-import shutil
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -20,10 +19,10 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
 
 from zrun.capture.refusal import RefusalError
-from zrun.capture.saving.logs import is_the_scripts, path_of
+from zrun.capture.saving.logs import LOG, appended_log, is_the_scripts, open_files
 from zrun.capture.script import frames
-from zrun.formats.script_saves.file_types import Kind
-from zrun.restart import script_logs
+from zrun.formats.script_saves import kept_files
+from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.steps.training import training_of
 
@@ -55,13 +54,25 @@ class ChangedFiles:
         self._recorded: set[Path] = set()
         self._appended: set[Path] = set()
         self._earlier: list[dict[str, Any]] = []
+        self._protected: set[Path] = set()
+        """From the set-up, while that runs."""
         self._attempt = 0
         self._copies: dict[Path, Path] = {}
         self._ahead: dict[Path, _Ahead] = {}
         self._refuse: Callable[[RefusalError], NoReturn] | None = None
         self._is_exempt: Callable[[str], bool] = lambda _: False
-        tracker.change_listeners.append(self._record)
-        script_logs.listeners.append(self._record_log)
+        self._has_warned = False
+        tracker.listeners.insert(0, self._on_event)
+
+    def _on_event(self, event: FileEvent) -> None:
+        if self._ahead:
+            self._check(event)
+        for path, kind in event.changes():
+            self._preserve(path)
+            if kind or len(self._recorded) < _MAX_FILES:
+                self._append(path, self._recorded, self._training.step)
+        if self._id is not None and len(self._appended) < _MAX_FILES and (name := appended_log(event)) is not None:
+            self._append(Path(name), self._appended, None)
 
     # Recording
 
@@ -75,25 +86,14 @@ class ChangedFiles:
 
     def end(self) -> None:
         self._id = None
-        self._forget_ahead()
-
-    def _record(self, path: Path, kind: Kind | None) -> None:
-        if kind or len(self._recorded) < _MAX_FILES:
-            self._append(path, self._recorded, self._training.step)
-
-    def _record_log(self, buffer: Any) -> None:
-        is_wanted = self._id is not None and "a" in buffer.mode and len(self._appended) < _MAX_FILES
-        if is_wanted and (name := path_of(buffer)) is not None:
-            self._append(Path(name), self._appended, None)
+        self._ahead = {}
 
     def _append(self, path: Path, known: set[Path], step: int | None) -> None:
-        is_new = self._id is not None and path not in known
-        if is_new and is_the_scripts(str(path)) and not self._tracker.rank.child:
+        if self._id is not None and path not in known and is_the_scripts(str(path)):
             known.add(path)
-            with self._tracker.paused():
-                self._tracker.ledger.append(
-                    _CHANGED, training=self._id, path=str(path), after=self._state_step, at=step, existed=path.exists()
-                )
+            self._tracker.ledger.append(
+                _CHANGED, training=self._id, path=str(path), after=self._state_step, at=step, existed=path.exists()
+            )
 
     # The set-up of a restart
 
@@ -102,27 +102,31 @@ class ChangedFiles:
         changes = (entry for entry in self._tracker.entries if entry["event"] == _CHANGED)
         self._earlier = [entry for entry in changes if entry["training"] == training]
         self._attempt = attempt
-        self._tracker.change_listeners.append(self._preserve)
+        logs = [one for one in self._tracker.entries if one["event"] == LOG and one["rank"] == self._tracker.rank.rank]
+        self._protected = {Path(entry["path"]) for entry in self._earlier} | {
+            Path(one["path"]).resolve() for one in logs
+        }
 
-    def _preserve(self, root: Path, _kind: object) -> None:
-        names = {entry["path"] for entry in self._earlier if f"{entry['path']}/".startswith(f"{root}/")}
-        for path in map(Path, names):
-            for file in [one for one in path.rglob("*") if one.is_file()] if path.is_dir() else [path]:
+    def _preserve(self, root: Path) -> None:
+        for path in [one for one in self._protected if f"{one}/".startswith(f"{root}/")]:
+            for file in kept_files.files_of(path):
                 with suppress(OSError):  # the loop has deleted it, or else the tracker warns
                     self._copies[file] = self._tracker.preserve(file, self._attempt)
 
     def set_up_ended(self) -> None:
-        if self._preserve in self._tracker.change_listeners:
-            self._tracker.change_listeners.remove(self._preserve)
+        self._protected = set()
 
     def put_back(self, log_sizes: Mapping[str, int]) -> None:
-        """Call once the resume is certain. It writes in place, because the script may have a file open."""
+        """Call once the resume is certain. The writers of a file continue at its end."""
+        sizes = {Path(name).resolve(): size for name, size in log_sizes.items()}
+        writers = [buffer for buffer, name in open_files().items() if Path(name).resolve() in self._copies]
+        for buffer in writers:
+            buffer.flush()
         with self._tracker.paused():
             for path, copy in self._copies.items():
-                path.parent.mkdir(parents=True, exist_ok=True)
-                shutil.copyfile(copy, path)
-                if (size := log_sizes.get(str(path))) is not None and size < path.stat().st_size:
-                    os.truncate(path, size)
+                kept_files.copy_back(copy, path, sizes.get(path, sys.maxsize))
+        for buffer in writers:
+            buffer.seek(0, os.SEEK_END)
 
     # After a resume
 
@@ -133,12 +137,18 @@ class ChangedFiles:
             path = Path(entry["path"])
             self._ahead[path] = _Ahead(entry["at"], _version_of(path), entry.get("existed", True))
         self._earlier = []
-        if self._ahead:
-            self._refuse = refuse
-            self._is_exempt = is_exempt
-            self._tracker.before_read = self._before_read
-            self._tracker.before_listing = self._before_listing
-            self._tracker.before_removal = self._before_removal
+        self._refuse = refuse
+        self._is_exempt = is_exempt
+
+    def _check(self, event: FileEvent) -> None:
+        if all(self._training.step > ahead.step for ahead in self._ahead.values()):
+            self._ahead = {}
+        elif event.operation is Operation.READ:
+            self._before_read(event.path)
+        elif event.operation is Operation.LIST and not self._has_warned:
+            self._before_listing(event.path)
+        elif event.is_removal and self._is_ahead(event.path) and self._ahead[event.path].version is None:
+            event.recreate()
 
     def _is_ahead(self, path: Path) -> bool:
         ahead = self._ahead.get(path)
@@ -149,28 +159,17 @@ class ChangedFiles:
         is_wrong = any(map(self._is_ahead, (path, path.parent))) and path.exists()
         if is_wrong and self._refuse is not None and not self._is_exempt(path.name):
             self._refuse(RefusalError(f"the loop reads {path}, which was changed after zrun's state"))
-        if all(self._training.step > ahead.step for ahead in self._ahead.values()):
-            self._forget_ahead()
 
     def _before_listing(self, folder: Path) -> None:
         if any(frames.module_of(frame).startswith("importlib") for frame in frames.callers(sys._getframe())):  # noqa: SLF001 - documented
             return
         for path, ahead in self._ahead.items():
             if path.parent == folder and ahead.existed != path.exists() and self._is_ahead(path):
-                self._tracker.before_listing = None
+                self._has_warned = True
                 change = "deleted" if ahead.existed else "created"
                 what = f"the loop lists {folder}, where {path.name} was {change} after zrun's state"
                 self._tracker.rank.warn(f"{what}. The resume is not exact if the training depends on that list")
                 return
-
-    def _before_removal(self, path: Path, is_tree: bool) -> None:
-        if self._is_ahead(path) and self._ahead[path].version is None:
-            (path.mkdir if is_tree else path.touch)(exist_ok=True)
-
-    def _forget_ahead(self) -> None:
-        self._tracker.before_read = None
-        self._tracker.before_listing = None
-        self._tracker.before_removal = None
 
     def explain(self, error: BaseException | None) -> RefusalError | None:
         """Return a refusal if a file that is ahead has caused the script's error, as when its folder exists already."""

@@ -12,7 +12,7 @@ from zrun.capture.saving.logs import is_the_scripts, open_files, path_of
 from zrun.capture.script.nest import Nest
 from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves.file_types import Kind
-from zrun.restart import script_logs
+from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.tracker import Tracker
 
 
@@ -26,11 +26,12 @@ class PrologueWatch:
         self._tracker = tracker
         self._nest = nest
         self._written: Path | None = None
-        tracker.change_listeners.append(self._before_change)
+        tracker.listeners.append(self._on_event)
 
-    def _before_change(self, path: Path, _kind: Kind | None) -> None:
-        if is_the_scripts(str(path)) and self._nest.is_in_prologue(sys._getframe()):  # noqa: SLF001 - documented
-            self._written = path
+    def _on_event(self, event: FileEvent) -> None:
+        for path, _ in event.changes():
+            if is_the_scripts(str(path)) and self._nest.is_in_prologue(sys._getframe()):  # noqa: SLF001 - documented
+                self._written = path
 
     def report(self) -> None:
         """Call after a step. A temporary file is gone by then."""
@@ -42,8 +43,8 @@ class PrologueWatch:
             self._tracker.rank.warn(f"{what}, so zrun would refuse a resume in this epoch; write it at the epoch's end")
 
     def end(self) -> None:
-        if self._before_change in self._tracker.change_listeners:
-            self._tracker.change_listeners.remove(self._before_change)
+        if self._on_event in self._tracker.listeners:
+            self._tracker.listeners.remove(self._on_event)
 
 
 class PrologueFiles:
@@ -62,14 +63,12 @@ class PrologueFiles:
         self._thread = threading.get_ident()
 
     def begin(self) -> None:
-        self._tracker.change_listeners.append(self._before_change)
-        script_logs.listeners.append(self._mute)
+        self._tracker.listeners.insert(0, self._on_event)
         for buffer in open_files():
             self._mute(buffer)
 
     def end(self) -> None:
-        self._tracker.change_listeners.remove(self._before_change)
-        script_logs.listeners.remove(self._mute)
+        self._tracker.listeners.remove(self._on_event)
         for buffer, real in self._muted:
             if not buffer.closed:
                 buffer.flush()
@@ -80,9 +79,17 @@ class PrologueFiles:
             what = f"the start of the epoch has run again with later weights, and has written {format_list(written, 3)}"
             self._tracker.rank.warn(what)
 
+    def _on_event(self, event: FileEvent) -> None:
+        if threading.get_ident() != self._thread:
+            return
+        if event.operation is Operation.LOG_OPENED:
+            self._mute(event.buffer)
+        for path, kind in event.changes():
+            self._before_change(path, kind)
+
     def _mute(self, buffer: Any) -> None:
         path = path_of(buffer)
-        if path is None or threading.get_ident() != self._thread or Path(os.path.realpath(path)) in self._created:
+        if path is None or Path(os.path.realpath(path)) in self._created:
             return
         buffer.flush()
         self._muted.append((buffer, os.dup(buffer.fileno())))
@@ -90,8 +97,8 @@ class PrologueFiles:
         os.dup2(nowhere, buffer.fileno(), inheritable=False)
         os.close(nowhere)
 
-    def _before_change(self, path: Path, kind: Kind | None) -> None:
-        if path in self._created or not is_the_scripts(str(path)) or threading.get_ident() != self._thread:
+    def _before_change(self, path: Path, kind: Kind) -> None:
+        if path in self._created or not is_the_scripts(str(path)):
             return
         if path.is_file() or (path.is_dir() and any(one not in self._created for one in path.iterdir())):
             self._refuse(RefusalError(f"the start of the epoch runs again, and would replace or delete {path}"))

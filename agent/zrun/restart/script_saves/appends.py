@@ -21,6 +21,7 @@ from zrun.core.ipc.injected_faults import Drill
 from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves.file_types import is_metrics
 from zrun.formats.script_saves.ledger import Entry, Ledger
+from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
@@ -33,9 +34,9 @@ _POLL_S: Final = 0.2
 
 
 class Appends:
-    """Receives file operations before they are carried out."""
+    """`on_event` is a listener of the tracker. It passes each opening of a metrics file to `on_metrics`."""
 
-    def __init__(self, rank: RankContext, ledger: Ledger, on_metrics: Callable[[Path, int], None]) -> None:
+    def __init__(self, rank: RankContext, ledger: Ledger, on_metrics: Callable[[FileEvent], None]) -> None:
         self._rank = rank
         self._ledger = ledger
         self._on_metrics = on_metrics
@@ -44,27 +45,26 @@ class Appends:
         """The names of the files that Python has opened to append to them, or that were found open."""
         self._own_dirs = _list_own_dirs()
         self._reported: set[str] = set()
-        self._emptied: set[str] = set()
+        self.emptied: set[str] = set()
+        """The real paths that the script has written anew or deleted."""
 
-    def opened(self, name: Any, flags: int) -> None:
-        if is_metrics(str(name)) and not str(name).startswith(self._own_dirs):
-            self._on_metrics(Path(os.path.realpath(os.fsdecode(name))), flags)
-        if flags & os.O_TRUNC:
-            self.emptied(name)
-        elif flags & os.O_APPEND and len(self._reported) < _MAX_REPORTED:
-            path = _absolute(name)
+    def on_event(self, event: FileEvent) -> None:
+        name = str(event.name)
+        opens = event.operation in {Operation.READ, Operation.WRITE, Operation.EXTEND}
+        if opens and is_metrics(name) and not name.startswith(self._own_dirs):
+            self._on_metrics(event)
+        if event.flags & os.O_TRUNC or event.is_removal:
+            if len(self.emptied) < _MAX_REMEMBERED:
+                self.emptied.add(name)
+        elif event.flags & os.O_APPEND and len(self._reported) < _MAX_REPORTED:
+            path = os.path.abspath(name)  # noqa: PTH100 - no link is resolved: a script may open its file once per row
             self._known.add(Path(path).name)
-            if path and path not in self._reported and not path.startswith(self._own_dirs) and _is_data(path):
+            if path not in self._reported and not path.startswith(self._own_dirs) and _is_data(path):
                 self._reported.add(path)
                 if (size := _size(path)) is not None:
-                    self._rank.note(RankEventKind.APPENDS, path=path, size=size, emptied=path in self._emptied)
-
-    def emptied(self, name: Any) -> None:
-        if len(self._emptied) < _MAX_REMEMBERED:
-            self._emptied.add(_absolute(name))
-
-    def emptied_paths(self) -> frozenset[str]:
-        return frozenset(self._emptied)
+                    self._rank.note(
+                        RankEventKind.APPENDS, path=path, size=size, emptied=str(event.path) in self.emptied
+                    )
 
     def poll(self, at_boundary: bool) -> None:
         """Until the first step, look for files that are open for writing. Native code raises no audit event."""
@@ -86,7 +86,7 @@ class Appends:
         self._poll_at = time.monotonic() + max(_POLL_S, 200 * (time.monotonic() - began))
 
     def _found_open(self, path: Path) -> None:
-        if path.name not in self._known and str(path) not in self._emptied and not _NOT_DATA.search(str(path)):
+        if path.name not in self._known and str(path) not in self.emptied and not _NOT_DATA.search(str(path)):
             self._known.add(path.name)
             if not str(path).startswith(("/dev/", *self._own_dirs)) and path.exists():
                 self._ledger.append("open", path=str(path))
@@ -108,11 +108,6 @@ def _list_own_dirs() -> tuple[str, ...]:
         with suppress(ValueError, KeyError, TypeError):  # the bootstrap reports a malformed value
             places.append(str(Drill.from_json(drill).traces))
     return tuple(f"{name}/" for place in places for name in (place, os.path.realpath(place)))
-
-
-def _absolute(name: Any) -> str:
-    """Return "" for a descriptor. Links are not resolved, because a script may open its file once per row."""
-    return "" if isinstance(name, int) else os.path.abspath(os.fsdecode(name))  # noqa: PTH100
 
 
 def _is_data(path: str) -> bool:

@@ -13,7 +13,9 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.run_dir import OWN_SAVE_REQUEST
+from zrun.formats.script_saves.kept_files import files_of
 from zrun.formats.script_saves.ledger import Entry, Ledger
+from zrun.restart.script_saves.file_events import FileEvent
 from zrun.restart.script_saves.inventory import WHOLE, Inventory, describe_difference, take_inventory
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
@@ -44,6 +46,8 @@ class ExtraSaves:
         """Names the series, if the training is known. Otherwise each folder is one."""
         self.untracked: Callable[[], AbstractContextManager[None]] = nullcontext
         """Keeps zrun's own file operations from being taken for the script's."""
+        self.file_listeners: list[Callable[[FileEvent], object]] = []
+        """The tracker's, if there is one."""
         self.deleted: set[Path] = set()
         """By this process."""
         self._entries: list[Entry] = []
@@ -256,12 +260,6 @@ def _take_supervisors_mark() -> bool:
         mark.unlink()
         return made_at >= _STARTED_AT
     return False
-
-
-def files_of(checkpoint: Path) -> list[Path]:
-    if checkpoint.is_dir() and not checkpoint.is_symlink():
-        return [path for path in checkpoint.rglob("*") if not path.is_dir()]
-    return [checkpoint]
 
 
 def _stamp_of(checkpoint: Path) -> list[Any]:

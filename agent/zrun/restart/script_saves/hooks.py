@@ -5,8 +5,9 @@ code (torch.save, safetensors) are reported by native_files.py.
 """
 
 import os
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.hooks.patches import Patches
@@ -15,12 +16,18 @@ from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves import shield
 from zrun.restart.script_saves.announcements import Announcer
 from zrun.restart.script_saves.extra_saves import extra_saves_of
+from zrun.restart.script_saves.file_events import FileEvent, Operation, real_path
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify.verification import Reload
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
+_OF_ENTRIES: Final = {
+    "os.mkdir": Operation.MAKE_FOLDER,
+    "os.remove": Operation.REMOVE,
+    "shutil.rmtree": Operation.REMOVE_TREE,
+}
 _installed: list[Tracker] = []
 
 
@@ -47,6 +54,7 @@ def install(patches: Patches, rank: RankContext) -> None:
         rank.pollers.extend((tracker.open_save.poll, tracker.appends.poll))
         extras = extra_saves_of(rank)
         extras.untracked = tracker.paused
+        extras.file_listeners = tracker.listeners
         if not rank.spawned:  # its rank has done this
             with Guard("the search for a save that was cut off", rank.warn):
                 extras.take_over(tracker.entries)
@@ -88,64 +96,47 @@ def expect_resume(checkpoint: str | Path, reload: Reload | None = None) -> None:
             tracker.expect_resume(path, reload)
 
 
-def real_path(name: Any) -> Path | None:
-    """Return None for descriptors and for names that the operation itself will reject."""
-    try:
-        return Path(os.path.realpath(os.fsdecode(name)))
-    except (TypeError, ValueError, OSError):
-        return None
-
-
-def _audit(event: str, args: tuple[Any, ...]) -> None:
+def report(event: FileEvent) -> None:
+    """Pass on an operation that raises no audit event."""
     if (tracker := current()) is not None:
         with tracker.guard, tracker.paused():
-            try:
-                _report(tracker, event, args)
-            except (FileNotFoundError, PermissionError):
-                pass  # the operation itself fails, or another rank has just deleted the directory
+            tracker.report(event)
 
 
-def _report(tracker: Tracker, event: str, args: tuple[Any, ...]) -> None:
-    if event == "open":
-        _opened(tracker, args[0], args[2])
-    elif event == "os.rename":
-        if (source := _entry(args[0], args[2])) and (target := _entry(args[1], args[3])):
-            tracker.move(source, target)
-    elif event == "os.mkdir":
-        if path := _entry(args[0], args[2]):
-            tracker.make_folder(path)
-    elif event in {"os.listdir", "os.scandir"}:
-        _listed(tracker, args[0] or ".")
-    elif path := _entry(*args):
-        _removed(tracker, path, is_tree=event == "shutil.rmtree")
+def _audit(name: str, args: tuple[Any, ...]) -> None:
+    if (tracker := current()) is not None:
+        # After these errors the operation itself fails, or another rank has just deleted the directory.
+        with tracker.guard, tracker.paused(), suppress(FileNotFoundError, PermissionError):
+            if (event := _event_of(name, args)) is not None:
+                tracker.report(event)
 
 
-def _listed(tracker: Tracker, name: Any) -> None:
-    if (shielding := shield.current()) is not None and (path := real_path(name)):
-        shielding.listing(path)
-    if tracker.before_listing is not None and (path := real_path(name)):
-        tracker.before_listing(path)
+def _event_of(name: str, args: tuple[Any, ...]) -> FileEvent | None:
+    file = "." if args[0] is None else args[0]
+    if not isinstance(file, str | bytes | os.PathLike):
+        return None
+    if name == "open":
+        return _opening(os.fsdecode(file), args[2])
+    if name in {"os.listdir", "os.scandir"}:
+        return FileEvent(Operation.LIST, os.fsdecode(file))
+    if name != "os.rename":
+        path = _entry(file, args[-1] if len(args) > 1 else None)  # before Python 3.11, rmtree has no dir_fd
+        return FileEvent(_OF_ENTRIES[name], path) if path else None
+    source = _entry(file, args[2])
+    target = _entry(args[1], args[3])
+    if source is None or target is None or source == target or not source.exists():
+        return None
+    return FileEvent(Operation.MOVE, source, kind=kind_of_name(target), target=target)
 
 
-def _removed(tracker: Tracker, path: Path, *, is_tree: bool) -> None:
-    if tracker.before_removal is not None:
-        tracker.before_removal(path, is_tree)
-    if (shielding := shield.current()) is not None:
-        shielding.removing(path, is_tree=is_tree)
-    if is_tree == path.is_dir():
-        tracker.appends.emptied(path)
-        tracker.remove(path)
-
-
-def _opened(tracker: Tracker, name: Any, flags: int) -> None:
-    if isinstance(name, str) and name.endswith((".py", ".pyc")):
-        return  # resolving the path of every import is slow on NFS
-    tracker.appends.opened(name, flags)
-    if flags & (os.O_TRUNC | os.O_EXCL):
-        if (path := real_path(name)) and not (flags & os.O_EXCL and path.exists()):
-            tracker.write(path, kind_of_name(path))
-    elif tracker.awaits_read and not flags & os.O_WRONLY and (path := real_path(name)):
-        tracker.read(path)
+def _opening(name: str, flags: int) -> FileEvent | None:
+    if name.endswith((".py", ".pyc")):
+        return None
+    if not flags & (os.O_TRUNC | os.O_EXCL):
+        return FileEvent(Operation.EXTEND if flags & os.O_WRONLY else Operation.READ, name, flags)
+    if (path := real_path(name)) is None or (flags & os.O_EXCL and path.exists()):
+        return None
+    return FileEvent(Operation.WRITE, path, flags, kind_of_name(path))
 
 
 def _entry(name: Any, dir_fd: int | None = None) -> Path | None:

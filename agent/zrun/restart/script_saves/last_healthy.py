@@ -4,8 +4,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
+from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.history import SaveId
-from zrun.restart.script_saves import backups
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.metrics import recorder_of
 
@@ -46,12 +46,12 @@ class LastHealthySave:
         folders = {path.parent for path in paths if path in files}
         doomed = [path for path in paths if path in files or (path.parent in folders and path not in saves)]
         files.difference_update(doomed)
-        name = f"before-step-{step}"
-        places = [self._backup_dir / name, root.parent / backups.FALLBACK / self._backup_dir.parent.name / name]
+        places = kept_files.places(self._backup_dir, Path(f"before-step-{step}"), root.parent)
+        means = kept_files.means_against(in_place=in_place)
         try:
             for path in filter(Path.is_file, doomed):
                 inside = path.relative_to(root.parent)
-                backup = backups.preserve(path, [place / inside for place in places], in_place=in_place)
+                backup = kept_files.keep(path, [place / inside for place in places], *means)
                 if step not in self._announced:
                     self._announced.add(step)
                     kept = backup.parents[len(inside.parts) - 1]

@@ -10,10 +10,9 @@ from operator import or_
 from pathlib import Path
 from typing import Final
 
-from zrun.formats.script_saves import file_types
+from zrun.formats.script_saves import file_types, kept_files
 from zrun.formats.script_saves.file_types import Holds
 from zrun.formats.script_saves.saves import OCCASIONAL, Save, missing, pattern
-from zrun.restart.script_saves import backups
 
 _NEWEST: Final = 8
 _CHECKED_FILES: Final = 8
@@ -141,13 +140,10 @@ def set_aside(save: Save, preserved: Path) -> list[Path]:
     moved = []
     for path in [*(one for one in folders if one.parent not in folders), *loose]:
         name = Path(f"attempt-{save.id.attempt}", f"unfinished-step-{save.id.step}", path.name)
-        for target in (preserved / name, path.parent / backups.FALLBACK / preserved.parent.name / name):
-            if target.exists() or not path.exists():
-                break
-            with contextlib.suppress(OSError):  # another file system, or another rank was first
-                target.parent.mkdir(parents=True, exist_ok=True)
-                moved.append(path.rename(target))
-                break
+        places = kept_files.places(preserved, name, path.parent)
+        if path.exists() and not any(map(Path.exists, places)):
+            with contextlib.suppress(OSError):
+                moved.append(kept_files.keep(path, places, kept_files.move))
     return moved
 
 

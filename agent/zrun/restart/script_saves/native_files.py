@@ -9,6 +9,7 @@ from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
 from zrun.formats.script_saves import file_types
 from zrun.restart.script_saves import hooks, room
+from zrun.restart.script_saves.file_events import FileEvent, Operation, real_path
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of
 
@@ -19,7 +20,7 @@ def install_torch(patches: Patches, _rank: RankContext) -> None:
 
 def install_safetensors(patches: Patches, _rank: RankContext) -> None:
     patches.around("serialize_file", partial(_save, ("tensor_dict", "filename")))
-    if (tracker := hooks.current()) is not None and tracker.awaits_read:
+    if (tracker := hooks.current()) is not None and tracker.resumption.awaits_read:
         patches.replace("safe_open", _reporting_reads)
 
 
@@ -31,11 +32,13 @@ def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, *
     value, file = map((dict(zip(names, args, strict=False)) | kwargs).get, names)
     with tracker.paused():
         with tracker.guard:
-            path = hooks.real_path(file) or hooks.real_path(getattr(file, "name", None))
+            path = real_path(file) or real_path(getattr(file, "name", None))
             if path is not None and path.suffix != ".distcp":  # those get one call per tensor
                 trained = {tuple(one.shape) for group in optimizer_steps_of(tracker.rank).optimized() for one in group}
                 holds = file_types.contents_of(value, trained) if trained else None
-                tracker.write(path, file_types.kind_of_value(value, path), holds)
+                tracker.report(
+                    FileEvent(Operation.WRITE, path, kind=file_types.kind_of_value(value, path), holds=holds)
+                )
         write = partial(original, *args, **kwargs)
         return room.retrying(write, file) if isinstance(file, str | os.PathLike) else write()
 
@@ -43,10 +46,8 @@ def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, *
 def _reporting_reads(original: Any) -> type:
     @dynamo.hidden
     def report(filename: Any) -> None:
-        if (tracker := hooks.current()) is not None:
-            with tracker.guard, tracker.paused():
-                if path := hooks.real_path(filename):
-                    tracker.read(path)
+        if isinstance(filename, str | os.PathLike):
+            hooks.report(FileEvent(Operation.READ, os.fsdecode(filename)))
 
     class Proxy(type):
         """The native class cannot be subclassed, and a function would break annotations and isinstance."""

@@ -61,7 +61,7 @@ class _Filler:
                 namespace = result[0]
                 self._left_over = list(result[1])
                 action = self._find(parser, namespace, given)
-                if action is not None and self._may_fill and tracker.awaits_read:
+                if action is not None and self._may_fill and tracker.resumption.awaits_read:
                     self._fill(parser, namespace, action, tracker.earlier)
         return result
 

@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
-from zrun.formats.script_saves import file_types
+from zrun.formats.script_saves import file_types, kept_files
 from zrun.formats.script_saves.ledger import Entry
-from zrun.restart.script_saves.extra_saves import ExtraSaves, files_of, name_of
+from zrun.restart.script_saves.extra_saves import ExtraSaves, name_of
+from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.watch.steps.training import training_of
 
 _HELD: Final = "held"
@@ -52,65 +53,53 @@ class Shield:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        _current[:] = [self]
+        self._extras.file_listeners.append(self._on_event)
         try:
             yield
         finally:
-            _current.clear()
+            self._extras.file_listeners.remove(self._on_event)
 
     def is_new(self, path: Path) -> bool:
         """Whether the forced save has written all that is at `path`. Raises OSError."""
         if any(map(Path(name_of(path)).is_relative_to, self._created)):
             return True
-        return all(file.lstat().st_mtime_ns >= self._began_by_file_clock for file in files_of(path))
+        return all(file.lstat().st_mtime_ns >= self._began_by_file_clock for file in kept_files.files_of(path))
 
-    # File operations, with real paths, before they are carried out
-
-    def listing(self, folder: Path) -> None:
-        if not self._forced:
-            for path in list(self._extras.in_folder(folder)):
+    def _on_event(self, event: FileEvent) -> None:
+        if self._thread != threading.get_ident():
+            return
+        if event.is_removal and event.path in self._extras.deleted and not os.path.lexists(event.path):
+            # The program has kept the path in a list, and its deletion must not fail because zrun was first.
+            self._extras.deleted.discard(event.path)
+            event.recreate()
+        elif self._forced:
+            self._shield(event)
+        elif event.operation is Operation.LIST:
+            for path in list(self._extras.in_folder(event.path)):
                 if self._extras.find_reason_to_keep(path):
                     self._kept.add(path)
-                self._hold(path, leave=False)
+                self._hold(path, kept_files.move)
 
-    def writing(self, path: Path) -> None:
-        """The old file moves out of the way, so the program writes a new one."""
-        self._replacing(path, leave=False)
-
-    def making_folder(self, path: Path) -> None:
-        if self._forced and not os.path.lexists(path):
-            self._created.append(path)
-
-    def moving(self, source: Path, target: Path) -> None:
-        if self._is_earlier_checkpoint(source):
-            self._hold(source, leave=True)
-            self._renamed.add(source)
-        self._replacing(target, leave=True)
-
-    def removing(self, path: Path, *, is_tree: bool) -> None:
-        if path in self._extras.deleted and not os.path.lexists(path):
-            # The program has kept the path in a list, and its deletion must not fail because zrun was first.
-            self._extras.deleted.discard(path)
-            (path.mkdir if is_tree else path.touch)()
-        elif self._is_earlier_checkpoint(path):
-            self._hold(path, leave=True)
-
-    def _replacing(self, path: Path, *, leave: bool) -> None:
-        if self._is_earlier_checkpoint(path):
-            self._hold(path, leave=leave)
-        elif self._forced and not os.path.lexists(path):
-            self._created.append(path)
+    def _shield(self, event: FileEvent) -> None:
+        """A file that is about to be overwritten moves out of the way, so the program writes a new one."""
+        if event.operation is Operation.MAKE_FOLDER and not os.path.lexists(event.path):
+            self._created.append(event.path)
+        for path, _ in event.changes():
+            if self._is_earlier_checkpoint(path):
+                self._hold(path, kept_files.move if event.operation is Operation.WRITE else kept_files.link)
+                if event.operation is Operation.MOVE and path != event.target:
+                    self._renamed.add(path)
+            elif not event.is_removal and not os.path.lexists(path):
+                self._created.append(path)
 
     def _is_earlier_checkpoint(self, path: Path) -> bool:
         is_known = any(map(path.is_relative_to, (*self._held, *self._created)))
-        if not self._forced or is_known or not os.path.lexists(path):
+        if is_known or not os.path.lexists(path):
             return False
         return _may_be_checkpoint(path) and path.lstat().st_mtime < self._began_at
 
-    # Holding
-
-    def _hold(self, path: Path, *, leave: bool) -> None:
-        """With `leave`, the path stays too, through hard links. One that cannot be held goes unprotected."""
+    def _hold(self, path: Path, means: kept_files.Means) -> None:
+        """A path that cannot be held goes unprotected."""
         name = hashlib.sha256(os.fsencode(path)).hexdigest()[:12]
         folders = (
             Path(env.get(env.RUN_DIR), "preserved", f"held-{self._extras.rank.attempt}-{name}"),
@@ -123,25 +112,14 @@ class Shield:
                 return  # another rank holds it
             except OSError:
                 continue
-            if self._move(path, folder / path.name, leave=leave):
+            place = folder / path.name
+            if self._forced or place not in _noted:
+                self._note(_HELD, path=str(path), place=str(place), forced=self._forced)
+                _noted.add(place)
+            with suppress(OSError):
+                self._held[path] = kept_files.keep(path, [place], means)
                 return
-            _remove_place(folder / path.name)
-
-    def _move(self, path: Path, place: Path, *, leave: bool) -> bool:
-        """The place gets its name only when all of it is there."""
-        if self._forced or place not in _noted:
-            self._note(_HELD, path=str(path), place=str(place), forced=self._forced)
-            _noted.add(place)
-        try:
-            if leave:
-                _link(path, unfinished := place.with_name(".unfinished"))
-                unfinished.rename(place)
-            else:
-                path.rename(place)
-        except OSError:  # another file system, or no hard links
-            return False
-        self._held[path] = place
-        return True
+            _remove_place(place)
 
     def release(self) -> None:
         """Call after a forced save that has succeeded on all ranks, and after any other call. Raises OSError."""
@@ -173,18 +151,9 @@ class Shield:
         if self._extras.ledger is not None:
             self._extras.ledger.append(event, step=self._step, **fields)
 
-    @property
-    def is_on_this_thread(self) -> bool:
-        return self._thread == threading.get_ident()
 
-
-_current: list[Shield] = []
 _noted: set[Path] = set()
 """The places that are in the ledger. A program may list its folder after every step."""
-
-
-def current() -> Shield | None:
-    return _current[0] if _current and _current[0].is_on_this_thread else None
 
 
 def put_back_all(earlier: list[Entry], say: Callable[[str], object]) -> None:
@@ -233,25 +202,12 @@ def _may_be_checkpoint(path: Path) -> bool:
     return path.is_dir() or bool(file_types.kind_of_name(path))
 
 
-def _link(path: Path, place: Path) -> None:
-    if path.is_dir() and not path.is_symlink():
-        shutil.copytree(path, place, symlinks=True, copy_function=os.link)
-    else:
-        os.link(path, place, follow_symlinks=False)
-
-
 def _put_back(place: Path, path: Path, aside: Path | None = None) -> None:
     """What is in the way goes `aside`, or else goes with `place`. Raises FileExistsError on all but the first rank."""
-    replaced = place.with_name(".replaced")
+    replaced = place.with_name(f".replaced-{env.get(env.ATTEMPT)}")  # a killed attempt may have left its own
     replaced.mkdir()
     place.lstat()
-    path.parent.mkdir(parents=True, exist_ok=True)
-    if aside is not None:
-        aside.parent.mkdir(exist_ok=True)
-        path.rename(aside)
-    elif path.is_dir() and not path.is_symlink():
-        path.rename(replaced)
-    place.rename(path)
+    kept_files.put_back(place, path, [aside or replaced / path.name])
 
 
 def _remove_place(place: Path) -> None:

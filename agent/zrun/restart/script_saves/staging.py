@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from zrun.core.host.atomic_files import fsync_folder
-from zrun.restart.script_saves.extra_saves import ExtraSaves, files_of, leads_node, name_of
+from zrun.formats.script_saves.kept_files import files_of
+from zrun.restart.script_saves.extra_saves import ExtraSaves, leads_node, name_of
 
 
 class Staging:

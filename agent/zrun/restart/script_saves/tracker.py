@@ -15,12 +15,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.formats.script_saves import file_types, history
+from zrun.formats.script_saves import file_types, history, kept_files
 from zrun.formats.script_saves.file_types import Holds, Kind
 from zrun.formats.script_saves.history import SaveId
+from zrun.formats.script_saves.kept_files import files_of
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.script_saves import backups, shield, staging
+from zrun.restart.script_saves import shield, staging
 from zrun.restart.script_saves.appends import Appends
+from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.last_healthy import LastHealthySave
 from zrun.restart.script_saves.open_save import OpenSave
@@ -45,7 +47,7 @@ class FinishedSaves:
 
 
 class Tracker:
-    """Receives file operations, with real paths, before they are carried out. Any thread may report one.
+    """Passes the script's file operations to its `listeners`, of which it is one itself. Any thread may report one.
 
     The files of an extra save that is written under a hidden name are recorded under their final names.
     """
@@ -79,12 +81,8 @@ class Tracker:
         self._checkpoints = self.resumption.checkpoints
         self.open_save = OpenSave(rank)
         self.finished_saves = FinishedSaves()
-        self.change_listeners: list[Callable[[Path, Kind | None], object]] = []
-        """Called with each file or folder that is about to be written, replaced or deleted."""
-        self.before_read: Callable[[Path], object] | None = None
-        self.before_listing: Callable[[Path], object] | None = None
-        self.before_removal: Callable[[Path, bool], object] | None = None
-        """Called even if the path does not exist, and with whether a whole tree is to go."""
+        self.listeners: list[Callable[[FileEvent], object]] = [self.appends.on_event, self._track]
+        """Called in order. One that may refuse an operation goes first, and one that moves its file away goes last."""
         self.ignored: list[Path] = []
         """Directories that zrun itself writes to."""
         self._saved_after: set[int] = set()
@@ -95,10 +93,6 @@ class Tracker:
     def active(self) -> bool:
         is_paused = getattr(self._thread, "paused", False)
         return not (self._training.uses_session or self.rank.child or self.guard.disabled or is_paused)
-
-    @property
-    def awaits_read(self) -> bool:
-        return self.resumption.awaits_read or self.before_read is not None
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -120,19 +114,24 @@ class Tracker:
 
     # File operations
 
-    def read(self, path: Path) -> None:
-        if self.before_read is not None:
-            self.before_read(path)
-        self.resumption.read(path)
+    def report(self, event: FileEvent) -> None:
+        for listener in tuple(self.listeners):
+            listener(event)
 
-    def _before_change(self, path: Path, kind: Kind | None) -> None:
-        for listener in tuple(self.change_listeners):
-            listener(path, kind)
+    def _track(self, event: FileEvent) -> None:
+        if event.operation is Operation.READ and self.resumption.awaits_read:
+            self.resumption.read(event.path)
+        elif event.operation is Operation.WRITE:
+            self._write(event.path, event.kind, event.holds)
+        elif event.operation is Operation.MAKE_FOLDER:
+            self._make_folder(event.path)
+        elif event.target is not None:
+            self._move(event.path, event.target)
+        elif event.changes():
+            self._remove(event.path)
 
-    def make_folder(self, path: Path) -> None:
+    def _make_folder(self, path: Path) -> None:
         """A save may be cut off before its first file, and a script may take its empty directory for a checkpoint."""
-        if (shielding := shield.current()) is not None:
-            shielding.making_folder(path)
         path = staging.final_name(path)
         likely = (re.search(r"\d", path.name) or file_types.is_named_checkpoint(path)) and not file_types.is_temporary(
             path
@@ -140,8 +139,7 @@ class Tracker:
         if likely and self.resumption.stepped and self._is_tracked(path) and not path.exists():
             self._append_part("made", path)
 
-    def write(self, path: Path, kind: Kind, holds: Holds | None = None) -> None:
-        self._before_change(path, kind)
+    def _write(self, path: Path, kind: Kind, holds: Holds | None) -> None:
         if (final := staging.final_name(path)) != path:
             path = final
             kind = kind or file_types.kind_of_name(final)
@@ -150,13 +148,12 @@ class Tracker:
         previous = self.earlier.get(path)
         self._keep_last_healthy(path, in_place=True)
         self._protect(path, path, in_place=True)
-        if (shielding := shield.current()) is not None:
-            shielding.writing(path)
         self._record(path, kind or (previous.kind if previous else kind), known=previous is not None, holds=holds)
 
-    def _opens_metrics(self, path: Path, flags: int) -> None:
+    def _opens_metrics(self, event: FileEvent) -> None:
         """A file that the script reads back is its input, or else the script keeps the old rows itself."""
-        writes = flags & (os.O_TRUNC | os.O_APPEND)
+        path = event.path
+        writes = event.flags & (os.O_TRUNC | os.O_APPEND)
         if not writes and (path in self._logged or (path in self.earlier and not self.earlier[path].kind)):
             self._logged.discard(path)
             self.earlier.pop(path, None)
@@ -165,19 +162,13 @@ class Tracker:
             self._logged.add(path)
             self.ledger.append("logged", path=str(path))
 
-    def move(self, source: Path, target: Path) -> None:
-        if source == target or not source.exists():
-            return
-        self._before_change(source, None)
-        self._before_change(target, file_types.kind_of_name(target))
-        if (shielding := shield.current()) is not None:
-            shielding.moving(source, target)
+    def _move(self, source: Path, target: Path) -> None:
         known = target in self.earlier
         if source.is_dir():
-            self.make_folder(target)
+            self._make_folder(target)
         self._keep_last_healthy(target, in_place=False)
         self._protect(target, target, in_place=False)
-        for file in _files(source):
+        for file in files_of(source):
             path = staging.final_name(file)
             moved = staging.final_name(target / file.relative_to(source))
             if path in self.earlier:
@@ -194,10 +185,9 @@ class Tracker:
                 "moved", path=str(path), target=str(moved), step=self._training.step, new=not moved.exists()
             )
 
-    def remove(self, root: Path) -> None:
-        self._before_change(root, None)
+    def _remove(self, root: Path) -> None:
         self._keep_last_healthy(root, in_place=False)
-        for path in map(staging.final_name, _files(root)) if self.earlier or self._written else ():
+        for path in map(staging.final_name, files_of(root)) if self.earlier or self._written else ():
             if path in self.earlier or path in self._written:
                 self._protect(path, root, in_place=False)
                 self._written.pop(path, None)
@@ -271,15 +261,16 @@ class Tracker:
 
     def preserve(self, path: Path, attempt: int) -> Path:
         """Copy a file as that attempt has left it, unless it has a copy, and return that. Raises OSError."""
-        name = path.relative_to(self._workdir if path.is_relative_to(self._workdir) else path.anchor)
-        copy = backups.preserve(path, [self._backup_dir / f"attempt-{attempt}" / name], in_place=True)
+        copy = kept_files.keep(
+            path, [self._backup_dir / kept_files.name_in(attempt, path, self._workdir)], kept_files.copy
+        )
         self.earlier.pop(path, None)
         return copy
 
     def _keep_last_healthy(self, root: Path, *, in_place: bool) -> None:
         if self._last_healthy.is_needed and self._is_tracked(root):
             saves = {path: file.save for path, file in self.earlier.items()} | self._written
-            self._last_healthy.protect(_files(root), root, saves, in_place=in_place)
+            self._last_healthy.protect(files_of(root), root, saves, in_place=in_place)
 
     def _protect(self, path: Path, root: Path, *, in_place: bool) -> None:
         """`root` is the file or directory that the operation destroys."""
@@ -288,16 +279,10 @@ class Tracker:
         file = self.earlier.pop(path, None)
         if file is None or not path.is_file() or (file.kind and self.resumption.has_resumed()):
             return
-        attempt = f"attempt-{file.attempt}"
-        original = self._original_paths.pop(path, path)
-        name = original.relative_to(self._workdir if original.is_relative_to(self._workdir) else original.anchor)
-        beside = path.relative_to(root.parent).with_name(original.name)
-        targets = [
-            self._backup_dir / attempt / name,
-            root.parent / backups.FALLBACK / self._backup_dir.parent.name / attempt / beside,
-        ]
+        name = kept_files.name_in(file.attempt, self._original_paths.pop(path, path), self._workdir)
+        targets = kept_files.places(self._backup_dir, name, root.parent)
         try:
-            backup = backups.preserve(path, targets, in_place=in_place)
+            backup = kept_files.keep(path, targets, *kept_files.means_against(in_place=in_place))
         except OSError as error:
             if not file.kind:
                 return
@@ -311,7 +296,3 @@ class Tracker:
         if fate not in self._announced or backup != targets[0]:
             self._announced.add(fate)
             self.rank.warn(f"{path} of attempt {file.attempt} {fate}. It is preserved as {backup}")
-
-
-def _files(root: Path) -> list[Path]:
-    return [path for path in root.rglob("*") if path.is_file()] if root.is_dir() and not root.is_symlink() else [root]

@@ -1,0 +1,71 @@
+"""The script's file operations, as the listeners of the tracker get them."""
+
+import os
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from zrun.formats.script_saves.file_types import Holds, Kind
+
+
+class Operation(Enum):
+    READ = auto()
+    WRITE = auto()
+    """The file is written anew."""
+    EXTEND = auto()
+    """The file is opened only for writing, and keeps its content."""
+    LIST = auto()
+    MAKE_FOLDER = auto()
+    MOVE = auto()
+    REMOVE = auto()
+    REMOVE_TREE = auto()
+    LOG_OPENED = auto()
+    """The only one that comes after its operation. See script_logs.py."""
+
+
+@dataclass
+class FileEvent:
+    """An operation that is about to be carried out, and that may fail."""
+
+    operation: Operation
+    name: str | Path
+    """As the script has spelled it, or else a Path that needs no resolving."""
+    flags: int = 0
+    """Of a call of `open`."""
+    kind: Kind = Kind.OTHER
+    """Of the file that a WRITE or a MOVE produces."""
+    holds: Holds | None = None
+    target: Path | None = None
+    """Of a MOVE."""
+    buffer: Any = None
+    """The binary buffer of a log."""
+
+    @cached_property
+    def path(self) -> Path:
+        """The real path. Most reads and listings interest no listener, and resolving is slow on NFS."""
+        return self.name if isinstance(self.name, Path) else real_path(self.name) or Path(self.name)
+
+    @property
+    def is_removal(self) -> bool:
+        return self.operation in {Operation.REMOVE, Operation.REMOVE_TREE}
+
+    def changes(self) -> list[tuple[Path, Kind]]:
+        """Return each file or folder that is about to be written, replaced or deleted, with its new kind."""
+        if self.target is not None:
+            return [(self.path, Kind.OTHER), (self.target, self.kind)]
+        removes = self.is_removal and self.path.is_dir() == (self.operation is Operation.REMOVE_TREE)
+        return [(self.path, self.kind)] if removes or self.operation is Operation.WRITE else []
+
+    def recreate(self) -> None:
+        """Let the removal of something that is gone already succeed."""
+        (self.path.mkdir if self.operation is Operation.REMOVE_TREE else self.path.touch)(exist_ok=True)
+
+
+def real_path(name: Any) -> Path | None:
+    """Return None for descriptors and for names that the operation itself will reject."""
+    try:
+        return Path(os.path.realpath(os.fsdecode(name)))
+    except (TypeError, ValueError, OSError):
+        return None

@@ -1,0 +1,104 @@
+"""The store of the script's files that zrun keeps from being overwritten, deleted or seen, and later may put back.
+
+The store is `preserved/` in the run directory. A file that cannot get there is kept in FALLBACK, beside its own place.
+A place gets its name only once all of its content is there, so a kill leaves no part of a file under that name.
+"""
+
+import os
+import secrets
+import shutil
+from collections.abc import Callable, Sequence
+from itertools import product
+from pathlib import Path
+from typing import Final
+
+FALLBACK: Final = ".zrun-preserved"
+_BLOCK_BYTES: Final = 1 << 20
+
+Means = Callable[[Path, Path], object]
+"""Gets a path's content to a place: `move`, `link` or `copy`. Raises OSError."""
+move: Final[Means] = os.rename
+
+
+def places(store: Path, name: Path, beside: Path) -> list[Path]:
+    """Return the places for `name`: in the `store`, and then in the folder `beside`."""
+    return [store / name, beside / FALLBACK / store.parent.name / name]
+
+
+def name_in(attempt: int, path: Path, workdir: Path) -> Path:
+    """Return the name of a file as that attempt has left it."""
+    return f"attempt-{attempt}" / path.relative_to(workdir if path.is_relative_to(workdir) else path.anchor)
+
+
+def keep(path: Path, candidates: Sequence[Path], *means: Means) -> Path:
+    """Keep `path` at the first place that one of the `means` reaches, and return that. Raises OSError.
+
+    Several ranks may call this for the same file. A place that exists is never replaced, so the first of them wins.
+    """
+    failure = OSError(f"no place for {path}")
+    for place, one in product(candidates, means):
+        if not any(map(os.path.lexists, candidates)):
+            try:
+                place.parent.mkdir(parents=True, exist_ok=True)
+                one(path, place)
+            except OSError as error:  # another file system, no room, no hard links, or another rank was first
+                failure = error
+    if kept := next(filter(os.path.lexists, candidates), None):
+        return kept
+    raise failure
+
+
+def link(path: Path, place: Path) -> None:
+    if is_folder(path):
+        shutil.copytree(path, unfinished := _temporary_name(place), symlinks=True, copy_function=os.link)
+        unfinished.rename(place)
+    else:
+        os.link(path, place, follow_symlinks=False)
+
+
+def copy(path: Path, place: Path) -> None:
+    if shutil.disk_usage(place.parent).free < 2 * path.stat().st_size:  # leave room for the next checkpoint
+        raise OSError(f"not enough free space in {place.parent}")
+    unfinished = _temporary_name(place)
+    try:
+        shutil.copy2(path, unfinished)
+        keep(unfinished, [place], link, move)
+    finally:
+        unfinished.unlink(missing_ok=True)
+
+
+def means_against(*, in_place: bool) -> tuple[Means, ...]:
+    """Return those that protect a file from a write `in_place`, or else from a deletion or a rename."""
+    return (copy,) if in_place else (link, copy)
+
+
+def put_back(place: Path, path: Path, displaced: Sequence[Path]) -> None:
+    """Move `place` to `path`, and what is in the way to one of the places `displaced`. Raises OSError."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if os.path.lexists(path):
+        if any(map(os.path.lexists, displaced)):
+            raise FileExistsError(f"{path} is in the way, and its place {displaced[0]} is taken")
+        keep(path, displaced, move)
+    place.rename(path)
+
+
+def copy_back(place: Path, path: Path, size: int) -> None:
+    """Give `path` the first `size` bytes of `place`. It writes in place, because the script may have the file open."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with place.open("rb") as old, os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as new:
+        while block := old.read(min(_BLOCK_BYTES, size - new.tell())):
+            new.write(block)
+        new.truncate()
+
+
+def is_folder(path: Path) -> bool:
+    return path.is_dir() and not path.is_symlink()
+
+
+def files_of(root: Path) -> list[Path]:
+    """Return what is in a folder, at any depth and without the folders, or else `root` itself."""
+    return [path for path in root.rglob("*") if not path.is_dir()] if is_folder(root) else [root]
+
+
+def _temporary_name(place: Path) -> Path:
+    return place.with_name(f".{secrets.token_hex(4)}.tmp")
