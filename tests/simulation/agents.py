@@ -291,6 +291,9 @@ class Agent:
         training = self.training
         if training is None or self.doing is not Doing.RUNNING:
             return
+        if self.world.now < self.world.data_away_until:
+            self._miss_data(training)
+            return
         if training.nodes[0] == self.name:
             self.world.steps(training)
         if training.step >= self.world.total_steps:
@@ -300,18 +303,27 @@ class Agent:
         elif any(self._peer_failed(peer, training) for peer in training.nodes) and self.world.chance.random() < 0.5:
             self.fail(FailureKind.RAISED, exception="RuntimeError", message=ECHO, collective="all_reduce #17")
 
+    def _miss_data(self, training: Training) -> None:
+        """Once an error has shown the outage, a set-up may also fail with one that does not."""
+        before = self.world.training.get(training.attempt - 1)
+        if training.step == training.resumed and before and before.missed_data and self.world.chance.random() < 0.5:
+            self.fail(FailureKind.RAISED, exception="FileNotFoundError", phase="setup")
+        else:
+            self.fail(FailureKind.RAISED, exception="OSError", outage="storage")
+        training.missed_data = True
+
     def _peer_failed(self, name: str, training: Training) -> bool:
         other = self.peers[name]
         began = other.attempt == training.attempt or other.seen > training.attempt or other.attempt > 0
         return name != self.name and began and self.world.alive.get(name) != training.attempt and training.step > 0
 
-    def fail(self, kind: FailureKind, **how: Any) -> None:
+    def fail(self, kind: FailureKind, phase: str = "step", **how: Any) -> None:
         """One rank ends badly; the others of this node are left alive until somebody says otherwise."""
         if self.doing not in {Doing.STARTING, Doing.RUNNING}:
             return
         training = self.training
         failure = Failure(
-            0, self.name, kind, self.world.now, step=training.step + 1 if training else None, phase="step", **how
+            0, self.name, kind, self.world.now, step=training.step + 1 if training else None, phase=phase, **how
         )
         self.world.tell(f"{self.name}: {failure.headline()}")
         self.failures = [*self.failures, failure.to_dict()]

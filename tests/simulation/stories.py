@@ -122,6 +122,9 @@ def _trouble(world: World, coordinator: Coordinator, kind: str) -> None:
     match kind:
         case "storage" | "cable" | "route" | "long route" | "long outage":
             _interrupt(world, coordinator, agent, kind)
+        case "data away":
+            world.data_away_until = max(world.data_away_until, world.now + world.chance.choice([1.0, 50.0, 200.0]))
+            world.tell(f"the data is away until {world.data_away_until:.2f}")
         case "agent gone":
             if agent.up:
                 agent.die(5 * world.lease_s)

@@ -61,6 +61,7 @@ class Training:
     resumed: int
     stepped_at: float = -math.inf
     hung: bool = False
+    missed_data: bool = False
     broken: bool = False
     """A rank ended badly: the others get no further than their next collective."""
 
@@ -73,6 +74,8 @@ class World:
         self.now = 0.0
         self.lease_s, self.total_steps, self.udp = LEASE_S, TOTAL_STEPS, True
         self.saved_step = 0
+        self.data_away_until = 0.0
+        """Until then, every read of the ranks fails."""
         self.snapshots = False
         """Ranks leave a snapshot of their last step, which a job that ends without success has written to disk."""
         self.committed_by = 0

@@ -153,7 +153,7 @@ def _inherit(spec: JobSpec, fields: dict[str, Any], launch: Launch) -> JobSpec:
     merged = spec_to_dict(spec)
     for name, value in fields.items():
         if isinstance(value, dict):
-            merged[name] |= {key: inner for key, inner in value.items() if inner != defaults[name][key]}
+            merged[name] |= {key: inner for key, inner in value.items() if inner != defaults[name].get(key)}
         elif value != defaults[name]:
             merged[name] = value
     merged["torchrun"] |= {"taken_over": True, "no_defaults": launch.no_defaults, "is_stage": launch.is_stage}

@@ -61,7 +61,7 @@ _FOR_ANY_SCRIPT: Final = """
     watchdog.step watchdog.min_step watchdog.save watchdog.exit watchdog.phases watchdog.node_check
     watchdog.node_check_at_start watchdog.log_pattern
     restart.policy restart.max_restarts restart.max_without_progress restart.lease restart.fence restart.backoff
-    restart.rules restart.args
+    restart.rules restart.args restart.outage_wait
     restart.budgets.crash restart.budgets.hang restart.budgets.node restart.budgets.preemption restart.budgets.oom
     restart.budgets.membership restart.budgets.hardware
     checkpoint.dir checkpoint.resume checkpoint.strict

@@ -38,6 +38,8 @@ class FaultClass(StrEnum):
     DISK = "disk"
     MEMBERSHIP = "membership"
     HARDWARE = "hardware"
+    OUTAGE = "outage"
+    """Storage or a server is away. zrun waits for it, and only afterwards charges the budget of crashes."""
     REFUSAL = "refusal"
     """zrun has declined to resume a captured loop. It has no budget, and no rule applies to it."""
     EXIT = "exit"

@@ -226,6 +226,11 @@ RESTART: Final = Block(
             number("a number of attempts", 1, 1_000_000),
             "the job fails after this many consecutive attempts without a new step",
         ),
+        Field(
+            "outage_wait",
+            duration(above_zero=False),
+            "how long to retry, without using a restart, while storage or a server is away; 0: count that as a crash",
+        ),
         Field("lease", duration(0.5), "a node is lost after this long without a report or a collective"),
         Field(
             "fence",
@@ -236,7 +241,8 @@ RESTART: Final = Block(
         Field(
             "backoff",
             BACKOFFS,
-            "delay before a restart, doubling from MIN to MAX; unlisted classes use that of crash",
+            "delay before a restart, doubling from MIN to MAX; unlisted classes use that of crash, except that an "
+            "outage's grows with its length, from 2s to 2m",
         ),
         Field(
             "rules",

@@ -11,6 +11,7 @@ Launcher = Literal["auto", "warm", "torchrun", "exec"]
 NODE_CHECK_S: Final = 60.0
 GATHER_S: Final = 5.0
 STOP_GRACE_S: Final = 120.0
+OUTAGE_WAIT_S: Final = 1800.0
 
 
 class _Data(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -116,6 +117,7 @@ class Restart(_Data, frozen=True):
     """Per fault class; unlisted classes use the value for crash."""
     rules: list[Rule] = []
     args: list[str] = []
+    outage_wait_s: float = OUTAGE_WAIT_S
 
 
 class Data(_Data, frozen=True):
@@ -353,4 +355,6 @@ def spec_to_dict(spec: JobSpec) -> dict[str, Any]:
     built: dict[str, Any] = msgspec.to_builtins(spec)
     if spec.active_python is None:
         del built["active_python"]  # older releases refuse a field that they do not know
+    if spec.restart.outage_wait_s == OUTAGE_WAIT_S:
+        del built["restart"]["outage_wait_s"]
     return built

@@ -131,6 +131,7 @@ FAULTS = {
     FaultClass.POISON: ("bad sample", lambda: twice(with_spares(""), error("b"))),
     FaultClass.DISK: ("No space left", lambda: fail(with_spares(), error("b", "No space left on device"))),
     FaultClass.HARDWARE: ("uncorrectable ECC", lambda: fail(with_spares(), error("b", ECC))),
+    FaultClass.OUTAGE: ("Stale file", lambda: fail(with_spares(), error("b", "Stale file handle", outage="storage"))),
     FaultClass.REFUSAL: (REFUSED, lambda: fail(with_spares(), error("b", REFUSED, code=ErrorCode.LOOP_REFUSED))),
 }
 

@@ -43,7 +43,7 @@ def weights(job):
 def test_a_failure_that_stays_on_one_node_changes_no_weight(make_cluster, make_job, tmp_path):
     script = tmp_path / "train.py"
     script.write_text(
-        AT_STEP_13.format(fault="if on_b: raise OSError('Input/output error')", toy=str(SCRIPTS / "toy.py"))
+        AT_STEP_13.format(fault="if on_b: raise OSError('a damaged local copy')", toy=str(SCRIPTS / "toy.py"))
     )
     cluster = make_cluster("a", "b", "c")
     wait_for_nodes(cluster)

@@ -40,7 +40,7 @@ def blame_growth(failure: Failure, shortages: Shortages) -> Failure:
 
 
 def _without_data(failure: Failure) -> Failure:
-    return replace(failure, batch=None, sample=None, failed_read=None)
+    return replace(failure, batch=None, sample=None, failed_read=None, outage=None)
 
 
 def _lacks(resource: Resource, failure: Failure) -> bool:

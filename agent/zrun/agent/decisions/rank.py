@@ -357,6 +357,7 @@ def _build_failure(
         sample=report.get("sample"),
         failed_read=report.get("failed_read"),
         boundary=report.get("boundary"),
+        outage=report.get("outage"),
     )
     failure = blame_growth(failure, report.get("shortages") or worker.after.shortages)
     # Allocation is synchronous, so the batch of an out-of-memory error is exact and worth showing.

@@ -19,6 +19,7 @@ from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves import latest, resume_names
 from zrun.restart.script_saves.latest import Checkpoint
 from zrun.restart.script_saves.option_tries import Try, TryOutcome, next_try
+from zrun.watch.errors.outages import find_outage_of
 from zrun.watch.rank.context import RankContext
 
 _NOT_THE_SCRIPTS_FAULT: Final = re.compile(
@@ -153,7 +154,8 @@ class Handover:
         text = "it ended without reading the checkpoint" if succeeded else f"{type(error).__name__}: {error}"
         if not self._filled or stopped or (succeeded and has_read) or isinstance(error, ResumeRiskError):
             return None
-        return None if _NOT_THE_SCRIPTS_FAULT.search(text) else self._refuse(ZrunError, text)
+        is_outage = error is not None and find_outage_of(error) is not None
+        return None if is_outage or _NOT_THE_SCRIPTS_FAULT.search(text) else self._refuse(ZrunError, text)
 
     @property
     def has_another_value(self) -> bool:

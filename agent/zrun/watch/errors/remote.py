@@ -5,10 +5,12 @@ from dataclasses import dataclass
 from typing import Final
 
 _REMOTE_TRACEBACK: Final = re.compile(
-    r"\A(?:Caught \w+ in [^\n]*\.\nOriginal |\s*-- Process \d+ terminated with the following error:\n)(Traceback .*)",
+    r"(?:Caught \w+ in [^\n]*\.\nOriginal |\s*-- Process \d+ terminated with the following error:\n)(.+)",
     re.DOTALL,
 )
 """torch's formats for errors in a DataLoader worker and in an mp.spawn process."""
+_HEADER: Final = "Traceback (most recent call last):\n"
+"""A cause that was never raised is printed without it."""
 _FRAME: Final = re.compile(r'^ +File "(.+)", line (\d+)', re.MULTILINE)
 _CHAIN_SEPARATOR: Final = re.compile(r"\n(?:The above|During handling of the above) exception[^\n]+:\n\n(?=Traceback )")
 """Separates chained tracebacks. A traceback quoted in a message is not part of the chain."""
@@ -25,11 +27,31 @@ class RemoteFailure:
 
 def parse(text: str) -> RemoteFailure | None:
     """Parse an exception message. Return None if it holds no remote traceback."""
-    found = _REMOTE_TRACEBACK.search(text)
+    found = _REMOTE_TRACEBACK.match(text)
     if found is None:
         return None
-    trace = found[1].rstrip()
-    error = _ERROR.search(_CHAIN_SEPARATOR.split(trace)[-1].partition("\n")[2])
+    return _parse_last(found[1].rstrip())
+
+
+def printed_chain(error: BaseException) -> list[RemoteFailure]:
+    """Return the chain, root first, whose traceback torch or a process pool has put into `error` or its cause."""
+    if error.__cause__ is not None and carries_text(error.__cause__):
+        trace = str(error.__cause__).strip('"\n')
+    elif found := _REMOTE_TRACEBACK.search(str(error)):  # some types put words of their own before it
+        trace = found[1]
+    else:
+        return []
+    return [failure for part in _CHAIN_SEPARATOR.split(trace) if (failure := _parse_last(part.rstrip()))]
+
+
+def carries_text(error: BaseException) -> bool:
+    """Detect the `__cause__` in which a process pool stores its worker's traceback."""
+    return type(error).__name__ in {"RemoteTraceback", "_RemoteTraceback"}
+
+
+def _parse_last(trace: str) -> RemoteFailure | None:
+    """Return the last exception of a traceback, with the frames of its whole chain."""
+    error = _ERROR.search(_CHAIN_SEPARATOR.split(trace)[-1].removeprefix(_HEADER))
     if error is None:
         return None
     # A spawned process imports the script as __mp_main__.

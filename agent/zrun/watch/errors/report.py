@@ -29,7 +29,7 @@ from zrun.core.host.private_files import write_text
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.strings.text import shorten_strings
-from zrun.watch.errors import own_exit, remote, samples
+from zrun.watch.errors import outages, own_exit, remote, samples
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext, current_rank
 from zrun.watch.rank.sigterm import EndedByAgent
@@ -69,7 +69,7 @@ def chain(error: BaseException) -> list[BaseException]:
     """
     found: list[BaseException] = []
     step: BaseException | None = error
-    while step is not None and not (found and _carries_text(step)) and not any(step is seen for seen in found):
+    while step is not None and not (found and remote.carries_text(step)) and not any(step is seen for seen in found):
         found.append(step)
         if type_name(step) == "bdb.BdbQuit":  # the user ended the script, whatever it was handling
             break
@@ -79,11 +79,6 @@ def chain(error: BaseException) -> list[BaseException]:
             around = None if step.__suppress_context__ else step.__context__
             step = step.__cause__ or (None if getattr(around, _HANDLED, False) else around)
     return found[::-1]
-
-
-def _carries_text(error: BaseException) -> bool:
-    """Detect the `__cause__` in which a process pool stores its worker's traceback."""
-    return type(error).__name__ in {"RemoteTraceback", "_RemoteTraceback"}
 
 
 def _frames(trace: TracebackType | None) -> Iterator[tuple[str, int]]:
@@ -121,7 +116,7 @@ def _from_worker(error: BaseException) -> remote.RemoteFailure | None:
 
 
 def _remote_frames(error: BaseException) -> list[tuple[str, int]]:
-    if error.__cause__ is not None and _carries_text(error.__cause__):
+    if error.__cause__ is not None and remote.carries_text(error.__cause__):
         return remote.frames_in(_text(error.__cause__))
     found = _from_worker(error)
     return found.frames if found else []
@@ -174,6 +169,7 @@ def describe(error: BaseException) -> dict[str, Any]:
         "where": where(errors),
         "traceback": shorten_strings(trace, LONGEST_TRACEBACK),
         "exit_code": exit_code_of(error),
+        "outage": outages.find_outage(errors),
         **_error_details(root),
         **samples.describe(errors),
     }
@@ -200,7 +196,7 @@ def _describe_safely(error: BaseException) -> dict[str, Any]:
     death = _loader_death(chain(error))
     if death and death not in str(found["traceback"]):
         found["traceback"] = f"{found['traceback'] or ''}\nRuntimeError: {death}\n"
-    return {**found, "exception": "RuntimeError", "message": death} if death else found
+    return {**found, "exception": "RuntimeError", "message": death, "outage": None} if death else found
 
 
 def _loader_death(errors: list[BaseException]) -> str:

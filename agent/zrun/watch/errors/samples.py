@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from zrun.core.batches.bad_samples import FailedRead
 from zrun.core.hooks.patches import Patches
+from zrun.watch.errors import outages
 
 _SAMPLE: Final = "_zrun_sample"
 _BATCH: Final = "_zrun_batch"
@@ -159,6 +160,7 @@ def _wrap(original: Callable[..., None], wrapper: Any, /, *args: Any, **kwargs: 
     error = sys.exc_info()[1]
     vars(wrapper)[_SAMPLE] = None if error is None else sample_of(error)
     vars(wrapper)[_BATCH] = None if error is None else batch_of(error)
+    vars(wrapper)[outages.FOUND_IN_WORKER] = None if error is None else outages.find_outage_of(error)
 
 
 def _reraise(original: Callable[..., None], wrapper: Any) -> None:
@@ -167,6 +169,7 @@ def _reraise(original: Callable[..., None], wrapper: Any) -> None:
     except Exception as error:
         vars(error)[_SAMPLE] = vars(wrapper).get(_SAMPLE)
         vars(error)[_BATCH] = vars(wrapper).get(_BATCH)
+        vars(error)[outages.FOUND_IN_WORKER] = vars(wrapper).get(outages.FOUND_IN_WORKER)
         vars(error)[_UNHOOKED] = _SAMPLE not in vars(wrapper)
         raise
 

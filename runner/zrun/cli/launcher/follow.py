@@ -340,6 +340,8 @@ class Viewer:
             if cause and cause in reason and self._is_new_cause(incident):
                 self._print_state(state, cause if _WAITING in rest else reason, age_s=now - began)
                 self._held = (began, state, rest) if _WAITING in rest else None
+            elif incident["class"] == FaultClass.OUTAGE and incident["decision"] == rest:
+                self._print_state(state, rest)  # what the job waits for is news, however short the delay
             elif _WAITING in rest or state == before[0] == JobState.RECOVERING or _starts_again(status):
                 self._held = (now, state, rest) if rest else None
             elif rest or state != before[0]:

@@ -100,6 +100,8 @@ class Failure:
     """Set if the error is one of those that a lack of file descriptors causes."""
     completed_step: int | None = None
     """The rank's last completed step, if it was outside its steps. Otherwise that is the one before `step`."""
+    outage: str | None = None
+    """The `Outage` that the chain of exceptions shows."""
 
     def __post_init__(self) -> None:
         if not self.code:

@@ -146,6 +146,7 @@ class RankEventFields(TypedDict, total=False):
     boundary: int | None
     sample: str
     failed_read: FailedRead | None
+    outage: str | None
     thread: str
     failed_ranks: list[int]
     changed_keys: list[str]

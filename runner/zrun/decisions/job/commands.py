@@ -16,7 +16,7 @@ from zrun.decisions.job.losses import roll_back
 from zrun.decisions.job.membership.node_faults import NODE_CHECK
 from zrun.decisions.job.membership.nodes import fence_stale_nodes, is_member, members
 from zrun.decisions.job.orders import KILL_S
-from zrun.decisions.job.recovery import script_saves
+from zrun.decisions.job.recovery import outages, script_saves
 from zrun.decisions.job.recovery.faults import BUSY, PATIENCE, SETTLE, force_stop, handle_node_lost
 from zrun.decisions.job.recovery.restart_policy import forbids_restarts
 from zrun.decisions.job.relaunch import handle_relaunch
@@ -91,7 +91,8 @@ def handle_termination_notice(context: EventContext, node: Member, *, term_seen:
         if job.shared and job.stage not in ACTIVE_STAGES:
             return  # the job has no workers there, and the next attempt may get another node
         why = f"{node.name} leaves within {node.leaving_in_s:g} s{detail}"
-        if len(job.current.assignments) == 1 or forbids_restarts(job):
+        all_leave = outages.is_waiting(job) and all(member.leaving_in_s is not None for member in members(job))
+        if len(job.current.assignments) == 1 or all_leave or forbids_restarts(job):
             preempt(context, node.leaving_in_s, why)
         elif job.stage in TRAINING:
             context.open_incident(FaultClass.PREEMPTION, why)

@@ -14,6 +14,7 @@ from zrun.decisions.job.membership.rank_move import check_failure_followed
 from zrun.decisions.job.persist import conclude
 from zrun.decisions.job.recovery.batch_quarantine import failed_in_step, frame_of, step_to_pass, strike_key
 from zrun.decisions.job.recovery.faults import PEER_LOST, SETTLE, is_evidence_complete, update_verdict
+from zrun.decisions.job.recovery.outages import may_blame_data
 from zrun.decisions.job.recovery.restart_policy import Decision, charge, decide
 from zrun.decisions.job.recovery.script_saves import describe_script_save
 from zrun.decisions.job.relaunch import restart_for_launch
@@ -106,6 +107,7 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
     if verdict is None:
         return
     incident.decision, incident.hint = decision.reason, decision.hint
+    incident.waited = decision.waits
     if not decision.restart and (not decision.hint or context.spec.observe):
         incident.hint = advise(incident, recurs=decision.recurs) or decision.hint
     _count_batch_failure(context, attempt, incident)
@@ -149,6 +151,7 @@ def _count_batch_failure(context: EventContext, attempt: AttemptRecord, incident
     if (
         failure is not None
         and incident.fault not in {FaultClass.HARDWARE, FaultClass.REFUSAL}
+        and may_blame_data(incident, failure)
         and failed_in_step(context.job, attempt, failure)
     ):
         strikes = context.job.spent.batch_strikes

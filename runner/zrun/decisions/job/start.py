@@ -96,8 +96,8 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
     job = context.job
     incident = job.open_incident
     form = context.spec.torchrun
-    follows_refusal = incident is not None and incident.fault is FaultClass.REFUSAL
-    if job.attempts and not follows_refusal:
+    is_free = incident is not None and (incident.fault is FaultClass.REFUSAL or incident.waited)
+    if job.attempts and not is_free:
         job.restarts += 1
     if not job.attempts and form is not None:
         job.launched_after = form.earlier_attempts

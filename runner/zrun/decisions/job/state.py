@@ -282,6 +282,8 @@ class Incident:
     """The restart decision and its reason."""
     hint: str = ""
     """What to do if a plain `zrun resume` would fail in the same way."""
+    waited: bool = False
+    """It was part of an outage that zrun waited for, so it counts against nothing."""
     resolution: str | None = None
     closed_at: float | None = None
     detected_s: float | None = None
@@ -467,7 +469,7 @@ class Job:
     """The nodes that have a `hardware_problem`, so that a healthy job need not search for them at every event."""
     spent: BudgetUsage = field(default_factory=BudgetUsage)
     restarts: int = 0
-    """Attempts begun after the first, except after a refused resume."""
+    """Attempts begun after the first, except after a refused resume or during an outage."""
     best_step: int = 0
     """The newest step verified on all ranks, over all attempts."""
     quarantined: list[str] = field(default_factory=list)

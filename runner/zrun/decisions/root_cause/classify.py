@@ -164,7 +164,8 @@ def find_disk_full_line(failure: Failure) -> str:
 
 def lost_loader_worker(failure: Failure) -> bool:
     """Return whether the rank lost the connection to its own DataLoader worker, not to a peer."""
-    return short_type(failure) in _PYTHON_TYPES and "torch/utils/data/dataloader.py" in (failure.traceback or "")
+    in_loader = "torch/utils/data/dataloader.py" in (failure.traceback or "")
+    return short_type(failure) in _PYTHON_TYPES and in_loader and not failure.outage
 
 
 def is_collective_timeout(failure: Failure) -> bool:
@@ -209,7 +210,7 @@ def _weigh_message(failure: Failure) -> Weight:
     if is_out_of_memory(failure) or (failure.exception and _DISK.search(text)):
         return Weight.ECHO if _names_other_ranks(failure) else Weight.CAUSE
     if _matches_network_error(failure, _TIMEOUT) or _matches_network_error(failure, _PEER_LOST):
-        return Weight.WEAK if raised_by_user_code(failure.traceback) else Weight.ECHO
+        return Weight.WEAK if failure.outage or raised_by_user_code(failure.traceback) else Weight.ECHO
     if _names_other_ranks(failure) or _LOADER_ENDED.search(text):
         return Weight.ECHO
     if short_type(failure) == "KeyboardInterrupt" or _DISK_DISGUISED.search(text):

@@ -20,6 +20,8 @@ _NOT_RESTORABLE: Final = re.compile(
 def with_error_codes(event: RankEnded, policy: Policy) -> RankEnded:
     """Convert the failures that an old coordinator journaled or an old agent reported."""
     failures = [f if policy >= Policy.V2 and "code" in f else upgrade_failure(f) for f in event.failures]
+    if policy < Policy.V6:  # its coordinator ignored this field of a newer agent
+        failures = [failure | {"outage": None} for failure in failures]
     return replace(event, failures=failures)
 
 

@@ -4,6 +4,8 @@ If the failure follows the ranks, the node is taken back and the data or code is
 the step that failed twice, the fault was the node's.
 """
 
+from typing import Final
+
 from zrun.core.states import FaultClass
 from zrun.decisions.actions import StrikeNode
 from zrun.decisions.job.context import EventContext
@@ -14,6 +16,8 @@ from zrun.decisions.root_cause.growth import growth_of
 from zrun.decisions.root_cause.hardware import is_hardware_symptom, names_culprit
 from zrun.decisions.root_cause.signature import EXTERNAL_SIGNALS
 from zrun.decisions.root_cause.verdict import Verdict
+
+_MAY_BE_LOCAL: Final = {FaultClass.CRASH, FaultClass.HANG, FaultClass.OOM, FaultClass.DISK, FaultClass.OUTAGE}
 
 
 def propose_move(job: Job, incident: Incident) -> RankMove | None:
@@ -64,7 +68,7 @@ def check_failure_stayed(context: EventContext) -> None:
 
 def _sole_culprit(incident: Incident) -> str | None:
     verdict = incident.verdict
-    if verdict is None or incident.fault not in {FaultClass.CRASH, FaultClass.HANG, FaultClass.OOM, FaultClass.DISK}:
+    if verdict is None or incident.fault not in _MAY_BE_LOCAL or incident.waited:
         return None
     if incident.fault is FaultClass.CRASH and verdict.failure and verdict.failure.signal in EXTERNAL_SIGNALS:
         return None

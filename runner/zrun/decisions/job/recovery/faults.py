@@ -16,6 +16,7 @@ from zrun.decisions.events import LeasesExtended, RankEnded, RollCalled, Suspect
 from zrun.decisions.hang.patience import full_patience_s, idle_patience_s, is_adaptive, stalled_here_before
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.nodes import is_down, is_extended, is_lost, is_member, unhealthy_members
+from zrun.decisions.job.recovery.outages import attribute_to_outage
 from zrun.decisions.job.recovery.restart_rules import first_match
 from zrun.decisions.job.state import AttemptRecord, Incident, Job, Member
 from zrun.decisions.policy import Policy
@@ -331,6 +332,7 @@ def _reclassify(job: Job, verdict: Verdict, lost_nodes: Sequence[str], failures:
         rule = first_match(job.spec.restart.rules, verdict)
         if rule is None or rule.do != "restart":  # the user may declare a status to be a fault
             verdict = attribute_to_exit(verdict, job.spec)
+        verdict = attribute_to_outage(job, verdict, has_lost_node=bool(lost_nodes))
     verdict = attribute_to_growth(_reclassify_flapping(job, verdict, lost_nodes))
     return attribute_to_hardware(verdict, failures, unhealthy_members(job)) if job.policy >= Policy.V2 else verdict
 

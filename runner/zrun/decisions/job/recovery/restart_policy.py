@@ -18,7 +18,8 @@ from zrun.decisions.job.membership.node_faults import find_broken_nodes, is_unex
 from zrun.decisions.job.membership.rank_move import propose_move
 from zrun.decisions.job.recovery.appends import reason_not_to_repeat
 from zrun.decisions.job.recovery.batch_quarantine import QuarantineDecision, decide_quarantine, steps_to_synchronize
-from zrun.decisions.job.recovery.restart_rules import first_match
+from zrun.decisions.job.recovery.outages import advise_on_outage, decide_wait, describe_end_of_wait
+from zrun.decisions.job.recovery.restart_rules import Match, first_match
 from zrun.decisions.job.recovery.sample_quarantine import awaits_next_strike, decide_for_samples
 from zrun.decisions.job.state import AttemptRecord, Incident, Job, RankMove
 from zrun.decisions.policy import Policy
@@ -108,7 +109,9 @@ class Decision:
     recurs: bool = False
     """Another attempt is expected to fail in the same way."""
     free: bool = False
-    """The failure was of zrun's making, and counts against no limit."""
+    """The failure was of zrun's making or part of an outage, and counts against no limit."""
+    waits: bool = False
+    """The restart is one try in the wait for an outage to end."""
 
 
 def forbids_restarts(job: Job) -> bool:
@@ -125,6 +128,13 @@ def _has_no_restarts(job: Job) -> bool:
 
 def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     """Decide whether to restart. The incident must have a verdict, and the attempt must have ended on every node."""
+    decision = _decide(job, attempt, incident)
+    if incident.fault is FaultClass.OUTAGE and not (decision.restart or decision.hint):
+        return replace(decision, hint=advise_on_outage(job, incident))
+    return decision
+
+
+def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     verdict, spec = incident.verdict, job.spec
     if verdict is None or spec is None:
         raise AssertionError("no decision without a verdict")
@@ -161,6 +171,21 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
         return Decision(restart=False, reason="not retried: max_restarts is 0")
     if spec.restart.policy == "auto" and rule is None and not leaving and (reason := reason_not_to_repeat(job)):
         return Decision(restart=False, reason=reason, hint=_APPEND_HINT)
+    if (wait := decide_wait(job, attempt, incident)) is not None:
+        if wait.delay_s is None:
+            return Decision(restart=False, reason=wait.reason)
+        delay_s = 0.0 if leaving else wait.delay_s
+        return Decision(restart=True, reason=wait.reason, backoff_s=delay_s, free=True, waits=True)
+    decision = _decide_by_cause(job, attempt, incident, verdict, rule)
+    if incident.fault is FaultClass.OUTAGE and not (decision.restart or decision.hint):
+        return replace(decision, reason=describe_end_of_wait(job, incident), recurs=False)
+    return decision
+
+
+def _decide_by_cause(
+    job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict, rule: Match | None
+) -> Decision:
+    """Decide for a job that may restart. `rule` is the user's rule that asks for a restart, if one matches."""
     if _has_code(incident, ErrorCode.OPTION_EXHAUSTED):
         reason = "not retried: the script accepts none of zrun's values for its resume option"
         return Decision(restart=False, reason=reason, hint=_OPTION_HINT)
@@ -276,7 +301,7 @@ def remaining_budgets(job: Job) -> dict[str, int]:
     answer: dict[str, int] = {}
     for fault in FaultClass:
         limit = budget_limit(job, fault)
-        if limit is not None and fault not in {FaultClass.SETUP, *UNCHARGED}:
+        if limit is not None and fault not in {FaultClass.SETUP, FaultClass.OUTAGE, *UNCHARGED}:
             answer[fault.value] = max(0, limit - job.spent.by_class.get(fault, 0))
     return answer
 
@@ -405,6 +430,8 @@ def _decide_for_batch(job: Job, poison: QuarantineDecision, verdict: Verdict) ->
 
 
 def _decide_by_budget(job: Job, attempt: AttemptRecord, fault: FaultClass, prefix: str) -> Decision:
+    if fault is FaultClass.OUTAGE:  # the wait for it is over
+        fault = FaultClass.CRASH
     spec, limit = job.spec, budget_limit(job, fault)
     restart = spec.restart if spec is not None else Restart()
     used = job.spent.by_class.get(fault, 0)

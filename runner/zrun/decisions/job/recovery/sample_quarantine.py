@@ -12,6 +12,7 @@ from zrun.core.batches.bad_samples import BadSample, FailedRead, samples_among
 from zrun.core.states import FaultClass
 from zrun.core.strings.formatting import format_list
 from zrun.decisions.job.recovery.batch_quarantine import LIMIT_HINT, QuarantineDecision, frame_of
+from zrun.decisions.job.recovery.outages import may_blame_data
 from zrun.decisions.job.state import Incident, Job
 
 _MAX_NAMED: Final = 3
@@ -63,9 +64,10 @@ def _failed_reads(incident: Incident) -> list[FailedRead]:
     cause = incident.verdict.failure if incident.verdict is not None else None
     if cause is None or cause.failed_read is None or cause.exception in _BUGS:
         return []
-    if incident.fault not in {FaultClass.CRASH, FaultClass.POISON}:  # memory, a disk or the hardware explains it
-        return []
-    return [failure.failed_read for failure in incident.failures if failure.failed_read is not None]
+    if incident.fault not in {FaultClass.CRASH, FaultClass.POISON, FaultClass.OUTAGE}:
+        return []  # memory, a disk or the hardware explains it
+    failures = (failure for failure in incident.failures if may_blame_data(incident, failure))
+    return [failure.failed_read for failure in failures if failure.failed_read is not None]
 
 
 def _find_suspects(job: Job, incident: Incident) -> list[_Suspect]:

@@ -1,0 +1,215 @@
+"""Recognizes the exceptions of an outage: storage or a server that is away for now.
+
+Each exception of a chain is reduced to its types, errno and HTTP status, so no client library is imported. Of an
+exception in another process, only the printed traceback may arrive. The same three facts are then read from that.
+"""
+
+import builtins
+import errno
+import os
+import re
+import sys
+import traceback
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core.diagnosis.outage import Outage
+from zrun.watch.errors import remote
+
+FOUND_IN_WORKER: Final = "_zrun_outage"
+"""The attribute in which a forked loader worker passes on its finding. It sees more than the traceback shows."""
+
+_STORAGE: Final = frozenset({errno.EIO, errno.ESTALE, errno.EREMOTEIO, errno.ENOTCONN, errno.ESHUTDOWN})
+"""The last two are what a FUSE mount without its daemon and an evicted Lustre client return."""
+_NETWORK: Final = frozenset(
+    {
+        errno.ECONNABORTED,
+        errno.ECONNREFUSED,
+        errno.ECONNRESET,
+        errno.EHOSTDOWN,
+        errno.EHOSTUNREACH,
+        errno.ENETDOWN,
+        errno.ENETRESET,
+        errno.ENETUNREACH,
+        errno.ETIMEDOUT,
+    }
+)
+_SERVER_TYPES: Final = frozenset(
+    {
+        "builtins.ConnectionError",
+        "socket.gaierror",
+        "ssl.SSLEOFError",
+        "http.IncompleteRead",
+        "urllib.ContentTooShortError",
+        "urllib3.ProtocolError",
+        "urllib3.TimeoutError",
+        "requests.ConnectionError",
+        "requests.Timeout",
+        "httpx.NetworkError",
+        "httpx.RemoteProtocolError",
+        "httpx.TimeoutException",
+        "aiohttp.ClientConnectionError",
+        "aiohttp.ClientPayloadError",
+        "botocore.ConnectionClosedError",
+        "botocore.ConnectionError",
+        "botocore.IncompleteReadError",
+    }
+)
+"""Base classes, each with its top-level package."""
+_TIMEOUT_TYPES: Final = frozenset({"builtins.TimeoutError", "asyncio.TimeoutError"})
+"""These differ before Python 3.11."""
+_REFUSED_CERTIFICATE: Final = "ssl.SSLCertVerificationError"
+"""Clients wrap it in their connection errors, but no wait mends it."""
+_PIPE: Final = "builtins.BrokenPipeError"
+"""A ConnectionError too, but alone it more often means that a child process has died."""
+_PEER_CODE: Final = ("/multiprocessing/", "/torch/distributed/", f"{Path(__file__).parents[2]}/")
+"""Connections that this code makes lead to the job's own processes."""
+
+_PRINTED_ERRNO: Final = re.compile(r"\[Errno (\d+)\]")
+_PRINTED_STATUS: Final = re.compile(
+    r"(\d{3}) (?:Client|Server) Error"  # requests
+    r"|(?:Client|Server) error '(\d{3}) "  # httpx
+    r"|(\d{3}), message="  # aiohttp
+    r"|HTTP Error (\d{3}):"  # urllib
+    r"|too many (\d{3}) error responses"  # urllib3, which keeps the status nowhere else
+    r"|An error occurred \((\w+)\)"  # botocore
+)
+_S3_STATUS: Final = {"InternalError": 500, "ServiceUnavailable": 503, "SlowDown": 503}
+"""botocore prints a code in place of the status. Any other code is taken for a client error."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Facts:
+    """One exception. `raised_in` is the file of its innermost frame."""
+
+    types: frozenset[str]
+    errno: int | None
+    status: int | None
+    names_file: bool
+    raised_in: str
+
+
+def find_outage(errors: Sequence[BaseException]) -> Outage | None:
+    """Return the outage that a chain of exceptions shows, if any. The chain is ordered root first."""
+    try:
+        found = (vars(error).get(FOUND_IN_WORKER) for error in errors)
+        links = (link for error in errors for link in _with_hidden_causes(error))
+        return next(filter(None, found), None) or _judge_chain([facts for link in links for facts in _read(link)])
+    except Exception:  # an exception's own code may fail, and must not cost the report
+        return None
+
+
+def find_outage_of(error: BaseException) -> Outage | None:
+    """Return the outage behind `error`, following all of its causes."""
+    return find_outage(_with_causes(error))
+
+
+def _judge_chain(chain: list[_Facts]) -> Outage | None:
+    if any(_REFUSED_CERTIFICATE in facts.types for facts in chain):
+        return None
+    answers = [place for place, facts in enumerate(chain) if facts.status is not None]
+    if not answers:
+        found = [_judge(facts) for facts in chain]
+        return next((outage for outage in Outage if outage in found), None)
+    status = chain[answers[-1]].status or 0
+    if status == HTTPStatus.TOO_MANY_REQUESTS or status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        return Outage.SERVER
+    # The server has refused the request, which s3fs reports as EIO. Only a later try elsewhere can be an outage.
+    return Outage.SERVER if Outage.SERVER in map(_judge, chain[answers[-1] + 1 :]) else None
+
+
+def _judge(facts: _Facts) -> Outage | None:
+    if facts.errno in _STORAGE or (facts.errno in _NETWORK and facts.names_file):
+        return Outage.STORAGE
+    if _PIPE in facts.types or any(part in facts.raised_in for part in _PEER_CODE):
+        return None
+    if facts.errno in _NETWORK or facts.types & _SERVER_TYPES:
+        return Outage.SERVER
+    return Outage.TIMEOUT if facts.types & _TIMEOUT_TYPES else None
+
+
+def _with_hidden_causes(error: BaseException) -> list[BaseException]:
+    """Return `error` after the exceptions that `raise … from None` has hidden behind it."""
+    return _with_causes(error) if error.__suppress_context__ and error.__cause__ is None else [error]
+
+
+def _with_causes(error: BaseException) -> list[BaseException]:
+    found: list[BaseException] = []
+    cause: BaseException | None = error
+    while cause is not None and not any(cause is seen for seen in found):
+        found.insert(0, cause)
+        cause = cause.__cause__ or cause.__context__
+    return found
+
+
+def _read(error: BaseException) -> Iterator[_Facts]:
+    """Yield the facts of an exception, or those of the chain in another process for which it stands."""
+    if printed := remote.printed_chain(error):
+        yield from map(_read_printed, printed)
+        return
+    message = str(error)
+    frames = [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
+    types = _name_types(type(error))
+    number = error.errno if isinstance(error, OSError) else None
+    yield _Facts(
+        types,
+        _system_errno(types, number, message),
+        _status_of(error) or _printed_status(message),
+        names_file=isinstance(error, OSError) and error.filename is not None,
+        raised_in=frames[-1] if frames else "",
+    )
+
+
+def _read_printed(failure: remote.RemoteFailure) -> _Facts:
+    module, _, name = failure.exception.rpartition(".")
+    kind = vars(sys.modules.get(module, builtins)).get(name)
+    types = _name_types(kind) if isinstance(kind, type) else frozenset({_name_type(module, name)})
+    number = _PRINTED_ERRNO.match(failure.message)
+    return _Facts(
+        types,
+        _system_errno(types, int(number[1]) if number else None, failure.message),
+        _printed_status(failure.message),
+        names_file=failure.message.endswith("'"),
+        raised_in=failure.frames[-1][0] if failure.frames else "",
+    )
+
+
+def _name_types(kind: type) -> frozenset[str]:
+    return frozenset(_name_type(base.__module__, base.__name__) for base in kind.__mro__)
+
+
+def _name_type(module: str, name: str) -> str:
+    package = module.partition(".")[0]
+    return f"{'httpx' if package == 'httpx2' else package}.{name}"
+
+
+def _system_errno(types: frozenset[str], number: object, message: str) -> int | None:
+    """Return the errno of a failed system call. Native code, as in torch or safetensors, passes on only its text."""
+    if "ssl.SSLError" in types or "socket.gaierror" in types:  # they number their errors themselves
+        return None
+    if isinstance(number, int):
+        return number
+    return next((one for one in (errno.EIO, errno.ESTALE) if os.strerror(one) in message), None)
+
+
+def _status_of(error: BaseException) -> int | None:
+    """Return the status of the HTTP response for which the error was raised."""
+    response: Any = getattr(error, "response", None)
+    if isinstance(response, dict):  # botocore
+        status = response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+    else:
+        holders = (error,) if response is None else (response, error)
+        found = (getattr(holder, name, None) for holder in holders for name in ("status_code", "status"))
+        status = next(filter(None, found), None)
+    return status if isinstance(status, int) and 400 <= status < 600 else None
+
+
+def _printed_status(message: str) -> int | None:
+    found = _PRINTED_STATUS.match(message)
+    if found is None:
+        return None
+    code = next(filter(None, found.groups()))
+    return int(code) if code.isdecimal() else _S3_STATUS.get(code, HTTPStatus.BAD_REQUEST)

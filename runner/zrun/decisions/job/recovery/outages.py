@@ -1,0 +1,172 @@
+"""Waits out an outage: the job tries again with a growing delay, and the failures count against nothing.
+
+An outage begins with the first attempt that it ends, and is over once the job gets further than before. Both are read
+from the attempts of the launch, so the only state is `Incident.waited`. After `restart.outage_wait`, its failures count
+like crashes. A job without any step gets less than a minute, because its address may simply be mistyped.
+"""
+
+from dataclasses import dataclass, replace
+from typing import Final
+
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.diagnosis.outage import Outage, name_awaited
+from zrun.core.states import FaultClass
+from zrun.core.strings.formatting import format_duration
+from zrun.decisions.job.state import AttemptRecord, Incident, Job
+from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.verdict import Verdict
+from zrun.decisions.transitions import Stage
+from zrun.spec.field_types.units import show_duration
+from zrun.spec.job import Backoff
+
+DEFAULT_DELAY: Final = Backoff(2.0, 120.0)
+_DELAY_SHARE: Final = 1 / 3
+"""The delay is this share of the outage so far, which bounds the time lost after its end."""
+UNPROVEN_S: Final = 45.0
+"""A job without a step tries only while the next attempt would fail within this time of the first one's start."""
+_SLOW_START_S: Final = 60.0
+"""A job that has worked this long before the outage gets one more attempt in any case."""
+_SET_UP_FAILURES: Final = frozenset(
+    {
+        FailureKind.RAISED,
+        FailureKind.EXITED,
+        FailureKind.LAUNCH,
+        ErrorCode.CHECKPOINT_ERROR,
+        ErrorCode.OPTION_REFUSED,
+        ErrorCode.OPTION_EXHAUSTED,
+    }
+)
+"""The codes of the failures that missing data can cause in a set-up."""
+_WHY: Final = {
+    Outage.STORAGE: "the storage returned an error, which says nothing about the script or its data",
+    Outage.SERVER: "a server could not be reached or was unavailable, which says nothing about the script or its data",
+    Outage.TIMEOUT: "something that the script waited for did not answer in time",
+}
+_DISGUISED: Final = "the script had got through its set-up before the outage, so the outage probably caused this too"
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """Try again after `delay_s`, or fail the job if that is None."""
+
+    delay_s: float | None
+    reason: str
+
+
+def attribute_to_outage(job: Job, verdict: Verdict, *, has_lost_node: bool) -> Verdict:
+    """Return the verdict as an outage, if its error shows one, or if it ends a set-up while one lasts.
+
+    Libraries disguise an outage, for example as a missing file or an empty dataset.
+    """
+    failure = verdict.failure
+    if failure is None or verdict.fault is not FaultClass.CRASH or weigh(failure) > Weight.WEAK:
+        return verdict
+    if has_lost_node and failure.outage != Outage.STORAGE:  # that node may have been the server
+        return verdict
+    if failure.outage in _WHY:
+        why = _WHY[Outage(failure.outage)]
+    elif _failed_in_set_up(job, failure) and _earlier_attempts(job) and _has_taken_a_step(job):
+        why = _DISGUISED
+    else:
+        return verdict
+    return replace(verdict, fault=FaultClass.OUTAGE, because=(*verdict.because[:1], why, *verdict.because[1:]))
+
+
+def _failed_in_set_up(job: Job, failure: Failure) -> bool:
+    has_stepped = failure.phase == "step" or (job.current is not None and bool(job.current.first_step))
+    return not has_stepped and failure.code in _SET_UP_FAILURES and not (failure.growth or failure.open_files_limit)
+
+
+def decide_wait(job: Job, attempt: AttemptRecord, incident: Incident) -> Wait | None:
+    """Return how to go on after an outage has ended `attempt`, or None if the ordinary rules apply."""
+    if incident.fault is not FaultClass.OUTAGE or job.spec is None:
+        return None
+    limit_s, lasted_s = job.spec.restart.outage_wait_s, _duration_s(job, incident)
+    if lasted_s >= limit_s:
+        return None
+    bounds = job.spec.restart.backoff.get(FaultClass.OUTAGE, DEFAULT_DELAY)
+    delay_s = min(max(bounds.min_s, round(lasted_s * _DELAY_SHARE)), bounds.max_s, limit_s - lasted_s)
+    awaited = _name_awaited(job, incident)
+    if not _has_taken_a_step(job):
+        return _wait_briefly(job, attempt, incident, delay_s, awaited)
+    so_far = f"{format_duration(lasted_s)} of" if lasted_s else "for"
+    limit = f"{so_far} at most {show_duration(limit_s)} (restart.outage_wait)"
+    return Wait(delay_s, f"waiting for {awaited}, {limit}; next try in {delay_s:.0f} s, which uses no restart")
+
+
+def _wait_briefly(job: Job, attempt: AttemptRecord, incident: Incident, delay_s: float, awaited: str) -> Wait:
+    first = next(iter(_earlier_attempts(job)), attempt)
+    attempt_s = incident.opened_at - attempt.ordered_at
+    room_s = first.ordered_at + UNPROVEN_S - incident.opened_at - attempt_s
+    if first is attempt and attempt_s > _SLOW_START_S:
+        room_s = delay_s
+    if room_s < min(delay_s, 1.0):
+        return Wait(None, f"zrun waits no longer for {awaited}, because the job has never taken a step")
+    delay_s = min(delay_s, room_s)
+    return Wait(delay_s, f"waiting briefly for {awaited}, as the job has taken no step; next try in {delay_s:.0f} s")
+
+
+def describe_end_of_wait(job: Job, incident: Incident) -> str:
+    """Return why the job fails once the ordinary rules have given up on an outage."""
+    waited = f"zrun waited {format_duration(_duration_s(job, incident))} for {_name_awaited(job, incident)}"
+    return f"the outage has outlasted restart.outage_wait: {waited}"
+
+
+def advise_on_outage(job: Job, incident: Incident) -> str:
+    """Return what to check after an outage has failed the job."""
+    outage = _kind_of(job, incident)
+    if outage == Outage.STORAGE:
+        return "check that the storage is mounted and readable"
+    if outage != Outage.SERVER:
+        return "check what the script was waiting for"
+    return "check that the server is up" if _has_taken_a_step(job) else "check the address, and that the server is up"
+
+
+def may_blame_data(incident: Incident, failure: Failure) -> bool:
+    """Return whether a failure counts against its sample or batch. That of an outage does only after the wait."""
+    if incident.verdict is not None and incident.verdict.fault is FaultClass.OUTAGE:
+        return not incident.waited
+    return failure.outage is None
+
+
+def is_waiting(job: Job) -> bool:
+    """Return whether the job is between two attempts because of an outage."""
+    incident = job.open_incident
+    return job.stage is Stage.RETRYING and incident is not None and incident.waited
+
+
+def _earlier_attempts(job: Job) -> list[AttemptRecord]:
+    """Return the attempts before the current one that the same outage has ended, oldest first."""
+    found: list[AttemptRecord] = []
+    for attempt in reversed(job.attempts):
+        if attempt.number <= job.launched_after:
+            break
+        verdict = job.incidents[attempt.incident - 1].verdict if attempt.incident else None
+        if attempt is not job.current and verdict is not None and verdict.fault is FaultClass.OUTAGE:
+            found.insert(0, attempt)
+        if attempt.completed > attempt.best_before:
+            break
+    return found
+
+
+def _incidents(job: Job, latest: Incident) -> list[Incident]:
+    return [*(job.incidents[one.incident - 1] for one in _earlier_attempts(job) if one.incident), latest]
+
+
+def _duration_s(job: Job, latest: Incident) -> float:
+    return latest.opened_at - _incidents(job, latest)[0].opened_at
+
+
+def _kind_of(job: Job, latest: Incident) -> str | None:
+    """Return the newest kind that an error has shown. A disguised failure shows none."""
+    failures = (one.verdict.failure for one in reversed(_incidents(job, latest)) if one.verdict is not None)
+    return next((failure.outage for failure in failures if failure is not None and failure.outage), None)
+
+
+def _name_awaited(job: Job, latest: Incident) -> str:
+    return name_awaited(_kind_of(job, latest))
+
+
+def _has_taken_a_step(job: Job) -> bool:
+    return job.best_step > 0 or any(attempt.first_step or attempt.reached for attempt in job.attempts)
