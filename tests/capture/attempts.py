@@ -152,7 +152,7 @@ class Job:
         refusals = [risk for one in self.attempts for risk in one.risks if risk.startswith("loop-not-captured")]
         assert last.resumed_at == 0 if refusals else last.resumed_at >= SAVED, last.story()
         if not refusals:
-            assert "verified" in last.err(), last.story()
+            assert "agree with the earlier attempt" in last.err(), last.story()
         return refusals[0] if refusals else None
 
     def end(self):

@@ -6,6 +6,7 @@ The loop has ten steps in an epoch. It is saved at step 24 and killed at step 28
 import textwrap
 
 import pytest
+from tests.capture.attempts import KILLED, SAVED
 
 TEMPLATE = """
 import fault
@@ -67,6 +68,7 @@ def patient():
         if left < 0: return
 """
 
+NATIVE = "import ctypes; native = ctypes.CDLL(None); native.srand(1)"
 RULES = """
 class Rule:
     def __init__(self, key, *others):
@@ -78,7 +80,30 @@ rules = {first, Rule("rate", first), Rule("rate", first), (Rule("seed"), 1), "na
 first.owner = types.SimpleNamespace(rules=rules, frozen=frozenset({first, first.check}), layer=model[0])
 """
 
+ENDLESS = """
+class Shuffles:
+    def __iter__(self):
+        generator = torch.Generator().manual_seed(3)
+        while True:
+            yield from torch.randperm(40, generator=generator).view(10, 4).tolist()
+class Warm(DataLoader):
+    def __init__(self):
+        super().__init__(data, batch_sampler=Shuffles())
+        self.endless = super().__iter__()
+    def __iter__(self):
+        for _ in range(10):
+            yield next(self.endless)
+loader = Warm()
+"""
+
 EXACT = {
+    "one pass that spans the epochs": script(set_up=ENDLESS, header="number, x in enumerate(tqdm(loader))"),
+    "one pass that spans the epochs, with workers and without a counter": script(
+        set_up=ENDLESS.replace("Shuffles())", "Shuffles(), num_workers=1)")
+    ),
+    "an iterator of which each epoch takes a part": script(
+        set_up="batches = iter(DataLoader(data, 1, shuffle=True))", header="_, x in zip(range(10), batches)"
+    ),
     "constant sets of objects": script(set_up=RULES, after="assert first in rules", result="len(rules)"),
     "a header whose calls are only named like those of itertools": script(
         set_up="""
@@ -519,6 +544,16 @@ ON_RESUME = {
         "Rows.factor",
     ),
     "passes that are alike": (script(header="x in [data.rows[:4]] * 10"), "tells the passes"),
+    "state in native code": (
+        script(set_up=NATIVE, before="x = x + native.rand() % 9"),
+        "step 25 has another loss",
+    ),
+    "a graph that is kept": (
+        script(set_up="gain = (model[0].bias + 1).sum()", before="(gain / 100).backward(retain_graph=True)"),
+        "main.gain",
+    ),
+}
+WITH_A_RISK = {
     "a loader that depends on a counter": (
         script(
             set_up="""
@@ -530,15 +565,21 @@ ON_RESUME = {
             loader = DataLoader(Counting(), 4)
             """
         ),
-        "does not give the same batches",
+        "batch-differs: after the resume, the DataLoader of Counting gives other batches",
     ),
-    "state in native code": (
-        script(set_up="import ctypes; native = ctypes.CDLL(None); native.srand(1)", before="x = x + native.rand() % 9"),
-        "step 25 has another loss",
+    "one pass that shuffles each epoch from the global generator": (
+        script(set_up=ENDLESS.replace(", generator=generator", ""), header="number, x in enumerate(loader)"),
+        "batch-differs: after the resume, the DataLoader of Rows gives other batches",
     ),
-    "a graph that is kept": (
-        script(set_up="gain = (model[0].bias + 1).sum()", before="(gain / 100).backward(retain_graph=True)"),
-        "main.gain",
+    "items whose order has a hidden source": (
+        script(
+            set_up=NATIVE, header="number, x in enumerate(data.rows.roll(getattr(native, 'rand')() % 40, 0).split(4))"
+        ),
+        "batch-differs: after the resume, the loop at train.py",
+    ),
+    "a kernel that advances the generator differently": (
+        script(before="torch.rand(1 + ('KILL_AT' in os.environ))"),
+        "generators-differ: after the resume, step 25 has other random numbers",
     ),
 }
 QUICK = {
@@ -547,6 +588,7 @@ QUICK = {
     "a header that the body changes",
     "a prologue that saves",
     "state in native code",
+    "a kernel that advances the generator differently",
     "rows of large data that change later",
 }
 
@@ -569,6 +611,18 @@ def test_it_is_refused_while_the_job_is_healthy_with(make_loop, name):
     assert named in job.kill_and_resume()
     assert len(job.attempts) == 2
     assert job.attempts[0].risks
+
+
+@pytest.mark.parametrize("name", cases(WITH_A_RISK))
+def test_it_continues_with_a_risk_instead_of_starting_over_with(make_loop, name):
+    text, named = WITH_A_RISK[name]
+    job = make_loop(text)
+    assert job.attempt(KILLED).risks == []
+    last = job.attempt()
+    assert (last.code, last.resumed_at, last.heartbeat().read().completed) == (0, SAVED, 40), last.story()
+    (risk,) = last.risks
+    assert risk.startswith(named)
+    assert "agree" not in last.err()
 
 
 @pytest.mark.parametrize("name", cases(ON_RESUME))

@@ -48,6 +48,30 @@ def test_the_scripts_option_is_left_empty_for_a_resume_and_filled_in_after_a_ref
     assert "restarting with --resume" in last.err()
 
 
+OTHER_DRAWS = "torch.rand(1 + ('KILL_AT' in os.environ))"
+
+
+def test_other_random_numbers_are_refused_if_the_script_has_a_checkpoint(make_loop):
+    job = make_loop(own_resume(after=OTHER_DRAWS))
+    job.attempt(KILLED)
+    second = job.attempt()
+    assert second.code == 1
+    assert second.risks == [
+        "loop-not-captured: zrun does not resume this loop: step 26 has other random numbers than before"
+    ]
+
+
+def test_other_random_numbers_end_a_strict_job_which_can_then_go_on_without_that(make_loop):
+    job = make_loop(script(before=OTHER_DRAWS))
+    job.change(strict=True)
+    job.attempt(KILLED)
+    second = job.attempt()
+    assert (second.code, second.heartbeat().read().completed) == (1, SAVED + 1)
+    job.change(strict=False)
+    last = job.attempt()
+    assert (last.code, last.resumed_at) == (0, SAVED), last.story()
+
+
 def test_a_much_newer_checkpoint_of_the_script_wins_and_the_loop_is_captured_anew(make_loop):
     hurry = "import fault, zrun.capture.resuming.choice as choice; choice.WORTH_REPEATING_S = 0"
     job = make_loop(own_resume().replace("range(4)", "range(9)").replace("import fault", hurry))

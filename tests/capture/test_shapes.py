@@ -1,6 +1,7 @@
 """Loops of the usual shapes resume exactly, alone and on several ranks."""
 
 import pytest
+from tests.capture.attempts import KILLED, SAVED
 
 SET_UP = """
 import fault
@@ -78,6 +79,7 @@ def main():
 
 main()
 """
+DDP = "model = nn.parallel.DistributedDataParallel(model)"
 FULLY_SHARD = """from torch.distributed.fsdp import fully_shard
     mesh = dist.device_mesh.init_device_mesh("cpu", (size,))
     fully_shard(model[0], mesh=mesh); fully_shard(model, mesh=mesh)"""
@@ -160,6 +162,17 @@ MODULES = {"engine.py": ENGINE, "meters.py": METERS}
 )
 def test_an_epoch_function_in_another_module(make_loop, ranks, wrap, workers):
     assert make_loop(epochs(wrap, workers), MODULES, ranks=ranks).kill_and_resume() is None
+
+
+@pytest.mark.long
+def test_other_random_numbers_on_one_rank_explain_the_weights_of_all(make_loop):
+    draws = "torch.rand(1 + (os.environ['RANK'] == '1' and 'KILL_AT' in os.environ)); loss = "
+    engine = "import os, torch" + ENGINE.replace("loss = ", draws)
+    job = make_loop(epochs(DDP), MODULES | {"engine.py": engine}, ranks=2)
+    job.attempt(KILLED)
+    last = job.attempt()
+    assert (last.code, last.resumed_at) == (0, SAVED), last.story()
+    assert last.risks == ["generators-differ: after the resume, step 25 has other random numbers than before"]
 
 
 MANAGERS = """

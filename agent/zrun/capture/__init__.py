@@ -29,10 +29,13 @@ themselves (resuming/reentry.py). The variables are put back before and after th
 an outer loop's top and the next loop, so that `lr *= 0.5` counts once (variables/restoring.py). The prologue may change
 no file (resuming/files.py), and the loop may read none that is newer than the state (resuming/changed_files.py).
 
-**Checking.** A resume is exact or *refused*:
+**Checking.** A resume is *refused* unless it passes two checks:
 
 1. Once the loops are in place, the live objects must equal the saved graph (variables/comparison.py).
 2. The first steps must have the losses, rates, generators and weights of before (saving/repeated_steps.py).
+
+If only its generators or its data order differ, and the script has no checkpoint, it goes on with a resume risk instead
+(resuming/choice.py).
 
 Neither check sees what the graph does not hold. So each snapshot refuses, while the job is still healthy, every value
 that it cannot see into (variables/views.py), and every change outside the graph that it notices

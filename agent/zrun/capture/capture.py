@@ -38,6 +38,7 @@ from zrun.core.errors import CheckpointError
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import acquire
 from zrun.core.ipc.heartbeat import Flag
+from zrun.formats.step_records import Part
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify.verification import verifier_of
 from zrun.state.audit.exemptions import Exemptions
@@ -100,6 +101,9 @@ class Capture:
         self._components: LoopComponents | None = None
         self._saved: Mapping[str, Any] = {}
         self._restored: Progress | None = None
+        self._repeats: LoopSteps | None = None
+        self._has_checkpoint = False
+        """A refused resume would not begin at step 1."""
         self._around_backward: set[LoopKey] = set()
         self._wrappers: weakref.WeakSet[Any] = weakref.WeakSet()
         """The script's DistributedDataParallel objects."""
@@ -179,11 +183,13 @@ class Capture:
         if self.reentry.has_begun or self._training.step >= self._plan.steps_before:
             self.refuse(RefusalError("the script trains before it has come to the saved pass of its loop"))
 
-    def _step_counted(self, _step: int) -> None:
+    def _step_counted(self, step: int) -> None:
         if self._stage in {_CaptureStage.OFF, _CaptureStage.REENTERING} or self._training.has_stopped:
             return
         is_traced = True
         with self._guard:
+            if self._repeats is not None and self._stage is _CaptureStage.SAVING:
+                self._check_repeated_step(self._repeats, step)
             is_traced = self._trace_if_due(sys._getframe())  # noqa: SLF001 - documented
         if not is_traced:
             self._end_step()
@@ -369,6 +375,7 @@ class Capture:
         own = choice.weigh_own_checkpoint(self.tracker, state) if self.rank.rank == 0 else None
         reason, needs_restart = ranks.broadcast_from_rank_zero(own)
         if reason is None:
+            self._has_checkpoint = ranks.on_any_rank(self.rank.rank == 0 and choice.has_own_checkpoint(self.tracker))
             self._saved = values
             return values
         declined = RefusalError(reason, lasting=False)
@@ -399,7 +406,19 @@ class Capture:
         self.tracker.resumed_elsewhere()
         return components
 
-    def resumed(self, frame: FrameType, feeders: Feeders) -> None:
+    def settle(self, differences: Mapping[Part, str]) -> bool:
+        of_ranks = self._sequence.open().distinct(differences)
+        reasons = {Part(part): reason for own, _ in reversed(of_ranks) for part, reason in own.items()}
+        if not reasons:
+            return True
+        try:
+            risk = choice.weigh_differences(reasons, has_checkpoint=self._has_checkpoint)
+        except RefusalError as declined:
+            self.refuse(declined)
+        risk.report(self.rank)
+        return False
+
+    def resumed(self, frame: FrameType, feeders: Feeders, *, is_exact: bool) -> None:
         assert self._plan is not None
         assert self._components is not None
         step = self._saved["step"]
@@ -414,13 +433,25 @@ class Capture:
         self.files.resume(step, self.refuse, Exemptions().covers)
         with self.tracker.paused():
             self._record_plan()
-            on_device = any(not one.is_cpu for one in self._components.parameters().values())
-            repeats = LoopSteps(self.rank, step, self._saved["attempt"], self.refuse, on_device=on_device)
-            verifier_of(self.rank).repeats = repeats
+            if is_exact:
+                on_device = any(not one.is_cpu for one in self._components.parameters().values())
+                self._repeats = LoopSteps(self.rank, step, self._saved["attempt"], on_device=on_device)
+                verifier_of(self.rank).repeats = self._repeats
         self._stage = _CaptureStage.SAVING
         self._training.begin_step(step + 1)
         if self.rank.rank == 0:
             self.rank.say(f"resuming the loop at {self._loops.levels[-1].place} from zrun's state of step {step}")
+
+    def _check_repeated_step(self, repeats: LoopSteps, step: int) -> None:
+        """Collective, because one rank's other random numbers change the weights of all."""
+        if not self.settle(repeats.differences):
+            self._repeats = None
+            verifier_of(self.rank).repeats = None
+        elif step >= repeats.last_step:
+            self._repeats = None
+            if repeats.agreed and self.rank.rank == 0:
+                steps = "1 repeated step" if repeats.agreed == 1 else f"{repeats.agreed} repeated steps"
+                self.rank.say(f"the loop's variables and {steps} agree with the earlier attempt")
 
     def refuse(self, declined: RefusalError) -> NoReturn:
         exits.refuse_resume(self.rank, declined)

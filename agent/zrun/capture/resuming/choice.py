@@ -3,11 +3,41 @@
 from collections.abc import Mapping
 from typing import Any, Final
 
+from zrun.capture.refusal import RefusalError
+from zrun.formats.step_records import Part
 from zrun.restart.resume.chooser import FEW_STEPS
 from zrun.restart.script_saves.tracker import Tracker
+from zrun.restart.verify.results import FoundRisk, Risk
 
 WORTH_REPEATING_S: Final = 600.0
 """A script's own resume is rarely exact, so an exact one is worth repeating this much training."""
+_TOLERATED: Final = {
+    Part.SAMPLES: (Risk.BATCH_DIFFERS, "This epoch may repeat some samples and omit others."),
+    Part.GENERATORS: (Risk.GENERATORS_DIFFER, "The training is still valid unless they choose its data."),
+}
+"""The differences that cost less than training from step 1 again. Either explains another loss and other weights."""
+
+
+def has_own_checkpoint(tracker: Tracker) -> bool:
+    """Return whether the script has a checkpoint that it has loaded by itself, or that it can be given."""
+    with tracker.paused():
+        if tracker.handover.newest is None:
+            return False
+        return tracker.resumption.has_resumed() or tracker.handover.describe_restart() is not None
+
+
+def weigh_differences(reasons: Mapping[Part, str], *, has_checkpoint: bool) -> FoundRisk:
+    """Return the risk of continuing a resume in which these parts differ, on any rank.
+
+    Raises:
+        RefusalError: If more than the generators or the data order differ, or the script `has_checkpoint`.
+
+    """
+    cause = Part.RATES if Part.RATES in reasons else next(part for part in Part if part in reasons)
+    if has_checkpoint or cause not in _TOLERATED:
+        raise RefusalError(reasons[cause])
+    risk, hint = _TOLERATED[cause]
+    return FoundRisk(risk, f"after the resume, {reasons[cause]}", hint)
 
 
 def weigh_own_checkpoint(tracker: Tracker, state: Mapping[str, Any] | None) -> tuple[str | None, bool]:
@@ -15,11 +45,11 @@ def weigh_own_checkpoint(tracker: Tracker, state: Mapping[str, Any] | None) -> t
     with tracker.paused():
         checkpoint = tracker.handover.newest
         has_loaded = tracker.resumption.has_resumed()
-    can_be_given = checkpoint is not None and tracker.handover.describe_restart() is not None
-    needs_restart = can_be_given and not has_loaded
+    has_checkpoint = has_own_checkpoint(tracker)
+    needs_restart = has_checkpoint and not has_loaded
     if state is None:
         return "none was left", needs_restart
-    if checkpoint is None or not (can_be_given or has_loaded) or tracker.rank.settings.rollback_step is not None:
+    if checkpoint is None or not has_checkpoint or tracker.rank.settings.rollback_step is not None:
         return None, False
     repeated = checkpoint.step - state["step"]
     if repeated > FEW_STEPS and repeated * state["position"]["step_s"] > WORTH_REPEATING_S:

@@ -36,6 +36,7 @@ from zrun.capture.variables.graph import Graph, Node
 from zrun.capture.variables.restoring import GraphRestorer
 from zrun.capture.variables.views import Kind, Viewer
 from zrun.core.strings.formatting import format_list
+from zrun.formats.step_records import Part
 from zrun.restart import sources
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.state.attributes.attribute_values import find_class
@@ -64,9 +65,12 @@ class ReentryHost(Protocol):
 
     def on_all_ranks(self, own: bool) -> bool: ...
 
+    def settle(self, differences: Mapping[Part, str]) -> bool:
+        """Refuse the resume or report a risk if any rank has differences. Return whether none has."""
+
     def load(self, models: list[Any], optimizers: list[Any]) -> LoopComponents: ...
 
-    def resumed(self, frame: FrameType, feeders: Feeders) -> None: ...
+    def resumed(self, frame: FrameType, feeders: Feeders, *, is_exact: bool) -> None: ...
 
     def refuse(self, refusal: RefusalError) -> NoReturn: ...
 
@@ -106,6 +110,10 @@ class Reentry:
         self._skipped = 0
         self._feeders: Feeders | None = None
         self._feeding: list[LoopPass] = []
+        self._passes_of_set_up: list[LoopPass] = []
+        self._spans_epochs = False
+        """The step loop's header reads from a pass that the set-up has begun."""
+        self._differences: dict[Part, str] = {}
         self._risks = 0
 
     @property
@@ -189,6 +197,7 @@ class Reentry:
 
     def _choose(self) -> bool:
         self._host.files.set_up_ended()
+        self._passes_of_set_up = self._host.passes.under_way()
         with self._host.tracker.paused():
             self._has_own_checkpoint = self._host.tracker.resumption.has_resumed()
         saved = self._host.choose_state(self._plan)
@@ -257,6 +266,7 @@ class Reentry:
         assert self._facts is not None
         if found in self._feeding or len(self._feeding) >= len(self._facts.feeding):
             return
+        self._spans_epochs |= found in self._passes_of_set_up
         number = self._facts.feeding[len(self._feeding)]
         try:
             self._host.passes.restore(number, self._pass_state(number), iterator, found.loader, serves=True)
@@ -274,22 +284,31 @@ class Reentry:
     def _is_saved_pass(self, frame: FrameType) -> bool:
         integers, digest = mark_of(self._nest.levels[self._level], frame)
         saved_integers, saved_digest = self._mark()
-        is_counted = headers.is_counted(self._layers)
-        feeding = self._facts.feeding if self._facts is not None and self._is_innermost else []
-        is_in_place = len(self._feeding) == len(feeding) and all(one.is_in_place for one in self._feeding)
-        has_counters = self._facts is None or self._feeders is None or self._feeders.counters() == self._facts.counters
-        is_there: bool
-        if is_counted:
-            is_there = integers == saved_integers
+        facts = self._facts if self._is_innermost else None
+        feeding = [] if facts is None else facts.feeding
+        counters = [] if facts is None else facts.counters
+        has_counters = self._feeders is None or self._feeders.counters() == counters
+        is_in_place = all(one.is_in_place for one in self._feeding)
+        if headers.is_counted(self._layers):
+            if integers != saved_integers:
+                return False
         elif feeding:
-            is_there = is_in_place
-        else:
-            is_there = digest == saved_digest and has_counters
-        if is_there and not (digest == saved_digest and is_in_place and has_counters):
-            raise RefusalError(f"the loop at {self._place} does not give the same items again")
-        if is_there and not (is_counted or feeding):
+            # A pass that spans epochs has more batches to serve than this epoch takes, so only the counters can tell.
+            is_told = self._spans_epochs and has_counters and any(numbers for _, numbers in counters)
+            if len(self._feeding) < len(feeding) or not (is_in_place or is_told):
+                return False
+        elif digest == saved_digest and has_counters:
             self._check_unique()
-        return is_there
+        else:
+            return False
+
+        # Unless the passes are in place, the item is a stand-in. The loop's variables get the saved one in any case.
+        has_other_item = is_in_place and digest != saved_digest
+        if len(self._feeding) < len(feeding) or not has_counters or (has_other_item and not self._is_innermost):
+            raise RefusalError(f"the loop at {self._place} does not give the same items again")
+        if has_other_item:
+            self._differences[Part.SAMPLES] = f"the loop at {self._place} gives other items than before"
+        return True
 
     def _check_unique(self) -> None:
         """An item that comes twice would stop the skipping too early. A generator's variables tell its items apart.
@@ -374,14 +393,14 @@ class Reentry:
         history.changed = set(self.changed)
         history.large.changed = set(self._facts.changed_large)
         self._state.read_checkpoint = self._facts.read_checkpoint
-        host.on_all_ranks(True)
+        is_exact = host.settle(self._differences)
         host.files.put_back(self._facts.logs)
         host.logs.set_up_ended()
         host.logs.put_back(self._facts.logs)
         feeders = self._feeders or Feeders(frame)
         generators = self._generators
         self._forget()
-        host.resumed(frame, feeders)
+        host.resumed(frame, feeders, is_exact=is_exact)
         rng.apply(generators)
 
     def _check_layers(self, restorer: GraphRestorer) -> None:
@@ -405,8 +424,10 @@ class Reentry:
         now = self._state.describe_surroundings()
         if (name := surroundings.first_difference(self._facts.surroundings, now)) is not None:
             raise RefusalError(f"{name} is not as it was")
+        if self._host.passes.other_order is not None:
+            self._differences[Part.SAMPLES] = self._host.passes.other_order
         if self._host.rank.count_risks() > self._risks:
-            raise RefusalError("the workers of a DataLoader could not be restored")
+            self._differences[Part.GENERATORS] = "the workers of a DataLoader could not be restored"
 
     def _forget(self) -> None:
         """Let go of the saved copies and of the script's objects."""
@@ -417,6 +438,7 @@ class Reentry:
         self._loaded = None
         self._feeders = None
         self._feeding = []
+        self._passes_of_set_up = []
         self._layers = []
         self._all_layers = []
 

@@ -3,10 +3,8 @@
 One step is too few, because the state holds its batch. zrun.restart.verify records and compares the steps.
 """
 
-from collections.abc import Callable
 from typing import Final
 
-from zrun.capture.refusal import RefusalError
 from zrun.formats.step_records import Part, StepComparison
 from zrun.restart.verify.repeated_steps import DEVICE_TOLERANCE, STEPS, RepeatedSteps
 from zrun.restart.verify.results import Result
@@ -16,6 +14,7 @@ from zrun.watch.rank.context import RankContext
 _EXACT: Final = 1e-5
 """Another machine rounds differently."""
 _MEANINGS: Final = {
+    Part.SAMPLES: "other samples",
     Part.GENERATORS: "other random numbers",
     Part.RATES: "other learning rates",
     Part.LOSSES: "another loss",
@@ -24,31 +23,27 @@ _MEANINGS: Final = {
 
 
 class LoopSteps(RepeatedSteps):
-    """Calls `refuse` for a step that differs in more than the indices of its samples."""
+    """Collects the `differences` of the first `STEPS` steps, which the ranks must then settle together.
 
-    def __init__(
-        self,
-        rank: RankContext,
-        resumed: int,
-        attempt: int,
-        refuse: Callable[[RefusalError], object],
-        *,
-        on_device: bool,
-    ) -> None:
+    Other indices of samples alone are only a risk, as in any resume.
+    """
+
+    def __init__(self, rank: RankContext, resumed: int, attempt: int, *, on_device: bool) -> None:
         recorded = verifier_of(rank).recorder.read(attempt, resumed)
         records = {step: record for step, record in recorded.items() if step <= resumed + STEPS}
         super().__init__(rank, resumed, records, [attempt])
         tolerance = DEVICE_TOLERANCE if on_device else _EXACT
         self.tolerances = {Part.RATES: _EXACT, Part.LOSSES: tolerance, Part.WEIGHTS: tolerance}
-        self._refuse = refuse
-        self._agreed = 0
+        self.last_step = resumed + STEPS
+        self.differences: dict[Part, str] = {}
+        self.agreed = 0
+        """How many recorded steps have agreed."""
 
     def judge(self, found: StepComparison) -> Result | None:
-        if differing := [change.part for change in found.changes if change.part in _MEANINGS]:
-            self._refuse(RefusalError(f"step {found.step} has {_MEANINGS[differing[0]]} than before the restart"))
+        if any(change.part is not Part.SAMPLES for change in found.changes):
+            for change in found.changes:
+                self.differences[change.part] = f"step {found.step} has {_MEANINGS[change.part]} than before"
+            return None
         if Part.GENERATORS in found.compared and not found.changes:
-            self._agreed += 1
-            if not self.records and self._rank.rank == 0:
-                steps = "1 repeated step" if self._agreed == 1 else f"{self._agreed} repeated steps"
-                self._rank.say(f"the loop's variables and {steps} agree with the earlier attempt")
+            self.agreed += 1
         return super().judge(found)

@@ -16,7 +16,7 @@ from itertools import islice
 from types import CodeType, ModuleType
 from typing import Any, Final
 
-from torch.utils.data import IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.capture.refusal import RefusalError
 from zrun.capture.script import frames
@@ -54,10 +54,10 @@ class _Reader(EpochReader):
 
     def __init__(self, guard: Guard, loader: Any) -> None:
         super().__init__(guard, loader, _NoOtherLoaders())
-        self._name = type(loader.dataset).__name__
+        self.has_differed = False
 
     def _report_difference(self) -> None:
-        raise RefusalError(f"the DataLoader of {self._name} does not give the same batches again")
+        self.has_differed = True
 
 
 class LoopPass:
@@ -98,9 +98,6 @@ class LoopPass:
         """Return the next batch of those that had been read, or the last again."""
         self.unserved = max(0, self.unserved - 1)
         return self.recent.popleft() if len(self.recent) > max(1, self.unserved) else self.recent[0]
-
-    def end_serving(self) -> None:
-        self.recent.clear()
 
 
 def pass_of(iterator: Any) -> LoopPass | None:
@@ -173,6 +170,8 @@ class Passes:
         self.is_on = True
         self.problem: str | None = None
         """Why the passes cannot be saved."""
+        self.other_order: str | None = None
+        """Names a restored pass that has not given the saved batch again."""
         self.before_read: Callable[[Any, LoopPass], None] | None = None
         """Set during a resume. Called with the iterator."""
         self._rank = rank
@@ -242,11 +241,15 @@ class Passes:
         if found.first_read is None:
             found.first_read = current_states()
 
+    def under_way(self) -> list[LoopPass]:
+        """Return the passes that have not ended, in the order of their beginnings."""
+        return [one for one in self._all.values() if not one.has_ended]
+
     # Saving
 
     def read_at(self, code: CodeType, lines: range) -> list[LoopPass]:
-        """Return the passes under way whose latest read came from these lines, in the order of their beginnings."""
-        return [one for one in self._all.values() if not one.has_ended and one.is_read_at(code, lines)]
+        """Return the passes under way whose latest read came from these lines."""
+        return [one for one in self.under_way() if one.is_read_at(code, lines)]
 
     def state_of(self, found: LoopPass) -> dict[str, Any]:
         assert found.reader is not None
@@ -297,9 +300,14 @@ class Passes:
             reader.begin_epoch()
             replay = _Replay(loader, state["first_read"], is_reread=state["reader"]["batches"] <= _Replay.RECORDED)
             reader.replay(replay, by_index=True)
-            successor = iter(loader) if replay.iterator is None else replay.iterator
+            successor = _begin_again(loader) if replay.iterator is None else replay.iterator
         finally:
             self._is_restoring = False
+        name = f"the DataLoader of {type(loader.dataset).__name__}"
+        if reader.batches != state["reader"]["batches"]:
+            raise RefusalError(f"{name} ends before its saved batch")
+        if reader.has_differed:
+            self.other_order = f"{name} gives other batches than before"
         found.first_read = state["first_read"]
         found.premises = _premises_of(loader) if reader.batches else None
         found.restored = number
@@ -317,7 +325,13 @@ class Passes:
 
     def end_serving(self) -> None:
         for found in self._all.values():
-            found.end_serving()
+            found.unserved = 0
+            found.recent.clear()
+
+
+def _begin_again(loader: Any) -> Any:
+    """Begin a pass with the method that is hooked. A subclass's own `__iter__` may give only a part of a pass."""
+    return DataLoader.__iter__(loader)
 
 
 class _Replay(Iterator[Any]):
@@ -335,11 +349,11 @@ class _Replay(Iterator[Any]):
         self._loader = loader
         self._first_read = first_read
         if is_reread:  # nothing is skipped
-            self.iterator = iter(loader)
+            self.iterator = _begin_again(loader)
 
     def __next__(self) -> Any:
         if self.iterator is None:
-            self.iterator = iter(self._loader)
+            self.iterator = _begin_again(self._loader)
             if self._first_read is not None:
                 rng.apply(self._first_read)
         self.recent.append(next(self.iterator))
