@@ -224,6 +224,18 @@ def test_a_library_that_a_forked_child_imports_is_left_alone(library):
     assert library.save(0) == 0
 
 
+def test_renewing_wraps_only_the_wanted_targets_that_were_replaced_by_functions(library):
+    patches.configure((), pytest.fail)
+    install(acquired := patches.acquire("first", library), None)
+    engine = library.Engine()
+    library.Engine.step = lambda _, size: 10 * size
+    library.Engine.report = staticmethod(lambda: 5)
+    library.save = lambda value: value
+    for _ in range(2):
+        acquired.renew(lambda target: target.startswith("Engine."))
+    assert (engine.step(1), engine.report(), library.save(0)) == (11, 5, 0)
+
+
 def test_an_undeclared_target_is_refused(library):
     with pytest.raises(KeyError):
         patches.acquire("first").around("Engine.__init__", plus_one)

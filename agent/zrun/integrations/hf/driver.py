@@ -9,31 +9,49 @@ for loading are skipped. zrun restores the real state before the callbacks' `on_
 
 This works in transformers 4 and 5 alike. `Trainer._run_epoch` would be an easier place, but it is private, and
 transformers 4 lacks it.
+
+The loop need not be Trainer's own code, as long as it behaves like that. zrun steps aside unless the loop:
+
+    plans with `set_initial_training_values`, and calls `on_train_begin`    checked by `restore` and `_step_counted`
+    announces epochs and steps, and reads one step's batches at a time      checked by `batches_read`
+    continues at the step in the folder that it gets                        checked by `restore`, in a resume
+
+If it finds its place in the data in another way than Trainer, `_return_to_batch` reports that.
 """
 
 import dataclasses
+import inspect
 import json
 import math
 import shutil
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import repeat
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
+from zrun.core.errors import CheckpointError
 from zrun.core.hooks.patches import Patches
 from zrun.integrations.hf import checkpoints, loop_state
 from zrun.integrations.hf.loaders import evaluation_loaders
+from zrun.integrations.hf.plan import Plan
 from zrun.integrations.hf.save_adapter import TrainerSaves
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.restart.resume.source import Saved
+from zrun.restart.verify.results import Risk
 from zrun.state.attributes.attribute_state import AttributeState, LoadedAttributes
+from zrun.state.audit.usage import functions_of
 from zrun.state.loaders.loader_workers import OtherLoaders
 from zrun.state.loaders.reading import EpochReader
 from zrun.state.resume.managed_state import ManagedTraining, TrainingParts
+from zrun.state.resume.state_sequence import earlier_obstacle, reject_earlier_states
 from zrun.watch.rank.context import current_rank
+
+_STEPS_OF_SET_UP: Final = 2
+"""This many optimizer steps may precede `on_train_begin`, for example to create a sharded optimizer's state."""
 
 
 def create(patches: Patches, trainer: Any, files: FrameworkCheckpoints, *, has_callback: bool) -> "ManagedLoop | None":
@@ -41,7 +59,7 @@ def create(patches: Patches, trainer: Any, files: FrameworkCheckpoints, *, has_c
     managed = ManagedTraining(files, trainer.args.world_size)
     if managed.active:
         with managed.guard:
-            if (obstacle := loop_state.find_obstacle(trainer)) is not None:
+            if (obstacle := loop_state.find_obstacle(trainer) or earlier_obstacle()) is not None:
                 managed.step_aside(obstacle)
     return ManagedLoop(trainer, managed, patches, has_callback=has_callback) if managed.active else None
 
@@ -58,7 +76,7 @@ class ManagedLoop:
         self.managed = managed
         self.earlier_s = 0.0
         """The time that earlier attempts took for the restored steps."""
-        self._began_at = 0.0
+        self._began_at: float | None = None
         self._has_callback = has_callback
         self._module = patches.module
         self._state = loop_state.LoopState(trainer)
@@ -67,17 +85,24 @@ class ManagedLoop:
         self._loaded = LoadedAttributes()
         self._saved: Saved | None = None
         self._stub: Path | None = None
+        self._stub_step: int | None = None
         self._loading = Patches(patches.feature, patches.module)
+        self._reads = Patches(patches.feature, patches.module)
         self._skipped_seeking = Patches(patches.feature, patches.module)
         self._epoch = -1
         """The current epoch, or the one before the first that this call runs."""
         self._skip = 0
         """How many batches of the first epoch Trainer skips by itself."""
-        self._per_epoch = 0
+        self._plan = Plan(0, 0, 0)
         self._resuming = False
+        self._awaited: str | None = None
+        """The function with which a resumed loop is expected to find its place in the data, until it has called it."""
         self._in_epoch = False
-        self._has_read = False
+        self._earlier_batches = 0
+        """How many batches of the epoch had been read before the current step."""
+        self._early_steps = 0
         self._evaluates_first = False
+        current_rank().step_listeners.append(self._step_counted)
 
     # Before the first step
 
@@ -95,8 +120,9 @@ class ManagedLoop:
             (self._stub / checkpoints.STATE).write_text("{}")
         for name in loop_state.LOADERS:
             self._loading.around(f"Trainer.{name}", _nothing, on=self.trainer)
-        self._loading.around("deepspeed_load_checkpoint", _nothing, on=self._module)
-        self._skipped_seeking.around("Trainer._load_rng_state", _nothing, on=self.trainer)
+        for names in _namespaces_with("deepspeed_load_checkpoint", self.trainer):
+            self._loading.around("deepspeed_load_checkpoint", _nothing, on=names)
+        self._skipped_seeking.around("Trainer._load_rng_state", self._skip_generators, on=self.trainer)
         return str(self._stub)
 
     def _load(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -107,38 +133,46 @@ class ManagedLoop:
         with self._loaded.watching(partial(loop_state.find_attributes, self.trainer), self.managed.guard):
             return original(*args, **kwargs)
 
-    def plan(self, values: tuple[Any, ...]) -> bool:
-        """Take Trainer's initial values, and return whether the saved training is finished. See `TrainCall.plan`."""
-        with self.managed.guard:
-            self._per_epoch = values[1]
+    def plan(self, plan: Plan) -> bool:
+        """Take Trainer's plan, and return whether the saved training is finished. See `TrainCall.plan`."""
+        self._plan = plan
         if self._saved is None:
             return False
         with self.managed.restoring():
-            self._write_stub(self._saved, max_steps=values[-1])
-        return bool(self._saved.position["stopped"] or self._saved.step >= values[-1])
+            self._write_stub(self._saved)
+        return bool(self._saved.position["stopped"] or self._saved.step >= plan.max_steps)
 
-    def _write_stub(self, saved: Saved, max_steps: int) -> None:
+    def _write_stub(self, saved: Saved) -> None:
         trainer = self.trainer
         position = saved.position
         module = self._module
         steps = math.ceil(position["batches"] / trainer.args.gradient_accumulation_steps)
         exporting = [*trainer.callback_handler.callbacks, trainer.control]
+        steps += position["epoch"] * self._plan.steps_per_epoch
+        self._stub_step = steps if self._same_batches(saved) else saved.step
         state = module.TrainerState(
-            global_step=position["epoch"] * self._per_epoch + steps if self._same_batches(saved) else saved.step,
+            global_step=self._stub_step,
             train_batch_size=trainer._train_batch_size,  # noqa: SLF001 - it has no public name
             stateful_callbacks=[one for one in exporting if isinstance(one, module.ExportableState)],
         )
-        state.compute_steps(trainer.args, max_steps)
+        state.compute_steps(trainer.args, self._plan.max_steps)
         assert self._stub is not None
         (self._stub / checkpoints.STATE).write_text(json.dumps(dataclasses.asdict(state), default=str))
 
     def _batching(self) -> list[int]:
         args = self.trainer.args
-        length = 0 if self._per_epoch == args.max_steps else self._per_epoch  # a stream has no length
+        per_epoch = self._plan.steps_per_epoch
+        length = 0 if per_epoch == args.max_steps else per_epoch  # a stream has no length
         return [args.world_size, args.train_batch_size, args.gradient_accumulation_steps, length]
 
     def _same_batches(self, saved: Saved) -> bool:
         return bool(saved.position["batching"] == self._batching())
+
+    def wrap_reads(self, wrapper: Callable[..., Any]) -> None:
+        """Put the hook of `get_batch_samples` on a subclass's override too, which need not call Trainer's."""
+        kind = type(self.trainer)
+        if inspect.isfunction(inspect.getattr_static(kind, "get_batch_samples")):
+            self._reads.around("Trainer.get_batch_samples", wrapper, on=kind)
 
     def restore(self) -> None:
         """Restore the saved state, if any, and start saving. Call before the callbacks' `on_train_begin`."""
@@ -146,8 +180,10 @@ class ManagedLoop:
         managed = self.managed
         self._began_at = time.monotonic()
         self._end_loading()
+        if not self._has_begun_like_trainer():
+            return
         with managed.guard:
-            epoch, steps = divmod(trainer.state.global_step, self._per_epoch)
+            epoch, steps = divmod(trainer.state.global_step, self._plan.steps_per_epoch)
             self._epoch = epoch - 1
             self._skip = 0 if trainer.args.ignore_data_skip else steps * trainer.args.gradient_accumulation_steps
             others = OtherLoaders(partial(evaluation_loaders, trainer))
@@ -159,6 +195,31 @@ class ManagedLoop:
                 self._state.restore_loss()
                 trainer.state.log_history = managed.from_rank_zero(trainer.state.log_history)
                 self._seek(self._saved)
+
+    def _has_begun_like_trainer(self) -> bool:
+        """Step aside if it has not. In a resume, end the attempt instead, because Trainer has loaded no checkpoint."""
+        state = self.trainer.state
+        if not self._plan.steps_per_epoch or state.max_steps > self._plan.max_steps:
+            obstacle = self._unlike("plans its steps in another way")
+        elif self._saved is not None and state.global_step != self._stub_step:
+            obstacle = self._unlike("does not continue at a checkpoint's step")
+        else:
+            return True
+        if self._saved is not None:
+            reject_earlier_states(obstacle)
+            with self.managed.restoring():
+                raise CheckpointError(obstacle)
+        self.managed.step_aside(obstacle)
+        return False
+
+    def _step_counted(self, _step: int) -> None:
+        """Notice a loop that trains without having called `on_train_begin`."""
+        self._early_steps += self._began_at is None
+        if self._early_steps > _STEPS_OF_SET_UP:
+            self.managed.step_aside(self._unlike("does not call the callbacks"))
+
+    def _unlike(self, difference: str) -> str:
+        return f"the training loop of {type(self.trainer).__name__} is unlike Trainer's: it {difference}"
 
     def training_began(self) -> None:
         """Undo what the callbacks' `on_train_begin` have done to restored attributes."""
@@ -188,8 +249,11 @@ class ManagedLoop:
         self._reader.prepare(self._epoch + 1)
         # Trainer would skip more if a stream has ended in the middle of the last step's accumulation.
         if self._same_batches(saved) and self._skip >= saved.position["batches"] > 0:
-            self._skipped_seeking.around("skip_first_batches", _whole_loader, on=self._module)
+            self._awaited = "skip_first_batches"
+            for names in _namespaces_with("skip_first_batches", self.trainer):
+                self._skipped_seeking.around("skip_first_batches", self._skip_nothing, on=names)
             return
+        self._awaited = None if self._skip else "_load_rng_state"
         self._reader.forget()
         if rank.rank == 0 and not self._same_batches(saved):
             rank.warn(
@@ -198,6 +262,14 @@ class ManagedLoop:
             )
         elif rank.rank == 0 and self.trainer.args.ignore_data_skip:
             rank.warn("ignore_data_skip=True: a resumed epoch restarts at its first batch")
+
+    def _skip_nothing(self, _original: Callable[..., Any], dataloader: Any, *_: Any, **__: Any) -> Any:
+        self._awaited = None
+        return dataloader
+
+    def _skip_generators(self, *_: Any, **__: Any) -> None:
+        if not self._skip:
+            self._awaited = None
 
     def _end_loading(self) -> None:
         self._loading.remove()
@@ -231,24 +303,43 @@ class ManagedLoop:
                 self._attribute_state.epoch_began()
         self._restore_attributes(final=False)
         self._reader.begin_epoch(self._skip)
+        self._earlier_batches = self._reader.batches
 
     def before_read(self, iterator: Iterator[Any]) -> Iterator[Any]:
         """End the previous step, and return the iterator from which Trainer reads the next one's batches."""
         if self._resuming:
             self._resuming = False
-            loader = self.trainer.callback_handler.train_dataloader
-            self._reader.replay(iterator, by_index="Dispatcher" not in type(loader).__name__)
+            self._return_to_batch(iterator)
             self._restore_attributes(final=True)
             self.managed.restore_generators()
         self._safe_point()
-        self._has_read = True
         return map(self._reader.read, repeat(iterator.__next__)) if self.managed.active else iterator
 
+    def _return_to_batch(self, iterator: Iterator[Any]) -> None:
+        if self._awaited is None:
+            loader = self.trainer.callback_handler.train_dataloader
+            self._reader.replay(iterator, by_index="Dispatcher" not in type(loader).__name__)
+        else:  # it may have skipped the trained batches already
+            self._reader.forget()
+            self._reader.batches = self._skip
+            current_rank().report_risk(
+                Risk.INEXACT_RESUME,
+                self._unlike(f"resumes without {self._awaited}, so zrun does not know which batches come next"),
+                "The order of the data is as exact as in a resume from Trainer's own checkpoint.",
+            )
+        self._earlier_batches = self._reader.batches
+
     def batches_read(self) -> None:
-        """Check that the step's batches came through `before_read`."""
+        """Check that the step's batches came through `before_read`, and none of a later step."""
         self._skipped_seeking.remove()
-        if not self._has_read:
-            self.managed.step_aside(f"{type(self.trainer).__name__} reads its batches in its own way")
+        count = self._reader.batches - self._earlier_batches
+        self._earlier_batches = self._reader.batches
+        if not self.managed.active:
+            return
+        if not self._in_epoch:
+            self.managed.step_aside(self._unlike("does not announce its epochs"))
+        elif not 0 < count <= self.trainer.args.gradient_accumulation_steps:
+            self.managed.step_aside(self._unlike("reads its batches in its own way"))
 
     def before_logging(self, *args: Any, **kwargs: Any) -> None:
         """Follow the running loss. The arguments are those of `_maybe_log_save_evaluate`."""
@@ -279,13 +370,14 @@ class ManagedLoop:
 
     def _position(self, *, stopped: bool) -> dict[str, Any]:
         place = {"epoch": self._epoch, "batches": self._reader.batches, "batching": self._batching()}
+        assert self._began_at is not None
         return place | {"stopped": stopped, "seconds": self.earlier_s + time.monotonic() - self._began_at}
 
     # After the last step
 
     def finish(self) -> None:
         """Take the last snapshot. Call before Trainer replaces the weights with the best ones."""
-        if self.managed.active:
+        if self.managed.active and self._began_at is not None:
             with self.managed.guard:
                 state = self.trainer.state
                 stopped = state.global_step < state.max_steps and not self.managed.interrupted()
@@ -295,7 +387,10 @@ class ManagedLoop:
         """Undo the changes to the trainer, also after an exception."""
         self._end_loading()
         self._skipped_seeking.remove()
+        self._reads.remove()
         self._restore_arguments()
+        with suppress(ValueError):  # a forked process has no listeners
+            current_rank().step_listeners.remove(self._step_counted)
         self.managed.close()
 
 
@@ -303,5 +398,17 @@ def _nothing(*_: Any, **__: Any) -> None:
     pass
 
 
-def _whole_loader(_original: Callable[..., Any], dataloader: Any, *_: Any, **__: Any) -> Any:
-    return dataloader
+def _namespaces_with(name: str, trainer: Any) -> list["_Namespace"]:
+    """Return the global namespaces of the trainer's methods that have `name`. A recompiled method has its own."""
+    owners = [vars(trainer), *map(vars, type(trainer).__mro__)]
+    methods = [member for owner in owners for key, member in owner.items() if hasattr(type(trainer), key)]
+    functions = [function for method in methods for function in functions_of(method)]
+    found = {id(one.__globals__): one.__globals__ for one in functions if name in one.__globals__}
+    return [_Namespace(names) for names in found.values()]
+
+
+class _Namespace:
+    """Presents a dict of globals as attributes, so that Patches can change it like a module."""
+
+    def __init__(self, names: dict[str, Any]) -> None:
+        self.__dict__ = names

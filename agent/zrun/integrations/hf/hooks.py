@@ -10,12 +10,15 @@ Five features of the hook table share the wrappers, and any of them may be off:
 
 The callback handler is wrapped, so the script's list of callbacks is unchanged. Each installer imports what its own
 feature needs, so that a job without the later layers never loads them.
+
+Tools such as Unsloth and axolotl replace Trainer's methods with edited copies of their source, which have no hooks. So
+the methods are wrapped again when a training begins.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from functools import partial
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
 from zrun.core.hooks.dynamo import Observation
@@ -47,6 +50,10 @@ class _Features:
     """Surrounds a save of that trainer."""
     calls: list["TrainCall"] = field(default_factory=list)
     """The calls of `train` in progress. Nothing is stored on a trainer, because scripts copy and pickle it."""
+    patches: dict[str, Patches] = field(default_factory=dict)
+    """By the feature's name."""
+    entered: set[tuple[_Original, int]] = field(default_factory=set)
+    """The wrappers that are running, each with the id of its trainer."""
 
 
 _on = _Features()
@@ -144,6 +151,30 @@ def _wrap(patches: Patches) -> None:
     for target in patches.targets(Kind.WRAPPER):
         if target in wrappers:
             patches.around(target, wrappers[target])
+    _on.patches[patches.feature.name] = patches
+
+
+def _wrap_replaced_methods() -> None:
+    """`train` is left as it is: a script's wrapper of it must get the script's own arguments."""
+    for patches in _on.patches.values():
+        patches.renew(lambda target: target.startswith("Trainer.") and target != "Trainer.train")
+
+
+def _outermost(wrapper: _Original) -> _Original:
+    """Have a wrapper of Trainer's method pass a call on if the replacement of that method has made it."""
+
+    @wraps(wrapper)
+    def once(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+        key = (wrapper, id(trainer))
+        if key in _on.entered:
+            return original(trainer, *args, **kwargs)
+        _on.entered.add(key)
+        try:
+            return wrapper(original, trainer, *args, **kwargs)
+        finally:
+            _on.entered.discard(key)
+
+    return once
 
 
 # Before the first step
@@ -151,6 +182,7 @@ def _wrap(patches: Patches) -> None:
 
 def _train(original: _Original, trainer: Any, /, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
     assert _on.resume is not None
+    _wrap_replaced_methods()
     call = _on.resume(trainer, resume_from_checkpoint, _on.engine)
     with call.running(_on.calls) as resume:
         return original(trainer, resume, *args, **kwargs)
@@ -163,6 +195,7 @@ def _load_from_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kw
     return original(trainer, *args, **kwargs)
 
 
+@_outermost
 def _set_initial_training_values(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     values = original(trainer, *args, **kwargs)
     if (call := _call_of(trainer)) is not None:
@@ -171,9 +204,11 @@ def _set_initial_training_values(original: _Original, trainer: Any, /, *args: An
 
 
 def _on_train_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: Any) -> Any:
+    _wrap_replaced_methods()
     call = _call_of(handler)
     loop = _loop_of(handler)
     if loop is not None:
+        loop.wrap_reads(_get_batch_samples)
         loop.restore()
     if call is not None:
         call.model_loaded()
@@ -209,9 +244,10 @@ def _on_epoch_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: 
     return control
 
 
+@_outermost
 def _get_batch_samples(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Trainer reads all batches of one step."""
-    if args and (loop := _loop_of(trainer)) is not None:
+    if args and isinstance(args[0], Iterator) and (loop := _loop_of(trainer)) is not None:
         args = (loop.before_read(args[0]), *args[1:])  # the safe point of the previous step
     if _on.steps is not None and _on.steps.uses("Trainer.get_batch_samples"):
         _report(_step_began, trainer.args, trainer.state)
@@ -232,6 +268,7 @@ def _on_step_end(original: _Original, handler: Any, /, *args: Any, **kwargs: Any
     return original(handler, *args, **kwargs)
 
 
+@_outermost
 def _maybe_log_save_evaluate(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     loop = _loop_of(trainer)
     if loop is not None:
@@ -242,6 +279,7 @@ def _maybe_log_save_evaluate(original: _Original, trainer: Any, /, *args: Any, *
     return result
 
 
+@_outermost
 def _save_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     call = _call_of(trainer)
     keeping_best = nullcontext() if _on.retention is None else _on.retention(trainer)
@@ -253,6 +291,7 @@ def _save_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kwargs:
 # After the last step
 
 
+@_outermost
 def _load_best_model(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     if (loop := _loop_of(trainer)) is not None:
         loop.finish()

@@ -48,8 +48,6 @@ def find_obstacle(trainer: Any) -> str | None:
         return "auto_find_batch_size may start the training over"
     if trainer.args.device.type == "xla":
         return "XLA devices are not supported"
-    if trainer._inner_training_loop.__module__ != "transformers.trainer":  # noqa: SLF001 - it has no public name
-        return f"{type(trainer).__name__} has its own training loop"
     return None
 
 

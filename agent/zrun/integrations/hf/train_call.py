@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from zrun.core.hooks.layers import Layer
 from zrun.core.hooks.patches import is_on
 from zrun.integrations.hf import checkpoints
+from zrun.integrations.hf.plan import read_plan
 from zrun.restart.resume.call_matching import Call
 from zrun.restart.resume.chooser import Candidate
 from zrun.restart.resume.framework_checkpoints import Format, FrameworkCheckpoints, describe
@@ -151,18 +152,21 @@ class TrainCall:
     def plan(self, values: tuple[Any, ...]) -> tuple[Any, ...]:
         """Return Trainer's initial values, but with no epochs if the training is finished.
 
-        Trainer checks its limits only after a step, so it would train further from its final checkpoint. The values
-        begin with the numbers of epochs and of steps per epoch, and end with the number of steps.
+        Trainer checks its limits only after a step, so it would train further from its final checkpoint.
         """
         rank = current_rank()
+        plan = None
         is_finished = False
-        if self._resume and rank.attempt > 1:
-            with Guard("the check for a finished training", rank.warn):
-                is_finished = _is_finished(self.trainer, self._resume, max_steps=values[-1])
+        with Guard("the check for a finished training", rank.warn):
+            plan = read_plan(values, self.trainer.args)
+            if plan is not None and self._resume and rank.attempt > 1:
+                is_finished = _is_finished(self.trainer, self._resume, plan.max_steps)
+        if plan is None:
+            return values
         if self.loop is not None:
-            is_finished |= self.loop.plan(values)
+            is_finished |= self.loop.plan(plan)
         if is_finished or self._restores_state:
-            self._epochs = values[0]
+            self._epochs = plan.epochs
         return (0, *values[1:]) if is_finished else values
 
     def model_loaded(self) -> None:

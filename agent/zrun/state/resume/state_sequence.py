@@ -96,14 +96,22 @@ class StateSequence:
         return int(self.values.get("position", {}).get("epoch", 0))
 
 
-def reject_earlier_states() -> None:
-    """Keep later attempts from restoring what earlier ones have saved."""
+def reject_earlier_states(obstacle: str | None = None) -> None:
+    """Keep later attempts from restoring what earlier ones have saved. An `obstacle` says why no restore can work."""
     if (tracker := hooks.current()) is not None:
-        tracker.ledger.append(_REJECTED)
+        tracker.ledger.append(_REJECTED, obstacle=obstacle)
+
+
+def earlier_obstacle() -> str | None:
+    """Return why no restore can work, if an earlier attempt has found that."""
+    return next((entry["obstacle"] for entry in _rejections() if entry.get("obstacle")), None)
 
 
 def rejected_before() -> int:
     """Return the first attempt whose states may be restored."""
+    return max((entry["attempt"] for entry in _rejections()), default=1)
+
+
+def _rejections() -> list[dict[str, Any]]:
     tracker = hooks.current()
-    entries = tracker.entries if tracker is not None else ()
-    return max((entry["attempt"] for entry in entries if entry["event"] == _REJECTED), default=1)
+    return [entry for entry in tracker.entries if entry["event"] == _REJECTED] if tracker is not None else []

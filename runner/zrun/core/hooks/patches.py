@@ -174,6 +174,8 @@ class Patches:
         self.module = module
         self._used = {hook.target: hook.target not in unused for hook in feature.hooks}
         self._undo: list[Callable[[], object]] = []
+        self._wrappers: list[tuple[str, Callable[[Any], Any]]] = []
+        """The target of each `around` and `observe` on the library itself, and the function that wraps it."""
 
     def uses(self, target: str) -> bool:
         return self._used[target]
@@ -184,7 +186,7 @@ class Patches:
 
     def around(self, target: str, around: Callable[..., Any], *, on: object = None) -> None:
         """Make calls of the target call `around(original, ...)`, unless they already do. See `replace` for `on`."""
-        self.replace(target, partial(_wrap_once, dynamo.wrap, around), on=on)
+        self._wrap(target, partial(_wrap_once, dynamo.wrap, around), on)
 
     def observe(self, target: str, observer: dynamo.Observer, guard: dynamo.ErrorGuard, *, on: object = None) -> None:
         """Call `observer` with the arguments of each call of the target, until `guard` is disabled.
@@ -197,7 +199,21 @@ class Patches:
                 batch, error = yield
                 ...
         """
-        self.replace(target, partial(_wrap_once, partial(dynamo.observed, guard=guard), observer), on=on)
+        self._wrap(target, partial(_wrap_once, partial(dynamo.observed, guard=guard), observer), on)
+
+    def _wrap(self, target: str, make: Callable[[Any], Any], on: object) -> None:
+        self.replace(target, make, on=on)
+        if on is None:
+            self._wrappers.append((target, make))
+
+    def renew(self, is_wanted: Callable[[str], bool]) -> None:
+        """Wrap the wanted targets again if somebody else has replaced them with other functions since.
+
+        The replacement may call what it has replaced, so their hooks must tolerate being nested in themselves.
+        """
+        for target, make in self._wrappers:
+            if is_wanted(target) and inspect.isfunction(_get(*_locate(self.module, target))):
+                self.replace(target, make)
 
     def on_lookup(self, target: str, choose: Callable[[Any], Any]) -> None:
         """Call `choose(method)` whenever the method is looked up. Unless it returns None, that is used instead."""
@@ -247,6 +263,7 @@ class Patches:
 
     def remove(self) -> None:
         """Undo everything. An attribute that somebody else has replaced since stays as it is."""
+        self._wrappers.clear()
         while self._undo:
             self._undo.pop()()
 
