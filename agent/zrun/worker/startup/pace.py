@@ -72,9 +72,14 @@ class Pacer:
             if not self._hurried and self._pace.must_pause(ran_s, waited_s, time.monotonic()):
                 while not self._hurried and (seconds := self._pace.sleep_s(time.monotonic(), time.time())):
                     idle_s = self._read_idle_s()
-                    self._hurried = bool(select.select([self._line], [], [], seconds)[0])
+                    self._hurried = self._hears_within(seconds)
                     self._pace.slept(seconds, self._read_idle_s() - idle_s - self._withheld * seconds)
                 self._before = _read_times()
+
+    def _hears_within(self, seconds: float) -> bool:
+        poller = select.poll()  # select.select refuses a descriptor above 1023
+        poller.register(self._line, select.POLLIN)
+        return bool(poller.poll(seconds * 1000))
 
     def _read_idle_s(self) -> float:
         """Work at a lower priority, such as the recorder's build, counts as idle: it yields to the standby."""
