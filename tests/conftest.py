@@ -1,9 +1,9 @@
 """Fixtures for all tests: an isolated run registry, a clean environment and a local S3 server."""
 
+import itertools
 import os
 import signal
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 from hypothesis import settings
@@ -21,9 +21,18 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # begun under nohup
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
+_registries = itertools.count()
+
+
 @pytest.fixture(autouse=True)
-def _own_registry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "xdg-state"))
+def _own_registry(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if "tmp_path" in request.fixturenames:
+        state = request.getfixturevalue("tmp_path") / "xdg-state"
+    else:  # a folder would take longer to make than most of these tests take to run
+        state = tmp_path_factory.getbasetemp() / f"xdg-state-{next(_registries)}"
+    monkeypatch.setenv("XDG_STATE_HOME", str(state))
     for name in [n for n in os.environ if n.startswith("ZRUN_")]:
         monkeypatch.delenv(name)
 

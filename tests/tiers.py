@@ -22,7 +22,15 @@ JOB_FOLDERS = ("tests/e2e/", "tests/clusters/", "tests/device/", "tests/null_gpu
 JOB_FIXTURES = {"make_job", "make_job_once", "sides"}
 """A test in one of those folders, or with one of these fixtures, starts a training job."""
 
-pytest_plugins = ["tests.costs", "tests.disabled_hooks", "tests.forking.starts", "tests.layers", "tests.scheduling"]
+pytest_plugins = [
+    "tests.costs",
+    "tests.disabled_hooks",
+    "tests.forking.starts",
+    "tests.frozen_heap",
+    "tests.layers",
+    "tests.no_processes",
+    "tests.scheduling",
+]
 pytest.register_assert_rewrite("tests.stories.checker", "tests.stories.events")
 
 _skipped = []
@@ -31,6 +39,7 @@ _skipped = []
 def pytest_addoption(parser):
     parser.addoption("--system", action="store_true", help="run tests that need system programs or root; skip nothing")
     parser.addoption("--quick", action="store_true", help="skip the tests marked extended")
+    parser.addoption("--few-seeds", action="store_true", help="play a fifth of the simulations' seeds")
     parser.addoption("--kubernetes", action="store_true", help="run the tests that start a Kubernetes cluster")
     parser.addoption("--programs", action="store_true", help="run the tests that install public training programs")
     parser.addoption("--gpu", action="store_true", help="run the device tests on CUDA and NCCL, not on the simulator")
@@ -133,7 +142,12 @@ def pytest_collectreport(report):
 
 
 def pytest_terminal_summary(terminalreporter):
-    if _skipped:
+    if _skipped and terminalreporter.config.getoption("--no-processes"):
+        terminalreporter.section("skipped")
+        for reason, count in Counter(reason for _, reason in _skipped).most_common():
+            terminalreporter.line(f"{count:4} {reason}")
+        terminalreporter.line("./tests/run --full runs those that start a process, and --system runs all of them")
+    elif _skipped:
         terminalreporter.section("skipped; ./tests/run --system runs these")
         for (path, reason), count in sorted(Counter(_skipped).items()):
             terminalreporter.line(f"{count:4} in {path}: {reason}")

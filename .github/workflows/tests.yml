@@ -29,4 +29,8 @@ jobs:
           python-version: "3.11"
           cache: pip
           cache-dependency-path: deploy/constraints.txt
-      - run: ./tests/run
+      - run: ./tests/run --full
+      - name: An unedited Trainer script survives a kill, a hang, a reboot and a preemption
+        run: |
+          python deploy/install.py --extras test,trainer --no-compile
+          .venv/bin/pytest 'tests/stories/test_stories.py::test_story[trainer-chain]'

@@ -1,6 +1,7 @@
 """The hosted workflow and the bug report form name commands that exist."""
 
 import re
+import tomllib
 from pathlib import Path
 
 import click
@@ -11,10 +12,15 @@ from zrun.cli.main import cli
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_the_workflow_runs_the_readmes_test_command_without_a_cuda_build():
+def test_the_workflow_runs_the_readmes_full_tests_and_a_trainer_story_without_a_cuda_build():
     job = YAML(typ="safe").load(ROOT / ".github/workflows/tests.yml")["jobs"]["tests"]
-    (command,) = [step["run"] for step in job["steps"] if "run" in step]
-    assert command in [line.partition("#")[0].strip() for line in (ROOT / "README.md").read_text().splitlines()]
+    command, trainer = [step["run"] for step in job["steps"] if "run" in step]
+    assert f"`{command}`" in (ROOT / "README.md").read_text()
+    (extras,) = re.findall(r"--extras (\S+)", trainer)
+    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    assert set(extras.split(",")) <= declared.keys()
+    (story,) = re.findall(r"'tests/(.*trainer.*)'", trainer)
+    assert story in tomllib.loads((ROOT / "tests/claims.toml").read_text()).values()
     (variable,) = job["env"]
     assert f'"{variable}"' in (ROOT / "deploy/install.py").read_text()
 

@@ -117,6 +117,7 @@ class Popen(subprocess.Popen):
         if self._server is None:
             super()._execute_child(*arguments)
             return
+        sys.audit("subprocess.Popen", sys.executable, self._request["argv"], self._request["cwd"], self._request["env"])
         pipes = arguments[10:16]  # the read and write ends of stdin, stdout and stderr; -1 to inherit
         streams = [number if end == -1 else end for number, end in enumerate((pipes[0], pipes[3], pipes[5]))]
         self.pid = self._server.fork(self._request, streams)

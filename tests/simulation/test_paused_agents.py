@@ -12,15 +12,15 @@ CUT = Plot(CALM, ("pause and cut",), 2, nodes=2, spares=1, commands=False)
 
 
 @pytest.mark.parametrize("kind", ["pause", "all pause"])
-def test_a_pause_costs_no_attempt(kind):
-    for seed in range(30):
+def test_a_pause_costs_no_attempt(sample, kind):
+    for seed in sample(range(30)):
         job, _ = play(seed, plot=Plot(CALM, (kind,), 1, commands=False))
         assert (job.state, len(job.attempts)) == (JobState.SUCCEEDED, 1), seed
 
 
 @pytest.mark.parametrize("plot", [MIXED, CUT], ids=["mixed", "cut"])
-def test_attempts_never_overlap(plot):
-    for seed in range(60):
+def test_attempts_never_overlap(sample, plot):
+    for seed in sample(range(60)):
         assert play(seed, plot=plot)[0].over
 
 

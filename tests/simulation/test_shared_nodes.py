@@ -20,8 +20,8 @@ def many_days(folder: Path, days: int) -> None:
             bad_day(cluster, seed)
 
 
-def test_jobs_never_share_a_resource_under_faults(tmp_path: Path) -> None:
-    many_days(tmp_path, DAYS)
+def test_jobs_never_share_a_resource_under_faults(tmp_path: Path, sample) -> None:
+    many_days(tmp_path, len(sample(range(DAYS))))
 
 
 def test_the_simulation_detects_a_job_that_gets_reports_of_foreign_nodes(

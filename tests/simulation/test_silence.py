@@ -23,9 +23,9 @@ def assert_healthy(seed, plot, bugs=None):
 
 @pytest.mark.parametrize("udp", [True, False], ids=["udp", "no-udp"])
 @pytest.mark.parametrize("kind", SILENCES)
-def test_no_healthy_job_restarts_with_the_default_lease(kind, udp):
+def test_no_healthy_job_restarts_with_the_default_lease(sample, kind, udp):
     assert DEFAULT.lease_s / 2 >= 30, "the longest of the short silences"
-    for seed in range(6):
+    for seed in sample(range(6)):
         assert_healthy(seed, replace(DEFAULT, troubles=(kind,), udp=udp, steps=900 if "long" in kind else 300))
 
 
@@ -48,9 +48,9 @@ def test_a_node_whose_agent_is_proved_dead_is_replaced_long_before_its_lease_end
 @pytest.mark.parametrize(
     "seeds", [range(25), pytest.param(range(25, 200), marks=pytest.mark.long)], ids=["few", "many"]
 )
-def test_attempts_never_overlap_when_silences_and_faults_mix(seeds, lease_s, udp):
+def test_attempts_never_overlap_when_silences_and_faults_mix(sample, seeds, lease_s, udp):
     plot = Plot(troubles=(*ANYTHING, "agent gone", *SILENCES * 2, "long route"), lease_s=lease_s, udp=udp)
-    for seed in seeds:
+    for seed in sample(seeds):
         assert play(seed, plot=plot)[0].over
 
 

@@ -22,17 +22,18 @@ TRIES = 400
 """A planted bug has to be caught by one of this many stories."""
 
 
-def test_invariants_hold_in_five_hundred_simulations() -> None:
+def test_invariants_hold_in_five_hundred_simulations(sample) -> None:
+    seeds = sample(range(STORIES))
     ends: Counter[JobState] = Counter()
     faults_seen: Counter[str] = Counter()
-    for seed in range(STORIES):
+    for seed in seeds:
         job, _ = play(seed)
         ends[job.state] += 1
         faults_seen.update(incident.fault.value for incident in job.incidents)
-    assert ends[JobState.SUCCEEDED] > STORIES * 0.6
+    assert ends[JobState.SUCCEEDED] > len(seeds) * 0.6
     assert set(ends) >= {JobState.SUCCEEDED, JobState.STOPPED, JobState.PREEMPTED}
-    assert faults_seen["preemption"] > 20, faults_seen
-    assert all(faults_seen[fault] > 40 for fault in ("crash", "hang", "node")), faults_seen
+    assert faults_seen["preemption"] > len(seeds) * 4 / 100, faults_seen
+    assert all(faults_seen[fault] > len(seeds) * 8 / 100 for fault in ("crash", "hang", "node")), faults_seen
 
 
 @pytest.mark.long
@@ -42,14 +43,14 @@ def test_invariants_hold_in_ten_thousand_simulations() -> None:
         play(seed)
 
 
-def test_a_coordinator_outage_of_ten_leases_stops_no_worker() -> None:
-    for seed in range(30):
+def test_a_coordinator_outage_of_ten_leases_stops_no_worker(sample) -> None:
+    for seed in sample(range(30)):
         job, world = play(seed, plot=Plot(CALM, ("coordinator away",), 1, nodes=3, commands=False))
         assert (job.state, len(job.attempts), world.stopped_themselves) == (JobState.SUCCEEDED, 1, 0)
 
 
-def test_a_leader_that_wakes_while_another_one_leads_does_no_harm() -> None:
-    for seed in range(60):
+def test_a_leader_that_wakes_while_another_one_leads_does_no_harm(sample) -> None:
+    for seed in sample(range(60)):
         play(seed, plot=Plot(troubles=("takeover", "takeover", "crash", "cut", "agent"), how_many=6))
 
 
