@@ -9,6 +9,7 @@ ones fails the run before it restores anything. The command is then repeated, an
 import fcntl
 import os
 import re
+import sys
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -30,6 +31,8 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.core.storage.path import parse_location
 from zrun.formats.checkpoint import manifest
+from zrun.formats.script_saves import output_folders
+from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import command_record, runs
 from zrun.launch.choice import LaunchRequest, Match, PastRun, RunChoice, Source, choose_run, runs_of_task
 from zrun.launch.command_record import CommandRecord
@@ -261,6 +264,8 @@ class CommandRun(StoredRun):
     def deleted(self) -> list[str]:
         recorded = sources.read(sources.locate(self.folder.root, 0))
         outputs = [file for file, kind in recorded.items() if kind == sources.OUTPUT]
+        aside = output_folders.left_aside(Ledger(self.folder.node(""), sys.maxsize, 0)).values()
+        outputs = [output for output in outputs if not any(map(Path(output).is_relative_to, aside))]
         return [output for output in outputs if _was_deleted(Path(output), self.command.runs_dir.absolute())]
 
 

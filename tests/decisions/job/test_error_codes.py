@@ -87,6 +87,14 @@ def test_only_refusals_in_a_row_fail_the_job():
     assert "--capture-loop" in job.incidents[-1].hint
 
 
+def test_a_retried_set_up_is_free_and_does_not_count_as_a_refusal_of_the_loop():
+    retried = refusal(ErrorCode.SET_UP_RETRIED)
+    job = after(retried, refusal(ErrorCode.LOOP_REFUSED), retried, retried)
+    assert (job.attempt, job.restarts, job.spent.restarts) == (5, 0, 0)
+    assert job.attempts[1].cause == "incident 1: refusal"
+    assert after(*[retried] * 8).state == "FAILED"
+
+
 def test_the_code_decides_and_the_wording_does_not():
     assert after(reported(CheckpointError("cannot read /data/another run"))).attempt == 2
     job = after(reported(CheckpointError("?", code=ErrorCode.CHECKPOINT_MISMATCH, changed_keys=["seed"])))

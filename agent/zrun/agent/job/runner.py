@@ -281,6 +281,8 @@ class JobRunner(Job):
                 self.storage.deletion.hurry()
                 if current == Doing.FAILED:
                     self._hardware.command.run_soon()
+                if current in {Doing.IDLE, Doing.FINISHED}:
+                    self.storage.put_output_back(attempt)
                 if current is Doing.FINISHED:
                     self._store_final_report()
             case a.LogSpareFailure(why):

@@ -13,6 +13,8 @@ from zrun.core.host.deleted_files import DeletionWatch
 from zrun.core.host.private_files import make_folder, make_unversioned_folder, write_text
 from zrun.core.host.storage_thread import StorageStalledError
 from zrun.core.run_dir import RunFolder
+from zrun.formats.script_saves import output_folders
+from zrun.formats.script_saves.ledger import Ledger
 from zrun.wire.order import JobConfig
 
 
@@ -54,6 +56,10 @@ class JobStorage(RunStorage):
         with contextlib.suppress(OSError):  # tried again at the next check
             if self.deletion.is_due(time.monotonic()) and self.thread.call(restore):
                 self._warn("the run directory was deleted, with its earlier logs and checkpoints; see --run-dir")
+
+    def put_output_back(self, attempt: int) -> None:
+        """Undo the rename of an output folder, once the ranks of `attempt` have gone. No other attempt may follow."""
+        self.post(partial(output_folders.put_back_all, Ledger(self.node_dir, attempt, rank=0)))
 
     async def close(self) -> None:
         self.post(partial(self.local.close, self.node_dir))

@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
 
 from zrun.capture.refusal import RefusalError
-from zrun.capture.saving.logs import LOG, appended_log, is_the_scripts, open_files
+from zrun.capture.saving.logs import LOG, appended_log, open_files
 from zrun.capture.script import frames
 from zrun.formats.script_saves import kept_files
-from zrun.restart.script_saves.file_events import FileEvent, Operation
+from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.steps.training import training_of
 

@@ -17,6 +17,7 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.heartbeat import Flag
+from zrun.restart.script_saves import hooks
 from zrun.watch.errors import report
 from zrun.watch.guard import summarize
 from zrun.watch.rank.context import RankContext
@@ -59,7 +60,7 @@ def end_before_resume(rank: RankContext, error: BaseException | None, *, has_beg
     has_succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
     if has_begun and error is not None and not has_succeeded:
         fail_resume(rank, error)
-    if has_succeeded and not _is_interrupted(rank):
+    if has_succeeded and not _is_interrupted(rank) and hooks.set_up_refusal(error) is None:
         refuse_resume(rank, RefusalError("the script has ended before it came to the loop"))
 
 

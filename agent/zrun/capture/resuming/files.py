@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from zrun.capture.refusal import RefusalError
-from zrun.capture.saving.logs import is_the_scripts, open_files, path_of
+from zrun.capture.saving.logs import open_files, path_of
 from zrun.capture.script.nest import Nest
 from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves.file_types import Kind
-from zrun.restart.script_saves.file_events import FileEvent, Operation
+from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
 from zrun.restart.script_saves.tracker import Tracker
 
 

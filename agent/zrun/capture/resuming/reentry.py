@@ -196,6 +196,8 @@ class Reentry:
         return self._nest.levels[self._level].place
 
     def _choose(self) -> bool:
+        self._host.on_all_ranks(True)  # no rank's set-up may see an output folder return
+        self._host.tracker.set_up_passed()
         self._host.files.set_up_ended()
         self._passes_of_set_up = self._host.passes.under_way()
         with self._host.tracker.paused():
@@ -395,8 +397,7 @@ class Reentry:
         self._state.read_checkpoint = self._facts.read_checkpoint
         is_exact = host.settle(self._differences)
         host.files.put_back(self._facts.logs)
-        host.logs.set_up_ended()
-        host.logs.put_back(self._facts.logs)
+        host.logs.resumed(self._facts.logs)
         feeders = self._feeders or Feeders(frame)
         generators = self._generators
         self._forget()

@@ -1,27 +1,18 @@
 """Knows the script's open files, and the sizes of its logs."""
 
 import os
-import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.core import env
 from zrun.core.strings.formatting import format_list
 from zrun.restart import script_logs
-from zrun.restart.script_saves.file_events import FileEvent, Operation
+from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
 from zrun.restart.script_saves.tracker import Tracker
 
 LOG: Final = "loop-log"
 """A ledger event: the set-up has emptied this file, and the loop adds to it."""
-_NOT_THE_SCRIPTS: Final = re.compile(r"/__pycache__/|/\.cache/|/torchinductor_|/\.triton/|^/(dev|proc|sys)/")
 _MAX_LOGS: Final = 32
-
-
-def is_the_scripts(path: str) -> bool:
-    folders = env.select((env.RUN_DIR, env.SPOOL_DIR, env.ATTEMPT_DIR, env.SHM_DIR, env.CHECKPOINT_DIR)).values()
-    own = tuple(f"{name}/" for folder in folders for name in (folder, os.path.realpath(folder)))
-    return not path.startswith(own) and not _NOT_THE_SCRIPTS.search(path)
 
 
 def open_files() -> dict[Any, str]:
@@ -77,8 +68,9 @@ class Logs:
                 buffer.flush()
         return {path: size for path in measured if (size := _size_of(path)) >= 0}
 
-    def put_back(self, sizes: Mapping[str, int]) -> None:
+    def resumed(self, sizes: Mapping[str, int]) -> None:
         """Follow the saved logs again, and name those that have rows from after the state."""
+        self.set_up_ended()
         self._appended |= {path for path in sizes if os.path.realpath(path) in self._emptied}
         if longer := sorted(path for path, size in sizes.items() if _size_of(path) > size):
             self._tracker.rank.say(f"the repeated steps may appear twice in {format_list(longer, 3)}")

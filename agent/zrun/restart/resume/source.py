@@ -12,10 +12,13 @@ from typing import Any, Protocol
 
 import torch.distributed as dist
 
+from zrun.core import env
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.resume import chooser
 from zrun.restart.resume.chooser import Candidate
 from zrun.restart.resume.framework_checkpoints import Format, FrameworkCheckpoints
+from zrun.restart.script_saves import hooks
+from zrun.restart.script_saves.earlier_output import retries
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
 
@@ -61,6 +64,17 @@ class _Choice:
     reason: str = chooser.NEWEST
     unshared: bool = False
     """A checkpoint was passed over, because some rank does not see it."""
+
+
+def end_set_up(world_size: int) -> None:
+    """Bring back an output folder that was renamed for the set-up. Collective. Call it when a training begins.
+
+    It waits for the other ranks first, whose set-up may not have looked at the folder yet.
+    """
+    if retries.follows_refusal(env.get(env.RESTART_CAUSE)):
+        _gather(None, world_size)
+    if (tracker := hooks.current()) is not None:
+        tracker.set_up_passed()
 
 
 def choose_source(

@@ -1,13 +1,17 @@
 """The script's file operations, as the listeners of the tracker get them."""
 
 import os
+import re
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
+from zrun.core import env
 from zrun.formats.script_saves.file_types import Holds, Kind
+
+_NOT_THE_SCRIPTS: Final = re.compile(r"/__pycache__/|/\.cache/|/torchinductor_|/\.triton/|^/(dev|proc|sys)/")
 
 
 class Operation(Enum):
@@ -61,6 +65,13 @@ class FileEvent:
     def recreate(self) -> None:
         """Let the removal of something that is gone already succeed."""
         (self.path.mkdir if self.operation is Operation.REMOVE_TREE else self.path.touch)(exist_ok=True)
+
+
+def is_the_scripts(path: str) -> bool:
+    """Return False for zrun's own files, and for those of caches and of the system."""
+    folders = env.select((env.RUN_DIR, env.SPOOL_DIR, env.ATTEMPT_DIR, env.SHM_DIR, env.CHECKPOINT_DIR)).values()
+    own = tuple(f"{name}/" for folder in folders for name in (folder, os.path.realpath(folder)))
+    return not path.startswith(own) and not _NOT_THE_SCRIPTS.search(path)
 
 
 def real_path(name: Any) -> Path | None:

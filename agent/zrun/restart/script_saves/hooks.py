@@ -57,15 +57,18 @@ def install(patches: Patches, rank: RankContext) -> None:
         extras.file_listeners = tracker.listeners
         if not rank.spawned:  # its rank has done this
             with Guard("the search for a save that was cut off", rank.warn):
+                tracker.output.recover()
                 extras.take_over(tracker.entries)
                 shield.put_back_all(tracker.entries, rank.say)
                 tracker.handover.set_aside_unfinished()
+                tracker.output.set_aside()
         patches.listen(_audit)
 
 
 def session_begins() -> None:
     """Call before a Session takes over. It counts the steps itself, so the ledger will have none."""
     if (tracker := current()) is not None:
+        tracker.set_up_passed()
         with tracker.guard, tracker.paused():
             tracker.ledger.append("session")
         if tracker.rank.spawned:  # the Session has another context, and its files are not the script's
@@ -81,11 +84,19 @@ def workers_have_stepped() -> bool:
 
 
 def refusal(error: BaseException | None) -> BaseException | None:
-    """Call when the script ends, with its error if any. Returns the error to report if it has refused the option."""
+    """Call when the script ends, with its error if any. Returns the error to report if zrun has more to try."""
     if (tracker := current()) is not None:
         with tracker.guard, tracker.paused():
-            if refused := tracker.resumption.script_ended(error):
+            if refused := tracker.output.script_ended(error) or tracker.resumption.script_ended(error):
                 return refused.with_traceback(None if error is None else error.__traceback__)
+    return None
+
+
+def set_up_refusal(error: BaseException | None) -> BaseException | None:
+    """The part of `refusal` that is about the job's earlier output. It may be called before that."""
+    if (tracker := current()) is not None:
+        with tracker.guard, tracker.paused():
+            return tracker.output.script_ended(error)
     return None
 
 

@@ -22,6 +22,7 @@ from zrun.formats.script_saves.kept_files import files_of
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves import shield, staging
 from zrun.restart.script_saves.appends import Appends
+from zrun.restart.script_saves.earlier_output.output import EarlierOutput
 from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.last_healthy import LastHealthySave
@@ -69,7 +70,7 @@ class Tracker:
         Backups use these, because a rotation gives several files the same name in turn.
         """
         self._workdir = Path.cwd()
-        self._backup_dir = run_dir / "preserved"
+        self._backup_dir = run_dir / kept_files.STORE
         self._last_healthy = LastHealthySave(rank, self._backup_dir)
         self._announced: set[str] = set()
         self._thread = threading.local()
@@ -79,9 +80,10 @@ class Tracker:
         self.handover = Handover(rank, ledger, self.entries, self._backup_dir)
         self.resumption = Resumption(rank, ledger, self.handover, self.earlier, self._backup_dir)
         self._checkpoints = self.resumption.checkpoints
+        self.output = EarlierOutput(rank, ledger, self.entries, self.handover, self.resumption)
         self.open_save = OpenSave(rank)
         self.finished_saves = FinishedSaves()
-        self.listeners: list[Callable[[FileEvent], object]] = [self.appends.on_event, self._track]
+        self.listeners: list[Callable[[FileEvent], object]] = [self.output.on_event, self.appends.on_event, self._track]
         """Called in order. One that may refuse an operation goes first, and one that moves its file away goes last."""
         self.ignored: list[Path] = []
         """Directories that zrun itself writes to."""
@@ -220,6 +222,7 @@ class Tracker:
 
     def before_update(self, _optimizer: object) -> None:
         """A rank that has completed another step has finished its save, and so have those that it trains with."""
+        self.set_up_passed()
         if self.resumption.needs_updates and self.active:
             with self.guard, self.paused():
                 self.resumption.before_update()
@@ -239,6 +242,12 @@ class Tracker:
 
     # Resuming
 
+    def set_up_passed(self) -> None:
+        """Call before zrun or a framework looks for a checkpoint to resume from. The first update counts too."""
+        if not self.output.is_over and self.active:
+            with self.guard, self.paused():
+                self.output.set_up_passed()
+
     def expect_resume(self, checkpoint: Path, reload: Reload | None) -> None:
         """Have a resume checked that zrun starts from this file or directory."""
         self.resumption.expect(checkpoint, reload)
@@ -254,6 +263,7 @@ class Tracker:
     def step_counted(self, _step: int) -> None:
         """After the first step of this process, decide whether the script has resumed."""
         if not self.resumption.stepped and self.active:
+            self.set_up_passed()
             with self.guard, self.paused():
                 self.resumption.first_step()
 
@@ -261,9 +271,8 @@ class Tracker:
 
     def preserve(self, path: Path, attempt: int) -> Path:
         """Copy a file as that attempt has left it, unless it has a copy, and return that. Raises OSError."""
-        copy = kept_files.keep(
-            path, [self._backup_dir / kept_files.name_in(attempt, path, self._workdir)], kept_files.copy
-        )
+        place = self._backup_dir / kept_files.name_in(attempt, path, self._workdir)
+        copy = kept_files.keep(self.output.locate(path), [place], kept_files.copy)
         self.earlier.pop(path, None)
         return copy
 

@@ -13,6 +13,7 @@ class ErrorCode(StrEnum):
     OPTION_REFUSED = "resume-option-refused"
     OPTION_EXHAUSTED = "resume-option-exhausted"
     LOOP_REFUSED = "loop-resume-refused"
+    SET_UP_RETRIED = "set-up-retried"
     COMMAND_FAILED = "command-failed"
     LAUNCHER_PER_RANK = "launcher-per-rank"
     DISK_FULL = "disk-full"

@@ -1,19 +1,25 @@
-"""Tells a refused resume of a captured loop from a crash. The ranks exit for it, but nothing has failed."""
+"""Tells a refusal from a crash. The ranks exit so that the next attempt resumes in another way."""
 
 from dataclasses import replace
+from typing import Final
 
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.states import FaultClass
 from zrun.decisions.root_cause.formatting import truncate_line
 from zrun.decisions.root_cause.verdict import Verdict
 
+_REASONS: Final[dict[str | None, str]] = {
+    ErrorCode.LOOP_REFUSED: "because the resume would not have been exact",
+    ErrorCode.SET_UP_RETRIED: "to find out whether the script's set-up refuses the job's earlier output",
+}
+
 
 def attribute_to_refusal(verdict: Verdict) -> Verdict:
     """Return the verdict in the words of the refusal, if that is its cause."""
     failure = verdict.failure
-    if failure is None or failure.code != ErrorCode.LOOP_REFUSED:
+    if failure is None or failure.code not in _REASONS:
         return verdict
-    because = (f"rank {failure.rank} ended the attempt on purpose, because the resume would not have been exact",)
+    because = (f"rank {failure.rank} ended the attempt on purpose, {_REASONS[failure.code]}",)
     headline = truncate_line(failure.message or "")
     return replace(
         verdict, fault=FaultClass.REFUSAL, rank=None, node=None, headline=headline, because=because, alike=()

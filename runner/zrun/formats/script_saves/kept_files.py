@@ -1,6 +1,6 @@
 """The store of the script's files that zrun keeps from being overwritten, deleted or seen, and later may put back.
 
-The store is `preserved/` in the run directory. A file that cannot get there is kept in FALLBACK, beside its own place.
+It is the folder STORE in the run directory. A file that cannot get there is kept in FALLBACK, beside its own place.
 A place gets its name only once all of its content is there, so a kill leaves no part of a file under that name.
 """
 
@@ -12,6 +12,7 @@ from itertools import product
 from pathlib import Path
 from typing import Final
 
+STORE: Final = "preserved"
 FALLBACK: Final = ".zrun-preserved"
 _BLOCK_BYTES: Final = 1 << 20
 

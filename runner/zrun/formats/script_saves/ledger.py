@@ -29,6 +29,11 @@ class Ledger:
         self._warn = warn
         self._unwritten: deque[bytes] = deque()
 
+    @property
+    def is_written(self) -> bool:
+        """Whether no entry is waiting."""
+        return not self._unwritten
+
     def append(self, event: str, **fields: Any) -> None:
         entry = {"event": event, "attempt": self.attempt, "rank": self.rank, **fields}
         for listener in self.listeners:

@@ -34,6 +34,8 @@ _USAGE_EXIT: Final = 2
 """The exit code with which argparse refuses a command line."""
 _MAX_LOOP_REFUSALS: Final = 3
 """A refusal recurs only if the ranks cannot write their ledger."""
+_MAX_REFUSALS: Final = 8
+"""Of any kind. A retried set-up takes two, and one more for each further folder that it refuses."""
 _MAX_OPTION_TRIES: Final = 8
 """More than the candidates for a resume option. Ranks that cannot write their ledger would repeat the first forever."""
 _OPTION_HINT: Final = (
@@ -145,7 +147,7 @@ def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     if spec.observe:
         return Decision(restart=False, reason="not retried: zrun only observes this job", hint=_OBSERVE_HINT)
     if incident.fault is FaultClass.REFUSAL:
-        return _decide_for_refusal(job, attempt)
+        return _decide_for_refusal(job, attempt, incident)
     if spec.restart.policy == "never":
         return Decision(restart=False, reason="restart.policy is never")
     if incident.suspected is not None and verdict.fault is FaultClass.HANG and spec.watchdog.on_hang == "stop":
@@ -217,14 +219,16 @@ def _has_code(incident: Incident, code: ErrorCode) -> bool:
     return any(failure.code == code for failure in incident.failures)
 
 
-def _decide_for_refusal(job: Job, attempt: AttemptRecord) -> Decision:
-    since = attempt.number - _MAX_LOOP_REFUSALS
-    refusals = [one for one in job.incidents if one.attempt > since and one.fault is FaultClass.REFUSAL]
-    if len(refusals) < _MAX_LOOP_REFUSALS:
-        return Decision(restart=True, reason="leaving the resume to the script; this uses no restart", free=True)
-    reason = f"not retried: {_MAX_LOOP_REFUSALS} attempts in a row were refused"
-    hint = "check that the ranks can write to the run directory, or resume without --capture-loop"
-    return Decision(restart=False, reason=reason, hint=hint)
+def _decide_for_refusal(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
+    refusals = [one for one in job.incidents if one.fault is FaultClass.REFUSAL]
+    of_loop = [one for one in refusals if _has_code(one, ErrorCode.LOOP_REFUSED)]
+    for counted, most in ((of_loop, _MAX_LOOP_REFUSALS), (refusals, _MAX_REFUSALS)):
+        if sum(one.attempt > attempt.number - most for one in counted) >= most:
+            hint = "check that the ranks can write to the run directory"
+            hint += ", or resume without --capture-loop" if of_loop else ""
+            return Decision(restart=False, reason=f"not retried: {most} attempts in a row were refused", hint=hint)
+    plan = "leaving the resume to the script; " if _has_code(incident, ErrorCode.LOOP_REFUSED) else ""
+    return Decision(restart=True, reason=f"{plan}this uses no restart", free=True)
 
 
 def _decide_for_hardware(job: Job, attempt: AttemptRecord, broken: tuple[str, ...]) -> Decision:

@@ -1,0 +1,231 @@
+"""One rank's part in trying a set-up again with the job's output folder renamed."""
+
+import os
+import sys
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.diagnosis.device_errors import device_error_code
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.core.errors import ZrunError
+from zrun.core.ipc.heartbeat import Flag
+from zrun.core.strings.formatting import format_list
+from zrun.formats.script_saves import file_types, output_folders
+from zrun.formats.script_saves.file_types import Kind
+from zrun.formats.script_saves.ledger import Entry, Ledger
+from zrun.restart.script_saves.earlier_output import retries
+from zrun.restart.script_saves.earlier_output.own_folders import CREATED, OwnFolders
+from zrun.restart.script_saves.earlier_output.retries import RetryStage, RetryState, SetUpFailure
+from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
+from zrun.restart.script_saves.handover import Handover
+from zrun.restart.script_saves.latest import Checkpoint
+from zrun.restart.script_saves.resumption import Resumption
+from zrun.watch.errors import report
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import training_of
+
+_FAILED: Final = "set-up-failed"
+"""A ledger event: the `stage` and the `folders` for the next attempt, and the `checkpoint` that this one was given."""
+_PASSED: Final = frozenset({"stepped", "session", "training"})
+"""The ledger events that show a set-up to have passed."""
+_MAX_CREATED: Final = 1000
+"""Per process. As many again are recorded outside the folders that it has created."""
+
+
+class EarlierOutput:
+    """Records the folders that the script creates, and carries out what retries.py decides.
+
+    An attempt calls `recover` and `set_aside` before the script, `set_up_passed` before anything looks for a
+    checkpoint to resume from, and `script_ended`. A script that zrun has given a checkpoint gets the path that it has
+    meanwhile. The tracker calls every method under its guard, with its file events paused.
+    """
+
+    def __init__(
+        self, rank: RankContext, ledger: Ledger, entries: list[Entry], handover: Handover, resumption: Resumption
+    ) -> None:
+        self._rank = rank
+        self._ledger = ledger
+        self._entries = entries
+        self._handover = handover
+        self._resumption = resumption
+        self._failures = [one for one in entries if one["event"] == _FAILED and one["attempt"] == rank.attempt - 1]
+        proposed = [
+            RetryState(RetryStage(one["stage"]), frozenset(map(Path, one["folders"]))) for one in self._failures
+        ]
+        self._state = retries.at_start(proposed, env.get(env.RESTART_CAUSE))
+        self._places = {folder: output_folders.place_of(folder, ledger) for folder in self._state.folders}
+        """Of the folders that are aside."""
+        self._created: set[Path] = set()
+        self.is_over = False
+        """The set-up has passed or failed."""
+        self._refusal: ZrunError | None = None
+
+    @property
+    def is_aside(self) -> bool:
+        return bool(self._places)
+
+    def on_event(self, event: FileEvent) -> None:
+        if event.operation is Operation.MAKE_FOLDER:
+            self._record(event.path)
+        for path, _ in event.changes() if not self.is_over and not event.is_removal else ():
+            if file_types.kind_of_name(path) is Kind.STATE:
+                self._record(path)
+        if self.is_aside and event.flags & os.O_APPEND and not os.path.lexists(event.path):
+            with suppress(OSError):  # there is no earlier one, or another rank was first
+                self.locate(event.path).rename(event.path)  # the log continues
+
+    def _record(self, path: Path) -> None:
+        limit = _MAX_CREATED if path.parent in self._created else 2 * _MAX_CREATED
+        is_new = len(self._created) < limit and path not in self._created and not os.path.lexists(path)
+        if is_new and path.parent.is_dir() and is_the_scripts(f"{path}/"):
+            self._created.add(path)
+            self._ledger.append(CREATED, path=str(path))
+
+    def locate(self, path: Path) -> Path:
+        """Return where the earlier attempts' `path` is now."""
+        return _rebased(path, self._places)
+
+    def home_of(self, path: Path) -> Path:
+        """The reverse of `locate`."""
+        return _rebased(path, {place: folder for folder, place in self._places.items()})
+
+    # Before the script
+
+    def recover(self) -> None:
+        """Put back what a killed attempt has left aside."""
+        for place, folder in output_folders.left_aside(self._ledger).items():
+            if place != output_folders.place_of(folder, self._ledger):
+                self._put_back(place, folder, lambda _: False)
+
+    def set_aside(self) -> None:
+        for folder, place in self._places.items():
+            try:
+                if output_folders.set_aside(folder, self._ledger):
+                    self._rank.say(
+                        f"renamed {folder} to {place.name}, because the script's set-up has failed with the output of "
+                        "this job's earlier attempts in it. The files move back when training resumes"
+                    )
+            except OSError as error:
+                self._rank.warn(f"zrun cannot rename {folder} for the script's set-up: {error}")
+        given = next(filter(None, (one["checkpoint"] for one in self._failures)), None)
+        if self.is_aside and given is not None:
+            moved = {key: str(self.locate(Path(given[key]))) for key in ("path", "folder", "file") if given[key]}
+            self._handover.newest = replace(Checkpoint(**given), **moved)
+
+    # After the set-up
+
+    def set_up_passed(self) -> None:
+        """A file that the set-up has written again stays, as without the rename, unless it hides a checkpoint."""
+        self.is_over = True
+        places = self._places
+        self._places = {}
+        for folder, place in places.items():
+            self._put_back(place, folder, lambda path: path not in self._resumption.checkpoints)
+
+    def _put_back(self, place: Path, folder: Path, yields: Callable[[Path], bool]) -> None:
+        try:
+            if message := output_folders.put_back(place, folder, self._ledger, yields):
+                self._rank.say(message)
+        except OSError as error:
+            what = f"zrun cannot move the job's earlier output from {place} back to {folder}: {error}"
+            raise ResumeRiskError(what, "Move its files back, and resume the job.") from error
+
+    def refusal_of_start_over(self, ignored: Path) -> ZrunError | None:
+        """The script trains without reading `ignored`. Return the error to raise if the rename may be the reason."""
+        if not any(map(ignored.is_relative_to, self._state.folders)):
+            return None
+        self._propose(RetryState(RetryStage.SPENT))
+        error = ResumeRiskError(f"with its output folder renamed, the script began training without {ignored}", "")
+        error.code = ErrorCode.SET_UP_RETRIED
+        return error
+
+    def script_ended(self, error: BaseException | None) -> ZrunError | None:
+        """Return the error to report in place of `error`, if the next attempt is to try the set-up in another way."""
+        if self.is_over or not self._has_failed_by_itself(error):
+            return self._refusal
+        succeeded = error is None or not report.exit_code_of(error)
+        if self._resumption.workers_have_stepped() or (succeeded and self._had_nothing_to_do()):
+            self.set_up_passed()
+            return None
+        self.is_over = True
+        failure = self._describe(error, is_exit=succeeded or (error is not None and report.is_own_exit(error)))
+        following = retries.after_failure(self._state, failure)
+        self._propose(following)
+        if failure.named and failure.would_start_over:
+            self._rank.warn(
+                f"zrun leaves {_names(failure.named)} in place, because the script would start over without the "
+                f"checkpoints there. {self._handover.advice}"
+            )
+        if retries.is_free(self._state, following):
+            how = "ended before it trained" if succeeded else f"failed in its set-up ({_summary(error)})"
+            what = f"with {_names(self._state.folders)} renamed, the script still" if self.is_aside else "the script"
+            plan = f"trying with {_names(following.folders)} renamed" if following.folders else "undoing the rename"
+            self._refusal = ZrunError(f"{plan}: {what} {how}")
+            self._refusal.code = ErrorCode.SET_UP_RETRIED
+        return self._refusal
+
+    def _has_failed_by_itself(self, error: BaseException | None) -> bool:
+        """Whether a set-up that once passed has ended, and no stop, device, other rank or zrun is the cause."""
+        if training_of(self._rank).stops.requested() or self._rank.has_flag(Flag.TERM_SEEN):
+            return False
+        if error is not None and (isinstance(error, KeyboardInterrupt | MemoryError | ZrunError) or _is_outside(error)):
+            return False
+        return any(entry["event"] in _PASSED for entry in self._entries)
+
+    def _had_nothing_to_do(self) -> bool:
+        """A script may end well without a step, if its checkpoint is the last one or its training was finished."""
+        trainings = [entry["event"] for entry in self._entries if entry["event"] in {"training", "trained"}]
+        return self._resumption.has_resumed() or trainings[-1:] == ["trained"]
+
+    def _describe(self, error: BaseException | None, *, is_exit: bool) -> SetUpFailure:
+        errors = [] if error is None else report.chain(error)
+        named: frozenset[Path] = frozenset()
+        likely: frozenset[Path] = frozenset()
+        with suppress(OSError):  # a folder that cannot be checked is not moved
+            folders = OwnFolders(self._entries)
+            named = folders.named_by(" ".join(map(_summary, errors)))
+            likely = frozenset() if named or self.is_aside else folders.likely(sys.argv[1:])
+        handover = self._handover
+        by_zrun = self._rank.settings.resume != "never" and any(one["event"] == "training" for one in self._entries)
+        can_resume = by_zrun or handover.is_withheld
+        return SetUpFailure(
+            named,
+            likely,
+            says_exists=any(isinstance(one, FileExistsError) for one in errors),
+            is_exit=is_exit,
+            has_loaded=self._resumption.has_resumed(),
+            may_be_option=handover.has_another_value,
+            needed=frozenset(() if can_resume else filter(Path.exists, self._resumption.checkpoints)),
+        )
+
+    def _propose(self, following: RetryState) -> None:
+        given: dict[str, Any] | None = None if self._handover.passed is None else asdict(self._handover.passed)
+        if given is not None:
+            given |= {key: str(self.home_of(Path(given[key]))) for key in ("path", "folder", "file") if given[key]}
+        folders = sorted(map(str, following.folders))
+        self._ledger.append(_FAILED, stage=following.stage, folders=folders, checkpoint=given)
+
+
+def _rebased(path: Path, roots: dict[Path, Path]) -> Path:
+    return next((new / path.relative_to(old) for old, new in roots.items() if path.is_relative_to(old)), path)
+
+
+def _is_outside(error: BaseException) -> bool:
+    """Whether it comes from a device, or from an exchange with other ranks."""
+    modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__)]
+    in_exchange = any(name.startswith(("torch.distributed", "torch.nn.parallel")) for name in modules[-1:])
+    return (in_exchange and isinstance(error, RuntimeError)) or device_error_code(_summary(error)) is not None
+
+
+def _summary(error: BaseException | None) -> str:
+    return "".join(traceback.format_exception_only(error)).strip()
+
+
+def _names(folders: frozenset[Path]) -> str:
+    return format_list(sorted(map(os.path.relpath, folders)), 3)

@@ -1,0 +1,109 @@
+"""Decides whether a set-up that has failed is tried again with the job's output out of its sight. Pure.
+
+Each attempt of a job whose set-up has once passed is in one stage. A set-up that ends before the training decides the
+stage of the next attempt:
+
+    PLAIN      ASIDE if the failure points at the output or would end the job, or else SUSPECTED
+    SUSPECTED  ASIDE, because a second failure is hardly chance
+    ASIDE      ASIDE if the failure names a further folder, or else SPENT
+    SPENT      SPENT
+
+Only an attempt in ASIDE has its folders renamed. The attempts that lead into and out of it are free, and the one in
+SPENT shows the original error again, which then has its ordinary consequences. After any other end of an attempt, and
+after a new launch, the stage is PLAIN: the script may well resume from its folder next time.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from pathlib import Path
+
+from zrun.core.states import FaultClass
+
+
+class RetryStage(IntEnum):
+    """The values are stored in the ledger. Where the ranks differ, the greatest counts."""
+
+    PLAIN = 0
+    SUSPECTED = 1
+    ASIDE = 2
+    SPENT = 3
+
+
+@dataclass(frozen=True, slots=True)
+class RetryState:
+    stage: RetryStage = RetryStage.PLAIN
+    folders: frozenset[Path] = frozenset()
+    """Those that are renamed in ASIDE."""
+
+
+@dataclass(frozen=True, slots=True)
+class SetUpFailure:
+    """How a script has ended before it trained. It lists only folders that are the job's own."""
+
+    named: frozenset[Path] = frozenset()
+    """The folders that the error names."""
+    likely: frozenset[Path] = frozenset()
+    """The folders that look like the job's output."""
+    says_exists: bool = False
+    """It is a FileExistsError."""
+    is_exit: bool = False
+    """The script has chosen to end, so no restart would follow."""
+    has_loaded: bool = False
+    """The script has read its checkpoint."""
+    may_be_option: bool = False
+    """zrun has filled in the script's resume option, and has another value to try."""
+    needed: frozenset[Path] = frozenset()
+    """The checkpoints that only the script itself can find, so that it would start over without them."""
+
+    @property
+    def folders(self) -> frozenset[Path]:
+        return self.named or self.likely
+
+    @property
+    def would_start_over(self) -> bool:
+        return any(path.is_relative_to(folder) for path in self.needed for folder in self.folders)
+
+
+def after_failure(state: RetryState, failure: SetUpFailure) -> RetryState:
+    """Return the state of the next attempt."""
+    if state.stage is RetryStage.ASIDE:
+        further = {one for one in failure.named if not any(_overlap(one, other) for other in state.folders)}
+        if further and not failure.would_start_over:
+            return RetryState(RetryStage.ASIDE, state.folders | further)
+        return RetryState(RetryStage.SPENT)
+    if state.stage is RetryStage.SPENT:
+        return state
+    points_at_output = failure.says_exists or bool(failure.named)
+    if not failure.folders or failure.would_start_over or (failure.has_loaded and not points_at_output):
+        return RetryState()
+    if failure.may_be_option and not failure.says_exists:
+        return RetryState(RetryStage.SUSPECTED)
+    if points_at_output or failure.is_exit or state.stage is RetryStage.SUSPECTED:
+        return RetryState(RetryStage.ASIDE, failure.folders)
+    return RetryState(RetryStage.SUSPECTED)
+
+
+def is_free(state: RetryState, following: RetryState) -> bool:
+    """Return whether the attempt in `state` ends with a refusal, which zrun restarts at no cost."""
+    return RetryStage.ASIDE in (state.stage, following.stage)
+
+
+def at_start(proposed: Sequence[RetryState], cause: str) -> RetryState:
+    """Return an attempt's state, from what the ranks of the one before have proposed and from ZRUN_RESTART_CAUSE.
+
+    A rank also fails when another has died. So ASIDE needs the coordinator to have found the refusal to be the cause.
+    """
+    stage = max((one.stage for one in proposed), default=RetryStage.PLAIN)
+    if not cause.startswith("incident") or (stage is RetryStage.ASIDE and not follows_refusal(cause)):
+        return RetryState()
+    folders = {folder for one in proposed if one.stage is stage for folder in one.folders}
+    return RetryState(stage, frozenset(one for one in folders if folders.isdisjoint(one.parents)))
+
+
+def follows_refusal(cause: str) -> bool:
+    return cause.endswith(f": {FaultClass.REFUSAL}")
+
+
+def _overlap(one: Path, other: Path) -> bool:
+    return one.is_relative_to(other) or other.is_relative_to(one)

@@ -1,0 +1,105 @@
+"""Renames a job's output folder for the set-up of one attempt, and moves its files back.
+
+The ledger names a folder's place before the rename, and every later step is one rename too. So whoever finds that place
+finishes the work after a kill: a rank, the agent once the ranks have gone, or the next attempt. They take turns, by a
+lock in the run directory.
+"""
+
+import fcntl
+import os
+import secrets
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from zrun.core.host import locks
+from zrun.core.host.private_files import open_append
+from zrun.formats.script_saves import kept_files
+from zrun.formats.script_saves.ledger import Ledger
+
+_ASIDE: Final = "output-aside"
+_BACK: Final = "output-back"
+"""The two names above are ledger events."""
+_LOCK: Final = "output-aside.lock"
+"""It exists only in a job that has set a folder aside."""
+
+
+def place_of(folder: Path, ledger: Ledger) -> Path:
+    """Return the name that `folder` has during the set-up of the ledger's attempt."""
+    return folder.with_name(f"{folder.name}.aside-{ledger.node_dir.parent.name}-{ledger.attempt}")
+
+
+def set_aside(folder: Path, ledger: Ledger) -> bool:
+    """Rename `folder` unless another rank was first, and return whether this one has. Raises OSError."""
+    place = place_of(folder, ledger)
+    record = {"path": str(folder), "place": str(place), "node": ledger.node_dir.name}
+    with _turn(ledger):
+        entries = [entry for entry in ledger.read() if entry.get("place") == str(place)]
+        if any(entry["event"] == _BACK or entry["node"] == record["node"] for entry in entries):
+            return False  # what has that name now is the new attempt's
+        ledger.append(_ASIDE, **record)
+        if not ledger.is_written:
+            raise OSError("zrun cannot record that in the run directory")
+        if os.path.lexists(place) or not kept_files.is_folder(folder):
+            return False
+        folder.rename(place)
+        return True
+
+
+def left_aside(ledger: Ledger) -> dict[Path, Path]:
+    """Return the folder of each place that exists, and that is of the ledger's attempt or an earlier one."""
+    if not (ledger.node_dir.parent / _LOCK).exists():
+        return {}
+    entries = [entry for entry in ledger.read() if entry["event"] == _ASIDE and entry["attempt"] <= ledger.attempt]
+    return {Path(entry["place"]): Path(entry["path"]) for entry in entries if os.path.lexists(entry["place"])}
+
+
+def put_back(place: Path, folder: Path, ledger: Ledger, yields: Callable[[Path], bool] = lambda _: False) -> str:
+    """Move all of `place` into `folder`. Return what to tell the user, or "" if another process was first.
+
+    Where both have a file, the earlier one gets the name unless it `yields`, and the other goes to the store.
+
+    Raises:
+        OSError: If a part stays at `place`.
+
+    """
+    name = Path(f"displaced-{ledger.attempt}-{secrets.token_hex(3)}")
+    stores = kept_files.places(ledger.node_dir.parent / kept_files.STORE, name, folder.parent)
+    with _turn(ledger):
+        if not os.path.lexists(place):
+            return ""
+        ledger.append(_BACK, place=str(place))
+        _merge(place, folder, [store / folder.name for store in stores], yields)
+    message = f"the files of {place.name} are back in {folder}"
+    if used := [str(store) for store in stores if any(path != store for path in kept_files.files_of(store))]:
+        return f"{message}. Where the set-up wrote a file again, the other version is in {' and '.join(used)}"
+    return message
+
+
+def put_back_all(ledger: Ledger) -> None:
+    """Undo what attempts have left that ended in their set-up. Raises OSError."""
+    for place, folder in left_aside(ledger).items():
+        put_back(place, folder, ledger)
+
+
+def _merge(place: Path, path: Path, displaced: Sequence[Path], yields: Callable[[Path], bool]) -> None:
+    if kept_files.is_folder(place) and kept_files.is_folder(path):
+        for part in list(place.iterdir()):
+            _merge(part, path / part.name, [one / part.name for one in displaced], yields)
+        place.rmdir()
+    elif os.path.lexists(path) and not kept_files.is_folder(place) and yields(path):
+        kept_files.keep(place, displaced, kept_files.move)
+    else:
+        kept_files.put_back(place, path, displaced)
+
+
+@contextmanager
+def _turn(ledger: Ledger) -> Iterator[None]:
+    path = ledger.node_dir.parent / _LOCK
+    handle = open_append(path)
+    try:
+        locks.lock(handle, fcntl.LOCK_EX, path)
+        yield
+    finally:
+        os.close(handle)
