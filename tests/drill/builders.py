@@ -24,9 +24,9 @@ def traced(*attempts: tuple[int, int], ranks: int = 2, session: bool = True, **o
                     continue
                 batch = other.get("batch_at", {}).get((rank, step), f"e0-s{step:06d}-0000000{step % 10}")
                 loss = other.get("loss_at", {}).get((rank, step), repr(1.0 / step))
-                metrics = {"loss": loss, **other.get("metrics", {})}
-                line = {"at": at, "step": step, "batch": batch, "session": session, "metrics": metrics}
-                found.take(line | {"rates": ["0.1"]}, number, rank)
+                parts = {"samples": {"": batch}, "rates": {"": "0.1"}, "losses": {"loss": loss}}
+                line = {"at": at, "step": step, "session": session, "metrics": other.get("metrics", {})}
+                found.take(line | {"parts": parts}, number, rank)
     for rank in range(ranks):
         state = other.get("weights", {"model/w": "aa", "optimizer/w": "bb"})
         found.take({"ended": attempts[-1][1], "state": state}, len(attempts), rank)
@@ -42,11 +42,10 @@ def plain(*attempts: tuple[int, int], **changed: tuple[int, int]) -> RunTrace:
         for step in range(first, last + 1):
             value = dict.fromkeys(("samples", "rates", "losses", "weights"), step)
             value |= {what: 99 for what, since in changed.items() if (number, step) >= since}
-            line = {"at": step, "step": step, "batch": None, "session": False, "metrics": {}}
             weights = {"Net": f"digest{value['weights']}:00{value['weights']:02}"}
-            found.take(line | {"rates": [str(value["rates"])], "weights": weights}, number, 0)
+            parts = {"samples": {"": [str(value["samples"])]}, "rates": {"": str(value["rates"])}, "weights": weights}
+            found.take({"at": step, "step": step, "session": False, "parts": parts}, number, 0)
             found.take({"losses_of": step, "losses": {"loss": str(value["losses"])}}, number, 0)
-            found.steps[-1].samples = [str(value["samples"])]
     return found
 
 

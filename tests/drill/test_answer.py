@@ -42,6 +42,6 @@ def test_a_run_that_failed_is_neither_exact_nor_wrong() -> None:
 
 def test_a_resume_is_not_called_exact_unless_all_weights_were_compared() -> None:
     disturbed = plain(*RESUMED)
-    disturbed.steps[-1].weights["untrained Net"] = "digest:0000"
+    disturbed.steps[-1].record.parts["weights"]["untrained Net"] = "digest:0000"
     assert answered(disturbed).resume is Resume.UNKNOWN
     assert "untrained Net" in compare(CALM, disturbed).gaps[0]

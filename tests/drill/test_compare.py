@@ -24,7 +24,7 @@ def test_steps_that_were_done_twice_must_be_equal_both_times() -> None:
     assert again.again == 10
     other = traced((1, 8), (4, 10))
     wrong = next(one for one in other.steps if (one.attempt, one.step, one.rank) == (1, 6, 1))
-    wrong.metrics["loss"] = "0.5"
+    wrong.record.parts["losses"]["loss"] = "0.5"
     found = compare(CALM, other)
     assert found.first is not None
     assert (found.first.step, found.first.rank, found.first.attempt) == (6, 1, 1)
@@ -71,7 +71,7 @@ def test_without_a_session_all_four_are_compared_and_the_tensor_is_named() -> No
 
 def test_batches_that_a_resume_reads_and_skips_are_no_difference() -> None:
     resumed = plain((1, 5), (4, 9))
-    resumed.steps[5].samples = ["1", "2", "3", "4"]
+    resumed.steps[5].record.parts["samples"][""] = ["1", "2", "3", "4"]
     assert compare(plain((1, 9)), resumed).outcome["samples"] == EQUAL
 
 
@@ -85,7 +85,7 @@ def test_the_first_step_of_an_attempt_lacks_the_update_of_a_second_optimizer() -
     calm = plain((1, 9))
     resumed = plain((1, 5), (4, 9))
     for one in (*calm.steps, *resumed.steps[:5], *resumed.steps[6:]):
-        one.rates.insert(0, "0.5")
+        one.record.parts["rates"]["of update -1"] = "0.5"
     assert compare(calm, resumed).outcome["rates"] == EQUAL
 
 
@@ -99,7 +99,7 @@ def test_after_a_batch_that_was_left_out_nothing_is_compared() -> None:
 def test_unreported_values_are_not_called_equal() -> None:
     mute = traced((1, 4))
     for one in mute.steps:
-        one.metrics.clear()
+        one.record.parts["losses"].clear()
     found = compare(mute, mute)
     assert found.outcome["losses"] == NOT_COMPARED
     assert "run.report" in found.why_not["losses"]

@@ -37,7 +37,7 @@ def saved(drill: Drill) -> Path:
 def looked(drill: Drill, pid: int) -> None:
     found = RunTrace()
     found.take({"pid": pid, "world_size": 1}, 1, 0)
-    found.take({"step": 6, "at": 1.0, "batch": None, "session": True, "metrics": {}}, 1, 0)
+    found.take({"step": 6, "at": 1.0, "session": True, "parts": {}}, 1, 0)
     faults = schedule_faults([parse("corrupt-checkpoint:rank=0,step=5")], 1, 10)
     ExternalInjector(drill, Path(drill.folder) / "runs", faults, "checkpoints").look(found)
 

@@ -10,7 +10,7 @@ from zrun.cli.commands.job_files import drill
 from zrun.cli.main import main
 from zrun.drill import report
 from zrun.drill.answer import answer
-from zrun.drill.compare import compare
+from zrun.drill.compare import Check, compare
 from zrun.drill.faults import parse, schedule_faults
 from zrun.drill.outcome import outcomes, problems
 from zrun.drill.report import Report
@@ -24,9 +24,9 @@ def reported(run: RunResult) -> Report:
     found = outcomes(schedule_faults([parse("kill:rank=1,step=6")], 2, 10), run)
     compared = compare(CALM.traced, run.traced)
     result = answer(run.traced, compared, None, finished=True)
-    return Report(
-        Path("drills/toy"), CALM, run, found, compared, problems(CALM, run, found, compared), (), None, result
-    )
+    wrong = problems(CALM, run, found, compared)
+    checks = Check(compared=1), Check(why_not="none")
+    return Report(Path("drills/toy"), CALM, run, found, compared, wrong, (), None, result, None, *checks)
 
 
 def text(found: Report) -> str:
@@ -41,7 +41,12 @@ def test_a_passed_drill_is_reported_in_a_few_lines_with_what_each_fault_cost() -
         "10 steps on 2 ranks, undisturbed 12s, disturbed 12s; drills/toy",
         "kill rank=1 step=6 | 0.03s | 0.80s | 0 | memory, step 5 | rank 1: killed by SIGKILL (step 5)",
         "losses equal · samples equal · rates equal · weights equal  (10 steps)",
-        "PASSED: every fault was survived, and the job resumes exactly",
+        "restored state equal · saved files not looked at",
+        "saved files not compared: none",
+        (
+            "PASSED: every fault was survived, and the job resumes exactly; "
+            "not compared: saved files, and the script's other variables"
+        ),
     ]
 
 

@@ -43,8 +43,40 @@ def test_a_command_with_a_plain_loop_is_drilled_and_keeps_its_checkpoint(make_jo
     if forgets:
         first = found["equal"]["first_difference"]
         assert (first["what"], first["step"], first["attempt"]) == ("weights", 6, 2)
+        assert (found["equal"]["restored"], found["equal"]["first_by_resume"]["name"]) == ("different", "state of Adam")
     else:
-        assert {found["equal"][what] for what in ("samples", "rates", "losses", "weights")} == {"equal"}
+        assert {found["equal"][what] for what in ("samples", "rates", "losses", "weights", "restored", "files")} == {
+            "equal"
+        }
         assert found["equal"]["gaps"] == []
     assert [(path, path.read_text()) for path in old.parent.iterdir()] == [(old, "an earlier checkpoint")]
     assert (list(job.folder.rglob("uploaded")), job.processes()) == ([], [])
+
+
+AVERAGES = """
+import pathlib, torch
+
+torch.manual_seed(0)
+optimizer = torch.optim.SGD((model := torch.nn.Linear(4, 1)).parameters(), lr=0.1)
+average = torch.zeros(1, 4)
+saved = torch.load("last.pt") if pathlib.Path("last.pt").exists() else {"step": 0, "model": model.state_dict()}
+model.load_state_dict(saved["model"])
+for step in range(saved["step"] + 1, 9):
+    optimizer.zero_grad()
+    model(torch.ones(4)).square().sum().backward()
+    optimizer.step()
+    average.lerp_(model.weight.detach(), 0.1)
+    torch.save({"step": step, "model": model.state_dict()}, "last.pt")
+torch.save({"weight": average}, "average.pt")
+"""
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_an_average_that_a_resume_loses_is_found_in_the_file_that_the_script_saves(make_job) -> None:
+    job = make_job("loop.py")
+    (job.folder / "loop.py").write_text(AVERAGES)
+    done = job.zrun("drill", "--fault", "raise:step=5", "python", "loop.py", timeout=580)
+    assert done.returncode == 1, f"{done.stderr}\n{done.stdout}"
+    assert "restored state equal · saved files different" in done.stdout
+    assert "the tensors in average.pt (weight)" in done.stdout

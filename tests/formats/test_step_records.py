@@ -68,7 +68,7 @@ def test_a_stored_line_is_read_and_written_and_a_full_file_is_replaced(tmp_path)
     record.add(json.loads(STORED)["parts"] | {"of a later release": {"": 1}})
     writer = StepWriter(tmp_path / "new" / "steps", limit=2 * len(STORED))
     for _ in range(5):
-        writer.write(record)
+        writer.write(record.to_line())
     writer.close()
     assert {path.name: path.read_text() for path in tmp_path.glob("new/*")} == {
         "steps": STORED,

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from enum import StrEnum
 
-from zrun.drill.compare import EQUAL, LOSSES, WEIGHTS, Comparison, Difference
+from zrun.drill.compare import EQUAL, LOSSES, WEIGHTS, Check, Comparison, Difference
 from zrun.drill.traces import RunTrace
 
 
@@ -42,8 +42,18 @@ def _blame(compared: Comparison, control: Comparison | None) -> Answer:
     return Answer(Resume.NONDETERMINISTIC if by_chance else Resume.UNKNOWN, None, first_by_chance)
 
 
-def answer(disturbed: RunTrace, compared: Comparison, control: Comparison | None, *, finished: bool) -> Answer:
+def answer(
+    disturbed: RunTrace,
+    compared: Comparison,
+    control: Comparison | None,
+    *,
+    finished: bool,
+    restores: Check | None = None,
+    files: Check | None = None,
+) -> Answer:
     """`control` compares a second undisturbed run with the first. `finished`: the disturbed run got to its end."""
+    if restores is not None and restores.differences:  # chance has no part in that
+        return Answer(Resume.WRONG, restores.differences[0], _blame(compared, control).by_chance)
     if compared.differences:
         found = _blame(compared, control)
         is_cut_short = not finished and found.wrong is not None and found.wrong.attempt == 0
@@ -51,7 +61,9 @@ def answer(disturbed: RunTrace, compared: Comparison, control: Comparison | None
     restarts = [attempt for attempt in disturbed.began if attempt > 1]
     if not restarts or not finished:
         return Answer(Resume.UNKNOWN)
-    if not any(map(disturbed.has_resumed, restarts)):
+    if files is not None and files.differences:
+        return Answer(Resume.WRONG, files.differences[0])
+    if not any(map(disturbed.resumed_at, restarts)):
         return Answer(Resume.STARTED_OVER)
     has_all_weights = compared.outcome[WEIGHTS] == EQUAL and not any(gap.startswith(WEIGHTS) for gap in compared.gaps)
     return Answer(Resume.EXACT if has_all_weights else Resume.UNKNOWN)

@@ -8,18 +8,19 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from zrun.core.ipc.injected_faults import UNTRAINED
 from zrun.core.strings.formatting import format_list
 from zrun.drill.traces import FinalState, RunTrace, Step
-from zrun.formats.batches.records import may_be_same_samples
+from zrun.formats import step_records
+from zrun.formats.step_records import ChangedValue, Part
 
 EQUAL: Final = "equal"
 DIFFERENT: Final = "different"
 NOT_COMPARED: Final = "not looked at"
-LOSSES: Final = "losses"
-SAMPLES: Final = "samples"
-RATES: Final = "rates"
-WEIGHTS: Final = "weights"
+LOSSES: Final = Part.LOSSES.value
+SAMPLES: Final = Part.SAMPLES.value
+RATES: Final = Part.RATES.value
+WEIGHTS: Final = Part.WEIGHTS.value
+FILES: Final = "files"
 STEPS: Final = "steps"
 """Reported only if the runs' steps differ."""
 _ASPECTS: Final = (LOSSES, SAMPLES, RATES, WEIGHTS)
@@ -34,8 +35,6 @@ _UNSEEN_IN_SESSION: Final = _UNSEEN | {
     LOSSES: "the script reports none (run.report(loss=…))",
     SAMPLES: "the Session has no Loader",
 }
-_UNSURE_STEPS: Final = 2
-"""In an attempt's first steps, the record has skipped batches too, and those that a prefetcher has read ahead."""
 _SHOWN: Final = 24
 
 
@@ -54,6 +53,8 @@ class Difference:
     def describe(self, first: str = "undisturbed", second: str = "disturbed") -> str:
         of = f"{self.what} {self.name}".rstrip()
         at = f"step {self.step}, rank {self.rank}" + (f", attempt {self.attempt}" if self.attempt else "")
+        if self.what == FILES:
+            return f"the tensors in {self.name}"
         return f"{of} at {at}: {_shorten(self.undisturbed)} {first}, {_shorten(self.disturbed)} {second}"
 
     def __str__(self) -> str:
@@ -86,6 +87,21 @@ class Comparison:
         return next(iter(self.differences), None)
 
 
+@dataclass(slots=True)
+class Check:
+    """The result for the restored states, or for the saved files."""
+
+    why_not: str = ""
+    """The reason, in case that nothing was compared."""
+    compared: int = 0
+    differences: list[Difference] = field(default_factory=list)
+    left_out: list[str] = field(default_factory=list)
+
+    @property
+    def outcome(self) -> str:
+        return DIFFERENT if self.differences else EQUAL if self.compared else NOT_COMPARED
+
+
 def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -> Comparison:
     """Compare two runs, with every step that was repeated. With `until`, the weights and later steps are left out."""
     known = {(one.rank, one.step): one for one in baseline.steps if until is None or one.step <= until}
@@ -93,7 +109,7 @@ def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -
     tally = _Tally(baseline)
     tally.add(_missing(known.values(), seen))
     for one in seen:
-        tally.compare_step(known.get((one.rank, one.step)), one, disturbed.began[one.attempt])
+        tally.compare_step(known.get((one.rank, one.step)), one)
     if until is None and baseline.ends:
         tally.add(_compare_final_states(baseline.ends, disturbed.ends))
         tally.compared[WEIGHTS].add(baseline.last_step)
@@ -139,53 +155,31 @@ class _Tally:
             if one.step < first.step:
                 self.firsts[one.what, one.attempt] = one
 
-    def compare_step(self, before: Step | None, now: Step, began: int) -> None:
-        """`began` is the first step of the attempt."""
+    def compare_step(self, before: Step | None, now: Step) -> None:
         if before is None:
-            self.add([Difference(STEPS, "", now.step, now.rank, now.attempt, "not done", now.batch or "done")])
+            self.add([Difference(STEPS, "", now.step, now.rank, now.attempt, "not done", "done")])
             return
-        since_restart = now.step - began if now.attempt > 1 else None
-        is_unsure = since_restart is not None and since_restart < _UNSURE_STEPS
-        pairs = {
-            SAMPLES: list(_samples(before, now, is_unsure=is_unsure)),
-            RATES: list(_rates(before, now, is_first=since_restart == 0)),
-            LOSSES: list(self._losses(before, now)),
-            WEIGHTS: list(self._weights(before, now)),
-        }
-        result = pairs[LOSSES] or pairs[WEIGHTS]
-        has_same_result = bool(result) and not _differs(result)
-        if before.batch is None and has_same_result and _differs(pairs[SAMPLES]):
+        found = step_records.compare(before.record, now.record, {})  # numbers are traced as text, so none is tolerated
+        result = Part.LOSSES if Part.LOSSES in found.compared else Part.WEIGHTS
+        if result in found.identical and any(isinstance(change.now, list) for change in found.changes):
             # Only the indices differ: the resume reads a subset, or its skipping was taken for a prefetcher.
-            del pairs[SAMPLES]
-        for what, values in pairs.items():
-            for name, was, value in values:
-                self.compared[what].add(now.step)
-                if was != value:
-                    self.add([Difference(what, name, now.step, now.rank, now.attempt, was, value)])
-
-    def _losses(self, before: Step, now: Step) -> "_Pairs":
-        for name in sorted({*before.metrics, *now.metrics}):
-            was = before.metrics.get(name)
-            value = now.metrics.get(name)
-            if "loss" in name.lower():
-                yield name, was, value
-            elif was != value:
-                self.others.add(name)
-        for name in sorted(before.losses.keys() & now.losses.keys()):
-            # A rank may die before its device has delivered the last ones.
-            for was, value in zip(before.losses[name], now.losses[name], strict=False):
-                yield name, was, value
-
-    def _weights(self, before: Step, now: Step) -> "_Pairs":
-        unmatched = before.weights.keys() ^ now.weights.keys()
+            found.compared.remove(Part.SAMPLES)
+        for part in found.compared:
+            self.compared[part.value].add(now.step)
+        self.add(self._describe(change, now) for change in found.changes if change.part in found.compared)
+        self.others |= {name for name, _ in before.metrics.items() ^ now.metrics.items()}
         if now.step == self.baseline.last_step:
-            self._unmatched |= unmatched
-        labels = sorted(before.weights.keys() & now.weights.keys(), key=lambda one: (one.startswith(UNTRAINED), one))
-        for label in labels:
-            was, _, old_prints = before.weights[label].partition(":")
-            value, _, new_prints = now.weights[label].partition(":")
-            name = label if was == value else self._name_tensors(label, old_prints, new_prints)
-            yield name, was, value
+            labels = [one.record.parts.get(Part.WEIGHTS, {}).keys() for one in (before, now)]
+            self._unmatched |= labels[0] ^ labels[1]
+
+    def _describe(self, change: ChangedValue, now: Step) -> Difference:
+        name = change.name
+        was, value = (f"[{', '.join(one)}]" if isinstance(one, list) else str(one) for one in change[2:])
+        if change.part is Part.WEIGHTS:
+            was, _, old_prints = was.partition(":")
+            value, _, new_prints = value.partition(":")
+            name = self._name_tensors(name, old_prints, new_prints)
+        return Difference(change.part.value, name, now.step, now.rank, now.attempt, was, value)
 
     def _name_tensors(self, label: str, old_prints: str, new_prints: str) -> str:
         names = self.baseline.tensors.get(label, [])
@@ -207,36 +201,12 @@ class _Tally:
             yield f"weights that could not be read were left out: {format_list(sorted(self.baseline.unread), 3)}"
 
 
-_Pairs = Iterator[tuple[str, str | None, str | None]]
-"""What one step has to compare of one aspect: a name, and its value in each run."""
-
-
-def _differs(pairs: Iterable[tuple[str, str | None, str | None]]) -> bool:
-    return any(was != now for _, was, now in pairs)
-
-
-def _samples(before: Step, now: Step, *, is_unsure: bool) -> _Pairs:
-    if before.batch is not None:
-        yield "", before.batch, now.batch
-    elif before.samples and now.samples:
-        is_same = is_unsure and may_be_same_samples(before.samples, now.samples)
-        shown = now.samples[-len(before.samples) :] if is_unsure else now.samples
-        yield "", f"[{', '.join(before.samples)}]", f"[{', '.join(before.samples if is_same else shown)}]"
-
-
-def _rates(before: Step, now: Step, *, is_first: bool) -> _Pairs:
-    """A step ends with its first optimizer's update. So an attempt's first step lacks those of the others."""
-    if before.rates and now.rates:
-        count = min(len(before.rates), len(now.rates)) if is_first else 0
-        yield "", ", ".join(before.rates[-count:]), ", ".join(now.rates[-count:])
-
-
 def _missing(known: Iterable[Step], seen: Iterable[Step]) -> Iterator[Difference]:
     """Yield steps that no rank ran. A step missed only by the failed rank is recovered from another's state."""
     done = {one.step for one in seen}
     for one in known:
         if one.step not in done:
-            yield Difference(STEPS, "", one.step, one.rank, 0, one.batch or "done", "not done")
+            yield Difference(STEPS, "", one.step, one.rank, 0, "done", "not done")
 
 
 def _compare_final_states(baseline: Iterable[FinalState], disturbed: Iterable[FinalState]) -> Iterator[Difference]:

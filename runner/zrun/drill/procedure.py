@@ -2,17 +2,20 @@
 
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from zrun.core.errors import Exit, UsageError
 from zrun.drill import answer, faults, outcome, protection, runs
-from zrun.drill.compare import compare
+from zrun.drill.compare import Check, compare
 from zrun.drill.report import Report
+from zrun.drill.restores import compare_restores
 from zrun.drill.runs import DrillRequest, ProgressCallback, RunResult
+from zrun.drill.saved_files import SavedFiles, compare_files
 from zrun.formats.script_saves import history
-from zrun.formats.script_saves.ledger import Ledger
 
 _STEP_EXPECTED_S: Final = 120.0
+_SHOWN: Final = 3
 _VISIBLE_STEPS: Final = (
     "zrun sees the steps of Session, a framework or a torch optimizer, but not in the workers of mp.spawn, or in a "
     "`python` that a shell script starts without a launcher"
@@ -51,20 +54,45 @@ class Procedure:
             found = outcome.outcomes(placed, disturbed)
             left_out_from = outcome.left_out_from(found)
             compared = compare(baseline.traced, disturbed.traced, None if left_out_from is None else left_out_from - 1)
-            result = answer.answer(disturbed.traced, compared, None, finished=disturbed.finished)
+            restores = compare_restores(baseline.traced, disturbed.traced)
+            has_same_steps = disturbed.finished and not compared.differences and left_out_from is None
+            saved = [self._files_of(run) for run in (baseline, disturbed) if has_same_steps]
+            files = compare_files(*saved) if saved else Check(why_not="the runs differ in their steps")
+            judge = partial(answer.answer, disturbed.traced, compared, finished=disturbed.finished, restores=restores)
+            result = judge(None, files=files)
             control = None
-            if result.wrong is not None:
+            if (result.wrong is not None and not restores.differences) or files.differences:
                 self._say("zrun: the runs differ; running without faults again, to see if the script repeats itself")
                 control = self._run(runs.CONTROL, baseline)
                 require_clean_baseline(control)
-                repeated = compare(baseline.traced, control.traced)
-                result = answer.answer(disturbed.traced, compared, repeated, finished=disturbed.finished)
+                if saved:
+                    files = compare_files(saved[0], saved[1], self._files_of(control))
+                result = judge(compare(baseline.traced, control.traced), files=files)
         problems = outcome.problems(baseline, disturbed, found, compared)
+        problems += [
+            f"not restored at step {one.step} on rank {one.rank}: the {one.name}"
+            for one in restores.differences[:_SHOWN]
+        ]
+        problems += [f"the saved files differ: {one}" for one in files.differences[:_SHOWN]]
         if result.resume is answer.Resume.STARTED_OVER and not baseline.traced.session:
             problems.append(f"the job did not resume: each restart began again at step {baseline.traced.start}")
         return Report(
-            self._folder, baseline, disturbed, found, compared, problems, more, left_out_from, result, control
+            self._folder,
+            baseline,
+            disturbed,
+            found,
+            compared,
+            problems,
+            more,
+            left_out_from,
+            result,
+            control,
+            restores,
+            files,
         )
+
+    def _files_of(self, run: RunResult) -> SavedFiles:
+        return SavedFiles(run, protection.aside(self._folder, run.name))
 
     def _run(
         self,
@@ -107,8 +135,7 @@ class Procedure:
 
 def _saved_steps(result: RunResult) -> list[int]:
     """Return the steps after which the script has saved, as far as zrun has seen that."""
-    node = next(result.run.root.glob("node-*"), None) if result.run is not None else None
-    entries = Ledger(node, 0, 0).read() if node is not None else []
+    entries = result.ledger()
     saves = (history.save_of(entry) for entry in entries if entry["event"] == "written" and entry["kind"])
     return [save.step for save in saves if save is not None and save.step]
 

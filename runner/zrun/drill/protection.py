@@ -164,7 +164,7 @@ def protected(folder: Path, name: str, exempt: Sequence[Path]) -> Iterator[Start
             with _uninterrupted():
                 _end_descendants()
                 calls.close()
-                _require_restored(originals.journal, put_back(originals.journal, folder / f"{name}-files"))
+                _require_restored(originals.journal, put_back(originals.journal, aside(folder, name)))
     if (refusal := originals.refusal) is not None:
         hint = "give the script a new output folder, or put --run-dir on a disk with more room"
         if refusal.errno == errno.EFBIG:
@@ -172,6 +172,11 @@ def protected(folder: Path, name: str, exempt: Sequence[Path]) -> Iterator[Start
         raise UnprotectedError(
             f"the run was not allowed to change {refusal.filename}, which could not be kept ({refusal.strerror})", hint
         )
+
+
+def aside(folder: Path, name: str) -> Path:
+    """Return the folder that gets the files of the run `name`."""
+    return folder / f"{name}-files"
 
 
 class UnprotectedError(UsageError):

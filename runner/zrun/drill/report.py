@@ -1,24 +1,38 @@
 """Formats a drill's results as a short text report or as JSON."""
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.core.strings.formatting import format_duration, truncate
+from zrun.core.strings.formatting import format_duration, format_list, truncate
 from zrun.drill.answer import Answer, Resume
-from zrun.drill.compare import EQUAL, LOSSES, RATES, SAMPLES, STEPS, WEIGHTS, Comparison, Difference
+from zrun.drill.compare import (
+    EQUAL,
+    FILES,
+    LOSSES,
+    NOT_COMPARED,
+    RATES,
+    SAMPLES,
+    STEPS,
+    WEIGHTS,
+    Check,
+    Comparison,
+    Difference,
+)
 from zrun.drill.outcome import Outcome
 from zrun.drill.runs import RunResult
 
 HEAD: Final = ("fault", "detected", "recovered", "lost", "resumed from", "reported as")
 _WIDTH: Final = 90
+_SHOWN: Final = 5
 _LIKELY_CAUSES: Final = {
     STEPS: "The resume continues at another step, or ends at another one.",
     SAMPLES: "The position in the data, or the seed of its shuffle, is not restored.",
     RATES: "The state of the scheduler or of the optimizer is not restored.",
     LOSSES: "Weights, random generators or the data are not restored.",
     WEIGHTS: "The optimizer's state, or these weights, are not restored.",
+    FILES: "The script keeps these tensors in a variable that a resume does not restore.",
 }
 _MAKE_DETERMINISTIC: Final = (
     "To compare the rest, seed every generator and call torch.use_deterministic_algorithms(True)."
@@ -41,6 +55,8 @@ class Report:
     answer: Answer
     control: RunResult | None = None
     """The second undisturbed run, if one was needed."""
+    restores: Check = field(default_factory=Check)
+    files: Check = field(default_factory=Check)
 
     @property
     def passed(self) -> bool:
@@ -83,8 +99,11 @@ def format_summary(report: Report) -> list[str]:
     outcomes = " · ".join(f"{what} {outcome}" for what, outcome in compared.outcome.items())
     again = f", {compared.again} repeated across all ranks" if compared.again else ""
     lines = [f"{outcomes}  ({compared.steps} steps{again})"]
+    checks = _name_checks(report)
+    lines.append(" · ".join(f"{what} {check.outcome}" for what, check in checks.items()))
+    unchecked = {what: one.why_not for what, one in checks.items() if one.outcome == NOT_COMPARED and one.why_not}
     reasons: dict[str, list[str]] = {}
-    for what, why in compared.why_not.items():
+    for what, why in (compared.why_not | unchecked).items():
         reasons.setdefault(why, []).append(what)
     lines += [f"{', '.join(whats)} not compared: {why}" for why, whats in reasons.items()]
     lines += compared.gaps
@@ -98,9 +117,28 @@ def format_summary(report: Report) -> list[str]:
     if compared.others:
         lines.append(f"other metrics that differ (ignored): {', '.join(compared.others)}")
     if report.passed:
-        return [*lines, f"PASSED: {_describe_pass(report)}"]
+        return [*lines, f"PASSED: {_describe_pass(report)}{_describe_unseen(report)}"]
     details = [*report.problems, *_explain(report), f"output: {report.disturbed.log}"]
     return [*lines, f"NOT PASSED{_describe_failure(report)}", *(f"  {text}" for text in details)]
+
+
+def _name_checks(report: Report) -> dict[str, Check]:
+    return ({"restored state": report.restores} if report.outcomes else {}) | {"saved files": report.files}
+
+
+def list_unseen(report: Report) -> list[str]:
+    """Return all that the drill has not compared."""
+    compared = report.compared
+    partial = {gap.split()[0] for gap in compared.gaps}
+    unseen = [*compared.why_not, *(f"some {what}" for what in compared.outcome if what in partial)]
+    for what, check in _name_checks(report).items():
+        unseen += [what] if check.outcome == NOT_COMPARED else check.left_out
+    return [*unseen, "the script's other variables"]
+
+
+def _describe_unseen(report: Report) -> str:
+    *unseen, always = list_unseen(report)
+    return f"; not compared: {f'{format_list(unseen, _SHOWN)}, and ' if unseen else ''}{always}"
 
 
 def _describe_pass(report: Report) -> str:
@@ -120,6 +158,9 @@ def _describe_failure(report: Report) -> str:
     match report.answer.resume:
         case Resume.WRONG:
             return ": the resume is not exact"
+        case Resume.NONDETERMINISTIC if report.restores.outcome == EQUAL:
+            restored = "each resume began with the right parameters and optimizer state"
+            return f": the script is not deterministic, but {restored}{_describe_unseen(report)}"
         case Resume.NONDETERMINISTIC:
             return ": the script is not deterministic"
         case _:
@@ -135,7 +176,9 @@ def _explain(report: Report) -> list[str]:
         lines.append("The runs differ before the first fault.")
     elif by_chance is not None and report.outcomes:
         lines.append(f"Two runs without faults differ too: {by_chance.describe('first', 'second')}")
-    if wrong is not None and by_chance is not None:
+    if report.restores.differences:
+        lines.append("Both values are from the disturbed run, so the resume causes this.")
+    elif wrong is not None and by_chance is not None:
         lines.append(f"The script is not deterministic, but this differs only after a resume: {wrong}")
     elif wrong is not None:
         lines.append("Two runs without faults are equal, so the resume causes this.")
@@ -167,6 +210,9 @@ def as_json(report: Report) -> dict[str, Any]:
         "faults": [_fault(one) for one in report.outcomes],
         "equal": {
             **compared.outcome,
+            "restored": report.restores.outcome,
+            "files": report.files.outcome,
+            "not_compared": list_unseen(report),
             "why_not": compared.why_not,
             "steps": compared.steps,
             "again": compared.again,

@@ -24,6 +24,7 @@ from zrun.drill.external_faults import ExternalInjector, find_run
 from zrun.drill.faults import ScheduledFault, injected_faults
 from zrun.drill.protection import Start
 from zrun.drill.traces import RunTrace, TraceReader
+from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.spec.job import JobSpec
 
 UNDISTURBED: Final = "undisturbed"
@@ -93,6 +94,11 @@ class RunResult:
     @property
     def state(self) -> str:
         return str(self.verdict.get("state") or "unknown")
+
+    def ledger(self) -> list[Entry]:
+        """Read what zrun has seen of the script's saves."""
+        node = next(self.run.root.glob("node-*"), None) if self.run is not None else None
+        return Ledger(node, 0, 0).read() if node is not None else []
 
 
 def make_folder(request: DrillRequest) -> Path:

@@ -3,7 +3,8 @@
 Each rank has one file per attempt. One key gives the kind of a line:
 
     pid        the rank has started
-    step       it has completed a step; see Step
+    before     it is about to make an update of that step, as it counts them, from this `state`
+    step       it has completed a step; see Step and zrun.formats.step_records
     losses_of  the losses of a step, as the rank counts it; they may come before or after that step's line
     tensors    the names of the tensors of some models, and those that are `unread`
     waits      it has done the steps that the drill asks for
@@ -18,6 +19,10 @@ from zrun.core.ipc.events import RankEventReader
 from zrun.core.ipc.injected_faults import TRACE_SUFFIX
 from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.records import RankRecord
+from zrun.formats.step_records import Part, StepRecord, Value
+
+State = dict[str, str]
+"""Digests of the parameters of each class of model, and of the state of each optimizer, by name."""
 
 
 @dataclass(slots=True)
@@ -31,17 +36,12 @@ class Step:
     """Its number in the run directory, which is lower after a resume that zrun did not see."""
     at: float
     session: bool
+    record: StepRecord
+    """Its weights are `digest:prints` by a model's label, with two characters of `prints` for each tensor."""
     metrics: dict[str, str]
-    batch: str | None
-    """The id that a Session has given it."""
-    rates: list[str]
-    """Of each update."""
-    weights: dict[str, str]
-    """By a model's label, `digest:prints`, with two characters of `prints` for each tensor."""
-    losses: dict[str, list[str]]
-    """Of a script without a Session, with one value per micro-batch."""
-    samples: list[str] = field(default_factory=list)
-    """The indices that its DataLoader has read, once the run has ended."""
+    """What a Session has reported, other than losses."""
+    state: State
+    """After the update."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,9 @@ class RunTrace:
     """The attempt in which a rank waits to be stopped."""
     framework: bool = False
     """Trainer, Lightning or another framework has counted the steps."""
-    _losses: dict[tuple[int, int, int], dict[str, list[str]]] = field(default_factory=dict)
+    _losses: dict[tuple[int, int, int], dict[str, Value]] = field(default_factory=dict)
+    _before: dict[tuple[int, int, int], State] = field(default_factory=dict)
+    """By attempt, rank and counted step, like the losses."""
 
     @property
     def attempt(self) -> int:
@@ -119,10 +121,15 @@ class RunTrace:
         first = min((one.step for one in of_attempt), default=0)
         return max((one for one in of_attempt if one.step == first), key=lambda one: one.at, default=None)
 
-    def has_resumed(self, attempt: int) -> bool:
-        """Whether the attempt has left out steps that an earlier one had done, also after steps that warm up."""
+    def resumed_at(self, attempt: int) -> int | None:
+        """Return the attempt's first step after those that it has left out, also after steps that warm up."""
         steps = {one.step for one in self.steps if one.attempt == attempt}
-        return bool(steps) and len(steps) < max(steps) - self.start + 1
+        return min((step for step in steps if step > self.start and step - 1 not in steps), default=None)
+
+    def before_updates(self) -> dict[tuple[int, int, int], State]:
+        """Return the state before each step's updates, by attempt, rank and step."""
+        offsets = {one.attempt: one.step - one.counted for one in self.steps}
+        return {(a, rank, step + offsets.get(a, 0)): state for (a, rank, step), state in self._before.items()}
 
     def take(self, line: dict[str, Any], attempt: int, rank: int) -> None:
         """Add one line from a rank's trace file."""
@@ -139,13 +146,18 @@ class RunTrace:
         elif "losses_of" in line:
             losses = self._losses.setdefault((attempt, rank, int(line["losses_of"])), {})
             for name, value in line["losses"].items():
-                losses.setdefault(name, []).append(value)
+                earlier = sum(known.partition(" #")[0] == name for known in losses)  # of other micro-batches
+                losses[f"{name} #{earlier + 1}" if earlier else name] = value
+        elif "before" in line:
+            self._before.setdefault((attempt, rank, int(line["before"])), {}).update(line["state"])
         elif "step" in line:
             self._take_step(line, attempt, rank)
 
     def _take_step(self, line: dict[str, Any], attempt: int, rank: int) -> None:
         number = int(line["step"])
         counted = int(line.get("counted", number))
+        record = StepRecord(number, {Part.LOSSES: self._losses.setdefault((attempt, rank, counted), {})})
+        record.add(line["parts"])
         step = Step(
             attempt=attempt,
             rank=rank,
@@ -153,11 +165,9 @@ class RunTrace:
             counted=counted,
             at=float(line["at"]),
             session=bool(line["session"]),
-            metrics=dict(line["metrics"]),
-            batch=line["batch"],
-            rates=list(line.get("rates", ())),
-            weights=dict(line.get("weights", ())),
-            losses=self._losses.setdefault((attempt, rank, counted), {}),
+            record=record,
+            metrics=line.get("metrics", {}),
+            state=line.get("state", {}),
         )
         self.steps.append(step)
         self.framework |= bool(line.get("framework"))
@@ -168,7 +178,8 @@ class RunTrace:
         """Give the steps their samples, from the records that every job keeps."""
         records = {key: RankRecord.read(run.batch_records(key[0]), key[1]) for key in self.pids}
         for one in self.steps:
-            one.samples = records[one.attempt, one.rank].used_in(one.counted)
+            if Part.SAMPLES not in one.record.parts:  # a Session names its batches
+                one.record.add({Part.SAMPLES: {"": records[one.attempt, one.rank].used_in(one.counted)}})
 
     def cut(self, count: int) -> None:
         """Forget what has followed the first `count` steps."""

@@ -50,7 +50,11 @@ class StepRecord:
         """Add the parts of a line or of another record. A name keeps its first value."""
         for part in Part:
             if values := parts.get(part):
-                self.parts[part] = {**values, **self.parts.get(part, {})}
+                known = self.parts.setdefault(part, {})
+                known.update({name: value for name, value in values.items() if name not in known})
+
+    def to_line(self) -> dict[str, Any]:
+        return {"step": self.step, "parts": self.parts}
 
 
 class ChangedValue(NamedTuple):
@@ -125,10 +129,7 @@ class StepWriter:
         self._size = 0
         self._file = KeptFile()
 
-    def write(self, record: StepRecord, **more: Any) -> None:
-        self.write_line({"step": record.step, "parts": record.parts, **more})
-
-    def write_line(self, line: Mapping[str, Any]) -> None:
+    def write(self, line: Mapping[str, Any]) -> None:
         if self._size >= self._limit:
             self.close()
             self._size = 0

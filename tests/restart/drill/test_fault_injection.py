@@ -48,7 +48,7 @@ class Rank:
         return [
             json.loads(line)
             for line in self.drill.trace(attempt, 0).read_text().splitlines()
-            if '"tensors"' not in line
+            if '"tensors"' not in line and '"before"' not in line
         ]
 
 
@@ -68,12 +68,12 @@ def test_each_step_leaves_its_batch_and_what_was_reported_to_the_last_bit(tmp_pa
     one.step(2)
     begun, first, second = one.lines()
     assert begun["world_size"] == 1
-    assert (first["step"], first["batch"], first["metrics"]) == (
+    assert (first["step"], first["parts"]["samples"], first["parts"]["losses"]) == (
         1,
-        "e0-s000001-00000007",
+        {"": "e0-s000001-00000007"},
         {"loss": "0.30000000000000004"},
     )
-    assert second["metrics"] == {}
+    assert "losses" not in second["parts"]
 
 
 def test_a_fault_comes_before_the_update_of_its_step_and_only_once_whatever_the_attempt(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Writes a rank's trace in a drill: one JSON line per step, with its learning rates and digests of all weights.
+"""Writes a rank's trace in a drill: a record of each step, and digests of the state around each update.
 
 zrun.drill compares the traces of runs that should be identical. The lines are described in zrun.drill.traces.
 """
@@ -7,27 +7,28 @@ import hashlib
 import json
 import os
 import time
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NoReturn
 
 from zrun.core import env
-from zrun.core.host.private_files import make_folder, open_append
-from zrun.core.ipc.injected_faults import UNTRAINED, Drill
+from zrun.core.ipc.injected_faults import OTHER_UPDATE, UNTRAINED, Drill
 from zrun.core.lenient_json import parse_objects
-from zrun.restart.drill.weights import AllWeights
+from zrun.formats.step_records import Part, StepRecord, StepWriter
+from zrun.restart.drill.weights import AllWeights, ModelDigest, digest_parameters, digest_state
 from zrun.restart.models.byte_view import on_cpu, view_of
 from zrun.watch.guard import Guard
 from zrun.watch.objects.shards import Shard
 from zrun.watch.rank.context import RankContext
-from zrun.watch.steps.optimizers import is_capturing
+from zrun.watch.steps.optimizers import is_capturing, optimizer_steps_of
 from zrun.watch.steps.training import StepSource, training_of
 
 _DIGEST: Final = "sha256"
 
 
 class Trace:
-    """One rank's trace of one attempt. Each line is a single unbuffered write. The constructor raises OSError.
+    """One rank's trace of one attempt. The constructor raises OSError.
 
     The rates and a Session's metrics are collected until their step is complete. Losses have lines of their own,
     because they may arrive later. Before the update that follows the drill's last step, the rank waits to be stopped.
@@ -40,24 +41,54 @@ class Trace:
         self._rank = rank
         self._metrics: dict[str, str] = {}
         self._rates: list[str] = []
+        self._updates: list[tuple[bool, Any]] = []
+        """The optimizers of the current step, each with whether its update may complete that."""
         self._weights = AllWeights()
         self._weights_guard = Guard("the drill's digest of the weights", rank.warn)
+        self._state_guard = Guard("the drill's digest of the state before an update", rank.warn)
         self._names: dict[str, list[str]] = {}
+        self._unread = 0
         self._last_step = drill.last_step
         self._completed = 0
-        path = drill.trace(rank.attempt, rank.rank, env.get(env.JOB))
-        make_folder(path.parent)
-        self._file = open_append(path)
-        self._write({"rank": rank.rank, "attempt": rank.attempt, "pid": os.getpid(), "world_size": rank.world_size})
+        self._writer = StepWriter(drill.trace(rank.attempt, rank.rank, env.get(env.JOB)))
+        self._writer.write({"pid": os.getpid(), "world_size": rank.world_size})
 
     def record_update(self, optimizer: Any) -> None:
         """Call before each update."""
         if self._drill.steps and self._completed >= self._last_step > 0:
             self._wait_for_stop()
+        if not optimizer_steps_of(self._rank).is_real_update:
+            return
         self._weights.add_optimizer(optimizer)
+        self._state_guard.wrap(self._record_state)(optimizer)
         rates = [group.get("lr") for group in getattr(optimizer, "param_groups", ())]
         if None not in rates and not is_capturing():
             self._rates.append(" ".join(repr(float(rate)) for rate in rates))
+
+    def _record_state(self, optimizer: Any) -> None:
+        """Record an optimizer's state before its first update of a step, and all parameters before the step's."""
+        # torch.distributed.checkpoint creates the state, before it loads that, with a step at a rate of 0.
+        is_trial = not (optimizer.state or any(group.get("lr", 1) for group in optimizer.param_groups))
+        if is_capturing() or is_trial or any(optimizer is one for _, one in self._updates):
+            return
+        completes = optimizer_steps_of(self._rank).may_complete_step(optimizer)
+        is_first = completes and not any(other for other, _ in self._updates)
+        self._updates.append((completes, optimizer))
+        state = digest_parameters(self._weights.take().values()) if is_first else {}
+        state |= self._digest_optimizers(only=optimizer)
+        self._write({"before": training_of(self._rank).step + 1, "state": state})
+
+    def _digest_optimizers(self, only: Any = None) -> dict[str, str]:
+        """Name each by its turn. An attempt's first step lacks the updates that do not complete it, as in a GAN."""
+        digests = {}
+        turns: Counter[bool] = Counter()
+        for completes, optimizer in self._updates:
+            turns[completes] += 1
+            turn = f" ({'update' if completes else OTHER_UPDATE} {turns[completes]})"
+            if only is None or optimizer is only:
+                name = f"state of {type(optimizer).__name__}{turn}"
+                digests[name.removesuffix(" (update 1)")] = digest_state(optimizer)
+        return digests
 
     def record_metrics(self, metrics: Mapping[str, Any]) -> None:
         """Record a Session's metrics of the current step, using `repr` to preserve every bit."""
@@ -72,36 +103,46 @@ class Trace:
         """Call when a step is complete."""
         if not self._last_step and self._drill.steps:
             self._last_step = step + self._drill.steps - 1
-        weights = self._weights_guard.wrap(self._take_weights)(step) or {}
+        models = self._weights_guard.wrap(self._take_weights)(step) or {}
+        weights = {label: f"{model.digest}:{model.prints}" for label, model in models.items()}
         if step == 1 and self._rank.attempt > 1 and not session and not self._completed:
             self.offset = self._find_in_baseline(weights) - 1
         self._completed = step + self.offset
+        record = StepRecord(self._completed)
+        record.add(
+            {
+                Part.SAMPLES: {} if batch is None else {"": batch},
+                # They are numbered from the last, which an attempt's first step has too.
+                Part.RATES: {f"of update -{at}" if at else "": one for at, one in enumerate(reversed(self._rates))},
+                Part.LOSSES: {name: value for name, value in self._metrics.items() if "loss" in name.lower()},
+                Part.WEIGHTS: weights,
+            }
+        )
+        of_optimizers = self._state_guard.wrap(self._digest_optimizers)() if models else None
         line = {
-            "step": self._completed,
             "counted": step,
-            "batch": batch,
             "session": session,
             "framework": training_of(self._rank).source is StepSource.FRAMEWORK,
-            "metrics": self._metrics,
-            "rates": self._rates,
-            "weights": weights,
+            "metrics": {name: value for name, value in self._metrics.items() if "loss" not in name.lower()},
+            "state": digest_parameters(models.values()) | (of_optimizers or {}),
         }
         self._metrics = {}
         self._rates = []
-        self._write(line)
+        self._updates = []
+        self._write(record.to_line() | line)
         if self._drill.steps and self._completed > self._last_step:  # its update was not seen
             self._wait_for_stop()
 
-    def _take_weights(self, step: int) -> dict[str, str]:
+    def _take_weights(self, step: int) -> dict[str, ModelDigest]:
         if is_capturing():
             return {}
-        unread = len(self._weights.unread)
         models = self._weights.take(search=step + self.offset == self._last_step)
         names = {label: model.names for label, model in models.items() if self._names.get(label) != model.names}
-        if names or len(self._weights.unread) > unread:
+        if names or len(self._weights.unread) > self._unread:
+            self._unread = len(self._weights.unread)
             self._names |= names
             self._write({"tensors": names, "unread": sorted(self._weights.unread)})
-        return {label: f"{model.digest}:{model.prints}" for label, model in models.items()}
+        return models
 
     def _find_in_baseline(self, weights: Mapping[str, str]) -> int:
         """Return the first step of the undisturbed run that ended with these trained weights, or else 1."""
@@ -110,7 +151,7 @@ class Trace:
         if trained and self._drill.baseline:
             with suppress(OSError), self._drill.baseline_trace(self._rank.rank).open("rb") as lines:
                 for line in parse_objects(lines):
-                    if trained.issubset(line.get("weights", {}).values()):
+                    if trained.issubset(line.get("parts", {}).get(Part.WEIGHTS, {}).values()):
                         return int(line["step"])
         return 1
 
@@ -134,9 +175,8 @@ class Trace:
         self._write({"ended": step, "state": found})
 
     def _write(self, line: dict[str, Any]) -> None:
-        text = json.dumps({"at": time.time(), **line}) + "\n"
         try:
-            os.write(self._file, text.encode())
+            self._writer.write({"at": time.time(), **line})
         except OSError as error:  # training continues, and the drill reports the missing steps
             self._rank.trace = None
             self._rank.warn(f"this drill's trace cannot be written: {error}")

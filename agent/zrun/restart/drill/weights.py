@@ -1,11 +1,14 @@
-"""Digests of all the weights in a process, for a drill. They read every value, and wait for the device."""
+"""Digests of all the weights in a process and of an optimizer's state, for a drill.
+
+They read every value, and wait for the device.
+"""
 
 import gc
 import hashlib
 import time
 import weakref
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
@@ -25,11 +28,16 @@ class ModelDigest(NamedTuple):
     prints: str
     """Two characters for each tensor, which are enough to tell which one differs."""
     names: list[str]
+    parameters: str
+    """The digest without the buffers, which a forward pass may change."""
+    kind: str
+    """The label, as it is in any attempt: a restart does not know at once which models it trains."""
 
 
 class _Model(NamedTuple):
     label: str
     tensors: dict[str, Any]
+    buffers: Collection[str] = ()
 
 
 class AllWeights:
@@ -91,10 +99,10 @@ class AllWeights:
                     models.append(_describe(module, trained))
         models.sort(key=lambda model: (model.label.startswith(UNTRAINED), -len(model.tensors), model.label))
         seen: set[int] = set()
-        for label, tensors in (*models, _Model(OUTSIDE_MODULES, optimized)):
+        for label, tensors, buffers in (*models, _Model(OUTSIDE_MODULES, optimized)):
             if new := {name: tensor for name, tensor in tensors.items() if id(tensor) not in seen}:
                 seen.update(map(id, new.values()))
-                yield _Model(label, new)
+                yield _Model(label, new, buffers)
 
     def _digest(self, model: _Model) -> ModelDigest:
         plain: dict[str, torch.Tensor] = {}
@@ -106,8 +114,33 @@ class AllWeights:
                     plain[path] = part
         names = sorted(plain)
         sums = checksums([plain[name] for name in names])
-        digest = hashlib.sha256("".join(sums).encode()).hexdigest()[:16]
-        return ModelDigest(digest, "".join(one[:2] for one in sums), names)
+        parameters = _join(one for name, one in zip(names, sums, strict=True) if name not in model.buffers)
+        kind = model.label.removeprefix(UNTRAINED)
+        return ModelDigest(_join(sums), "".join(one[:2] for one in sums), names, parameters, kind)
+
+
+def digest_parameters(models: Collection[ModelDigest]) -> dict[str, str]:
+    """Return one digest for the models of each class. Its name has their number of tensors."""
+    digests = {}
+    for kind in sorted({model.kind for model in models}):
+        alike = [model for model in models if model.kind == kind]
+        count = sum(len(model.names) for model in alike)
+        digests[f"parameters of {kind} ({count} tensor{'s' * (count != 1)})"] = _join(
+            sorted(model.parameters for model in alike)
+        )
+    return digests
+
+
+def digest_state(optimizer: Any) -> str:
+    """Digest the tensors in an optimizer's state. Loading may change their order, so that does not count."""
+    states = getattr(optimizer, "optim", optimizer).state.values()  # ZeroRedundancyOptimizer wraps the real one
+    values = [value for state in states for value in (state.values() if isinstance(state, dict) else [state])]
+    parts = [part for value in values if isinstance(value, torch.Tensor) for _, part in _plain_parts("", value)]
+    return _join(sorted(checksums([part for part in parts if part is not None])))
+
+
+def _join(sums: Iterable[str]) -> str:
+    return hashlib.sha256("".join(sums).encode()).hexdigest()[:16]
 
 
 def _describe(module: Any, trained: set[int]) -> _Model:
@@ -116,7 +149,7 @@ def _describe(module: Any, trained: set[int]) -> _Model:
     tensors |= {f"partition {number}": one.tensor for number, one in enumerate(index.partitions)}
     is_trained = bool(index.adapters) or not trained.isdisjoint(map(id, index.parameters.values()))
     kind = type(index.modules[""]).__name__
-    return _Model(kind if is_trained else f"{UNTRAINED}{kind}", tensors | index.buffers)
+    return _Model(kind if is_trained else f"{UNTRAINED}{kind}", tensors | index.buffers, index.buffers.keys())
 
 
 def _plain_parts(name: str, tensor: Any) -> Iterator[tuple[str, torch.Tensor | None]]:

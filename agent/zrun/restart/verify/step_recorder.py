@@ -58,7 +58,7 @@ class StepRecorder:
                 path = self._run.step_records(self._attempt) / f"{self._name}.{file}"
                 self._writers[file] = StepWriter(path, _FILE_BYTES)
             with suppress(OSError):  # a resume is then checked less
-                self._writers[file].write(record)
+                self._writers[file].write(record.to_line())
         if self.listener is not None:
             self.listener(record)
 

@@ -60,6 +60,11 @@ class OptimizerSteps:
     def _is_source(self) -> bool:
         return self._training.source is StepSource.OPTIMIZERS
 
+    @property
+    def is_real_update(self) -> bool:
+        """Whether the `optimizer.step()` that has just been called trains."""
+        return not (self.ignore_steps or self._empty)
+
     def training_ended(self) -> bool:
         """Return whether steps were done, but no optimizer or framework loop remains."""
         return self._training.step > 0 and self._is_source and not self._round

@@ -11,6 +11,8 @@ from zrun.core.host import atomic_files
 TRACE_SUFFIX: Final = ".jsonl"
 UNTRAINED: Final = "untrained "
 """In a trace, it begins the label of a model that no optimizer updates."""
+OTHER_UPDATE: Final = "other update"
+"""In the name of an optimizer's state: its update follows the one that completes a step, as in a GAN."""
 OUTSIDE_MODULES: Final = "the optimizer's own parameters"
 """The label of the optimized tensors that belong to no module."""
 

@@ -1,0 +1,59 @@
+"""Compares the tensors in the files that two runs of a drill have saved. They are a training's real result."""
+
+from pathlib import Path
+from typing import Final
+
+from zrun.core.strings.formatting import format_list
+from zrun.drill import copies
+from zrun.drill.compare import FILES, Check, Difference
+from zrun.drill.runs import RunResult
+from zrun.drill.tensor_digests import digest_tensors
+from zrun.formats.script_saves import history
+from zrun.formats.script_saves.file_types import Kind
+
+_NONE_SAVED: Final = "the runs left no file of tensors in common"
+
+
+class SavedFiles:
+    """What one run has left behind. `aside` is the folder to which the drill has moved that."""
+
+    def __init__(self, result: RunResult, aside: Path) -> None:
+        files = (one for one in copies.tree(aside) if one.is_file() and not one.is_symlink())
+        digests = {"/" / one.relative_to(aside): digest_tensors(one) for one in files}
+        self.tensors = {path: found for path, found in digests.items() if found}
+        known = history.replay(result.ledger())
+        self.steps = {path: file.save.step for path, file in known.items() if file.save is not None}
+        states = {path for path, file in known.items() if file.kind is Kind.STATE}
+        self.unread = {path for path in states if digests.get(path) is None}
+        """Checkpoints of another format, and those that the drill could not keep."""
+        self.ended_early = result.ended_early
+        self.last_step = result.traced.last_step
+
+
+def compare_files(first: SavedFiles, second: SavedFiles, control: SavedFiles | None = None) -> Check:
+    """Compare the files that both runs wrote last in the same step, except those that differ in a `control` run too."""
+    check = Check(why_not=_NONE_SAVED)
+    left_out = first.unread | second.unread | (first.tensors.keys() ^ second.tensors.keys())
+    for path in sorted(first.tensors.keys() & second.tensors.keys()):
+        steps = {run.steps[path] for run in (first, second) if path in run.steps}
+        # Runs that were stopped may have got to different steps.
+        is_unsure = (first.ended_early or second.ended_early) and not (path in first.steps and path in second.steps)
+        before = first.tensors[path]
+        now = second.tensors[path]
+        varies = control is not None and control.tensors.get(path) != before
+        if len(steps) > 1 or is_unsure or varies or before.keys().isdisjoint(now):
+            left_out.add(path)
+            continue
+        check.compared += 1
+        if before.keys() != now.keys():
+            check.left_out.append(f"the tensors that only one {_shorten(path)} has")
+        if names := [name for name in before if now.get(name, before[name]) != before[name]]:
+            name = f"{_shorten(path)} ({format_list(names, 3)})" if names[0] else _shorten(path)
+            step = min(steps, default=first.last_step)
+            check.differences.append(Difference(FILES, name, step, 0, 0, before[names[0]], now[names[0]]))
+    check.left_out += sorted(map(_shorten, left_out))
+    return check
+
+
+def _shorten(path: Path) -> str:
+    return str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path)

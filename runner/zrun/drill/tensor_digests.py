@@ -1,0 +1,138 @@
+"""Digests the tensors in a file of `torch.save`, safetensors or NumPy. It needs no torch, and runs no pickled code."""
+
+import hashlib
+import pickle
+import zipfile
+from collections import OrderedDict, deque
+from collections.abc import Iterator
+from pathlib import Path
+from typing import IO, Any, Final, NamedTuple, Self
+
+from zrun.formats.checkpoint.safetensors import parse_header
+
+_CHUNK_BYTES: Final = 1 << 20
+_NUMPY_MAGIC: Final = b"\x93NUMPY"
+_BYTES: Final = ("ByteStorage", "UntypedStorage")
+"""Such tensors are left out. They are mostly the states of generators, which may differ without any effect."""
+
+
+def digest_tensors(path: Path) -> dict[str, str] | None:
+    """Return a digest for each tensor by its name, or None for a damaged file or one of another format."""
+    try:
+        with path.open("rb") as file:
+            magic = file.read(len(_NUMPY_MAGIC))
+            file.seek(0)
+            if path.suffix == ".safetensors":
+                entries = parse_header(path).tensors.items()
+                return {name: _digest(file, one.start, one.end - one.start) for name, one in entries}
+            if magic == _NUMPY_MAGIC:
+                return dict(_of_array("", file, path.stat().st_size))
+            if magic.startswith(b"PK"):
+                with zipfile.ZipFile(file) as archive:
+                    return dict(_of_archive(archive))
+    except Exception:  # malformed input can raise nearly anything
+        return None
+    return None
+
+
+def _digest(file: IO[bytes], start: int, size: int) -> str:
+    file.seek(start)
+    digest = hashlib.sha256()
+    while size > 0:
+        if not (chunk := file.read(min(size, _CHUNK_BYTES))):
+            raise EOFError
+        digest.update(chunk)
+        size -= len(chunk)
+    return digest.hexdigest()[:16]
+
+
+def _of_array(name: str, file: IO[bytes], size: int) -> Iterator[tuple[str, str]]:
+    if b"'|O'" not in file.readline():  # equal objects may be pickled differently
+        yield name, _digest(file, 0, size)
+
+
+def _of_archive(archive: zipfile.ZipFile) -> Iterator[tuple[str, str]]:
+    for entry in archive.infolist():
+        folder, _, name = entry.filename.partition("/")
+        if entry.filename.endswith(".npy"):
+            with archive.open(entry) as file:
+                yield from _of_array(entry.filename.removesuffix(".npy"), file, entry.file_size)
+        elif name == "data.pkl":
+            with archive.open(entry) as file:
+                root = _InertUnpickler(file).load()
+            for key, tensor in _find_tensors(root):
+                yield key, _digest_tensor(archive, f"{folder}/data/{tensor.storage.key}", tensor)
+
+
+class _Storage(NamedTuple):
+    kind: str
+    key: str
+    elements: int
+
+
+class _Tensor(NamedTuple):
+    storage: _Storage
+    offset: int
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+
+
+def _digest_tensor(archive: zipfile.ZipFile, member: str, tensor: _Tensor) -> str:
+    """Digest the storage from the tensor's first element to its last."""
+    item_bytes = archive.getinfo(member).file_size // max(1, tensor.storage.elements)
+    last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.strides, strict=True))
+    with archive.open(member) as file:
+        return _digest(file, tensor.offset * item_bytes, (last + 1) * item_bytes if all(tensor.shape) else 0)
+
+
+class _Inert:
+    """Stands in for every class and function that a pickle names. It only keeps what it is given."""
+
+    arguments: tuple[Any, ...]
+    contents: dict[Any, Any]
+
+    def __new__(cls, *arguments: Any, **named: Any) -> Self:
+        inert = super().__new__(cls)
+        inert.arguments = arguments
+        inert.contents = named
+        return inert
+
+    def __call__(self, *arguments: Any) -> "_Inert":
+        return _Inert(*arguments)
+
+    def __setstate__(self, state: Any) -> None:
+        self.contents.update(state if isinstance(state, dict) else {"state": state})
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        self.contents[key] = value
+
+    def append(self, item: Any) -> None:
+        self.contents[len(self.contents)] = item
+
+
+class _InertUnpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        return OrderedDict if (module, name) == ("collections", "OrderedDict") else type(name, (_Inert,), {})
+
+    def persistent_load(self, pid: Any) -> _Storage:
+        _, kind, key, _, elements = pid
+        return _Storage(kind.__name__, key, elements)
+
+
+def _find_tensors(root: Any) -> Iterator[tuple[str, _Tensor]]:
+    """Yield each tensor with the keys that lead to it. Those of a set, or below a key that is an object, are missed."""
+    seen: set[int] = set()
+    queue = deque([("", root)])
+    while queue:
+        path, value = queue.popleft()
+        arguments = value.arguments if isinstance(value, _Inert) else ()
+        if arguments and isinstance(arguments[0], _Storage):
+            if arguments[0].kind not in _BYTES and len(arguments) >= len(_Tensor._fields):
+                yield path.lstrip("/"), _Tensor(*arguments[: len(_Tensor._fields)])
+        elif isinstance(value, (dict, list, tuple, _Inert)) and id(value) not in seen:
+            seen.add(id(value))
+            items = value.contents if isinstance(value, _Inert) else value
+            pairs = items.items() if isinstance(items, dict) else enumerate(items)
+            queue += ((f"{path}/{key}", item) for key, item in pairs if isinstance(key, (str, int)))
+            # The first argument is the value itself, such as a parameter's tensor.
+            queue += ((f"{path}/({at})" if at else path, item) for at, item in enumerate(arguments))
