@@ -3,6 +3,9 @@
 import re
 import subprocess
 import sys
+import tomllib
+
+from tests.no_processes import STORY
 
 TESTS = """
 import asyncio, multiprocessing, os, subprocess, threading
@@ -76,3 +79,8 @@ def test_only_the_tests_that_start_a_process_are_skipped(tmp_path, pytestconfig)
     assert outcomes == {("SKIPPED", "skips"), ("PASSED", "passes"), ("FAILED", "fails")}, done.stdout + done.stderr
     assert "1 failed, 2 passed, 9 skipped" in done.stdout
     assert [(tmp_path / name).exists() for name in ("started", "cleaned")] == [False, True]
+
+
+def test_the_exempt_story_is_a_claim_so_that_it_cannot_be_renamed_unnoticed(pytestconfig):
+    claims = tomllib.loads((pytestconfig.rootpath / "tests/claims.toml").read_text())
+    assert STORY.removeprefix("tests/") in claims.values()
