@@ -6,6 +6,7 @@ the hyperparameters from the outer groups, which the scheduler updates.
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -94,6 +95,19 @@ def tensors_in(value: Any) -> Iterator[torch.Tensor]:
     elif isinstance(value, (Mapping, list, tuple)):
         for item in value.values() if isinstance(value, Mapping) else value:
             yield from tensors_in(item)
+
+
+@dataclass(frozen=True, slots=True)
+class Loading:
+    """What the entries of one `OptimizerState.load` share."""
+
+    source: CheckpointReader
+    skip: frozenset[str]
+    """The names of the parameters that begin without state."""
+    previous: dict[Any, Any]
+    """The optimizer's state before the load, whose tensors are filled in place."""
+    taken: set[int]
+    """The addresses not to reuse, since initial state may alias other tensors."""
 
 
 class OptimizerState:
@@ -201,16 +215,17 @@ class OptimizerState:
         self._regroup(source.values[self.name])
         self._allocate_paged_state(source, skip)
         state = self._inner.state
-        previous, shared = dict(state), self.shared_state()
+        shared = self.shared_state()
         taken = {_address(parameter) for parameter in self._parameters.values()} | {0}
+        loading = Loading(source, skip, dict(state), taken)
         state.clear()
         for group, parameters in zip(self._inner.param_groups, self._updated(), strict=True):
             for parameter in parameters:
-                entry = self._load_entry(source, parameter, group, previous.get(parameter), skip, taken)
+                entry = self._load_entry(loading, parameter, group)
                 if entry is not None:
                     state[parameter] = entry
         if (key := f"{self.name}/shared") in source.values:
-            state.update(self._read(source, key, shared, source.whole, taken))
+            state.update(self._read(loading, key, shared, source.whole))
         source.finish()
         for mine, saved in zip(self.optimizer.param_groups, source.values[self.name]["groups"], strict=True):
             for key, value in saved["settings"].items():
@@ -231,33 +246,20 @@ class OptimizerState:
                 if is_saved and not paged.state.get(parameter):
                     paged.init_state(group, parameter, group_index, index)
 
-    def _load_entry(
-        self,
-        source: CheckpointReader,
-        parameter: torch.Tensor,
-        group: Mapping[str, Any],
-        previous: Any,
-        skip: frozenset[str],
-        taken: set[int],
-    ) -> Any:
+    def _load_entry(self, loading: Loading, parameter: torch.Tensor, group: Mapping[str, Any]) -> Any:
         """Return the saved state of one parameter, or None."""
+        source = loading.source
         name = self._name(parameter)
         key = f"{self.name}/{name}"
-        if source.values.get(key) is None or name in skip:
+        if source.values.get(key) is None or name in loading.skip:
             return None
         require_portable(source, key)
         allocate = partial(allocate_state, source, parameter, group, source.values.get(f"host/{key}", ()))
-        return self._read(source, key, previous, allocate, taken)
+        return self._read(loading, key, loading.previous.get(parameter), allocate)
 
-    def _read(
-        self,
-        source: CheckpointReader,
-        key: str,
-        previous: Any,
-        allocate: Callable[[str], torch.Tensor],
-        taken: set[int],
-    ) -> Any:
-        """Read one entry of the state. `taken`: addresses not to reuse, since initial state may alias other tensors."""
+    def _read(self, loading: Loading, key: str, previous: Any, allocate: Callable[[str], torch.Tensor]) -> Any:
+        """Read one entry of the state."""
+        source = loading.source
         existing: dict[str, torch.Tensor] = {}
         with suppress(CheckpointError):
             encode(_plain(previous), key, existing)
@@ -266,9 +268,9 @@ class OptimizerState:
         def tensor(name: str) -> torch.Tensor:
             target = existing.get(name)
             wanted = source.shape(name), source.dtype(name)
-            if target is None or (target.shape, target.dtype) != wanted or _address(target) in taken:
+            if target is None or (target.shape, target.dtype) != wanted or _address(target) in loading.taken:
                 target = allocate(name)
-            taken.add(_address(target))
+            loading.taken.add(_address(target))
             fill(make_shard(name, target, Replication.EQUAL))
             self.tensors[name] = target
             return target

@@ -13,8 +13,14 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 
 from zrun.state.components.engine_state import fill_converted
-from zrun.state.components.optimizer import PARTITION_BOUND, Groups, OptimizerState, allocate_state, require_portable
-from zrun.state.tensors.reader import CheckpointReader
+from zrun.state.components.optimizer import (
+    PARTITION_BOUND,
+    Groups,
+    Loading,
+    OptimizerState,
+    allocate_state,
+    require_portable,
+)
 from zrun.state.tensors.values import decode, encode
 from zrun.watch.objects.engines.adapter import Partition, Segment
 from zrun.watch.objects.engines.segments import shards_of
@@ -100,29 +106,23 @@ class PartitionedOptimizerState(OptimizerState):
             for name, one in tensors.items():
                 shards += shards_of(name, one, segment) if one.dim() else [Shard.whole(name, one.detach())]
 
-    def _load_entry(
-        self,
-        source: CheckpointReader,
-        parameter: torch.Tensor,
-        group: Mapping[str, Any],
-        previous: Any,
-        skip: frozenset[str],
-        taken: set[int],
-    ) -> Any:
+    def _load_entry(self, loading: Loading, parameter: torch.Tensor, group: Mapping[str, Any]) -> Any:
         partition = self._partitions.get(id(parameter))
         if partition is None:
-            return super()._load_entry(source, parameter, group, previous, skip, taken)
+            return super()._load_entry(loading, parameter, group)
+        source = loading.source
+        previous = loading.previous.get(parameter)
         segments = [
             one
             for one in partition.segments
-            if source.values.get(self._key(one)) and self._name(one.parameter) not in skip
+            if source.values.get(self._key(one)) and self._name(one.parameter) not in loading.skip
         ]
         if not segments or not parameter.numel():
             return None
         allocate = partial(allocate_state, source, parameter, group, ())
         key = self._bound_key(partition)
         if source.values.get(f"layout/{key}") == self._layout(partition):
-            return self._read(source, key, previous, allocate, taken)
+            return self._read(loading, key, previous, allocate)
         for segment in segments:
             require_portable(source, self._key(segment))
         first = max(segments, key=lambda one: len(one.shape))
