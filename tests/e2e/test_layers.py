@@ -73,3 +73,15 @@ def test_a_killed_loop_resumes_from_its_captured_state(folder, tmp_path_factory)
 def test_observing_needs_only_the_first_layer(folder, kind):  # noqa: F811
     steps, _ = run(folder, "watch", "--observe", "python", SCRIPT, kind)
     assert steps == list(range(1, 21))
+
+
+@pytest.mark.parametrize("program", ["torchtitan", "megatron"])
+@pytest.mark.parametrize(("layer", "options"), [("watch", ["--observe"]), ("capture", [])], ids=["observe", "default"])
+def test_a_programs_adapter_needs_the_later_layers_only_to_save(folder, program, layer, options):  # noqa: F811
+    folder.write("bin/sitecustomize.py", BLOCKER.format(blocked=packages_after(layer)))
+    folder.env["PYTHONPATH"] = str(folder.folder / "bin")
+    output = folder.ends(*options, "python", str(SCRIPTS / "stand_in_programs.py"), program)
+    assert "BLOCKED" not in output, output
+    assert "zrun: warning" not in output, output
+    assert re.findall(r"^saved (\d+)$", output, re.MULTILINE) == ["15", "20"]
+    assert folder.verdict["step"] == 20, "only the adapter can know the step: no optimizer has run"

@@ -778,7 +778,7 @@ _LIBRARIES: Final = (
     Feature(
         "torchtitan-retention",
         ("torchtitan.components.checkpointer.base",),
-        "integrations.torchtitan:install_retention",
+        "integrations.torchtitan_saves:install_retention",
         "an extra save counts towards `keep_latest_k`",
         (
             Hook("BaseCheckpointManager._purge_stale_checkpoints", "Attaches the other hook for one rotation"),
@@ -789,7 +789,7 @@ _LIBRARIES: Final = (
     Feature(
         "megatron-checkpoints",
         ("megatron.training.checkpointing",),
-        "integrations.megatron:install_checkpoints",
+        "integrations.megatron_saves:install_checkpoints",
         "an extra save is written in its final place, and counts for `--save-retain-interval`",
         (
             *_hooks("get_checkpoint_name get_checkpoint_tracker_filename", "Writes an extra save in a hidden folder"),

@@ -1,0 +1,147 @@
+"""Has Megatron-LM save when zrun asks, and keeps those saves from deleting its own."""
+
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core.hooks.patches import Patches, is_on
+from zrun.core.host.atomic_files import write_bytes
+from zrun.restart.saves.save_adapter import StagedSaves
+from zrun.restart.saves.save_requests import SaveRequests
+from zrun.restart.script_saves.extra_saves import extra_saves_of, is_remote
+from zrun.watch.rank.context import RankContext, current_rank
+
+_TRACKER: Final = "latest_checkpointed_iteration.txt"
+_redirected: dict[str, str] = {}
+"""During an extra save: the hidden folder that stands for `--save`."""
+
+
+def _folder_of(root: str, step: int) -> str:
+    return f"{root}/iter_{step:07d}"
+
+
+class MegatronSaves(StagedSaves):
+    """Changes no argument to force or redirect a save, because the checkpoint would store it.
+
+    The hidden folder gets its own tracker file, so `--save-retain-interval` finds no earlier checkpoint to delete.
+    """
+
+    def __init__(self, training: Any) -> None:
+        self._training = training
+        self._args = training.get_args()
+        self._is_idle = sys.modules[training.maybe_finalize_async_save.__module__].is_empty_async_queue
+        # Reinforcement learning can be saved only between two rollouts.
+        self.enabled = bool(self._args.save and not (self._args.skip_train or vars(self._args).get("perform_rl_step")))
+        self.requests = SaveRequests(self, self._args.iteration, self._args.train_iters)
+        self._saved_step = 0
+        self._decide: Callable[..., bool] | None = None
+        self._arguments: dict[str, Any] = {}
+        self._exits = False
+
+    def after_step(self, decide: Callable[..., bool], arguments: dict[str, Any]) -> bool:
+        """Return whether to exit. Megatron then closes its loggers and its background writer."""
+        self._decide = decide
+        self._arguments = arguments
+        try:
+            self.requests.step_done(arguments["iteration"])
+        except SystemExit as stop:
+            if stop.code:
+                raise
+            return True
+        return self._exits
+
+    def saved(self, arguments: dict[str, Any]) -> None:
+        """Note a call of `save_checkpoint_and_time`."""
+        if arguments.get("non_persistent_ckpt"):
+            self.requests.saved_otherwise()
+        else:
+            self._saved_step = arguments["iteration"]
+
+    def save(self, step: int, *, force: bool) -> str | None:
+        if force:
+            self._force()
+        elif self._decide is not None:
+            self._exits = self._decide(**self._arguments)
+        return _folder_of(self._args.save, step) if self._saved_step == step else None
+
+    def _force(self) -> None:
+        try:
+            self._training.save_checkpoint_and_time(**self._arguments)
+        except BaseException:
+            self._resume_timers()
+            raise
+
+    def _resume_timers(self) -> None:
+        """A save that fails leaves them switched, and Megatron's next one would fail an assertion about that."""
+        training = self._training
+        timers = training.get_timers()
+        for action in (
+            timers("save-checkpoint", log_level=0).stop,
+            timers("interval-time", log_level=0).start,
+            lambda: training.get_energy_monitor().resume(),
+            lambda: training.ft_integration.on_checkpointing_end(is_async_finalization=False),
+        ):
+            with suppress(Exception):  # the save has not got that far
+                action()
+
+    def place(self, step: int) -> Path | None:
+        can_redirect = is_on("megatron-checkpoints") and not is_remote(self._args.save)
+        return Path(_folder_of(self._args.save, step)) if can_redirect else None
+
+    def write(self, step: int, path: Path) -> None:  # noqa: ARG002 - it is among the arguments
+        self.wait()  # the end of a regular save needs the real paths
+        _redirected[str(self._args.save)] = str(path.parent)
+        try:
+            self._force()
+            self.wait()
+        finally:
+            _redirected.clear()
+
+    def facts(self) -> dict[str, Any]:
+        """Record the iteration that the tracker file would name without zrun's saves."""
+        root = self._args.save
+        try:
+            newest = int(Path(root, _TRACKER).read_text())
+        except (OSError, ValueError):  # there is none, or it is a release
+            newest = 0
+        return {"regular": _regular_iteration(root, newest)}
+
+    def make_newest(self, step: int) -> None:
+        write_bytes(Path(self._args.save, _TRACKER), str(step).encode(), mode=0o666)
+
+    def is_writing(self) -> bool:
+        return not self._is_idle()
+
+    def wait(self) -> None:
+        self._training.maybe_finalize_async_save(blocking=True)
+
+
+def _regular_iteration(root: str, step: int) -> int:
+    """Return `step`, or the last regular save before it if it is that of an extra save, or 0 if that is unknown."""
+    extras = extra_saves_of(current_rank())
+    folder = _folder_of(root, step)
+    facts = extras.facts_of(folder)
+    is_extra = facts is not None and (folder in extras or not Path(folder).exists())
+    return int(facts.get("regular", 0)) if facts is not None and is_extra else step
+
+
+def install_checkpoints(patches: Patches, _rank: RankContext) -> None:
+    """For the module that writes and deletes Megatron's checkpoints."""
+
+    def locate(original: Callable[..., str], /, checkpoints_path: Any, *args: Any, **kwargs: Any) -> str:
+        return original(_redirected.get(str(checkpoints_path), checkpoints_path), *args, **kwargs)
+
+    def delete(original: Callable[..., Any], /, root: str, step: int, *args: Any, **kwargs: Any) -> Any:
+        """`--save-retain-interval` deletes the previous save. It means the previous regular one."""
+        regular = _regular_iteration(root, step)
+        if regular != step:
+            is_retained = regular % patches.module.get_args().save_retain_interval == 0
+            if is_retained or Path(_folder_of(root, regular)).is_symlink():
+                return None
+        return original(root, regular, *args, **kwargs)
+
+    patches.around("get_checkpoint_name", locate)
+    patches.around("get_checkpoint_tracker_filename", locate)
+    patches.around("_async_delete_checkpoint_impl", delete)

@@ -1,0 +1,89 @@
+"""Has torchtitan's checkpointer save when zrun asks, and keeps those saves out of its rotation."""
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from zrun.core.hooks.patches import Patches
+from zrun.restart.saves.save_adapter import StagedSaves
+from zrun.restart.saves.save_requests import SaveRequests
+from zrun.restart.script_saves.extra_saves import extra_saves_of, is_remote
+from zrun.watch.rank.context import RankContext
+
+
+class TitanSaves(StagedSaves):
+    """`last_step` would force a save too, but by default of the weights alone."""
+
+    def __init__(self, trainer: Any) -> None:
+        engine = trainer.engine
+        self._trainer = trainer
+        self._manager = vars(engine).get("checkpointer", False)
+        self.enabled = bool(self._manager) and not self._manager.load_only
+        self._folder = self._manager.folder if self.enabled else ""
+        self.requests = SaveRequests(self, engine.num_completed_steps, trainer.config.training.steps)
+        self._decide: Callable[[], bool]
+        """This step's call of torchtitan's function, which saves if that is due and returns whether it has."""
+        self._saved = False
+
+    def after_step(self, step: int, decide: Callable[[], bool]) -> bool:
+        """Return whether torchtitan has saved."""
+        self._decide = decide
+        try:
+            self.requests.step_done(step)
+        except SystemExit as stop:
+            if not stop.code:
+                self._trainer.close()  # its main function does that only for an Exception
+            raise
+        return self._saved
+
+    def save(self, step: int, *, force: bool) -> str | None:
+        if force:
+            self._force(self._folder)
+        else:
+            self._saved = self._decide()
+        return f"{self._folder}/step-{step}" if self._saved else None
+
+    def place(self, step: int) -> Path | None:
+        return None if is_remote(self._folder) else Path(self._folder, f"step-{step}")
+
+    def write(self, step: int, path: Path) -> None:  # noqa: ARG002 - torchtitan knows its step
+        self._force(str(path.parent))
+        self.wait()
+
+    def _force(self, folder: str) -> None:
+        """Save now, in `folder`, and delete nothing."""
+        forced = {"folder": folder, "interval": 1, "keep_latest_k": 0}
+        usual = {name: getattr(self._manager, name) for name in forced}
+        vars(self._manager).update(forced)
+        try:
+            self._saved = self._decide()
+        finally:
+            vars(self._manager).update(usual)
+
+    def delete_remote(self, url: str) -> None:
+        self._manager._storage.remove(url)  # noqa: SLF001 - it has no public name
+
+    def is_writing(self) -> bool:
+        future = self._manager.save_future
+        return future is not None and (not future.done() or future.exception() is not None)
+
+    def wait(self) -> None:
+        self._manager.maybe_wait_for_saving()
+
+
+def install_retention(patches: Patches, rank: RankContext) -> None:
+    """While torchtitan applies `keep_latest_k`, the name of an extra save is not that of a checkpoint."""
+
+    def parse_step(folder: str, original: Callable[[str], int | None], name: str) -> int | None:
+        return None if f"{folder}/{name}" in extra_saves_of(rank) else original(name)
+
+    def purge(original: Callable[..., Any], manager: Any, /, *args: Any, **kwargs: Any) -> Any:
+        on_manager = Patches(patches.feature, patches.module)
+        on_manager.around("BaseCheckpointManager._parse_step", partial(parse_step, manager.folder), on=manager)
+        try:
+            return original(manager, *args, **kwargs)
+        finally:
+            on_manager.remove()
+
+    patches.around("BaseCheckpointManager._purge_stale_checkpoints", purge)

@@ -1,0 +1,49 @@
+"""The source of steps for a program that calls one function after each step, in which it may save."""
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from zrun.core.field_effects import Script
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.framework import framework_steps_of
+from zrun.watch.steps.training import training_of
+
+_T = TypeVar("_T")
+
+
+class ProgramSteps:
+    """Reports a loop that continues after `done` of `total` steps. Enter it around the loop, and call `step_done`."""
+
+    def __init__(self, rank: RankContext, done: int, total: int | None) -> None:
+        self.is_watched = rank.heartbeat is not None and not training_of(rank).uses_session
+        self._steps = framework_steps_of(rank)
+        self._done = done
+        self._total = total
+
+    def __enter__(self) -> None:
+        self.begin(lambda: None)
+
+    def __exit__(self, *_: object) -> None:
+        if self.is_watched:
+            self._steps.on_train_end()
+
+    def begin(self, add_savers: Callable[[], None]) -> None:
+        """Enter the loop. `add_savers` is called before its first step begins."""
+        if self.is_watched:
+            self._steps.on_train_begin(self._done, self._total, Script.PROGRAM)
+            add_savers()
+            self._begin_step(self._done + 1)
+
+    def step_done(self, step: int, save_if_due: Callable[[], _T]) -> _T:
+        """Count `step`, call `save_if_due`, and begin the next step. Returns the result of that call."""
+        if not self.is_watched:
+            return save_if_due()
+        self._steps.on_step_end(step)
+        result = save_if_due()
+        self._steps.on_safe_point(step)
+        self._begin_step(step + 1)
+        return result
+
+    def _begin_step(self, step: int) -> None:
+        if not self._total or step <= self._total:
+            self._steps.on_step_begin(step)
