@@ -8,13 +8,18 @@ from typing import Any
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
 from zrun.formats.script_saves import file_types
+from zrun.formats.script_saves.file_types import Kind
 from zrun.restart.script_saves import hooks, room
+from zrun.restart.script_saves.archives import Archives
 from zrun.restart.script_saves.file_events import FileEvent, Operation, real_path
+from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of
 
 
-def install_torch(patches: Patches, _rank: RankContext) -> None:
+def install_torch(patches: Patches, rank: RankContext) -> None:
+    if (tracker := hooks.installed()) is not None:
+        tracker.listeners.insert(0, rank.part(Archives).on_event)
     patches.around("save", partial(_save, ("obj", "f")))
 
 
@@ -32,15 +37,25 @@ def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, *
     value, file = map((dict(zip(names, args, strict=False)) | kwargs).get, names)
     with tracker.paused():
         with tracker.guard:
-            path = real_path(file) or real_path(getattr(file, "name", None))
-            if path is not None and path.suffix != ".distcp":  # those get one call per tensor
-                trained = {tuple(one.shape) for group in optimizer_steps_of(tracker.rank).optimized() for one in group}
-                holds = file_types.contents_of(value, trained) if trained else None
-                tracker.report(
-                    FileEvent(Operation.WRITE, path, kind=file_types.kind_of_value(value, path), holds=holds)
-                )
+            _report_save(tracker, value, file)
         write = partial(original, *args, **kwargs)
         return room.retrying(write, file) if isinstance(file, str | os.PathLike) else write()
+
+
+def _report_save(tracker: Tracker, value: object, file: object) -> None:
+    path = real_path(file) or real_path(getattr(file, "name", None))
+    archive = tracker.rank.part(Archives).behind(file) if path is None else None
+    if archive is not None:
+        path = archive.path
+    if path is None or path.suffix == ".distcp":  # those get one call per tensor
+        return
+    trained = {tuple(one.shape) for group in optimizer_steps_of(tracker.rank).optimized() for one in group}
+    holds = file_types.contents_of(value, trained) if trained else None
+    kind = file_types.kind_of_value(value, path)
+    if archive is not None:
+        holds = archive.add(holds)
+        kind = Kind.STATE if holds else kind
+    tracker.report(FileEvent(Operation.WRITE, path, kind=kind, holds=holds))
 
 
 def _reporting_reads(original: Any) -> type:
