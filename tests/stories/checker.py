@@ -8,6 +8,7 @@ from pathlib import Path
 
 from tests.stories.events import Snapshots
 from tests.stories.only_copy import check_only_copy
+from tests.stories.promises import check_promises
 from tests.stories.run import RANKS, read_records
 from tests.stories.story import CAPTURED
 from tests.stories.user_checkpoints import check_user_checkpoints
@@ -27,6 +28,7 @@ def check(story, run, reference_folder):
     check_nothing_left(run)
     check_weights(run, references)
     check_resume_steps(story, run)
+    check_promises(run, lambda attempt: _resumed_at(run, attempt))
     check_incidents(story, run)
     check_nothing_repeated(run, story.lossless)
     check_nodes(run)

@@ -104,6 +104,10 @@ class Run:
     """Attempt -> its ranks, as the status showed them once they had trained a few steps."""
     stops: dict[int, tuple[str, set[int]]] = field(default_factory=dict)
     """Preempted attempt -> the verdict's reason, and the steps that the script's own checkpoints then had."""
+    promises: dict[int, tuple[dict | None, dict | None]] = field(default_factory=dict)
+    """Attempt -> where the status last said that the job would resume, and where verdict.json did."""
+    last_words: dict[int, dict | None] = field(default_factory=dict)
+    """Attempt with which the job has ended -> where its verdict said that it would resume."""
     failures: list[Failure] = field(default_factory=list)
     unwatched: set[int] = field(default_factory=set)
     """The attempts that end too soon for a look at their status."""
@@ -189,7 +193,10 @@ class Run:
             shown = [rank for rank in ranks if rank["step"] > done[0][1] and rank["phase"] not in ("eval", "save")]
             if status.get("attempt") != attempt or len(shown) < len(RANKS):
                 return None
+            if status["resume_point"] is None:
+                return None
             self.watched[attempt] = ranks
+            self.promises[attempt] = status["resume_point"], self.job.verdict["resume_point"]
             return attempt
 
         return self.until(f"training after attempt {ended}", trains)
@@ -200,6 +207,7 @@ class Run:
         first = self.records[attempt, 0].values("completed")[-1]
         wanted = max(first + (position - first) % 20, 20 + position)
         self.until(f"step {wanted}", lambda: self.records[attempt, 0].values("begun")[-1] >= wanted)
+        self.promises[attempt] = self.job.status()["resume_point"], self.job.verdict["resume_point"]
         return attempt
 
     def _exit_codes(self):
@@ -207,6 +215,8 @@ class Run:
 
     def wait_for_exit(self):
         self.job.until("the end of the command", lambda: None not in self._exit_codes(), WITHIN_S)
+        if (verdict := self.job.verdict)["state"] in ("FAILED", "PREEMPTED"):
+            self.last_words[verdict["attempt"]] = verdict["resume_point"]
         return self._exit_codes()
 
     def finish(self):

@@ -4,6 +4,7 @@ from collections.abc import Collection, Iterable
 from typing import Any, Final
 
 from zrun.agent.attempt import Attempt
+from zrun.agent.decisions.memory_budget import Use
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.decisions.snapshots import held_snapshot
 from zrun.agent.decisions.state import NodeState
@@ -44,6 +45,7 @@ def build_job_report(
         settled=state.settled,
         checkpoints=record.checkpoints,
         script_save=record.script_save,
+        protection=record.protection,
         save_failures=record.save_failures,
         resumed_step=record.resumed_step,
         resumed_from=record.resumed_from,
@@ -75,7 +77,7 @@ def build_job_report(
         communicator_errors=attempt.logs.communicator_errors.unresolved(moved) if attempt is not None else {},
         mirrored=held.mirrors,
         held=held,
-        memory=_memory(record.workers.values()),
+        memory=None if _has_dropped_snapshots(held) else _memory(record.workers.values()),
         common=record.common,
         measured=_measured(record.workers.values()),
         resume_risks=record.resume_risks,
@@ -120,6 +122,11 @@ def _phase_names(workers: Iterable[WorkerRecord]) -> dict[str, str]:
     }
 
 
+def _has_dropped_snapshots(held: HeldMemory) -> bool:
+    """The ranks' heartbeats still name a snapshot whose memory the agent has freed."""
+    return Use.SNAPSHOTS.value in held.given_up and not held.snapshots
+
+
 def _memory(workers: Collection[WorkerRecord]) -> MemoryCopy | None:
     """Return the newest snapshot that all ranks have. Each retains two, so it is the oldest of their newest."""
     heartbeats = [worker.heartbeat for worker in workers if worker.heartbeat is not None]
@@ -158,6 +165,7 @@ def urgent_fields(state: NodeState) -> tuple[object, ...]:
         record.common,
         len(record.checkpoints) and record.checkpoints[-1].step,
         record.script_save,
+        record.protection,
         state.persisted,
         len(record.save_failures),
         len(record.warnings),

@@ -24,6 +24,9 @@ def without_deleted(status: dict[str, Any], folder: RunFolder | None) -> dict[st
     place = read_spec(folder)["checkpoint"]["dir"]
     own, listed = status.get("script_checkpoint"), status["checkpoints"]
     kept = [one for one in listed if not (one["name"].startswith("step-") and is_gone(f"{place}/{one['name']}"))]
+    point = status.get("resume_point")
+    if point and point["path"] and is_gone(point["path"]):
+        status = status | {"resume_point": None}
     return status | {"checkpoints": kept, "script_checkpoint": None if not own or is_gone(own["path"]) else own}
 
 

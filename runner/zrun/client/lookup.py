@@ -16,7 +16,8 @@ from zrun.core.errors import NotFoundError, UnreachableError, UsageError, ZrunEr
 from zrun.core.host import locks
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.lenient_json import read_json as read_json  # noqa: PLC0414 - the commands import it from here
-from zrun.core.resume_advice import OBSERVED, repeat_command
+from zrun.core.resume_advice import OBSERVED, repeat_command, same_command
+from zrun.core.resume_point import ResumeKind
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.decisions.views.decoding import StatusView, decode_status
@@ -74,6 +75,9 @@ class Target:
         if spec["torchrun"]:
             nodes = spec["nodes_max"]
             by_itself = verdict["state"] not in {"STOPPED", "FAILED"} and not spec["observe"]
+            point = verdict["resume_point"]
+            if by_itself and point is not None and point["source"] == ResumeKind.START:
+                return f"{same_command(nodes)}; the job will {point['text']}"
             return repeat_command(None, nodes) if by_itself else f"to resume it, {repeat_command(self.job, nodes)}"
         return f"resume it with `zrun resume {self.job}`"
 

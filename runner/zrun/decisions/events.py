@@ -14,7 +14,7 @@ import msgspec
 from zrun.decisions.policy import Policy
 from zrun.wire.findings import Finding
 from zrun.wire.metrics import BadLoss
-from zrun.wire.report import CommonAnswer, Doing, MemoryCopy, Persisted, ScriptSave
+from zrun.wire.report import CommonAnswer, Doing, MemoryCopy, Persisted, Protection, ScriptSave
 from zrun.wire.risks import ResumeRisk
 
 
@@ -157,6 +157,11 @@ class CheckpointCommitted(_Event, frozen=True, tag="CheckpointCommitted"):
 class ScriptSaved(_Event, frozen=True, tag="ScriptSaved"):
     attempt: int
     save: ScriptSave
+
+
+class ProtectionReported(_Event, frozen=True, tag="ProtectionReported"):
+    attempt: int
+    protection: Protection
 
 
 class CheckpointsPruned(_Event, frozen=True, tag="CheckpointsPruned"):
@@ -353,6 +358,7 @@ Event = (
     | CheckpointsPruned
     | SaveFailed
     | ScriptSaved
+    | ProtectionReported
     | Suspected
     | RollCalled
     | Suspended

@@ -14,6 +14,7 @@ from enum import Enum, auto
 from typing import Final, Protocol
 
 from zrun.core.errors import UsageError
+from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.launch.supervisor.slurm_job import SlurmJob
@@ -118,7 +119,7 @@ class PastRun(Protocol):
     @property
     def was_killed_by_slurm(self) -> bool: ...
     @property
-    def has_saved_work(self) -> bool: ...
+    def saved_work(self) -> SavedWork: ...
     @property
     def lists_checkpoints(self) -> bool:
         """Its verdict names a checkpoint of zrun's."""
@@ -191,10 +192,12 @@ def runs_of_task(slurm: SlurmJob | None, runs: Sequence[PastRun]) -> list[PastRu
     return [run for run in runs if (run.slurm.task if run.slurm else "") == task]
 
 
-def describe_resume(*, has_saved_work: bool, note: str = "") -> str:
+def describe_resume(saved: SavedWork, note: str = "") -> str:
     """Say what continuing a run will do. `note` is appended if there is something to resume from."""
-    if has_saved_work:
+    if saved is SavedWork.CERTAIN:
         return f"resuming it{note}"
+    if saved is SavedWork.IF_LOADED:
+        return f"resuming it{note}, provided that the script loads its checkpoint by itself"
     return "zrun knows of no checkpoint that the script loads, so it runs from its start unless an argument names one"
 
 
@@ -345,14 +348,14 @@ def _resume_on_request(request: LaunchRequest, run: PastRun) -> RunChoice:
     if run.is_live:
         raise UsageError(f"{job} is live", f"follow it with `zrun logs -f {job}`, or stop it with `zrun stop {job}`")
     if run.state in _ENDED_FOR_GOOD:
-        return RunChoice(run.folder, f"{job} is {run.state}; {describe_resume(has_saved_work=run.has_saved_work)}")
+        return RunChoice(run.folder, f"{job} is {run.state}; {describe_resume(run.saved_work)}")
     return _resume_unfinished(run)
 
 
 def _resume_unfinished(run: PastRun, note: str = "") -> RunChoice:
     """Resume a run that was preempted, or that is neither final nor live."""
     was = "was preempted" if run.state == JobState.PREEMPTED else "was interrupted"
-    what = describe_resume(has_saved_work=run.has_saved_work, note=note)
+    what = describe_resume(run.saved_work, note)
     return RunChoice(run.folder, f"{run.job} {was}; {what}", requeued=run.was_killed_by_slurm)
 
 
@@ -360,5 +363,6 @@ def _resume_requeued(run: PastRun, slurm: SlurmJob) -> RunChoice:
     """After a requeue, resume the run in any state except SUCCEEDED; Slurm has killed the previous launch."""
     if run.state == JobState.SUCCEEDED:
         return RunChoice(run.folder, f"{run.job} had already SUCCEEDED when Slurm requeued job {slurm.id}", done=True)
-    what = f"resuming {run.job}" if run.has_saved_work else f"{run.job}: {describe_resume(has_saved_work=False)}"
+    saved = run.saved_work
+    what = f"resuming {run.job}" if saved is SavedWork.CERTAIN else f"{run.job}: {describe_resume(saved)}"
     return RunChoice(run.folder, f"Slurm requeued job {slurm.id} (restart {slurm.restarts}); {what}", requeued=True)

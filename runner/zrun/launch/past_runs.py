@@ -8,6 +8,7 @@ from zrun.client.lookup import coordinator_responds, is_supervised, read_address
 from zrun.client.stored import read_state, read_verdict
 from zrun.core.errors import UsageError
 from zrun.core.host.procfs import read_or_empty
+from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.launch import runs
@@ -46,8 +47,8 @@ class StoredRun:
         return runs.was_killed_by_slurm(self.folder)
 
     @property
-    def has_saved_work(self) -> bool:
-        return runs.has_saved_work(self.folder)
+    def saved_work(self) -> SavedWork:
+        return runs.find_saved_work(self.folder)
 
     @property
     def lists_checkpoints(self) -> bool:

@@ -19,6 +19,7 @@ from zrun.core.host.file_system import is_network
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.ids import new_job_id
 from zrun.core.interpreters import own_command
+from zrun.core.resume_point import Obstacle, ResumeKind, SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.core.storage.path import ObjectPath, parse_location
@@ -54,11 +55,23 @@ def find_runs_where(runs: Path, is_wanted: Callable[[str], bool]) -> list[RunFol
     return [folder for _, folder in sorted(found, key=lambda f: f[0], reverse=True)]
 
 
-def has_saved_work(folder: RunFolder) -> bool:
-    """Whether zrun or the script has saved anything that zrun knows of. In doubt, as with an object store, it has."""
-    own = read_verdict(folder)["script_checkpoint"]
-    if own and own["use"] != "ignored":
-        return True
+def find_saved_work(folder: RunFolder) -> SavedWork:
+    """Tell what continuing a run can count on. Its verdict knows that, unless zrun was killed or is older."""
+    verdict = read_verdict(folder)
+    point = verdict["resume_point"]
+    own = verdict["script_checkpoint"]
+    is_settled = point is not None and point["source"] != ResumeKind.ZRUN and verdict["state"] in FINAL
+    if not is_settled and _has_checkpoint(folder):
+        return SavedWork.CERTAIN
+    if point is None:
+        return SavedWork.CERTAIN if own and own["use"] != "ignored" else SavedWork.NONE
+    if point["obstacle"] == Obstacle.NO_KNOWN_WAY:
+        return SavedWork.IF_LOADED
+    return SavedWork.CERTAIN if point["source"] == ResumeKind.SCRIPT else SavedWork.NONE
+
+
+def _has_checkpoint(folder: RunFolder) -> bool:
+    """Whether there is one of zrun's own. In doubt, as with an object store, there is."""
     settings = read_spec(folder)["checkpoint"]
     if settings["resume"] not in {"auto", "never"}:
         return True

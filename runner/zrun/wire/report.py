@@ -68,6 +68,27 @@ class ScriptSave(msgspec.Struct, frozen=True):
     """When its next save is expected, or 0 if a preemption should not wait for that."""
     resumable: bool = True
     """zrun knows how a restart makes the script load it."""
+    how: str = ""
+    """That way, in words."""
+    arguments: str = ""
+    """What `restart.args` might be, if zrun knows no way."""
+    lacks: str = ""
+    """What it is known not to restore."""
+    is_export: bool = False
+    """It holds weights, but no optimizer state."""
+    lead: int | None = 0
+    """A restart prefers it to zrun's state if it is newer by more steps than this. None if that is never certain."""
+
+
+class Protection(msgspec.Struct, frozen=True):
+    """What a restart of the running training could rely on, apart from its saves. Journals store it."""
+
+    saver: str = ""
+    """zrun if it saves the training's state itself, program if it can have the program save, and otherwise empty."""
+    loop: str = ""
+    """session, framework, plain, or no-optimizer for backward passes without a torch optimizer."""
+    has_loaded: bool | None = None
+    """Whether the attempt has loaded the state of an earlier one. None if that is unknown, or not decided yet."""
 
 
 class MemoryCopy(msgspec.Struct, frozen=True):
@@ -222,6 +243,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """The time account of each rank that has completed a step (core/ipc/time_account.py)."""
     loader: LoaderInfo | None = None
     """That of the lowest rank which has waited for one."""
+    protection: Protection | None = None
+    """Only the node of rank 0 has it, once that rank trains."""
 
 
 class GpuReading(msgspec.Struct, frozen=True, array_like=True):

@@ -56,6 +56,35 @@ def test_the_newest_complete_checkpoint_is_chosen(restart, change):
         assert train(**change) == "10"
 
 
+def fail_to_load(error):
+    auto = FrameworkCheckpoints(lambda: Call("out", "train.py:9", "m None"), FILES, leader=True)
+    chosen = choose_source(auto, None, 1).checkpoint
+    auto.call_failed(error)
+    return chosen
+
+
+@pytest.mark.parametrize(
+    ("saves", "error", "cause", "expected"),
+    [
+        (["5", "10"], KeyError("state"), "incident 2: crash", "5"),
+        (["10"], KeyError("state"), "incident 2: crash", "10"),
+        (["5", "10"], KeyError("state"), "asked for", "10"),
+        (["5", "10"], OSError(116, "Stale file handle"), "incident 2: crash", "10"),
+        (["5", "10"], RuntimeError("[gloo] Connection closed by peer"), "incident 2: crash", "10"),
+        (["5", "10"], RuntimeError("CUDA out of memory"), "incident 2: crash", "10"),
+    ],
+)
+def test_a_restart_passes_over_a_checkpoint_that_did_not_load(restart, monkeypatch, saves, error, cause, expected):
+    train(saves=saves)
+    monkeypatch.setenv(env.RESTART_CAUSE, cause)
+    restart(2)
+    assert fail_to_load(error) == "10"
+    restart(3)
+    assert train() == expected
+    restart(4)
+    assert train() == "10"
+
+
 def test_a_checkpoint_that_another_job_replaced_is_skipped(restart):
     train(saves=["5", "10"])
     os.utime("10", (1, 1))

@@ -1,16 +1,19 @@
 """The reports of a plain loop's own saves."""
 
+import io
 import runpy
+import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+import torch
 from tests.restart.script_saves.test_handover import parse
 from tests.restart.verify.test_verification import start
 from tests.worker.hooked import install
 
 from zrun.core.ipc.events import RankEventKind
-from zrun.restart.script_saves import announcements, restart_args, resume_names
+from zrun.restart.script_saves import announcements, hooks, restart_args, resume_names
 from zrun.watch.rank import sigterm
 
 __all__ = ["install", "parse", "start"]
@@ -64,33 +67,74 @@ def test_a_final_model_that_replaces_the_checkpoint_is_reported(start, monkeypat
 SWITCH = ("--from_resume", {"type": int, "choices": (0, 1), "default": 0})
 
 
+def terms(attempt, *keys):
+    return list(zip(*(attempt.of(RankEventKind.SCRIPT_SAVED, key) for key in keys), strict=True))
+
+
 @pytest.mark.parametrize(
-    ("options", "words", "settings", "expected", "resumable"),
+    ("options", "words", "settings", "how", "arguments"),
     [
-        ([SWITCH], [], {}, "a restart sets the script's --from_resume", True),
-        ([SWITCH], ["--from_resume", "1"], {}, "the script's --from_resume, which is set", True),
-        ([SWITCH], [], {"resume": "never"}, "because checkpoint.resume is never", False),
-        ([SWITCH], [], {"restart_args": ["go={checkpoint}"]}, "a restart adds 'go={checkpoint}'", True),
-        ([("--resume-epoch", {"type": int})], [], {}, "restart.args: '--resume-epoch {step}'", False),
-        ([("words", {"nargs": "*"})], ["lr=1"], {}, "={checkpoint}'.", False),
+        ([SWITCH], [], {}, "by setting its --from_resume", ""),
+        ([SWITCH], ["--from_resume", "1"], {}, "through its --from_resume, which is set", ""),
+        ([SWITCH], [], {"resume": "never"}, "", "--from_resume 1"),
+        ([SWITCH], [], {"restart_args": ["go={checkpoint}"]}, "by adding 'go={checkpoint}'", ""),
+        ([("--resume-epoch", {"type": int})], [], {}, "", "--resume-epoch {step}"),
+        ([("words", {"nargs": "*"})], ["lr=1"], {}, "", "={checkpoint}"),
     ],
 )
-def test_the_first_save_says_how_a_restart_resumes(start, parse, capsys, options, words, settings, expected, resumable):
+def test_each_save_says_how_a_restart_resumes(start, parse, capsys, options, words, settings, how, arguments):
     attempt = start(1, **settings)
     parse(*options, words=words)
-    attempt.train(2).save().train(2).save().train(2)
-    (notice,) = capsys.readouterr().err.splitlines()
-    assert expected in notice
-    assert ("knows no way" in notice) != resumable
-    assert attempt.of(RankEventKind.SCRIPT_SAVED, "resumable") == [resumable] * 2
+    attempt.train(2).save_all().train(2).save_all().train(2)
+    assert terms(attempt, "resumable", "how") == [(bool(how), how)] * 2
+    assert all(found.endswith(arguments) for found in attempt.of(RankEventKind.SCRIPT_SAVED, "arguments"))
+    assert capsys.readouterr().err == "", "the console has one line for this"
 
 
-def test_a_script_that_has_resumed_by_itself_is_known_to(start, capsys):
+def test_a_save_without_the_optimizer_is_not_promised(start, parse):
+    attempt = start(1)
+    parse(SWITCH)
+    assert terms(attempt.train(2).save().train(2), "resumable", "is_export") == [(False, True)]
+
+
+def save_in_archive(attempt):
+    with zipfile.ZipFile("agent.zip", "w") as archive:
+        for name, part in (("net", attempt.model), ("optimizer", attempt.optimizers[0])):
+            with archive.open(name, "w") as member:
+                torch.save(part.state_dict(), member)
+    return attempt
+
+
+def test_a_save_into_an_archive_is_a_checkpoint(start):
+    first = save_in_archive(start(1).train(2)).train(2)
+    assert terms(first, "step", "path", "is_export") == [(2, str(Path.cwd() / "agent.zip"), False)]
+    assert save_in_archive(start(2).train(2)).of(RankEventKind.RESUME_RISK, "code") == ["checkpoint-not-resumed"]
+
+
+def test_a_save_into_memory_does_not_make_an_open_file_a_checkpoint(start):
+    attempt = start(1).train(2)
+    with Path("notes.zip").open("wb"):
+        torch.save(attempt.model.state_dict(), io.BytesIO())
+    assert announced(attempt.train(2)) == []
+
+
+def test_a_script_that_has_resumed_by_itself_is_known_to(start):
     start(1).train(2).save().train(2)
-    capsys.readouterr()
     second = start(2).load().train(2).save().train(2)
-    assert second.of(RankEventKind.SCRIPT_SAVED, "resumable") == [True]
-    assert capsys.readouterr().err == ""
+    assert terms(second, "resumable", "lacks") == [(True, "the optimizer's state")]
+    assert second.of(RankEventKind.PROTECTION, "has_loaded") == [True]
+
+
+def test_zruns_own_restore_does_not_show_that_the_script_can_resume(start):
+    start(1).train(2).save_all().train(2)
+    second = start(2)
+    hooks.current().resumed_elsewhere()
+    assert terms(second.train(2).save_all().train(2), "resumable") == [(False,)]
+
+
+def test_a_restart_that_has_loaded_nothing_says_so(start):
+    start(1).train(2)
+    assert start(2).train(2).of(RankEventKind.PROTECTION, "has_loaded") == [False]
 
 
 @pytest.mark.parametrize(

@@ -158,8 +158,19 @@ def refuse(error):
     return error and describe(error).get("code")
 
 
-def test_each_value_is_tried_and_then_the_first_again(start, parse):
+def test_a_script_that_accepts_no_value_for_an_export_starts_over(start, parse):
     run(start(1), *ONE_FILE)
+    tried = []
+    for number in range(2, 7):
+        start(number)
+        tried.append((parse(("--resume", {})), refuse(KeyError("optimizer"))))
+    values = ("out/last.pth", "out", "latest", "out/last.pth")
+    assert tried == [*((value, ErrorCode.OPTION_REFUSED) for value in values), (None, None)]
+
+
+def test_each_value_is_tried_and_then_the_first_again(start, parse):
+    Path("out").mkdir()
+    start(1).train(2).save_all("out/last.pth").train(2)
     tried = []
     for number, error in enumerate([KeyError("epoch"), SystemExit(0), None, SystemExit(2), OSError(), OSError()], 2):
         start(number)
@@ -181,7 +192,7 @@ def test_other_ends_are_not_the_options_failure(start, parse, error):
 
 
 def test_the_last_refusal_names_the_scripts_error_and_the_remedy(start, parse):
-    run(start(1), *ONE_FILE)
+    start(1).train(2).save_all().train(2)
     for number in (2, 3):
         start(number, torchrun_form=True)
         assert parse(("--resume", {"action": "store_true"}))

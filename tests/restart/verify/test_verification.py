@@ -75,6 +75,10 @@ class Attempt:
         torch.save(self.model.state_dict(), path)
         return self
 
+    def save_all(self, path="last.pt"):
+        torch.save({"model": self.model.state_dict(), "optimizer": self.optimizers[0].state_dict()}, path)
+        return self
+
     def load(self, path="last.pt", without=""):
         state = {name: value for name, value in torch.load(path).items() if not without or without not in name}
         self.model.load_state_dict(state, strict=False)

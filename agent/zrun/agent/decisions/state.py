@@ -15,7 +15,7 @@ from zrun.decisions.job.recovery.appends import MAX_FILES
 from zrun.decisions.stop_step import StopProposal
 from zrun.wire.metrics import BadLoss, is_news, parse_bad_loss
 from zrun.wire.order import Ending, JobOrder, LaunchPlan
-from zrun.wire.report import CheckpointInfo, CommonAnswer, Doing, MemoryCopy, Persisted, ScriptSave
+from zrun.wire.report import CheckpointInfo, CommonAnswer, Doing, MemoryCopy, Persisted, Protection, ScriptSave
 from zrun.wire.risks import ResumeRisk, parse_risk, should_add
 
 MAX_CHECKPOINTS: Final = 8
@@ -86,6 +86,7 @@ class AttemptRecord:
     pruned: list[int] = field(default_factory=list)
     disposable: list[int] = field(default_factory=list)
     script_save: ScriptSave | None = None
+    protection: Protection | None = None
     save_failures: list[dict[str, Any]] = field(default_factory=list)
     resume_risks: list[ResumeRisk] = field(default_factory=list)
     bad_losses: list[BadLoss] = field(default_factory=list)
@@ -183,10 +184,9 @@ class AttemptRecord:
             case RankEventKind.CHECKPOINT:
                 self._take_checkpoint(note)
             case RankEventKind.SCRIPT_SAVED:
-                step, next_s = int(note.get("step") or 0), float(note.get("seconds") or 0.0)
-                resumable = bool(note.get("resumable", True))
-                self.script_save = ScriptSave(step, str(note.get("path")), bool(note.get("obeys")), next_s, resumable)
-                self._end_save(step)
+                self._take_script_save(note)
+            case RankEventKind.PROTECTION:
+                self.protection = Protection(str(note.get("saver")), str(note.get("loop")), note.get("has_loaded"))
             case RankEventKind.PRUNED:
                 self._take_pruned(note)
             case RankEventKind.DISPOSABLE:
@@ -247,6 +247,21 @@ class AttemptRecord:
                 {"path": str(s.get("path")), "reason": str(s.get("reason"))} for s in note.get("skipped") or []
             ]
         self.total_steps = int(note.get("total_steps") or self.total_steps)
+
+    def _take_script_save(self, note: RankEvent) -> None:
+        self.script_save = ScriptSave(
+            step=int(note.get("step") or 0),
+            path=str(note.get("path")),
+            obeys=bool(note.get("obeys")),
+            next_s=float(note.get("seconds") or 0.0),
+            resumable=bool(note.get("resumable", True)),
+            how=str(note.get("how") or ""),
+            arguments=str(note.get("arguments") or ""),
+            lacks=str(note.get("lacks") or ""),
+            is_export=bool(note.get("is_export")),
+            lead=note.get("lead", 0),
+        )
+        self._end_save(self.script_save.step)
 
     def _take_pruned(self, note: RankEvent) -> None:
         gone = [int(old) for old in note.get("pruned") or []]

@@ -87,7 +87,11 @@ class TrainCall:
             resume = self._choose(stack)
             calls.append(self)
             stack.callback(calls.remove, self)
-            yield resume
+            try:
+                yield resume
+            except Exception as error:
+                self._checkpoints.call_failed(error)
+                raise
         self._checkpoints.finish()
 
     def _choose(self, stack: ExitStack) -> Any:

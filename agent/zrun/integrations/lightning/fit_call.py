@@ -60,6 +60,10 @@ def _fit(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: An
     _running[id(trainer)] = fit
     try:
         result = original(trainer, *args, **kwargs)
+    except Exception as error:
+        if fit.checkpoints is not None:
+            fit.checkpoints.call_failed(error)
+        raise
     finally:
         _running.pop(id(trainer), None)
         if fit.loop is not None:

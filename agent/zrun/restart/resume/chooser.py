@@ -92,11 +92,19 @@ def choose(candidates: Sequence[Candidate], request: Sequence[Path]) -> tuple[Ca
         intact = {one.path: one for one in candidates if not one.defect}
         return next((intact[path] for path in request if path in intact), None), "the job has saved nothing usable"
     newest = usable[0]
-    if state is not None and newest.lossy:
+    lead = lead_needed(newest)
+    if state is not None and lead is None:
         return state, f"{newest.path.name} lacks a part of the trained state"
-    if state is not None and newest.lacks and newest.step <= state.step + FEW_STEPS:
+    if state is not None and lead is not None and newest.step <= state.step + lead:
         return state, f"{newest.path.name} is only a few steps newer, and lacks {newest.lacks}"
     return newest, NEWEST
+
+
+def lead_needed(checkpoint: Candidate) -> int | None:
+    """Return how many steps zrun's state may be behind and still be preferred, or None if it always is."""
+    if checkpoint.lossy:
+        return None
+    return FEW_STEPS if checkpoint.lacks else 0
 
 
 def select(

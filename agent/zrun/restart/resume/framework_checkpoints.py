@@ -11,7 +11,7 @@ import linecache
 import time
 import traceback
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from itertools import islice
@@ -32,11 +32,12 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.strings.redact import Redactor
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart import sources
-from zrun.restart.resume import call_matching, chooser, renamed_weights, settings
+from zrun.restart.resume import call_matching, chooser, failed_loads, renamed_weights, settings
 from zrun.restart.resume.call_matching import Call
 from zrun.restart.resume.chooser import Candidate, DefectCheck, Lack, Origin, Selection
 from zrun.restart.resume.model_changes import FLAGS, NOT_RESTORED, ModelChanges
 from zrun.restart.script_saves import hooks, staging
+from zrun.restart.script_saves.announcements import FrameworkTerms, SaveTerms
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify.results import Risk
@@ -45,6 +46,7 @@ from zrun.watch.errors.phases import in_phase
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
 from zrun.watch.rank.sigterm import handed_over
+from zrun.watch.steps.training import training_of
 
 _USER_CODE: Final = user_code.UserCode(
     ours=tuple(map(user_code.folder, (Path(__file__).parents[2], Path(user_code.__file__).parents[1])))
@@ -155,9 +157,12 @@ class FrameworkCheckpoints:
         self._newest: str | None = None
         self._entries: dict[Path, Entry] = {}
         """On the leader: this training's checkpoints that nobody has replaced, newest first."""
+        self._saved_after: dict[Path, int] = {}
+        """On the leader: the job's step at each save of this attempt."""
         self._settings: Mapping[str, str] = {}
         """On the leader: those of the interrupted training that this one continues or replaces."""
         self._chosen: Entry | None = None
+        self._is_loading = False
         self._chooses = False
         self._was_finished = False
         self._unasked: Path | None = None
@@ -201,6 +206,7 @@ class FrameworkCheckpoints:
         self._extras.training = self.id
         starts = (call.requested, training.started_from if training else None)
         self.starting_points = {Path(path).resolve() for path in starts if path}
+        self._rank.part(FrameworkTerms).judge = self._judge
         sources.writes_to(Path(call.directory))
 
     def _compare(self, now: Mapping[str, str], warning: str) -> None:
@@ -248,12 +254,12 @@ class FrameworkCheckpoints:
             return TrainingMatch.PRECEDES
         return TrainingMatch.BEGINS if self._newest else TrainingMatch.ABANDONS
 
-    def select(self, state: Candidate | None = None) -> Selection:
+    def select(self, state: Candidate | None = None, *, without: Container[Path] = ()) -> Selection:
         """On the leader: choose among this training's checkpoints, and zrun's own `state` if there is one."""
         if self._tracker is None:
             return Selection(None)
         with self._tracker.paused():
-            candidates = [self._candidate(path) for path in self._entries]
+            candidates = [self._candidate(path) for path in self._entries if path not in without]
             return chooser.select(candidates if state is None else [state, *candidates], (), self._inspect)
 
     def _candidate(self, path: Path) -> Candidate:
@@ -273,6 +279,15 @@ class FrameworkCheckpoints:
         """On the leader: the step of the newest usable checkpoint, or 0 if it lacks a part of the trained state."""
         chosen = self.select()
         return 0 if chosen.path is None or self._candidate(chosen.path).lossy else chosen.step
+
+    def _judge(self, step: int) -> SaveTerms | None:
+        """Return the terms on which a restart would use the save after the job's `step`, or None if it would not."""
+        chosen = self.select()
+        if chosen.path is None or self._rank.settings.resume == "never" or self._saved_after.get(chosen.path) != step:
+            return None
+        candidate = replace(self._candidate(chosen.path), lacks=chosen.lacks)
+        lacks = "a part of the trained state" if candidate.lossy else str(chosen.lacks)
+        return SaveTerms(how=f"which {self.format.framework} loads", lacks=lacks, lead=chooser.lead_needed(candidate))
 
     def is_visible(self, path: str) -> bool:
         return self._stamp(path) is not None
@@ -321,7 +336,12 @@ class FrameworkCheckpoints:
         return self._guard.wrap(self._propose)(state)
 
     def _propose(self, state: Candidate | None) -> tuple[Entry | None, str]:
+        assert self._tracker is not None
         chosen = self.select(state)
+        failed = failed_loads.of_last_attempt(self._tracker.entries, self._rank.attempt)
+        if chosen.path in failed and (other := self.select(state, without=failed)).path is not None:
+            self._rank.warn(f"passing over {chosen.path}, because loading it has raised {failed[chosen.path]}")
+            chosen = other
         if state is not None and chosen.path == state.path:
             return None, chosen.reason
         for skipped in chosen.skipped:
@@ -337,6 +357,7 @@ class FrameworkCheckpoints:
         """
         self._chooses = True
         self._chosen = checkpoint
+        self._is_loading = True
         if checkpoint is None:
             may_resume = self._rank.attempt > 1 and self._rank.settings.resume != "never"
             if may_resume and self._tracker is not None and self._newest is not None:
@@ -350,6 +371,11 @@ class FrameworkCheckpoints:
         if not checkpoint["finished"]:  # or else only if the loop starts, because steps are left
             self._report_lacks()
 
+    def call_failed(self, error: Exception) -> None:
+        """Note that the call of `train()` or `fit()` has raised, which may be due to the chosen checkpoint."""
+        if self._is_loading and self._chosen is not None:
+            failed_loads.record(self._chosen["path"], error)
+
     def _report_lacks(self) -> None:
         if self._chosen and self._chosen["lacks"]:
             self._rank.report_risk(
@@ -361,6 +387,7 @@ class FrameworkCheckpoints:
 
     def track_model(self, model: Callable[[], ModelChanges], optimizers: Iterable[Any]) -> None:
         """Call when the training loop starts. Restores the module flags, and reports tensors that were not saved."""
+        self._is_loading = False
         chosen = self._chosen or {}
         if chosen.get("finished"):
             self._report_lacks()
@@ -419,6 +446,7 @@ class FrameworkCheckpoints:
     def _saved(self, path: str, before: list[int] | None, changes: dict[str, Any]) -> None:
         if (after := self._stamp(path)) != before or "://" in path:  # else it is asynchronous
             self._record("saved", path=path, stamp=after, **changes)
+            self._saved_after[Path(path)] = training_of(self._rank).step
             sources.writes_to(Path(path).parent)
             newest = {Path(path): {"attempt": self._rank.attempt, **changes}}
             self._entries = newest | self._entries | newest

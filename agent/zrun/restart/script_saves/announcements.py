@@ -1,9 +1,12 @@
-"""Tells the agent when a save of the script's own is on disk, and the user whether a restart can resume from it."""
+"""Tells the agent when a save of the script's own is on disk, and on what terms a restart would use it."""
 
 import atexit
 import os
 import signal
 import time
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from functools import cached_property
 from pathlib import Path
 
 from zrun.core.ipc.events import RankEventKind
@@ -18,13 +21,36 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
 
-def announce(rank: RankContext, step: int, path: str | Path, next_s: float = 0.0, *, resumable: bool = True) -> None:
+@dataclass(frozen=True, slots=True)
+class SaveTerms:
+    """How a restart would use a save. ScriptSave in wire/report.py describes the fields."""
+
+    resumable: bool = True
+    how: str = ""
+    arguments: str = ""
+    lacks: str = ""
+    is_export: bool = False
+    lead: int | None = 0
+
+
+def announce(
+    rank: RankContext, step: int, path: str | Path, next_s: float = 0.0, terms: SaveTerms | None = None
+) -> None:
     """A preemption may wait `next_s` for the next save, unless zrun or the script's handler can save at once."""
     if rank.rank == 0 and rank.heartbeat is not None:
         obeys = rank.heartbeat.has_flag(Flag.STOPS_AT_STEP)
         next_s = 0.0 if obeys or sigterm.scripts_handler(signal.SIGTERM) else next_s
         place = str(path if "://" in str(path) else Path(path).absolute())
-        rank.note(RankEventKind.SCRIPT_SAVED, step=step, path=place, seconds=next_s, obeys=obeys, resumable=resumable)
+        fields = asdict(terms or SaveTerms())
+        rank.note(RankEventKind.SCRIPT_SAVED, step=step, path=place, seconds=next_s, obeys=obeys, **fields)
+
+
+class FrameworkTerms:
+    """Lets the newest training under Trainer or Lightning judge the saves, because it chooses among them later."""
+
+    def __init__(self, _rank: RankContext) -> None:
+        self.judge: Callable[[int], SaveTerms | None] | None = None
+        """Takes the job's step of a save. Returns None if a restart would not use that save."""
 
 
 class Announcer:
@@ -43,14 +69,12 @@ class Announcer:
         self._saved_at = time.monotonic()
         self._newest: saves.Save | None = None
         """The last save that was announced."""
-        self._events = {entry["event"] for entry in tracker.entries}
-        """The kinds of ledger event that the job has had so far."""
+        self._all_nodes_see_saves = False
         guard = Guard("the report of the script's saves", rank.warn)
         tracker.ledger.listeners.append(guard.wrap(self._follow))
         atexit.register(guard.wrap(self._at_exit))
 
     def _follow(self, entry: Entry) -> None:
-        self._events.add(entry["event"])
         if entry["event"] == "stepped":
             self._saved_at = time.monotonic()
         self._entries.append(entry)
@@ -65,40 +89,52 @@ class Announcer:
     def _finished(self, save: saves.Save) -> None:
         if self._newest is not None and latest.holds_less(save, self._newest):
             return
-        path = os.path.commonpath(save.state_files)
-        self._tell_user(path)
         if save.foreground:
             interval_s = time.monotonic() - self._saved_at
             self._saved_at += interval_s
             self._newest = save
             count = self._tracker.finished_saves.count + 1
             self._tracker.finished_saves = FinishedSaves(count, self._saved_at, interval_s)
-            announce(self._rank, save.id.step, path, interval_s, resumable=self._is_resumable())
+            path = os.path.commonpath(save.state_files)
+            self._announce(save.id.step, path, interval_s, is_export=latest.is_export(save))
 
-    def _is_zruns_to_resume(self) -> bool:
-        """zrun resumes a framework's training by itself, and a loop that it captures."""
-        is_captured = "loop" in self._events and "loop-refused" not in self._events
-        return "training" in self._events or is_captured or self._rank.settings.committed is not None
+    def _announce(self, step: int, path: str, next_s: float = 0.0, *, is_export: bool) -> None:
+        judge = self._rank.part(FrameworkTerms).judge
+        terms = self._terms_of_script(Path(path), is_export=is_export) if judge is None else judge(step)
+        if terms is not None and (judge is None or self._is_shared(Path(path))):
+            announce(self._rank, step, path, next_s, terms)
 
-    def _is_resumable(self) -> bool:
-        tracker = self._tracker
-        if self._is_zruns_to_resume() or tracker.resumption.has_resumed():
-            return True
-        return not tracker.resumption.started_over and tracker.handover.describe_restart() is not None
+    def _terms_of_script(self, path: Path, *, is_export: bool) -> SaveTerms:
+        """Count on a way to resume that has worked. Count on an untried one only for a save with an optimizer."""
+        resumption = self._tracker.resumption
+        how = self._tracker.handover.describe_restart()
+        if how is not None and not self._rank.settings.restart_args and not self._is_shared(path):
+            how = None
+        savers = training_of(self._rank).savers
+        has_own_resume = bool(savers) and not savers[0].saves_state  # it uses zrun's Resumable
+        if resumption.has_loaded_own() or has_own_resume:
+            how = how or "which it loads by itself"
+        elif is_export or resumption.started_over:
+            how = None
+        return SaveTerms(
+            resumable=how is not None,
+            how=how or "",
+            arguments="" if how else self._arguments,
+            lacks="the optimizer's state" if is_export else "",
+            is_export=is_export,
+            lead=None if self._rank.settings.capture_loop else 0,
+        )
 
-    def _tell_user(self, path: str) -> None:
-        """Say once in a job how a restart will resume the script, while no work depends on it yet."""
-        if self._is_zruns_to_resume() or not self._events.isdisjoint({"told", "resumed", "ignored"}):
-            return
-        handover = self._tracker.handover
-        self._tracker.ledger.append("told")
-        if (how := handover.describe_restart()) is not None:
-            self._rank.say(f"the script has saved {path}. To resume from its newest save, {how}")
-        else:
-            self._rank.say(
-                f"the script has saved {path}, but zrun knows no way to resume it. Unless the script loads its "
-                f"checkpoint by itself, a restart trains from step 1 again. {handover.advice}"
-            )
+    @cached_property
+    def _arguments(self) -> str:
+        return self._tracker.handover.suggest_arguments()
+
+    def _is_shared(self, path: Path) -> bool:
+        """Whether all nodes see this attempt's ledger and `path`. The first yes holds, to spare reading the ledger."""
+        if not self._all_nodes_see_saves:
+            entries = self._tracker.ledger.read() if self._rank.world_size > 1 else []
+            self._all_nodes_see_saves = self._tracker.handover.is_shared(self._rank.attempt, path, entries)
+        return self._all_nodes_see_saves
 
     def _at_exit(self) -> None:
         if self._rank.child or not (saves.replay(self._entries) or self._tracker.resumption.workers_have_stepped()):
@@ -106,9 +142,10 @@ class Announcer:
         found = saves.replay(shield.without_undone(self._tracker.ledger.read()))
         newest = latest.newest_complete(found)
         if newest is not None and newest.attempt == self._rank.attempt:
-            announce(self._rank, newest.step, newest.path, resumable=self._is_resumable())
+            self._announce(newest.step, newest.path, is_export=newest.is_export)
         elif self._newest is not None and found:
             # A last save may be unlike the others, and still have replaced the files that were announced.
             replaced = [path for path in found[-1].state_files if path in self._newest.state_files]
             if replaced and all(map(file_types.is_complete, replaced)):
-                announce(self._rank, found[-1].id.step, os.path.commonpath(replaced), resumable=False)
+                terms = SaveTerms(resumable=False, is_export=latest.is_export(found[-1]))
+                announce(self._rank, found[-1].id.step, os.path.commonpath(replaced), terms=terms)

@@ -22,9 +22,11 @@ from zrun.restart.script_saves.option_tries import Try, TryOutcome, next_try
 from zrun.watch.errors.outages import find_outage_of
 from zrun.watch.rank.context import RankContext
 
-_NOT_THE_SCRIPTS_FAULT: Final = re.compile(
+NOT_THE_SCRIPTS_FAULT: Final = re.compile(
     r"gloo|nccl|^Dist\w+Error|connection|timed out|cuda error|terminated with signal", re.IGNORECASE
 )
+_EXPORT_REFUSED: Final = "export-refused"
+"""A ledger event."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,13 +76,16 @@ class Handover:
     def newest(self) -> Checkpoint | None:
         return latest.newest_complete(self._saves)
 
-    def is_shared(self, attempt: int, path: Path | None = None) -> bool:
-        """Return whether all nodes see the same ledger of that attempt, and the same `path`."""
+    def is_shared(self, attempt: int, path: Path | None = None, entries: list[Entry] | None = None) -> bool:
+        """Return whether all nodes see the same ledger of that attempt, and the same `path`.
+
+        For the current attempt, pass the `entries` that the ledger has now.
+        """
         if int(env.get("GROUP_WORLD_SIZE") or 1) == 1:
             return True
         folder = next(parent for parent in (path or self._preserved).parents if parent.exists())
         beside_run = folder.stat().st_dev == self._ledger.node_dir.stat().st_dev
-        return history.sees_all_ranks(self._entries, attempt) and (beside_run or is_network(folder))
+        return history.sees_all_ranks(entries or self._entries, attempt) and (beside_run or is_network(folder))
 
     def _is_left_to_others(self) -> bool:
         return self._rank.settings.committed is not None or self._uses_framework()
@@ -108,17 +113,22 @@ class Handover:
         """Say how a restart will make the script load its checkpoint, or return None if zrun knows no way."""
         settings = self._rank.settings
         if self.option is not None and self.option.is_set:
-            return f"a restart leaves that to the script's {self.option.name}, which is set"
+            return f"through its {self.option.name}, which is set"
         if settings.resume == "never":
             return None
         if settings.restart_args:
-            return f"a restart adds {shlex.join(settings.restart_args)}"
-        return None if self.option is None else f"a restart sets the script's {self.option.name}"
+            return f"by adding {shlex.join(settings.restart_args)}"
+        return None if self.option is None else f"by setting its {self.option.name}"
 
     # The script's resume option
 
     def checkpoint_for_option(self) -> Checkpoint | None:
-        return None if self._is_left_to_others() or self.is_withheld else self.newest
+        return None if self._is_left_to_others() or self.is_withheld or self._is_export_refused() else self.newest
+
+    def _is_export_refused(self) -> bool:
+        """Whether the newest save is an export, and the script has accepted none of zrun's values for one."""
+        is_export = self.newest is not None and self.newest.is_export
+        return is_export and any(one["event"] == _EXPORT_REFUSED for one in self._entries)
 
     def choose(self, count: int) -> int:
         """Return which of `count` candidate values this attempt passes."""
@@ -155,7 +165,7 @@ class Handover:
         if not self._filled or stopped or (succeeded and has_read) or isinstance(error, ResumeRiskError):
             return None
         is_outage = error is not None and find_outage_of(error) is not None
-        return None if is_outage or _NOT_THE_SCRIPTS_FAULT.search(text) else self._refuse(ZrunError, text)
+        return None if is_outage or NOT_THE_SCRIPTS_FAULT.search(text) else self._refuse(ZrunError, text)
 
     @property
     def has_another_value(self) -> bool:
@@ -169,11 +179,20 @@ class Handover:
         return self._refuse(ResumeRiskError, "it began training without reading the checkpoint")
 
     def _refuse(self, kind: type[ZrunError], how: str) -> ZrunError:
-        error = kind(f"the script did not resume with {self._filled}: {how}", self.advice if self._try.last else "")
-        error.code = ErrorCode.OPTION_EXHAUSTED if self._try.last else ErrorCode.OPTION_REFUSED
+        """After the last value, the job fails and keeps its checkpoint. If that is only an export, it starts over."""
+        is_export = self.passed is not None and self.passed.is_export
+        is_final = self._try.last and not is_export
+        error = kind(f"the script did not resume with {self._filled}: {how}", self.advice if is_final else "")
+        error.code = ErrorCode.OPTION_EXHAUSTED if is_final else ErrorCode.OPTION_REFUSED
+        if self._try.last and is_export:
+            self._ledger.append(_EXPORT_REFUSED)
         self._ledger.append("option-failed")
         self._filled = ""
         return error
+
+    def suggest_arguments(self) -> str:
+        """Guess what `restart.args` would be for this script."""
+        return self.suggestion or resume_names.guess_arguments(sys.argv[1:])
 
     @property
     def advice(self) -> str:
@@ -186,7 +205,10 @@ class Handover:
                 "zrun resumes Trainer and Lightning by itself, but could not use this checkpoint. "
                 "If the script trains several times, give each training its own output directory or logger name."
             )
+        if self._is_export_refused():
+            advice = "That save holds no optimizer state. Have the script save all that it needs to resume."
+            return advice if self._rank.settings.capture_loop else f"{advice} {CAPTURE_ADVICE}"
         setting = "--restart-args=" if self._rank.settings.torchrun_form else "restart.args: "
-        example = shlex.quote(self.suggestion or resume_names.guess_arguments(sys.argv[1:]))
+        example = shlex.quote(self.suggest_arguments())
         advice = f"Tell zrun how the script resumes, for example with {setting}{example}."
         return advice if self._rank.settings.capture_loop else f"{advice} {CAPTURE_ADVICE}"

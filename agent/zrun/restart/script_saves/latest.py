@@ -36,6 +36,7 @@ class Checkpoint:
     """The one file that has all the state, if there is such a file."""
     number: int | None
     """The number in its name, if it is clear which one that is."""
+    is_export: bool = False
 
     def fill(self, word: str) -> str:
         """Replace the placeholders of `restart.args`."""
@@ -78,6 +79,11 @@ def holds_less(save: Save, other: Save) -> bool:
     return bool(OCCASIONAL.search(save.state_files[0].name)) and not OCCASIONAL.search(other.state_files[0].name)
 
 
+def is_export(save: Save) -> bool:
+    """Whether zrun has seen all of the save, and found weights but no optimizer state."""
+    return _contents(save) == Holds.WEIGHTS
+
+
 def _contents(save: Save) -> Holds | None:
     """None unless zrun has seen all of it."""
     files = save.state_files
@@ -108,6 +114,7 @@ def _describe(save: Save, saves: Sequence[Save]) -> Checkpoint:
         folder=str(folder),
         file=str(file) if file else None,
         number=_number([folder.name, first.stem] if own else [first.stem], save.id.step),
+        is_export=is_export(save),
     )
 
 

@@ -41,6 +41,7 @@ class Resumption:
         self._earlier = earlier
         self._preserved = preserved
         self._resumed = False
+        self._is_restored_by_zrun = False
         self._decided = False
         self._workers_stepped = False
         self._read: dict[SaveId | None, str] = {}
@@ -54,6 +55,7 @@ class Resumption:
         self._references = References(ledger.node_dir, rank.rank)
         self._training = training_of(rank)
         optimizer_steps_of(rank).awaits_load = lambda: self.awaits_read and not self.has_resumed()
+        self._training.protection.has_loaded = lambda: None if self.may_warm_up else self.has_resumed()
         self._verifier = verifier_of(rank)
         self._verifier.references = self._references
         self._verifier.own_resume = self._own_resume if self.checkpoints else None
@@ -82,6 +84,10 @@ class Resumption:
             self._resumed = bool(self._read_by_any_rank("resumed", "warmed-up"))
         return self._resumed
 
+    def has_loaded_own(self) -> bool:
+        """Return whether the script has loaded its checkpoint, as opposed to zrun restoring its own state."""
+        return self.has_resumed() and not self._is_restored_by_zrun
+
     # Reads
 
     def read(self, path: Path) -> None:
@@ -99,6 +105,8 @@ class Resumption:
 
     def resumed_elsewhere(self) -> None:
         self._resumed = True
+        self._is_restored_by_zrun = True
+        self._training.protection.is_due = True
         self._verifier.expect(None)
         self._ledger.append("resumed")
 
@@ -187,6 +195,7 @@ class Resumption:
 
     def _close(self) -> None:
         self._decided = True
+        self._training.protection.is_due = True
         self._verifier.own_resume = None
 
     def _confirm(self) -> None:

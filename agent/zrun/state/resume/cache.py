@@ -191,7 +191,7 @@ class Cache:
         if size:
             self._context.warn(
                 f"the disk or the quota is full, so zrun has deleted its own checkpoint ({format_size(size)}), and "
-                "writes no more timed ones. A restart resumes from memory or from the script's checkpoint"
+                "writes no more timed ones"
             )
 
     def _delete(self, choose: _Choice = list) -> int:

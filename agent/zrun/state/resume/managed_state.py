@@ -94,6 +94,8 @@ class ManagedTraining(Saver, DiskPolicy):
     The methods do nothing unless it is `active`. `world_size` is the framework's.
     """
 
+    saves_state = True
+
     def __init__(self, checkpoints: FrameworkCheckpoints, world_size: int) -> None:
         self.guard: Guard = Guard.calling(self._fail)
         """Also for the adapter's own code: an error on one rank switches the saving off on all."""
@@ -518,10 +520,7 @@ def _settings_of(state: TrainState) -> dict[str, str]:
 
 
 def _notice(cause: str) -> str:
-    return (
-        f"zrun takes no snapshots of this training, and cannot save it at a stop, because {cause.rstrip('.')}. "
-        "A restart resumes from the newest checkpoint that exists"
-    )
+    return f"zrun takes no snapshots of this training, and cannot save it at a stop, because {cause.rstrip('.')}"
 
 
 def _describe(error: Exception) -> str:

@@ -73,6 +73,8 @@ class DiskPolicy:
 class StateSaver(Saver):
     """The saver of zrun's own state. Until `open`, and without a checkpoint directory, it saves nothing."""
 
+    saves_state = True
+
     def __init__(self, context: RankContext, position: Position) -> None:
         self.checkpoints: CheckpointManager | NoCheckpoints = NoCheckpoints()
         self.policy = DiskPolicy()

@@ -27,6 +27,7 @@ from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.metrics import recorder_of
 from zrun.watch.rank.reports import Reports, is_readable
+from zrun.watch.steps import missing_optimizer
 from zrun.watch.steps.optimizers import is_capturing, optimizer_steps_of
 from zrun.watch.steps.training import StepSource, training_of
 
@@ -155,6 +156,8 @@ class BackwardLoss:
         if not self._is_plain_training():
             return
         self.passes += 1
+        if not self._training.step:
+            missing_optimizer.check(self._rank, self.passes)
         self._end_later_update()
         calls = self._steps.calls
         in_closure = self._update_began_at == calls and not self._uses_scaler()  # a scaler allows no closure

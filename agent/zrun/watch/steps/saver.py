@@ -22,6 +22,8 @@ class Saver:
 
     guard: AbstractContextManager[object] = nullcontext()
     """Surrounds each call. If it swallows an error, it must also remove the saver from the Training."""
+    saves_state = False
+    """It saves zrun's own state, and not the program's checkpoint."""
 
     def begin_step(self) -> None:
         """The state is about to change."""

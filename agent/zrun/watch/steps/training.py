@@ -29,7 +29,7 @@ This module must not import torch.
 import threading
 import time
 from collections.abc import Callable, Iterator
-from enum import Enum, auto
+from enum import Enum
 from typing import Any, Final
 
 from zrun.core.batches.batch_id import BatchId
@@ -38,6 +38,7 @@ from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.watch.rank import sigterm
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.script_kinds import script_kinds_of
+from zrun.watch.steps.protection import ProtectionReporter
 from zrun.watch.steps.saver import Saver, SaveStatus
 from zrun.watch.steps.stops import StopHandler
 
@@ -50,9 +51,9 @@ _OUTSIDE_STEPS: Final = frozenset({Phase.BOOT, Phase.SETUP, Phase.FIRST_STEP, Ph
 class StepSource(Enum):
     """What reports the steps."""
 
-    OPTIMIZERS = auto()
-    FRAMEWORK = auto()
-    SESSION = auto()
+    OPTIMIZERS = "plain"
+    FRAMEWORK = "framework"
+    SESSION = "session"
 
 
 class Training:
@@ -65,6 +66,7 @@ class Training:
         """The number of completed steps. It continues across the trainings of a script, unless a Session begins."""
         self.stops = StopHandler(rank)
         self.savers: list[Saver] = []
+        self.protection = ProtectionReporter(rank)
         self.has_stopped = False
         """The rank has obeyed a stop. If the script's signal handler lets the loop go on, nothing more is saved."""
         self.update_listeners: list[Callable[[Any], object]] = []
@@ -110,6 +112,7 @@ class Training:
         if not self.savers:
             self._asked_until = self.step
         self.savers.insert(0 if first else len(self.savers), saver)
+        self.protection.is_due = True
         self.rank.raise_flag(Flag.STOPS_AT_STEP)
 
     def remove_saver(self, saver: Saver) -> None:
@@ -117,6 +120,7 @@ class Training:
         if saver not in self.savers:
             return
         self.savers.remove(saver)
+        self.protection.is_due = True
         if not self.savers:
             self._request = StopKind.NONE
             # After a stop, the agent would otherwise end the rank in the middle of its cleanup.
@@ -132,6 +136,7 @@ class Training:
     def begin(self, source: StepSource, done: int) -> None:
         """Start a loop that `source` reports, after `done` steps of the job."""
         self.source = source
+        self.protection.is_due = True
         self.continue_after(done)
         self._thread = threading.get_ident()
         self._began_at = None
@@ -186,6 +191,8 @@ class Training:
                 rank.trace.record_step(step, batch, session=self.uses_session)
         for listener in rank.step_listeners:
             listener(step)
+        if self.protection.is_due:
+            self.protection.report(self.savers, self.source.value)
 
     def end_step(self, *, last: bool = False) -> None:
         """Take a snapshot, save or stop, as due. Call it at the safe point. Collective.

@@ -37,7 +37,12 @@ _FEATURES: Final = (
     "safetensors-files",
     "own-store",
 )
-_REPORTED: Final = {RankEventKind.WARNING, RankEventKind.RESUME_RISK, RankEventKind.SCRIPT_SAVED}
+_REPORTED: Final = {
+    RankEventKind.WARNING,
+    RankEventKind.RESUME_RISK,
+    RankEventKind.SCRIPT_SAVED,
+    RankEventKind.PROTECTION,
+}
 _UNKNOWN_WORLD_SIZE: Final = 1 << 30
 """A worker cannot know how many will follow. Each is then responsible for its own files, and for no others."""
 

@@ -37,24 +37,20 @@ function bars(shown, seconds, whole) {
 }
 
 export function Checkpoints() {
-  const { memory_copy: copy, step, state } = now.value;
+  const { memory_copy: copy, resume_point: point, step } = now.value;
   const { checkpoints, script_checkpoint: own } = jobHistory.value;
   const all = [copy, ...checkpoints.slice(-5).reverse(), own].filter(Boolean).sort((a, b) => b.step - a.step);
-  const used = all.find((one) => one.use !== "ignored");
-  const watched = jobHistory.value.attempts.at(-1)?.watched !== false;
-  const saved = used?.step ?? 0;
-  const condition = own?.use === "ignored" ? ": the last restart did not read the script's checkpoint."
-    : own && used === own ? ", if the script loads its own checkpoint." : ".";
-  // During a recovery nobody reports the step of the snapshots.
-  const outlook = state === "RUNNING" ? watched && faultCost(saved, step) : over.value && state !== "SUCCEEDED" && `The job would resume from step ${number(saved)}`;
   return html`<section class="card saved"><h2>Checkpoints</h2>
     ${!all.length && html`<p class="dim">${over.value ? "None." : "None yet."}</p>`}
     ${all.length > 0 && html`<table><thead><tr><th scope="col">where</th><th scope="col" class="num">step</th><th scope="col" class="num">size</th><th scope="col" class="num">duration</th></tr></thead>
-      <tbody>${all.map((one, index) => html`<tr class=${index ? "" : "newest"}><th scope="row" title=${one.path}>${one === own ? "script's own" : one.tier}</th><td class="num">${number(one.step)}</td><td class="num">${one === own ? "–" : size(one.bytes)}</td><td class="num">${span(one.seconds)}</td></tr>`)}</tbody></table>
-      ${outlook && html`<p class="dim">${outlook}${condition}</p>`}`}</section>`;
+      <tbody>${all.map((one, index) => html`<tr class=${index ? "" : "newest"}><th scope="row" title=${one.path}>${one === own ? "script's own" : one.tier}</th><td class="num">${number(one.step)}</td><td class="num">${one === own ? "–" : size(one.bytes)}</td><td class="num">${span(one.seconds)}</td></tr>`)}</tbody></table>`}
+    ${point && html`<p class="dim">${describePoint(point, step)}</p>`}</section>`;
 }
 
-function faultCost(saved, step) {
-  const again = Math.max(0, step - 1 - saved);
-  return again ? `A fault now costs at most ${number(again)} ${again === 1 ? "step" : "steps"}` : "A fault now costs no completed step";
+function describePoint(point, step) {
+  const where = `The job would ${point.text}.${point.advice ? ` ${point.advice}` : ""}`;
+  if (over.value || !step) return where;
+  const again = Math.max(0, step - 1 - point.step);
+  const cost = again ? `at most ${number(again)} ${again === 1 ? "step" : "steps"}` : "no completed step";
+  return `A fault now costs ${cost}. ${where}`;
 }

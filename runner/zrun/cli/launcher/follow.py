@@ -18,9 +18,10 @@ from zrun.cli.launcher.passthrough import Passthrough
 from zrun.cli.output import console
 from zrun.cli.output.display import Display, notice_key
 from zrun.cli.output.rank_output import LocalRanks, RankLines
+from zrun.cli.output.resume_notice import ResumeNotice
 from zrun.cli.output.slowness import finding_lines
 from zrun.cli.output.tunnel import tunnel_advice
-from zrun.cli.output.verdict import format_verdict, own_status, risk_lines
+from zrun.cli.output.verdict import describe_lost_work, format_verdict, own_status, risk_lines
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, is_supervised
 from zrun.client.stored import read_spec, read_supervisor
@@ -101,6 +102,7 @@ class Viewer:
     _requested_by: str = "zrun"
     _quiet_until: float = 0.0
     _display: Display = field(default_factory=Display)
+    _resume_notice: ResumeNotice = field(default_factory=ResumeNotice)
     _debugger: DebugConsole | None = None
 
     def run(self) -> int:
@@ -310,6 +312,8 @@ class Viewer:
             self._show_state(status, incident, now)
         for text in collect_notices(status):
             self._display.notice(text)
+        if line := self._resume_notice.update(status, now):
+            self._print_message(line)
         if self._display.lines is not None:
             for line in self._display.lines.tail_failed_ranks(status["incidents"]):
                 self._display.show_line(line, "red")
@@ -461,6 +465,9 @@ def collect_notices(status: StatusView) -> Iterator[str]:
         yield from map(describe_skipped, attempt["quarantined"])
     yield from map(describe_skipped, status["quarantined"])
     yield from ("\n".join(risk_lines(risk)) for risk in status["resume_risks"])
+    for attempt in status["attempts"][-2:]:
+        if attempt["lost_work"] and not attempt["started_over"]:  # which has a risk of its own
+            yield describe_lost_work(status["attempts"], [attempt])
     yield from (f"warning: {loss['text']}" for loss in status["bad_losses"])
     lost = status["save_failures"]
     yield from (f"the save of step {failed['step']} failed: {failed['error']}" for failed in lost)

@@ -6,12 +6,14 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from zrun.cli.output.console import clean, format_duration, one_line
+from zrun.cli.output.resume_notice import describe_resume_point
 from zrun.cli.output.slowness import finding_text
 from zrun.core.batches.bad_samples import batches_among, samples_among
 from zrun.core.diagnosis.device_errors import DEVICE_CODES
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.risks import NOT_RESUMED, TRAINING_FAULTS, describe_checks
 from zrun.core.resume_advice import spell_out
+from zrun.core.resume_point import ResumeKind
 from zrun.core.states import FINAL, FaultClass, JobState, name_fault
 from zrun.core.strings.formatting import format_list, format_ranks
 from zrun.decisions.views.account import is_notable, without_cause
@@ -127,13 +129,25 @@ def _format_risks(status: JobVerdict) -> list[str]:
     wrong = [risk for risk in status["resume_risks"] if risk["code"] in TRAINING_FAULTS]
     risks = [risk for risk in status["resume_risks"] if risk["code"] not in TRAINING_FAULTS]
     lines = [_row("training", f"may be wrong: {risk['what']}") for risk in wrong[:_WRONG]]
-    if started_over := [str(one["attempt"]) for one in status["attempts"] if one["started_over"]]:
-        which = f"attempt {started_over[0]}" if len(started_over) == 1 else f"attempts {format_list(started_over, 5)}"
-        lines.append(_row("lost", f"{which} started over from step 1, without the checkpoint: see `zrun status`"))
+    if lost := [one for one in status["attempts"] if one["lost_work"]]:
+        lines.append(_row("lost", describe_lost_work(status["attempts"], lost)))
         risks = [risk for risk in risks if risk["code"] != NOT_RESUMED]
     if risks:
         lines.append(_row("risks", f"{len(risks)} found; a resume may not be exact: see `zrun status`"))
     return lines
+
+
+def describe_lost_work(attempts: Sequence[AttemptSummary], lost: Sequence[AttemptSummary]) -> str:
+    """Say that the `lost` attempts have begun at step 1 again, and what that has cost."""
+    numbers = [str(one["attempt"]) for one in lost]
+    which = f"attempt {numbers[0]}" if len(numbers) == 1 else f"attempts {format_list(numbers, 5)}"
+    text = f"{which} started over from step 1"
+    if any(one["started_over"] for one in lost):
+        text += f", without the checkpoint [{NOT_RESUMED}]"
+    elif any(one["resumed_step"] is None for one in lost):
+        text += ", unless the script loaded a checkpoint that zrun does not recognize"
+    reached = max((one["completed_step"] or 0 for one in attempts if one["attempt"] < lost[-1]["attempt"]), default=0)
+    return f"{text}; the job had reached step {reached}" if reached else text
 
 
 def _format_findings(status: JobVerdict) -> list[str]:
@@ -149,6 +163,9 @@ def _format_places(status: JobVerdict, fatal: IncidentSummary | None, run_dir: s
         lines.append(f"  {'evidence':<{_WIDTH}}{run_dir}/incidents/{fatal['id'] or 1:04d}")
     if status["state"] == JobState.FAILED and status["saved"]:
         lines += _format_saved(status["saved"], status["job"])
+    point = status["resume_point"]
+    if status["state"] == JobState.FAILED and point and (point["source"] == ResumeKind.START or point["missing"]):
+        lines += _wrapped(f"  {'resume':<{_WIDTH}}", describe_resume_point(point, "the job would"))
     return lines
 
 
@@ -166,8 +183,6 @@ def _format_saved(saved: SavedStatus, job: str) -> list[str]:
     """Name a failed job's newest checkpoint, and how to get the weights out of one of zrun's."""
     by_whom = "by the script " if saved["tier"] == "script" else ""
     lines = [f"  {'saved':<{_WIDTH}}step {saved['step']}, {by_whom}in {clean(saved['path'])}"]
-    if saved["use"]:
-        lines.append(_row("", "zrun knows no way to make the script load it"))
     if saved["tier"] == "disk":
         lines.append(_row("weights", f"zrun ckpt export {job} --model --format torch"))
     return lines

@@ -29,6 +29,7 @@ from zrun.decisions.events import (
     NodeHeard,
     NodeSilent,
     ProgressVerified,
+    ProtectionReported,
     RankEnded,
     RiskReported,
     RollCalled,
@@ -81,6 +82,7 @@ class EventSummary:
     """By attempt, the nodes that have reported its end; not journaled."""
     saved: set[tuple[int, int, str]] = field(default_factory=set)
     script_saved: tuple[int, int] = (0, 0)
+    protection: ProtectionReported | None = None
     save_failed: set[tuple[int, int, str]] = field(default_factory=set)
     pruned: set[tuple[int, int]] = field(default_factory=set)
     risks: dict[int, list[ResumeRisk]] = field(default_factory=dict)
@@ -123,6 +125,8 @@ class EventSummary:
                 self.saved.add((event.attempt, event.step, event.tier))
             case ScriptSaved():
                 self.script_saved = event.attempt, event.save.step
+            case ProtectionReported():
+                self.protection = event
             case SaveFailed():
                 self.save_failed.add((event.attempt, event.step, event.error))
             case CheckpointsPruned():
@@ -197,6 +201,7 @@ def derive_events(
     found: list[Event] = []
     if report.attempt:
         found += _saves(summary, report)
+        found += _protection(summary, report)  # before the risks: a refusal among them is the later news
         found += _risks(summary, report)
         found += _bad_losses(summary, report)
         found += summary.new_findings(report.attempt, report.findings)
@@ -310,6 +315,14 @@ def _saves(summary: EventSummary, report: JobReport) -> list[Event]:
     if pruned:
         found.append(CheckpointsPruned(report.attempt, pruned))
     return found
+
+
+def _protection(summary: EventSummary, report: JobReport) -> list[Event]:
+    known = summary.protection
+    if report.protection is None or (known is not None and known.attempt > report.attempt):
+        return []
+    event = ProtectionReported(report.attempt, report.protection)
+    return [] if event == known else [event]
 
 
 def _risks(summary: EventSummary, report: JobReport) -> list[Event]:

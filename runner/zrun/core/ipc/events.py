@@ -54,7 +54,9 @@ class RankEventKind(StrEnum):
     (steps that were then deleted).
     """
     SCRIPT_SAVED = "script-saved"
-    """Written by rank 0: step, path, obeys, resumable, seconds (`next_s`); see ScriptSave in wire/report.py."""
+    """Written by rank 0: the fields of ScriptSave in wire/report.py, with `next_s` as seconds."""
+    PROTECTION = "protection"
+    """Written by rank 0: the fields of Protection in wire/report.py."""
     PRUNED = "pruned"
     """pruned: the steps of checkpoints that are being deleted without a save."""
     DISPOSABLE = "disposable"
@@ -132,6 +134,14 @@ class RankEventFields(TypedDict, total=False):
     saved: bool
     obeys: bool
     resumable: bool
+    how: str
+    arguments: str
+    lacks: str
+    is_export: bool
+    lead: int | None
+    saver: str
+    loop: str
+    has_loaded: bool | None
     equal: bool
     part: str
     # Errors

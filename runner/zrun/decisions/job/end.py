@@ -16,7 +16,7 @@ from zrun.decisions.job.recovery.batch_quarantine import failed_in_step, frame_o
 from zrun.decisions.job.recovery.faults import PEER_LOST, SETTLE, is_evidence_complete, update_verdict
 from zrun.decisions.job.recovery.outages import may_blame_data
 from zrun.decisions.job.recovery.restart_policy import Decision, charge, decide
-from zrun.decisions.job.recovery.script_saves import describe_script_save
+from zrun.decisions.job.recovery.resume_point import describe_saves, own_checkpoint_step
 from zrun.decisions.job.relaunch import restart_for_launch
 from zrun.decisions.job.start import BACKOFF, record_progress
 from zrun.decisions.job.state import AttemptRecord, Conclusion, Incident, Outcome
@@ -164,17 +164,15 @@ def _describe_final_save(context: EventContext, attempt: AttemptRecord) -> str:
     stops = [m.stopped_at for m in members(job) if m.attempt == attempt.number and m.stopped_at is not None]
     late = [m.name for m in members(job) if m.attempt != attempt.number or m.stopped_at is None]
     failed = [f for f in job.save_failures if f["attempt"] == attempt.number]
-    newest = max((c.step for c in job.checkpoints), default=None)
     if stops and not late and not any(f["step"] >= min(stops) for f in failed):
         return f"all ranks stopped after step {min(stops)} and saved it"
-    own = describe_script_save(job, attempt, newest)
-    last = own or (f"the newest checkpoint is step {newest}" if newest is not None else "there is no checkpoint")
+    last = describe_saves(job)
     if failed:
         return f"the last save failed ({failed[-1]['error']}), {last}"
     if stops:
         return f"the ranks on {', '.join(late)} did not stop with the others at step {min(stops)}, {last}"
-    if job.pending_stop is not None and job.pending_stop.signal != "TERM" and newest is None and not own:
-        return f"the script got SIG{job.pending_stop.signal}, and zrun saved no checkpoint of its own"
-    return own or (
-        "zrun saved no checkpoint of its own" if newest is None else f"no final checkpoint was saved, {last}"
-    )
+    if own_checkpoint_step(job) is not None:
+        return f"no final checkpoint was saved, {last}"
+    if job.pending_stop is not None and job.pending_stop.signal != "TERM" and job.script_save is None:
+        return f"the script got SIG{job.pending_stop.signal}, and {last}"
+    return last

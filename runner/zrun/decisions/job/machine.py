@@ -68,6 +68,7 @@ from zrun.decisions.events import (
     NodeSilent,
     NodeStruck,
     ProgressVerified,
+    ProtectionReported,
     RankEnded,
     RiskReported,
     RollCalled,
@@ -192,6 +193,8 @@ def _dispatch(context: EventContext, event: Event) -> str:
             start.handle_pruned(context, event)
         case SaveFailed():
             start.handle_save_failed(context, event)
+        case ProtectionReported():
+            risks.handle_protection(context, event)
         case RiskReported():
             risks.handle_risk(context, event)
         case BadLossReported():

@@ -1,13 +1,26 @@
 """Collects a job's resume risks, and ends the job on a fatal one or, under `checkpoint.strict`, on any."""
 
-from zrun.core.diagnosis.risks import ANOTHER_TRAINING, DIFFERING_PART, NOT_RESUMED, WEIGHTS_NOT_RESTORED
-from zrun.decisions.events import RiskReported
+from zrun.core.diagnosis.risks import (
+    ANOTHER_TRAINING,
+    DIFFERING_PART,
+    LOOP_NOT_CAPTURED,
+    NOT_RESUMED,
+    WEIGHTS_NOT_RESTORED,
+)
+from zrun.decisions.events import ProtectionReported, RiskReported
 from zrun.decisions.job.commands import abort
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.transitions import ACTIVE_STAGES
 from zrun.wire.risks import should_add
 
 _FATAL = {WEIGHTS_NOT_RESTORED: "the resume did not restore the weights", ANOTHER_TRAINING: "the settings have changed"}
+
+
+def handle_protection(context: EventContext, event: ProtectionReported) -> None:
+    """A loop that zrun has refused to resume may be saved again from its start."""
+    if (attempt := context.job.find_attempt(event.attempt)) is not None:
+        attempt.protection = event.protection
+        attempt.state_refused &= event.protection.saver != "zrun"
 
 
 def handle_risk(context: EventContext, event: RiskReported) -> None:
@@ -18,6 +31,7 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
     if attempt is None or attempt.number != event.attempt:
         return
     attempt.ignored_checkpoint |= event.risk.code == NOT_RESUMED
+    attempt.state_refused |= event.risk.code == LOOP_NOT_CAPTURED
     if part := DIFFERING_PART.get(event.risk.code):
         attempt.resume_checks[part] = False
     strict = "a resume risk was reported and checkpoint.strict is set" if context.spec.checkpoint.strict else None

@@ -32,6 +32,7 @@ from zrun.decisions.job.membership.nodes import (
 )
 from zrun.decisions.job.membership.placement import choose_nodes, count_ranks
 from zrun.decisions.job.membership.rank_move import check_failure_stayed
+from zrun.decisions.job.recovery.resume_point import describe_saves
 from zrun.decisions.job.state import AttemptRecord, CheckpointRecord, Incident, Job, Member, NodeAssignment
 from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.classify import mentions_disk_full
@@ -72,9 +73,8 @@ def try_to_start(context: EventContext) -> None:
     before = job.current.nodes if job.current is not None else ()
     placement = choose_nodes(job.nodes.values(), context.spec, before, job.spares)
     if not placement.nodes and job.stage is Stage.RETRYING and all(m.leaving_in_s is not None for m in members(job)):
-        newest = max((c.step for c in job.checkpoints), default=None)
-        checkpoint = f"the newest checkpoint is step {newest}" if newest is not None else "there is no checkpoint"
-        context.finish(Stage.PREEMPTED, f"all nodes of the job are leaving ({', '.join(before)}); {checkpoint}")
+        leaving = f"all nodes of the job are leaving ({', '.join(before)})"
+        context.finish(Stage.PREEMPTED, f"{leaving}; {describe_saves(job)}")
         return
     if not placement.nodes:
         schedule_readmission(context)

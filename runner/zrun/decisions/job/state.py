@@ -20,7 +20,7 @@ from zrun.spec.job import JobSpec
 from zrun.wire.findings import Finding
 from zrun.wire.metrics import BadLoss
 from zrun.wire.order import CommonStep, End, JobOrder, Peer
-from zrun.wire.report import CommonAnswer, Doing, MemoryCopy, Persisted
+from zrun.wire.report import CommonAnswer, Doing, MemoryCopy, Persisted, Protection
 from zrun.wire.risks import ResumeRisk
 
 Outcome = Literal["fault", "finished", "stopped", "preempted"]
@@ -214,6 +214,9 @@ class AttemptRecord(_AssignmentCache):
     """A rank has left its work to child processes or to another program."""
     ignored_checkpoint: bool = False
     """It has trained without the checkpoint that it should have continued from."""
+    protection: Protection | None = None
+    state_refused: bool = False
+    """zrun has refused its captured loop, so no state that zrun has saved so far is restored."""
     missing_since_launch: tuple[str, ...] = ()
     """Nodes whose agent has not reported since a new launch took over the unfinished job."""
     superseded: bool = False
@@ -230,8 +233,15 @@ class AttemptRecord(_AssignmentCache):
         return not self.delegated or bool(self.reached)
 
     @property
+    def has_trained(self) -> bool:
+        """Also true if it has trained in steps that zrun could not count."""
+        return self.reached > 0 or self.protection is not None
+
+    @property
     def started_over(self) -> bool:
-        return self.ignored_checkpoint and not self.resumed_step
+        """A script with several trainings may repeat a finished one, and still resume the one that was interrupted."""
+        has_loaded = self.protection is not None and self.protection.has_loaded
+        return self.ignored_checkpoint and not (self.resumed_step or has_loaded)
 
     @property
     def end_unseen(self) -> bool:

@@ -7,10 +7,11 @@ from collections.abc import Mapping
 from typing import cast
 
 from zrun.core.states import FaultClass
+from zrun.decisions.job.recovery.resume_point import has_lost_work
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
 from zrun.decisions.views.incidents import WallClock, incident_summary
 from zrun.decisions.views.rank_exits import rank_exits_view
-from zrun.decisions.views.schema import AttemptStatus, AttemptSummary, IncidentSummary, ResumePoint, SkippedCheckpoint
+from zrun.decisions.views.schema import AttemptStatus, AttemptSummary, IncidentSummary, ResumedFrom, SkippedCheckpoint
 
 
 class ViewCache:
@@ -78,6 +79,7 @@ def attempt_summary(job: Job, attempt: AttemptRecord, now: float | None, wall_cl
         "end_unseen": attempt.end_unseen,
         "watched": attempt.watched,
         "started_over": attempt.started_over,
+        "lost_work": has_lost_work(job, attempt),
         "resumed_from": resumed,
         "resumed_step": resumed["step"] if resumed else attempt.resumed_step,
         "resume_verified": attempt.resume_verified,
@@ -95,7 +97,7 @@ def attempt_summary(job: Job, attempt: AttemptRecord, now: float | None, wall_cl
     }
 
 
-def _resumed(attempt: AttemptRecord) -> ResumePoint | None:
+def _resumed(attempt: AttemptRecord) -> ResumedFrom | None:
     if attempt.resumed_step is None and attempt.restored is not None:
         step, tier = attempt.restored
         return {"tier": tier or "disk", "step": step}

@@ -20,10 +20,12 @@ from zrun.decisions.views.incidents import WallClock, hung_ranks, incident_summa
 from zrun.decisions.views.losses import bad_losses_view
 from zrun.decisions.views.rank_exits import rank_exits_view
 from zrun.decisions.views.ranks import NodeRows, pace, ranks_view, select_rows
+from zrun.decisions.views.resuming import resume_point_view
 from zrun.decisions.views.schema import ExitGroup, ExitStatus, JobHistory, LiveStatus, PlacedRank, TruncatedIncident
 from zrun.decisions.views.standstill import ADVANCING, Standstill
 from zrun.decisions.views.status import (
     checkpoints_view,
+    common_snapshot_step,
     next_step,
     overdue_view,
     rank_view,
@@ -81,6 +83,7 @@ def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
         "warnings": list(reports.warnings[:_MOST_TEXTS]),
         "left_behind": list(reports.left_behind[:_MOST_TEXTS]),
         "memory_copy": next((c for c in checkpoints_view(job, reports.copies) if c["tier"] == "memory"), None),
+        "resume_point": resume_point_view(job, common_snapshot_step(reports.copies)),
         "ranks": (ranks := ranks_view(reports.blocks, named, world, over=job.over, blamed=_root_cause_ranks(job))),
         "rows": rank_rows(job, reports, 0, _FEW_RANKS) if ranks["count"] <= _FEW_RANKS else [],
         "now_s": round(now, 3),

@@ -145,7 +145,7 @@ class ExitGroup(ExitStatus):
     ranks: list[int]
 
 
-class ResumePoint(TypedDict):
+class ResumedFrom(TypedDict):
     tier: str
     step: int
 
@@ -165,6 +165,7 @@ class AttemptSummary(TypedDict):
     `resume_checks` says the same of each part that was compared: `weights`, `optimizer` and `data`. Its `state`
     is false if a resume risk names anything else.
     `started_over` says that it trained from the beginning, although there was a checkpoint.
+    `lost_work` says that zrun saw it begin at step 1 after an earlier attempt had trained, whatever had been saved.
     `watched` is false if its ranks left the work to other processes, so that its steps are unknown.
     """
 
@@ -176,7 +177,8 @@ class AttemptSummary(TypedDict):
     end_unseen: NotRequired[bool]
     watched: NotRequired[Annotated[bool, IfAbsent(value=True)]]
     started_over: NotRequired[bool]
-    resumed_from: ResumePoint | None
+    lost_work: NotRequired[Annotated[bool, IfAbsent(same_as="started_over")]]
+    resumed_from: ResumedFrom | None
     resumed_step: NotRequired[int | None]
     resume_verified: NotRequired[bool | None]
     resume_checks: NotRequired[dict[str, bool]]
@@ -299,6 +301,27 @@ class SavedStatus(TypedDict):
     use: NotRequired[str]
 
 
+class ResumePointStatus(TypedDict):
+    """Where the job would continue if it failed now, after `step` steps. A restart may do better, but not worse.
+
+    `source` is zrun, script or start. `tier` is memory or disk for zrun's state. `how` says how the script would come
+    to load its checkpoint, and `missing` names what is known not to be restored. At the start, `obstacle` is the
+    reason, and `advice` the option that helps. `zrun_saves` says that zrun is saving the training's state itself.
+    `text` completes the sentence "The job would".
+    """
+
+    source: str
+    step: int
+    tier: str | None
+    path: str | None
+    how: str | None
+    missing: list[str]
+    obstacle: str | None
+    advice: str | None
+    zrun_saves: bool
+    text: str
+
+
 class SaveFailure(TypedDict):
     attempt: int
     step: int
@@ -398,6 +421,7 @@ class JobVerdict(JobProgress):
     checkpoints: list[CheckpointStatus]
     script_checkpoint: NotRequired[SavedStatus | None]
     saved: NotRequired[SavedStatus | None]
+    resume_point: NotRequired[ResumePointStatus | None]
     restarts: RestartBudget
     quarantined: list[str]
     resume_risks: list[RiskStatus]
@@ -466,6 +490,7 @@ class LiveStatus(JobProgress):
     warnings: list[str]
     left_behind: list[str]
     memory_copy: CheckpointStatus | None
+    resume_point: NotRequired[ResumePointStatus | None]
     ranks: RankGrid
     rows: list[PlacedRank]
     now_s: float

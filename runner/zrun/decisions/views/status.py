@@ -14,6 +14,7 @@ from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition, name_col
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.core.ipc.time_account import Account, mean_account
 from zrun.core.resume_advice import OBSERVED, for_torchrun_form, repeat_command, same_command
+from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.core.states import JobState, exit_code_of
 from zrun.core.strings.formatting import format_timestamp
 from zrun.decisions.hang.patience import patience_s
@@ -21,13 +22,15 @@ from zrun.decisions.hang.timeouts import Limit, format_seconds
 from zrun.decisions.hang.wait_graph import Standings
 from zrun.decisions.job.recovery.appends import appended_twice
 from zrun.decisions.job.recovery.restart_policy import remaining_budgets
-from zrun.decisions.job.recovery.script_saves import is_script_save_ignored, script_checkpoint
+from zrun.decisions.job.recovery.resume_point import find_resume_point
+from zrun.decisions.job.recovery.script_saves import script_checkpoint
 from zrun.decisions.job.state import CheckpointRecord, Job, Member
 from zrun.decisions.views.cache import ViewCache
 from zrun.decisions.views.findings import findings_view
 from zrun.decisions.views.goodput import goodput
 from zrun.decisions.views.incidents import WallClock, hung_ranks, incident_detail, no_wall_clock, truncate_strings
 from zrun.decisions.views.losses import bad_losses_view
+from zrun.decisions.views.resuming import describe_point, resume_point_view
 from zrun.decisions.views.schema import (
     AttemptStatus,
     CheckpointStatus,
@@ -80,6 +83,11 @@ def checkpoints_view(job: Job, copies: Sequence[tuple[int, int] | None]) -> list
         )
         view.sort(key=lambda one: int(one["step"]))
     return view
+
+
+def common_snapshot_step(copies: Sequence[tuple[int, int] | None]) -> int:
+    """Return the newest step that every node holds in memory, or 0."""
+    return min((copy[0] if copy is not None else 0 for copy in copies), default=0)
 
 
 def _on_disk(one: CheckpointRecord) -> CheckpointStatus:
@@ -226,6 +234,7 @@ def _outline(
         "checkpoints": checkpoints_view(job, _copies(job, nodes)),
         "script_checkpoint": script_checkpoint(job),
         "saved": saved_view(job),
+        "resume_point": resume_point_view(job, None if now is None else common_snapshot_step(_copies(job, nodes))),
         "save_failures": truncate_strings(job.save_failures[-_SAVE_FAILURES:]),
         "restarts": restarts_view(job),
         "submitted": wall_clock(job.submitted_at),
@@ -255,12 +264,11 @@ def current_speed(job: Job, standstill: Standstill, steps_per_s: float | None) -
 
 
 def saved_view(job: Job) -> SavedStatus | None:
-    """Return what a restart would continue from: the newer of zrun's checkpoint and one that the script may load."""
-    own = job.newest_checkpoint
-    scripts = None if is_script_save_ignored(job) else script_checkpoint(job)
-    if own is not None and own.step > 0 and (scripts is None or own.step >= scripts["step"]):
-        return {"step": own.step, "tier": "disk", "path": own.path}
-    return scripts
+    """Return the checkpoint on disk that the job would continue from, or else one that its script may load."""
+    point = find_resume_point(job)
+    if point is not None and point.source is ResumeKind.ZRUN:
+        return {"step": point.step, "tier": "disk", "path": point.path}
+    return None if point is None or point.obstacle is Obstacle.IGNORED else script_checkpoint(job)
 
 
 def restarts_view(job: Job) -> RestartBudget:
@@ -290,12 +298,15 @@ def next_step(job: Job) -> str | None:
     names_command = "zrun resume" in (hint or "") or "--fresh" in (hint or "")
     if hint and not names_command and not job.spec.observe and saved_view(job) is not None:
         hint = f"{hint.rstrip('.')}; to continue after that, run `zrun resume {job.job}`"
-    if is_script_save_ignored(job) and saved_view(job) is None and not hint:
+    point = find_resume_point(job)
+    if point is not None and point.obstacle is Obstacle.IGNORED and not hint:
         hint = _TELL_HOW.format(setting="restart.args" if job.spec.torchrun is None else "--restart-args", job=job.job)
         return hint if job.spec.torchrun is None else for_torchrun_form(hint, job.job, job.spec.nodes_max)
     if job.spec.torchrun is None:
         return hint
     if job.state is JobState.PREEMPTED and not job.spec.observe:
+        if point is not None and point.source is ResumeKind.START:
+            return f"{same_command(job.spec.nodes_max)}; the job will {describe_point(point)}"
         fresh = job.attempts[0].fresh if job.attempts else job.fresh
         return repeat_command(None, job.spec.nodes_max, ", without --fresh" if fresh else " (--fresh starts over)")
     saved = job.checkpoints or job.script_save or job.spec.checkpoint.dir != Checkpoint().dir  # may predate this run

@@ -10,10 +10,11 @@ from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
 from zrun.cli.output.console import format_duration, table
 from zrun.cli.output.progress import format_progress
+from zrun.cli.output.resume_notice import describe_resume_point
 from zrun.cli.output.slowness import finding_lines, format_time, format_waits
 from zrun.cli.output.verdict import format_attempts, format_way_back, headline, risk_lines
 from zrun.client.disk_use import without_deleted
-from zrun.client.lookup import Target, as_shown
+from zrun.client.lookup import INTERRUPTED, Target, as_shown
 from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.states import FINAL, JobState
 from zrun.core.strings.formatting import format_list
@@ -65,6 +66,7 @@ def describe_status(found: StatusView) -> list[str]:
         *_shortened(_hardware(found["nodes"])),
         *_skipped_batches(found),
         *_shortened(_history(found)),
+        *_resume_point(found),
         *_newest_checkpoint(found),
         *(text for risk in found["resume_risks"] for text in risk_lines(risk)),
         *_shortened([f"next: {found['hint']}"] if found["hint"] else []),
@@ -113,6 +115,17 @@ def _history(found: StatusView) -> list[str]:
         *format_attempts(found["attempts"], 5),
         *(f"incident {one['id']}: {headline(one)}" for one in notable[-5:]),
     ]
+
+
+def _resume_point(found: StatusView) -> list[str]:
+    if (point := found["resume_point"]) is None:
+        return []
+    subject = "a fault now would make the job"
+    if found["state"] in FINAL or found["condition"] == INTERRUPTED:
+        subject = "the job would"
+    elif not found["live"]:  # verdict.json knows nothing of snapshots
+        subject = "if it lost its memory now, the job would"
+    return [console.one_line(describe_resume_point(point, subject), 2 * _LONGEST)]
 
 
 def _newest_checkpoint(found: StatusView) -> list[str]:

@@ -33,6 +33,7 @@ from zrun.core import env, support
 from zrun.core.errors import Exit, UsageError, ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.host.trust import why_foreign
+from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.core.strings.secret_references import reveal_variables
@@ -314,7 +315,7 @@ def _check_rollback(command: same_command.Command | None, choice: RunChoice) -> 
 def _describe_start(spec: JobSpec, wanted: LaunchOptions, choice: RunChoice) -> str:
     """Say what the launch does. A job that may only hold a command leaves it to the launches to say if they resume."""
     if choice.folder is not None:
-        return "resuming" if runs.has_saved_work(choice.folder) else "a new attempt"
+        return "resuming" if runs.find_saved_work(choice.folder) is SavedWork.CERTAIN else "a new attempt"
     if spec.may_launch and not wanted.fresh and has_unfinished_launch(wanted.runs, spec.name):
         return "running the command, whose launches are jobs of their own,"
     return "a new run"

@@ -151,7 +151,7 @@ def _resume_embedded(
     write_backend(folder, backend)
     atomic_files.write_json(folder.spec_json, spec)  # always rewritten: its mtime determines the newest run
     registry.register(target.job, target.name, folder.root)
-    what = describe_resume(has_saved_work=runs.has_saved_work(folder), note=f" in {folder.root}")
+    what = describe_resume(runs.find_saved_work(folder), f" in {folder.root}")
     console.say(f"zrun: {target.job}: {what}")
     if backend.port:
         console.say("zrun: waiting for the other nodes; run their original commands again")

@@ -9,7 +9,7 @@ from typing import Final
 
 from zrun.decisions.events import ScriptSaved
 from zrun.decisions.job.context import EventContext
-from zrun.decisions.job.state import AttemptRecord, Job
+from zrun.decisions.job.state import Job
 from zrun.decisions.transitions import TRAINING
 from zrun.decisions.views.schema import SavedStatus
 
@@ -35,13 +35,10 @@ def use_of_script_save(job: Job, save: ScriptSaved) -> Use:
             break
         if attempt.started_over:
             return Use.IGNORED
-        if attempt.resumed_step and attempt.number > save.attempt:
+        is_from_zrun = attempt.resumed_from is not None or attempt.resumed_tier in {"memory", "peer"}
+        if attempt.resumed_step and not is_from_zrun and attempt.number > save.attempt:
             return Use.LOADED
     return Use.LOADED if save.save.resumable else Use.UNKNOWN
-
-
-def is_script_save_ignored(job: Job) -> bool:
-    return job.script_save is not None and use_of_script_save(job, job.script_save) is Use.IGNORED
 
 
 def handle_script_save(context: EventContext, event: ScriptSaved) -> None:
@@ -68,20 +65,3 @@ def script_checkpoint(job: Job) -> SavedStatus | None:
     view: SavedStatus = {"step": own.save.step, "tier": "script", "path": own.save.path}
     use = use_of_script_save(job, own)
     return view if use is Use.LOADED else {**view, "use": use.value}
-
-
-def describe_script_save(job: Job, attempt: AttemptRecord, newest: int | None) -> str:
-    """Say what the script has saved and lost, or "" if zrun's `newest` checkpoint is at least as recent."""
-    if (last := job.script_save) is None or (newest or 0) >= last.save.step:
-        return ""
-    text = f"the script's last save that zrun saw finish is of step {last.save.step}"
-    use = use_of_script_save(job, last)
-    if use is Use.IGNORED and newest is None:
-        lost = f"all {attempt.reached} steps" if attempt.reached > 1 else "all steps"
-        return f"{text}, but the last restart did not read its checkpoint, so the next one would repeat {lost}"
-    if last.attempt != attempt.number and last.save.step != attempt.resumed_step:
-        return f"{text} of attempt {last.attempt}"
-    if not attempt.watched:
-        return text
-    text += f"; steps lost since then: {max(0, attempt.reached - last.save.step)}"
-    return f"{text} if the script loads it, and otherwise all {attempt.reached}" if use is Use.UNKNOWN else text

@@ -1,0 +1,38 @@
+"""Tells the agent what a restart of this training could rely on, apart from the saves, which are reported as they end.
+
+This module must not import torch.
+"""
+
+from collections.abc import Callable, Sequence
+
+from zrun.core.ipc.events import RankEventKind
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.saver import Saver
+
+
+class ProtectionReporter:
+    """Rank 0 reports at the first step after a change, and only if the facts differ from those reported last.
+
+    So the savers that leave at the end of a training, or after an exception, cause no report: their saves stay valid.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self.is_due = True
+        """Something may have changed."""
+        self.has_loaded: Callable[[], bool | None] = lambda: None
+        """Returns whether this attempt has loaded the state of an earlier one, or None if that is unknown."""
+        self._rank = rank
+        self._reported: tuple[object, ...] = ()
+
+    def report(self, savers: Sequence[Saver], loop: str) -> None:
+        """See Protection in wire/report.py for the values."""
+        self.is_due = False
+        if self._rank.rank != 0:
+            return
+        saver = ""
+        if savers:
+            saver = "zrun" if savers[0].saves_state else "program"
+        facts = (saver, loop, self.has_loaded())
+        if facts != self._reported:
+            self._reported = facts
+            self._rank.note(RankEventKind.PROTECTION, saver=saver, loop=loop, has_loaded=facts[2])

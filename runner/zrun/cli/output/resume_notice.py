@@ -1,0 +1,60 @@
+"""Decides when the console says where the job would resume."""
+
+from typing import Final
+
+from zrun.core.resume_point import Obstacle, ResumeKind
+from zrun.core.states import JobState
+from zrun.decisions.views.decoding import last_attempt
+from zrun.decisions.views.schema import JobStatus, ResumePointStatus
+
+_FIRST_STEPS: Final = 3
+_SETTLE_S: Final = 2.0
+"""zrun needs a few steps to find a loop and to take its first snapshot, and the agent a moment to report that."""
+
+
+class ResumeNotice:
+    """Gives one line after the first steps, and another whenever the kind of the answer has changed.
+
+    A newer step is no change. Neither is the alternation of zrun's snapshots with a framework's checkpoints. "From
+    step 1" is held back until it has lasted, because it is true of every job for a moment.
+    """
+
+    def __init__(self) -> None:
+        self._shown: tuple[object, ...] | None = None
+        self._held: tuple[object, ...] | None = None
+        self._held_since = 0.0
+
+    def update(self, status: JobStatus, now: float) -> str | None:
+        """Return the line to print for this status, if one is due."""
+        point = status["resume_point"]
+        if point is None or point["obstacle"] == Obstacle.OBSERVED or not _has_trained(status):
+            self._held = None
+            return None
+        kind = _kind_of(point)
+        if kind != self._held:
+            self._held = kind
+            self._held_since = now
+        is_settling = point["source"] == ResumeKind.START and now - self._held_since < _SETTLE_S
+        if kind == self._shown or is_settling:
+            return None
+        self._shown = kind
+        return describe_resume_point(point, "a fault now would make the job")
+
+
+def describe_resume_point(point: ResumePointStatus, subject: str) -> str:
+    """Return the answer as a sentence that begins with `subject`, followed by its advice."""
+    return f"{subject} {point['text']}" + (f". {point['advice']}" if point["advice"] else "")
+
+
+def _has_trained(status: JobStatus) -> bool:
+    """Whether the attempt is past its first steps, or trains in a way that zrun cannot count."""
+    if status["state"] not in {JobState.RUNNING, JobState.STARTING}:
+        return False
+    first_step = last_attempt(status)["first_step"]
+    return status["step"] >= first_step + _FIRST_STEPS if first_step else not status["step"]
+
+
+def _kind_of(point: ResumePointStatus) -> tuple[object, ...]:
+    if point["zrun_saves"] and point["source"] != ResumeKind.START:
+        return (ResumeKind.ZRUN,)
+    return point["source"], point["obstacle"]

@@ -1,0 +1,35 @@
+"""The terms in which zrun says where a job would continue. decisions/job/recovery/resume_point.py has the rules."""
+
+from zrun.core.compat import StrEnum
+
+
+class ResumeKind(StrEnum):
+    ZRUN = "zrun"
+    """zrun's own snapshot or checkpoint."""
+    SCRIPT = "script"
+    """A checkpoint that the script or its framework has written."""
+    START = "start"
+
+
+class Obstacle(StrEnum):
+    """Why a job would begin at step 1."""
+
+    NOT_SAVED_YET = "not-saved-yet"
+    NO_CHECKPOINT = "no-checkpoint"
+    NO_OPTIMIZER = "no-optimizer"
+    EXPORT = "export"
+    """The script's saves hold no optimizer state."""
+    NO_KNOWN_WAY = "no-known-way"
+    """The script has a checkpoint, and may load it by itself. zrun cannot make it do so."""
+    IGNORED = "ignored"
+    OBSERVED = "observed"
+    NEVER = "never"
+
+
+class SavedWork(StrEnum):
+    """What a command that continues an earlier run can count on."""
+
+    CERTAIN = "certain"
+    IF_LOADED = "if-loaded"
+    """The script has a checkpoint, and may load it by itself."""
+    NONE = "none"

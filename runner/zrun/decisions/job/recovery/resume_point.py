@@ -1,0 +1,198 @@
+"""Answers where a job would continue if it failed now. Every statement about resuming is made from this answer.
+
+It counts only on what zrun has seen: a finished save, and a way to have it loaded. A restart may therefore do better
+than the answer, but must not do worse.
+"""
+
+import shlex
+from dataclasses import dataclass
+from typing import Final
+
+from zrun.core.resume_point import Obstacle, ResumeKind
+from zrun.decisions.job.recovery.script_saves import Use, use_of_script_save
+from zrun.decisions.job.state import AttemptRecord, Job
+from zrun.spec.job import JobSpec
+from zrun.wire.report import Protection, ScriptSave
+
+_CAPTURE: Final = "With --capture-loop, which is experimental, zrun saves the loop itself."
+_NOT_IN_STATE: Final = {
+    "state-not-saved": "some attributes",
+    "state-unsavable": "some objects",
+    "optimizer-not-saved": "an optimizer",
+    "scheduler-not-saved": "a scheduler",
+}
+"""What zrun's own state lacks, by the resume risk that has reported it."""
+_NOT_IN_SCRIPT_SAVE: Final = {
+    "optimizer-differs": "the optimizer's state",
+    "learning-rate-differs": "the learning rate",
+    "batch-differs": "the position in the data",
+}
+"""What a resume from the script's checkpoint has been seen to lack, likewise."""
+
+
+@dataclass(frozen=True, slots=True)
+class ResumePoint:
+    """`step` steps would count as done. At the start, `path` names a save of the script that zrun cannot count on."""
+
+    source: ResumeKind
+    step: int = 0
+    tier: str = ""
+    """For zrun's state: memory or disk."""
+    path: str = ""
+    how: str = ""
+    """How the script would come to load its checkpoint."""
+    missing: tuple[str, ...] = ()
+    obstacle: Obstacle | None = None
+    advice: str = ""
+    """The one option that would help against the obstacle."""
+
+
+def find_resume_point(job: Job, snapshot_step: int | None = None) -> ResumePoint | None:
+    """Return None if no attempt has trained or saved yet.
+
+    Args:
+        job: The job's state.
+        snapshot_step: The step that every rank of the current attempt holds in memory, or 0. Without it, the answer
+            is that for a job whose memory is gone.
+
+    """
+    if job.spec is None or not (job.checkpoints or job.script_save or any(one.has_trained for one in job.attempts)):
+        return None
+    state = _find_state(job, snapshot_step)
+    own = _find_script_checkpoint(job)
+    if own is not None and state is not None and job.script_save is not None:
+        lead = job.script_save.save.lead
+        return own if lead is not None and own.step > state.step + lead else state
+    return state or own or _find_starting_point(job) or _explain_start(job, job.spec)
+
+
+def _find_state(job: Job, snapshot_step: int | None) -> ResumePoint | None:
+    """Return the newest of zrun's own states that a restart may use."""
+    current = job.current
+    if current is None or current.state_refused:
+        return None
+    missing = _name_missing(job, _NOT_IN_STATE)
+    if job.rollback_step is not None:  # until the job has committed a checkpoint, each attempt goes back again
+        path = next((one.path for one in job.checkpoints if one.step == job.rollback_step), "")
+        return ResumePoint(ResumeKind.ZRUN, job.rollback_step, "disk", path, missing=missing)
+
+    found = []
+    saved = job.newest_checkpoint
+    if saved is not None and not any(one.state_refused for one in job.attempts if one.number > saved.attempt):
+        found.append(ResumePoint(ResumeKind.ZRUN, saved.step, "disk", saved.path, missing=missing))
+    if snapshot_step is not None:
+        # The snapshot that an attempt has resumed from stays until the attempt has taken its own.
+        restored = current.resumed_step if current.resumed_tier in {"memory", "peer"} else 0
+        found.append(ResumePoint(ResumeKind.ZRUN, snapshot_step or restored or 0, "memory", missing=missing))
+    return max((one for one in found if one.step), key=lambda one: one.step, default=None)
+
+
+def _find_script_checkpoint(job: Job) -> ResumePoint | None:
+    if job.script_save is None or use_of_script_save(job, job.script_save) is not Use.LOADED:
+        return None
+    save = job.script_save.save
+    missing = dict.fromkeys(filter(None, (save.lacks, *_name_missing(job, _NOT_IN_SCRIPT_SAVE))))
+    how = save.how if save.resumable else "as the last restart did"
+    return ResumePoint(ResumeKind.SCRIPT, save.step, path=save.path, how=how, missing=tuple(missing))
+
+
+def _find_starting_point(job: Job) -> ResumePoint | None:
+    """Return the checkpoint from which the job's first attempt began. A restart is given the same one."""
+    trained = [one for one in job.attempts if one.first_step]
+    if not trained or not all(one.resumed_step for one in trained):
+        return None
+    first = trained[0]
+    if first is not job.attempts[0] or first.resumed_tier != "disk" or first.resumed_step is None:
+        return None
+    if first.resumed_from and first.protection is not None and first.protection.saver == "zrun":
+        return ResumePoint(ResumeKind.ZRUN, first.resumed_step, "disk", first.resumed_from)
+    return ResumePoint(ResumeKind.SCRIPT, first.resumed_step, path=first.resumed_from or "", how="as at its start")
+
+
+def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
+    """Return the answer for a job that has nothing to resume from, with the reason and the remedy."""
+    protection = next((one.protection for one in reversed(job.attempts) if one.protection), None) or Protection()
+    save = job.script_save.save if job.script_save is not None else None
+    is_ignored = job.script_save is not None and use_of_script_save(job, job.script_save) is Use.IGNORED
+    may_capture = protection.loop == "plain" and not spec.checkpoint.capture_loop
+    advice = ""
+    is_saving = protection.saver == "zrun" and job.current is not None and not job.current.state_refused
+    if is_saving and not (job.over and save is not None):
+        obstacle = Obstacle.NOT_SAVED_YET
+        advice = "" if job.over else f"`zrun save {job.job}` saves it now."
+    elif spec.observe:
+        obstacle = Obstacle.OBSERVED
+    elif spec.checkpoint.resume == "never":
+        obstacle = Obstacle.NEVER
+    elif save is not None and save.is_export:
+        obstacle = Obstacle.EXPORT
+        advice = _CAPTURE if may_capture else ""
+    elif save is not None:
+        obstacle = Obstacle.IGNORED if is_ignored else Obstacle.NO_KNOWN_WAY
+        advice = _suggest_arguments(spec, save, is_ignored=is_ignored)
+    elif protection.loop == "no-optimizer":
+        obstacle = Obstacle.NO_OPTIMIZER
+        advice = "If the script can resume by itself, make its command do so."
+    else:
+        obstacle = Obstacle.NO_CHECKPOINT
+        advice = _CAPTURE if may_capture else ""
+    return ResumePoint(ResumeKind.START, path=save.path if save else "", obstacle=obstacle, advice=advice)
+
+
+def _suggest_arguments(spec: JobSpec, save: ScriptSave, *, is_ignored: bool) -> str:
+    setting = "restart.args: " if spec.torchrun is None else "--restart-args="
+    if spec.restart.args:
+        return f"Check that {setting.rstrip(':= ')} makes the script load it."
+    if not save.arguments:
+        return ""
+    lead_in = "Tell zrun how it resumes" if is_ignored else "If it needs an option for that, name it"
+    return f"{lead_in}, as in {setting}{shlex.quote(save.arguments)}."
+
+
+def _name_missing(job: Job, by_code: dict[str, str]) -> tuple[str, ...]:
+    codes = {risk.code for risk in job.resume_risks}
+    return tuple(what for code, what in by_code.items() if code in codes)
+
+
+def has_lost_work(job: Job, attempt: AttemptRecord) -> bool:
+    """Return whether the attempt has trained from step 1, although an earlier one had trained."""
+    if attempt.started_over:
+        return True
+    has_loaded = attempt.protection.has_loaded if attempt.protection is not None else None
+    if attempt.resumed_step or has_loaded or attempt.rollback_step is not None:
+        return False
+    began_at_one = attempt.resumed_step == 0 or has_loaded is False
+    return began_at_one and any(one.has_trained for one in job.attempts if one.number < attempt.number)
+
+
+def own_checkpoint_step(job: Job) -> int | None:
+    """Return the step of zrun's checkpoint if the job would resume from that, which may be a Session's step 0."""
+    point = find_resume_point(job)
+    if point is not None and point.source is ResumeKind.ZRUN:
+        return point.step
+    saved = job.newest_checkpoint
+    return 0 if saved is not None and not saved.step and job.script_save is None else None
+
+
+def describe_saves(job: Job) -> str:
+    """Say, for the end of a job without a final save, what is on disk and what a resume would repeat."""
+    if (step := own_checkpoint_step(job)) is not None:
+        return f"the newest checkpoint is step {step}"
+    point = find_resume_point(job)
+    attempt = job.current
+    if point is None or attempt is None or (last := job.script_save) is None:
+        return "zrun saved no checkpoint of its own"
+
+    text = f"the script's last save that zrun saw finish is of step {last.save.step}"
+    everything = f"all {attempt.reached} steps" if attempt.reached > 1 else "all steps"
+    if point.obstacle is Obstacle.IGNORED:
+        return f"{text}, but the last restart did not read its checkpoint, so the next one would repeat {everything}"
+    if point.obstacle is Obstacle.EXPORT:
+        return f"{text}, but it holds no optimizer state, so a restart may repeat {everything}"
+    if last.attempt != attempt.number and last.save.step != attempt.resumed_step:
+        return f"{text} of attempt {last.attempt}"
+    if not attempt.watched:
+        return text
+    text += f"; steps lost since then: {max(0, attempt.reached - last.save.step)}"
+    is_certain = point.source is ResumeKind.SCRIPT
+    return text if is_certain else f"{text} if the script loads it, and otherwise all {attempt.reached}"

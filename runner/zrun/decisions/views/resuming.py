@@ -1,0 +1,62 @@
+"""Words the answer of `find_resume_point` for the status object, the verdict and the dashboard."""
+
+from typing import Final
+
+from zrun.core.resume_point import Obstacle, ResumeKind
+from zrun.core.states import JobState
+from zrun.decisions.job.recovery.resume_point import ResumePoint, find_resume_point
+from zrun.decisions.job.state import Job
+from zrun.decisions.views.schema import ResumePointStatus
+
+_OBSTACLES: Final = {
+    Obstacle.NOT_SAVED_YET: "because zrun has not saved this training yet",
+    Obstacle.NO_CHECKPOINT: "because zrun has seen no checkpoint",
+    Obstacle.NO_OPTIMIZER: "as far as zrun knows: it sees no torch optimizer, so it counts no steps and saves nothing",
+    Obstacle.EXPORT: "unless the script can resume from {path}, which holds no optimizer state",
+    Obstacle.NO_KNOWN_WAY: "unless the script loads {path} by itself",
+    Obstacle.IGNORED: "because the last restart did not read the script's checkpoint",
+    Obstacle.OBSERVED: "unless the script resumes by itself, because --observe restores nothing",
+    Obstacle.NEVER: "because checkpoint.resume is never",
+}
+_TRAINS: Final = {JobState.RUNNING, JobState.STOPPING}
+
+
+def resume_point_view(job: Job, snapshot_step: int | None = None) -> ResumePointStatus | None:
+    """Describe where the job would continue. Pass `snapshot_step` if the ranks' reports are at hand.
+
+    Returns None after a success, and while a live job is between two attempts: nobody reports its snapshots then.
+    """
+    current = job.current
+    is_live = snapshot_step is not None and not job.over
+    has_begun = current is not None and (current.has_trained or bool(current.first_step))
+    is_between = job.state not in _TRAINS and job.state is not JobState.STARTING
+    if job.state is JobState.SUCCEEDED or (is_live and (is_between or not has_begun)):
+        return None
+    point = find_resume_point(job, snapshot_step if is_live else None)
+    if point is None:
+        return None
+    is_saving = current is not None and current.protection is not None and current.protection.saver == "zrun"
+    return {
+        "source": point.source.value,
+        "step": point.step,
+        "tier": point.tier or None,
+        "path": point.path or None,
+        "how": point.how or None,
+        "missing": list(point.missing),
+        "obstacle": point.obstacle.value if point.obstacle else None,
+        "advice": point.advice or None,
+        "zrun_saves": is_saving,
+        "text": describe_point(point),
+    }
+
+
+def describe_point(point: ResumePoint) -> str:
+    """Complete the sentence "The job would …"."""
+    if point.obstacle is not None:
+        separator = " " if point.obstacle is Obstacle.NO_OPTIMIZER else ", "
+        return f"start over from step 1{separator}{_OBSTACLES[point.obstacle].format(path=point.path)}"
+    if point.source is ResumeKind.ZRUN:
+        text = f"resume from zrun's {'snapshot' if point.tier == 'memory' else 'checkpoint'} of step {point.step}"
+    else:
+        text = f"resume from the script's checkpoint of step {point.step}" + (f", {point.how}" if point.how else "")
+    return f"{text}, without {' and '.join(point.missing)}" if point.missing else text

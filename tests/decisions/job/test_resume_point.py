@@ -1,0 +1,175 @@
+"""Where a job would continue if it failed now, and what the status, the verdict and the next command make of that."""
+
+import pytest
+from tests.decisions.playbook import (
+    After,
+    Playbook,
+    asks,
+    committed,
+    fails,
+    heard,
+    killed,
+    running,
+    spec_of,
+    started,
+    submitted,
+    verified,
+)
+
+from zrun.cli.output.verdict import format_verdict
+from zrun.decisions.events import AttemptStarted, ProtectionReported, RiskReported, ScriptSaved
+from zrun.decisions.views.decoding import decode_status
+from zrun.decisions.views.resuming import resume_point_view
+from zrun.decisions.views.status import verdict_view
+from zrun.spec.job import Torchrun
+from zrun.wire.report import Protection, ScriptSave
+from zrun.wire.risks import ResumeRisk
+
+
+def protected(saver="", loop="plain", attempt=1, has_loaded=False):
+    return ProtectionReported(attempt, Protection(saver, loop, has_loaded))
+
+
+def saved(step, attempt=1, **terms):
+    return ScriptSaved(attempt, ScriptSave(step, f"/out/{step}.pt", **terms))
+
+
+def risk(code, attempt=1):
+    return RiskReported(attempt, ResumeRisk(code, "why"))
+
+
+ZRUN = protected("zrun", "framework")
+REFUSED = risk("loop-not-captured")
+
+
+@pytest.mark.parametrize(
+    ("events", "snapshot", "expected"),
+    [
+        ([ZRUN], 12, ("zrun", 12, None)),
+        ([ZRUN, committed(1, 20)], 12, ("zrun", 20, None)),
+        ([ZRUN, committed(1, 10)], None, ("zrun", 10, None)),
+        ([ZRUN, committed(1, 0)], 0, ("start", 0, "not-saved-yet")),
+        ([ZRUN, saved(20)], 20, ("zrun", 20, None)),
+        ([ZRUN, saved(21)], 20, ("script", 21, None)),
+        ([ZRUN, saved(40, lead=20)], 20, ("zrun", 20, None)),
+        ([ZRUN, saved(41, lead=20)], 20, ("script", 41, None)),
+        ([ZRUN, saved(900, lead=None)], 20, ("zrun", 20, None)),
+        ([ZRUN, saved(900, lead=None)], None, ("script", 900, None)),
+        ([ZRUN, saved(900, resumable=False)], 20, ("zrun", 20, None)),
+        ([protected()], 0, ("start", 0, "no-checkpoint")),
+        ([protected(loop="no-optimizer")], 0, ("start", 0, "no-optimizer")),
+        ([protected(), saved(20, resumable=False)], 0, ("start", 0, "no-known-way")),
+        ([protected(), saved(20, resumable=False, is_export=True)], 0, ("start", 0, "export")),
+        ([protected("zrun"), committed(1, 10), REFUSED], 12, ("start", 0, "no-checkpoint")),
+        ([protected("zrun"), saved(5, lead=None), REFUSED], 12, ("script", 5, None)),
+        ([REFUSED, protected("zrun")], 12, ("zrun", 12, None)),
+    ],
+)
+def test_the_answer_counts_only_on_what_was_seen(events, snapshot, expected):
+    point = resume_point_view(running().given(*events).job, snapshot)
+    assert (point["source"], point["step"], point["obstacle"]) == expected
+
+
+def test_the_answer_names_what_is_missing_and_how_the_script_resumes():
+    play = running().given(ZRUN, risk("state-not-saved"), saved(90, how="which Lightning loads", lacks="the position"))
+    assert resume_point_view(play.job, 95)["text"] == "resume from zrun's snapshot of step 95, without some attributes"
+    assert resume_point_view(play.job, 5)["text"] == (
+        "resume from the script's checkpoint of step 90, which Lightning loads, without the position"
+    )
+
+
+@pytest.mark.parametrize(
+    ("events", "option"),
+    [
+        ([protected()], "--capture-loop"),
+        ([protected(), saved(20, resumable=False, is_export=True)], "--capture-loop"),
+        ([protected(), saved(20, resumable=False, arguments="--go {checkpoint}")], "restart.args: '--go {checkpoint}'"),
+        ([ZRUN], "zrun save"),
+    ],
+)
+def test_step_one_comes_with_the_option_that_helps(events, option):
+    assert option in resume_point_view(running().given(*events).job, 0)["advice"]
+
+
+def test_an_option_that_cannot_act_on_the_job_is_not_suggested():
+    assert resume_point_view(running().given(protected(loop="framework")).job, 0)["advice"] is None
+
+
+def restart(*events, resumed=None, **origin):
+    play = fails(running().given(After(100), *events, verified(1, 27)), 1, killed(1, step=28), step=27)
+    play.given(After(5), heard("a", "running", 2))
+    assert resume_point_view(play.job, 0) is None, "nobody reports the snapshots during a recovery"
+    return play.given(AttemptStarted(2, (resumed or 0) + 1, resumed, **origin))
+
+
+def test_the_snapshot_that_was_restored_counts_while_the_job_lives():
+    job = restart(ZRUN, resumed=25, resumed_tier="memory").given(protected("zrun", attempt=2)).job
+    assert (resume_point_view(job, 0)["step"], verdict_view(job)["resume_point"]["step"]) == (25, 0)
+
+
+def test_a_resume_from_zruns_state_does_not_show_that_the_script_can_resume():
+    job = restart(protected("zrun"), saved(20, resumable=False), resumed=25, resumed_tier="memory").job
+    assert verdict_view(job)["resume_point"]["source"] == "start"
+
+
+def test_an_export_counts_once_the_script_has_resumed_from_it():
+    export = saved(20, resumable=False, is_export=True, lacks="the optimizer's state")
+    point = resume_point_view(restart(protected(), export, resumed=20).job, 0)
+    assert (point["source"], point["step"], point["missing"]) == ("script", 20, ["the optimizer's state"])
+
+
+def test_a_refusal_voids_the_checkpoints_of_earlier_attempts():
+    play = restart(protected("zrun"), committed(1, 20), resumed=20).given(risk("loop-not-captured", 2))
+    assert (verdict_view(play.job)["saved"], resume_point_view(play.job, 0)["source"]) == (None, "start")
+
+
+def test_a_job_that_began_from_a_checkpoint_would_begin_there_again():
+    play = Playbook()
+    play.given(submitted(play.spec), heard("a"), heard("a", "running", 1), AttemptStarted(1, 501, 500), ZRUN)
+    assert (resume_point_view(play.job, 0)["source"], resume_point_view(play.job, 0)["step"]) == ("script", 500)
+
+
+@pytest.mark.parametrize(
+    ("resumed", "has_loaded", "is_lost"),
+    [
+        (None, False, True),
+        (None, None, False),
+        (None, True, False),
+        (0, None, True),
+        (0, True, False),
+        (20, True, False),
+    ],
+)
+def test_a_restart_at_step_one_is_lost_work_whatever_was_saved(resumed, has_loaded, is_lost):
+    play = restart(protected(), resumed=resumed).given(protected(attempt=2, has_loaded=has_loaded))
+    verdict = verdict_view(play.given(heard("a", "finished", 2)).done())
+    assert [one["lost_work"] for one in verdict["attempts"]] == [False, is_lost]
+    text = "\n".join(format_verdict(decode_status(verdict), "/run"))
+    assert ("attempt 2 started over from step 1" in text, "had reached step 27" in text) == (is_lost, is_lost)
+    assert verdict["resume_point"] is None
+
+
+def test_a_restart_before_any_training_has_lost_nothing():
+    play = Playbook()
+    play = fails(
+        play.given(submitted(play.spec), heard("a"), heard("a", "running", 1)), 1, killed(1, step=None), step=0
+    )
+    play.given(After(5), heard("a", "running", 2), started(2, 0), protected(attempt=2))
+    assert not verdict_view(play.job)["attempts"][1]["lost_work"]
+
+
+@pytest.mark.parametrize(
+    ("events", "expected"),
+    [
+        ([], "run the same command; the job will start over from step 1, because zrun has seen no checkpoint"),
+        ([saved(20, resumable=False)], "; the job will start over from step 1, unless the script loads /out/20.pt"),
+        ([saved(20)], "run the same command to resume"),
+    ],
+)
+def test_the_next_command_promises_a_resume_only_if_there_is_one(events, expected):
+    job = (
+        running(spec_of(torchrun=Torchrun()))
+        .given(protected(), *events, asks("preempt"), heard("a", "finished", 1))
+        .done()
+    )
+    assert expected in verdict_view(job)["hint"]
