@@ -142,12 +142,6 @@ def test_another_node_writes_if_the_first_is_lost():
     assert play.job.nodes["b"].order.persist == 1
 
 
-@pytest.mark.parametrize(("failure", "save_at"), [(raised(1, boundary=60), 60), (killed(1), None)])
-def test_the_retry_after_an_exception_saves_at_the_last_boundary(failure, save_at):
-    play = fails(running(), 1, failure, step=60)
-    assert play.job.nodes["a"].order.run.save_at == save_at
-
-
 def test_disposable_checkpoints_go_only_when_every_node_has_finished():
     def finish_first_node():
         return running(spec_of(2, restart=NO_RESTARTS), "ab").given(

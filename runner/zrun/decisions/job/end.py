@@ -17,6 +17,7 @@ from zrun.decisions.job.recovery.faults import PEER_LOST, SETTLE, is_evidence_co
 from zrun.decisions.job.recovery.outages import may_blame_data
 from zrun.decisions.job.recovery.restart_policy import Decision, charge, decide
 from zrun.decisions.job.recovery.resume_point import describe_saves, own_checkpoint_step
+from zrun.decisions.job.recovery.retry_save import step_to_save
 from zrun.decisions.job.relaunch import restart_for_launch
 from zrun.decisions.job.start import BACKOFF, record_progress
 from zrun.decisions.job.state import AttemptRecord, Conclusion, Incident, Outcome
@@ -112,6 +113,8 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
         incident.hint = advise(incident, recurs=decision.recurs) or decision.hint
     _count_batch_failure(context, attempt, incident)
     check_failure_followed(context, verdict)
+    if decision.restart:
+        job.spent.save_at = step_to_save(job, incident)  # before `charge` replaces the last failure's signature
     charge(job, attempt, verdict, decision)
     for node in decision.exclude:
         exclude(context, node, f"incident {incident.number} ({incident.fault})")
@@ -138,8 +141,6 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
     if not decision.restart:
         conclude(context, Conclusion(Stage.FAILED, f"{incident.headline}: {decision.reason}"))
         return
-    if verdict.failure is not None and verdict.failure.boundary and incident.fault is not FaultClass.REFUSAL:
-        job.spent.save_at = verdict.failure.boundary
     if decision.backoff_s > 0:
         context.set_timer(BACKOFF, decision.backoff_s)
     context.transition(Stage.RETRYING, f"{incident.headline}: {decision.reason}")

@@ -416,7 +416,7 @@ class BudgetUsage:
     sync_steps: tuple[int, int] | None = None
     """First and last step that later attempts synchronize to locate a device error."""
     save_at: int | None = None
-    """The last step boundary before the latest exception, at which later attempts save."""
+    """The last step that all ranks had finished at the latest exception. Later attempts save there."""
     move: RankMove | None = None
     host_oom: bool = False
     """An attempt has run out of host memory, so the nodes hold none for zrun in later ones."""

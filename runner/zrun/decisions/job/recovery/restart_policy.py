@@ -20,6 +20,7 @@ from zrun.decisions.job.recovery.appends import reason_not_to_repeat
 from zrun.decisions.job.recovery.batch_quarantine import QuarantineDecision, decide_quarantine, steps_to_synchronize
 from zrun.decisions.job.recovery.outages import advise_on_outage, decide_wait, describe_end_of_wait
 from zrun.decisions.job.recovery.restart_rules import Match, first_match
+from zrun.decisions.job.recovery.retry_save import ended_in_retry_save
 from zrun.decisions.job.recovery.sample_quarantine import awaits_next_strike, decide_for_samples
 from zrun.decisions.job.state import AttemptRecord, Incident, Job, RankMove
 from zrun.decisions.policy import Policy
@@ -148,6 +149,9 @@ def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
         return Decision(restart=False, reason="not retried: zrun only observes this job", hint=_OBSERVE_HINT)
     if incident.fault is FaultClass.REFUSAL:
         return _decide_for_refusal(job, attempt, incident)
+    if ended_in_retry_save(job, incident):
+        reason = f"zrun's own save of step {job.spent.save_at} was under way; trying without it, which uses no restart"
+        return Decision(restart=True, reason=reason, free=True)
     if spec.restart.policy == "never":
         return Decision(restart=False, reason="restart.policy is never")
     if incident.suspected is not None and verdict.fault is FaultClass.HANG and spec.watchdog.on_hang == "stop":

@@ -1,0 +1,44 @@
+"""Decides where the retry after an exception saves, and recognizes a fault of that save.
+
+The exception is likely to recur and end the job, so the retry saves shortly before it. That save is collective, and is
+zrun's own addition: if it ends the attempt, the next one goes without it, and shows what the script itself does.
+"""
+
+from typing import Final
+
+from zrun.core.diagnosis.failure import Failure
+from zrun.core.ipc.heartbeat import Phase
+from zrun.core.states import FaultClass
+from zrun.decisions.job.state import Incident, Job
+from zrun.decisions.policy import Policy
+
+_OF_RANKS: Final = frozenset({FaultClass.HANG, FaultClass.CRASH, FaultClass.OOM, FaultClass.DISK})
+
+
+def step_to_save(job: Job, incident: Incident) -> int | None:
+    """Return the step at which the attempts after this incident save, if any."""
+    if ended_in_retry_save(job, incident):
+        return None
+    cause = incident.verdict.failure if incident.verdict is not None else None
+    if cause is None or not cause.boundary or incident.fault is FaultClass.REFUSAL:
+        return job.spent.save_at
+    if job.policy < Policy.V6:
+        return cause.boundary
+    # A rank that is stuck in an earlier step would never join the save.
+    return min([cause.boundary, *(_last_finished(one) for one in incident.failures if one.step)]) or None
+
+
+def _last_finished(failure: Failure) -> int:
+    return failure.boundary or failure.completed_step or (failure.step or 1) - 1
+
+
+def ended_in_retry_save(job: Job, incident: Incident) -> bool:
+    """Return whether the attempt hung or failed in the save that an earlier exception had led to."""
+    verdict = incident.verdict
+    if job.policy < Policy.V6 or job.spent.save_at is None or verdict is None:
+        return False
+    if verdict.fault not in _OF_RANKS or verdict.same_as == job.spent.same_as:
+        return False
+    # In a hang, the rank that is blamed may be one that has not reached the save.
+    suspects = incident.failures if verdict.fault is FaultClass.HANG else filter(None, [verdict.failure])
+    return any(one.phase == Phase.SAVE.label and one.completed_step == job.spent.save_at for one in suspects)
