@@ -322,7 +322,7 @@ CHECKPOINT: Final = Block(
         Field(
             "capture_loop",
             BOOLEAN,
-            "save and resume an unedited loop of the script's own with its variables, or refuse it by name",
+            "experimental: save and resume an unedited loop with its variables, or refuse it by name",
         ),
         Field("strict", BOOLEAN, "fail the job when a resume risk is found"),
         Field(
