@@ -13,6 +13,8 @@ from zrun.decisions.views.decoding import StatusView, decode_status
 
 POLL_S: Final = 0.25
 _GONE_AFTER_S: Final = 3.0
+_REPLACED_WITHIN_S: Final = 15.0
+"""The wait for a job that was live: its agent may be about to start a new supervisor."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +140,8 @@ class Job:
     def _poll(self, timeout: float | None, goal: str) -> Iterator[Status]:
         """Yield the status repeatedly, across restarts of the coordinator."""
         target = self._target
-        began = live_at = time.monotonic()
+        began = time.monotonic()
+        gone_at = began + _GONE_AFTER_S
         while True:
             now = time.monotonic()
             try:
@@ -148,8 +151,8 @@ class Job:
             if status is not None:
                 yield status
             if (status and status.live) or target.coordinator or (target.folder and is_supervised(target.folder)):
-                live_at = now
-            elif now - live_at > _GONE_AFTER_S:
+                gone_at = now + _REPLACED_WITHIN_S
+            elif now > gone_at:
                 cause = target.crash_loop() or "its coordinator is not running"
                 raise ZrunError(f"{self.id} was interrupted: {cause}", target.resume_hint())
             if timeout is not None and now - began >= timeout:

@@ -66,6 +66,7 @@ def test_two_nodes_run_once_despite_paused_agents_and_a_restart_after_the_end(ma
 def test_one_node_runs_once_despite_a_paused_agent_and_a_relaunch_after_the_end(make_job):
     job = start(make_job(GATED, nproc=1))
     pause(job, [job.pid_of("agent")], 6)
+    (job.run_dir / "supervisor.json").unlink()  # otherwise the agent would start a new supervisor
     for name in ("supervisor", "coordinator"):
         os.kill(job.pid_of(name), signal.SIGKILL)
     finish(job, 1)

@@ -37,6 +37,7 @@ from zrun.launch import command_record, stop_requests
 from zrun.launch.node_access import JoinWatch
 from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.supervisor import pid1, slurm_job
+from zrun.launch.supervisor.main import living_children
 from zrun.launch.supervisor.start import explain_failure, wait_for_coordinator, wait_for_end
 
 if TYPE_CHECKING:  # imported later, while the coordinator starts
@@ -45,6 +46,8 @@ if TYPE_CHECKING:  # imported later, while the coordinator starts
 POLL_S: Final = 0.25
 GONE_AFTER_S: Final = 3.0
 """Give up after the coordinator has been unreachable for this long and there is no supervisor to restart it."""
+REPLACED_WITHIN_S: Final = 60.0
+"""The same while the agent lives, which starts another supervisor."""
 DRAIN_S: Final = 2.0
 RESTORE_S: Final = 3.0
 QUIET_S: Final = 2.0
@@ -171,6 +174,8 @@ class Viewer:
                     return code
             now = time.monotonic()
             self._display.show_new_lines()
+            if self.streams is not None:
+                self.streams.keep_awake(now)
             if self._debugger is not None:
                 self._debugger.poll(now, self._display.progress.clear)
             if now < look_at:
@@ -280,7 +285,8 @@ class Viewer:
         alone = folder is not None and not self.target.coordinator and not is_supervised(folder)
         if self._supervisor is not None:
             self._supervisor.poll()
-        if folder is not None and alone and now - self._unreachable_since >= GONE_AFTER_S:
+        patience_s = REPLACED_WITHIN_S if folder is not None and alone and living_children(folder) else GONE_AFTER_S
+        if folder is not None and alone and now - self._unreachable_since >= patience_s:
             raise ZrunError(
                 f"{self.target.job}: neither its coordinator nor its supervisor is alive ({explain_failure(folder)})",
                 self.target.resume_hint(),

@@ -19,10 +19,12 @@ from typing import Any, Final
 from zrun.cli.output import console
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
+from zrun.core.host.procfs import Proc, read_start_time
 from zrun.core.interpreters import own_command
 from zrun.core.ipc.console import address
 from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.streams.layout import NAMES, PREFIX_VARIABLE, Layout, parse_selection
+from zrun.launch.supervisor.waking import Waker
 from zrun.spec.syntax.problem import Wrong, quoted
 
 _LAST_WRITES_S: Final = 2.0
@@ -91,6 +93,8 @@ class Passthrough:
             self._process = subprocess.Popen(
                 [*program, *map(str, passed), json.dumps(asdict(layout))], pass_fds=passed, start_new_session=True
             )
+        self._identity = Proc(self._process.pid, read_start_time(self._process.pid))
+        self._waker = Waker()
         env.put(env.CONSOLE, name)
         env.put(env.LOG_DIR, layout.log_dir) if layout.log_dir else env.drop(env.LOG_DIR)
 
@@ -106,6 +110,10 @@ class Passthrough:
         """If this command exits early, keep the console process for as long as `pid` lives."""
         self._send({"job": pid})
 
+    def keep_awake(self, now: float) -> None:
+        """Continue the process if it has long been stopped, since the ranks and this command wait for it."""
+        self._waker.look([self._identity], now)
+
     def say(self, text: str, style: str | None = None) -> None:
         if not self._send({"say": console.paint(text, style, sys.stderr) if style else text}):
             console.say(text, style)
@@ -115,6 +123,7 @@ class Passthrough:
         self._send({"end": True})
         kill_at = math.inf
         while self._process.poll() is None:
+            self.keep_awake(time.monotonic())
             if {signal.SIGINT, signal.SIGTERM}.intersection(signals.wait(0.01)):
                 kill_at = min(kill_at, time.monotonic() + _LAST_WRITES_S)
             if time.monotonic() >= kill_at:

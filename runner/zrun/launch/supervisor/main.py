@@ -1,7 +1,7 @@
 """Restarts a run's coordinator and agent until the job reaches a final state.
 
 Run as `python -m zrun.launch.supervisor.main RUN_DIR`; holds RUN_DIR/supervisor.lock while it runs. If the supervisor
-dies, the coordinator and agent keep running, and the next launch takes over.
+dies, the coordinator and agent keep running, and start another (replacement.py).
 """
 
 import contextlib
@@ -21,7 +21,7 @@ from zrun.client.lookup import Target
 from zrun.client.stored import read_coordinator, read_state, read_supervisor
 from zrun.core.errors import UsageError, ZrunError
 from zrun.core.host import atomic_files, deleted_files, locks, private_files
-from zrun.core.host.procfs import ProcessStat, read_start_time, read_stat
+from zrun.core.host.procfs import Proc, ProcessStat, read_start_time, read_stat
 from zrun.core.host.syscalls import send
 from zrun.core.interpreters import own_command
 from zrun.core.ipc import descriptors
@@ -31,6 +31,7 @@ from zrun.formats.logs.process_log import BestEffortLogger, log_line
 from zrun.launch.supervisor import backend, crash_loop, slurm_job
 from zrun.launch.supervisor.process import Child, become_subreaper, children_of, kill_session, reap
 from zrun.launch.supervisor.time_limit import TimeLimitWatch
+from zrun.launch.supervisor.waking import Waker
 
 SHORT_S: Final = 5.0
 """An exit within this time of the start counts as a failed start."""
@@ -42,6 +43,8 @@ AGENT_LEAVES_S: Final = 10.0
 ORPHANS_S: Final = 15.0
 LOCK_S: Final = 3.0
 ADOPTED_POLL_S: Final = 0.1
+REPLACES: Final = "--replaces"
+"""The argument of a supervisor that takes the place of a dead one within the same launch."""
 SHM: Final = Path("/dev/shm")  # noqa: S108 - the standard tmpfs mount
 
 Command = Callable[[], list[str]]
@@ -102,8 +105,10 @@ class Supervisor:
         port: int = 0,
         *,
         term_stops: bool = False,
+        replaces: bool = False,
     ) -> None:
         self.folder = folder
+        self.replaces = replaces
         self.port = port
         self.on_term = "" if term_stops else "preempt"  # under Slurm, it depends on the reason
         self.ends_coordinator = signal.SIGINT if term_stops else signal.SIGTERM
@@ -120,6 +125,7 @@ class Supervisor:
         self._files, self._deletion = LaunchFiles(folder), deleted_files.DeletionWatch(folder.root)
         self._restored = False
         self._time_limit = TimeLimitWatch(folder, log)
+        self._waker = Waker()
         self._woken, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def run(self) -> int:
@@ -135,6 +141,7 @@ class Supervisor:
                 return self._end()
             self._start_due(now)
             self._request_preempt(now)
+            self._wake_children(now)
             if now >= self._time_limit.due:
                 self._time_limit.look()
             self._sleep(time.monotonic())
@@ -216,12 +223,22 @@ class Supervisor:
     # --- actions
 
     def _take_over(self) -> None:
-        """Take over from a dead supervisor: adopt its agent and ranks, and kill its unresponsive coordinator."""
+        """Adopt what a dead supervisor has left. A new launch kills the old coordinator, which has not answered it."""
         for name, old in living_children(self.folder).items():
-            if name == self.coordinator.name:
+            child = self.coordinator if name == self.coordinator.name else self.agent
+            if child is self.coordinator and not self.replaces:
                 send(old.pid, signal.SIGKILL, old.started)
-            elif self.agent.adopt(old.pid):
-                log(f"adopted agent {old.pid}")
+            elif child.adopt(old.pid):
+                log(f"adopted {name} {old.pid}")
+        if self.replaces:
+            log("replacing a supervisor that has died")
+            self.port = urlsplit(read_coordinator(self.folder)["address"]).port or 0
+            self._write_state()
+
+    def _wake_children(self, now: float) -> None:
+        running = [Proc(child.pid, child.started) for child in (self.coordinator, self.agent) if child.pid]
+        for process in self._waker.look(running, now):
+            log(f"continued process {process.pid}, which had been stopped for a minute")
 
     def _restore_folder(self, now: float) -> None:
         """Create the run directory again after the script has cleared its parent."""
@@ -291,9 +308,9 @@ class Supervisor:
         due = [c.not_before for c in (self.coordinator, self.agent) if not c.pid]
         if self.preempt_due is not None:
             due.append(self.preempt_due)
-        if self.agent.adopted:
+        if self.agent.adopted or self.coordinator.adopted:
             due.append(now + ADOPTED_POLL_S)
-        timeout = max(0.01, min([*due, self._deletion.due_at, self._time_limit.due]) - now)
+        timeout = max(0.01, min([*due, self._deletion.due_at, self._time_limit.due, self._waker.due]) - now)
         ready, _, _ = select.select([self._woken], [], [], timeout)
         if self._woken in ready:
             os.read(self._woken, 4096)
@@ -383,7 +400,8 @@ def main() -> int:
     except locks.NoLocksError as error:
         log(f"{error}: {error.hint}")
         return error.exit_code
-    if (offer := descriptors.Offer.from_env()) is not None:
+    replaces = REPLACES in sys.argv
+    if (offer := descriptors.Offer.from_env()) is not None and not replaces:  # they were lost with the first one
         descriptors.serve(offer)
     run_dir = str(folder.root)
     way = backend.read(folder)
@@ -397,6 +415,7 @@ def main() -> int:
         lambda: way.agents_command(run_dir, zrun),
         port,
         term_stops=way.term_stops,
+        replaces=replaces,
     ).run()
 
 

@@ -11,6 +11,7 @@ from zrun.client.address import parse_address
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.garbage import long_lived_objects
+from zrun.core.run_dir import RunFolder
 
 
 @click.command()
@@ -82,6 +83,7 @@ def coordinator(
         outlasts_term=outlast_term,
         aliases=allow_host,
     )
+    _watch_supervisor(embedded)
     code = run_coordinator(config, [dashboard_router])
     return 0 if directory is not None and code == STOPPED_BY_SIGNAL else code  # only a supervisor needs this code
 
@@ -157,7 +159,15 @@ def agent(
         own_env=own_env,
         refer=refer,
     )
+    _watch_supervisor(embedded)
     return run_agent(config)
+
+
+def _watch_supervisor(run_dir: Path | None) -> None:
+    if run_dir is not None:
+        from zrun.launch.supervisor.replacement import SupervisorWatch
+
+        SupervisorWatch(RunFolder(run_dir.absolute())).start()
 
 
 def _import_structlog() -> None:

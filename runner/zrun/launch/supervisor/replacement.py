@@ -1,0 +1,92 @@
+"""Replaces a supervisor that has died. Its coordinator and its agent each watch it, so either may die with it."""
+
+import os
+import resource
+import signal
+import subprocess
+import threading
+import time
+from contextlib import suppress
+from typing import Final
+
+from zrun.client.lookup import is_supervised
+from zrun.client.stored import read_supervisor
+from zrun.core import env
+from zrun.core.host.procfs import Proc, is_alive
+from zrun.core.interpreters import own_command
+from zrun.core.run_dir import RunFolder
+from zrun.launch.supervisor import crash_loop
+from zrun.launch.supervisor.main import NEVER_CAME_UP, REPLACES, living_children
+from zrun.launch.supervisor.process import open_log
+from zrun.launch.supervisor.waking import Waker
+
+POLL_S: Final = 0.5
+PAUSE_S: Final = 2.0
+"""Whoever kills all processes of a job, one after another, has this long to get to the others."""
+_LISTED_WITHIN_LOOKS: Final = 5
+
+
+class SupervisorWatch:
+    """A thread that waits for the supervisor's end, and then starts another with the launch's environment.
+
+    While the supervisor lives, only /proc is read. If both children start one, the supervisor's lock decides. Create
+    the watch before the process changes its variables or limits, which the ranks would inherit.
+    """
+
+    def __init__(self, folder: RunFolder) -> None:
+        self._folder = folder
+        self._environment = env.snapshot()
+        self._open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self._started: list[subprocess.Popen[bytes]] = []
+        self._tries = 0
+        """The replacements since a supervisor last ran for long."""
+
+    def start(self) -> None:
+        threading.Thread(target=self._run, name="supervisor-watch", daemon=True).start()
+
+    def _run(self) -> None:
+        for _ in range(_LISTED_WITHIN_LOOKS):  # a supervisor lists a child just after its start
+            if self._is_listed():
+                break
+            time.sleep(PAUSE_S)
+        else:
+            return  # started by hand, through srun or over ssh
+        while True:
+            self._wait_for_end()
+            time.sleep(PAUSE_S if self._tries < NEVER_CAME_UP else crash_loop.STABLE_S)
+            self._started = [process for process in self._started if process.poll() is None]
+            has_given_up = bool(read_supervisor(self._folder)["failed"])
+            if not (has_given_up or self._started or is_supervised(self._folder)) and self._is_listed():
+                self._replace()
+
+    def _is_listed(self) -> bool:
+        return any(child.pid == os.getpid() for child in living_children(self._folder).values())
+
+    def _wait_for_end(self) -> None:
+        state = read_supervisor(self._folder)
+        supervisor = Proc(state["pid"], state["started"])
+        waker = Waker()
+        since = time.monotonic()
+        while is_alive(supervisor):
+            waker.look([supervisor], time.monotonic())
+            time.sleep(POLL_S)
+        if time.monotonic() - since >= crash_loop.STABLE_S:
+            self._tries = 0
+
+    def _replace(self) -> None:
+        if self._tries >= NEVER_CAME_UP and list(living_children(self._folder)) == ["coordinator"]:
+            os.kill(os.getpid(), signal.SIGINT)  # no agent will come; the command then says how to resume
+            return
+        self._tries += 1
+        with suppress(OSError), open_log(self._folder.supervisor_log) as log:  # the next round tries again
+            process = subprocess.Popen(
+                [*own_command("zrun.launch.supervisor.main"), str(self._folder.root), "0", REPLACES],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                cwd=self._folder.root,
+                env=self._environment,
+                start_new_session=True,
+            )
+            self._started.append(process)
+            resource.prlimit(process.pid, resource.RLIMIT_NOFILE, self._open_files)
