@@ -99,7 +99,7 @@ def test_a_hung_added_rank_is_named_and_restarted(folder):
     folder.write("fit.py", SCRIPT.replace("os.kill(os.getpid(), 9)", "time.sleep(1000)"))
     folder.write("kill-1", "")
     output = folder.ends("--set", "watchdog.patience=2s", "--set", "watchdog.step=4s", "python", "fit.py", "trainer")
-    assert "hang of rank 1" in output
+    assert "survived  rank 1 hung" in output
     assert "attempt 2 resumed" in output
 
 

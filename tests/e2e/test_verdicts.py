@@ -89,8 +89,7 @@ def test_a_ranks_exit_code_is_reported_everywhere_and_is_not_zruns(make_job: Cal
     assert not ends[0]["cause"]
     assert ends[0]["reason"]
     output = "\n".join(block(job))
-    assert "crash of rank 1 on node" in output
-    assert "code 7" in output
+    assert "FAILED: rank 1 exited with code 7" in output
     assert "rank-1.jsonl" in output
 
 
@@ -133,7 +132,7 @@ def test_equal_errors_are_reported_once_with_all_their_ranks(
     job = make_job(story(kind), nproc=4, restart=NEVER)
     assert job.run() == 100, job.story()
     text = "\n".join(block(job))
-    assert f"crash of {who} on node" in text
+    assert f"FAILED: {who} raised ValueError" in text
     assert text.count("stories.py:") <= 6
     assert text.count("raise ValueError") == 1
     incident = incident_of(job)

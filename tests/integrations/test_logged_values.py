@@ -23,6 +23,8 @@ def test_the_frameworks_own_log_is_recorded(make_job, framework):
     assert json.loads((job.run_dir / "series.json").read_text())["loss"]["value"] == "nan"
 
     (kept,) = (job.run_dir / "preserved/before-step-13").iterdir()
+    (loss,) = job.verdict["bad_losses"]
+    assert (loss["lasting"], loss["script_save"]) == (True, {"step": 12, "path": str(kept)})
     if framework == "trainer":
         assert kept.name == "checkpoint-12"
         assert {path.name for path in kept.iterdir()} == {path.name for path in job.folder.glob("out/checkpoint-20/*")}

@@ -73,6 +73,7 @@ def build_job_report(
         standbys=standbys,
         collective_limit_s=record.collective_limit_s,
         source_lines={str(worker.rank): worker.where for worker in record.living if worker.where},
+        source_calls={str(worker.rank): worker.call for worker in record.living if worker.call},
         loader_lines={str(worker.rank): worker.loader_where for worker in record.living if worker.loader_where},
         communicator_errors=attempt.logs.communicator_errors.unresolved(moved) if attempt is not None else {},
         mirrored=held.mirrors,
@@ -90,7 +91,7 @@ def build_job_report(
         persisted=state.persisted,
         disposable=record.disposable,
         usage=attempt.growth.usage if attempt is not None else None,
-        findings=list(attempt.growth.findings) if attempt is not None else [],
+        findings=[*attempt.growth.findings, *attempt.idle_start.findings] if attempt is not None else [],
     )
 
 

@@ -119,12 +119,14 @@ def _with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport]
     collected = [one for one in reports if incident and incident.suspicion and one.collected == incident.number]
     lines = {rank: line for one in collected for rank, line in one.source_lines.items()}
     loader_lines = {rank: line for one in collected for rank, line in one.loader_lines.items()}
+    calls = {rank: call for one in collected for rank, call in one.source_calls.items()}
     first = str(event.ranks[0])
     return structs.replace(
         event,
         where=None if event.on_device else lines.get(first),
         side_lines={rank: lines[str(rank)] for rank in event.sides if str(rank) in lines},
         loader_line=loader_lines.get(first),
+        calls={rank: calls[str(rank)] for rank in (event.ranks[0], *event.sides) if str(rank) in calls},
         snapshot_step=min((one.memory.step if one.memory else 0 for one in reports), default=0),
     )
 

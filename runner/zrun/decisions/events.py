@@ -240,6 +240,8 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
     """The source line of each of `sides`, once its stack was taken."""
     loader_line: str | None = None
     """The source line of a loader worker that the first suspect waits for."""
+    calls: dict[int, str] = {}
+    """The library function below `where` and each of `side_lines`, by rank."""
 
 
 class RollCalled(_Event, frozen=True, tag="RollCalled"):

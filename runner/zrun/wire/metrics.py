@@ -14,6 +14,26 @@ ALL_CHARTED_NODES: Final = 16
 """In a larger attempt, only the first and the last node send chart data. A pipeline has its loss on the last."""
 
 
+class HealthySave(msgspec.Struct, frozen=True):
+    """The script's last save before a non-finite loss, and where it is now."""
+
+    step: int
+    path: str
+
+
+class LossCourse(msgspec.Struct, frozen=True):
+    """What has followed a bad loss: whether the loss was finite at `step`, the last at which a rank has said so."""
+
+    step: int = 0
+    finite: bool = False
+    save: HealthySave | None = None
+
+    def followed_by(self, other: "LossCourse") -> "LossCourse":
+        """Combine two reports of one attempt, in any order. Within a step, one rank's bad loss counts for all."""
+        later = max(self, other, key=lambda course: (course.step, not course.finite))
+        return LossCourse(later.step, later.finite, other.save or self.save)
+
+
 class BadLoss(msgspec.Struct, frozen=True):
     """The first step of a run of non-finite losses. `value` is nan, inf or -inf."""
 
@@ -23,6 +43,8 @@ class BadLoss(msgspec.Struct, frozen=True):
     value: str
     lasts_after: int | None = None
     """If the run has lasted, the step of the finite loss that the rank saw before it."""
+    course: LossCourse | None = None
+    """None from agents up to 0.4.0."""
 
 
 class LastLoss(msgspec.Struct, frozen=True):
@@ -60,7 +82,15 @@ class ChartData(msgspec.Struct, frozen=True):
 def parse_bad_loss(rank: int, note: Mapping[str, Any]) -> BadLoss:
     name, value = (str(note.get(key))[:MAX_NAME_LENGTH] for key in ("name", "value"))
     after = note.get("lasts_after")
-    return BadLoss(int(note.get("step") or 0), rank, name, value, None if after is None else int(after))
+    step = int(note.get("step") or 0)
+    return BadLoss(step, rank, name, value, None if after is None else int(after), LossCourse(step))
+
+
+def with_course(known: BadLoss, course: LossCourse | None) -> BadLoss:
+    """Return the loss with a further report of its course."""
+    if course is None:
+        return known
+    return msgspec.structs.replace(known, course=course if known.course is None else known.course.followed_by(course))
 
 
 def is_news(loss: BadLoss, known: BadLoss | None) -> bool:

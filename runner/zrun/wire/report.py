@@ -235,6 +235,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """The steps of the checkpoints that are to be deleted if the job succeeds in `attempt`."""
     loader_lines: dict[str, str] = {}
     """Like `source_lines`, for a busy loader worker of a rank that waits for its loader."""
+    source_calls: dict[str, str] = {}
+    """The library function below each of `source_lines`, if there is one."""
     usage: NodeUsage | None = None
     """The latest sample of `attempt`."""
     findings: list[Finding] = []

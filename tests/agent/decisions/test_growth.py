@@ -188,6 +188,35 @@ def test_a_bug_is_not_blamed_on_full_memory():
     assert (failure.growth, failure.sample) == (None, "7")
 
 
+@pytest.mark.parametrize(
+    ("message", "size", "is_shm"),
+    [
+        ("unable to write to file </torch_18_3_0>: No space left on device (28)", 8 * GIB, True),
+        (
+            "unable to allocate shared memory(shm) for file </torch_7_1_0>: No space left on device (28)",
+            GIB // 16,
+            True,
+        ),
+        ("DataLoader worker (pid 7) is killed by signal: Bus error.", GIB // 16, True),
+        ("DataLoader worker (pid 7) is killed by signal: Bus error.", 8 * GIB, False),
+        ("[Errno 28] No space left on device: 'out/model.pt'", GIB // 16, False),
+    ],
+)
+def test_a_lack_of_shared_memory_gives_its_size_and_clears_the_batch(message, size, is_shm):
+    failure = Failure(1, "a", FailureKind.RAISED, 1.0, exception="RuntimeError", message=message, batch="b-1")
+    explained = replace(failure, batch=None, measurements={"shm_bytes": size})
+    assert blame_growth(failure, {"shm_bytes": size}) == (explained if is_shm else failure)
+
+
+@pytest.mark.parametrize("steps_per_s", [0, 5])
+def test_growth_within_one_evaluation_is_told_from_growth_across_steps(steps_per_s):
+    detector = GrowthDetector("a")
+    for second in range(61):
+        detector.add(Sample(second, 25 + second * steps_per_s, [files(64 + 16 * second)]))
+    (growth,) = detector.suspects(1, 60, in_step=False)
+    assert growth.across_steps is bool(steps_per_s)
+
+
 def test_a_lack_of_files_gives_the_limit_even_without_a_trend():
     failure = Failure(1, "a", FailureKind.RAISED, 1.0, exception="OSError", message="Too many open files", sample="7")
     assert blame_growth(failure, {"open_files_limit": 256}) == replace(failure, open_files_limit=256, sample=None)

@@ -140,8 +140,8 @@ def test_the_verdict_names_the_first_cause_and_fits_on_a_screen() -> None:
     assert max(len(text) for text in lines) < 400
     text = "\n".join(lines)
     for wanted in (
-        "FAILED: budget spent",
-        "crash of rank 1 on node a: ValueError: bad sample",
+        "decided   budget spent",
+        "FAILED: crash of rank 1 on node a: ValueError: bad sample",
         "data.py:10",
         "39",
         "/runs/gpt2-0000aa/logs/attempt-2/rank-1.jsonl",
@@ -193,7 +193,6 @@ def test_a_job_that_was_stopped_or_got_through_does_not_blame_an_old_incident() 
 def test_a_fault_that_has_repeated_is_named_once() -> None:
     status = {"job": "j", "state": "SUCCEEDED", "attempts": [], "incidents": [INCIDENT, INCIDENT]}
     text = "\n".join(verdict.format_verdict(decode_status(status), "/r"))
-    assert "incidents 2" in text
     assert text.count("crash of rank 1") == 1
 
 
@@ -204,7 +203,6 @@ def test_a_withdrawn_suspicion_is_not_counted_as_a_survived_hang() -> None:
             decode_status({"job": "j", "state": "SUCCEEDED", "attempts": [{}], "incidents": [alarm]}), "/r"
         )
     )
-    assert "incidents 0" in text
     assert "survived" not in text
     assert "pauses    1 looked like a hang" in text
 

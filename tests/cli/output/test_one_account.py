@@ -123,7 +123,7 @@ def preempt(play):
 
 FAULTS = {
     FaultClass.CRASH: ("killed by SIGKILL", lambda: fail(with_spares(), killed(1))),
-    FaultClass.HANG: ("all_reduce #17", lambda: hang(with_spares())),
+    FaultClass.HANG: ("in all_reduce", lambda: hang(with_spares())),
     FaultClass.NODE: ("lost contact with b", lambda: lose_node(with_spares())),
     FaultClass.MEMBERSHIP: ("lost contact with b", lambda: lose_node_twice(with_spares(""))),
     FaultClass.PREEMPTION: ("b leaves within 30 s", lambda: preempt(with_spares())),
@@ -277,7 +277,7 @@ def test_a_script_that_cannot_start_is_not_called_recovering(error, capsys):
     play = Playbook()
     play.given(submitted(play.spec), heard("a"), heard("a", "running", 1))
     views = render(fails(play, 1, *(raised(rank, error, step=0, phase="setup") for rank in (0, 1))), capsys)
-    assert "FAILED: not retried" in views["verdict"]
+    assert "decided   not retried" in views["verdict"]
     assert "RECOVERING" not in views["console"]
 
 

@@ -42,8 +42,8 @@ def test_on_request_it_is_restarted_and_the_verdict_names_the_files_and_the_firs
     status = verdict_view(fail(play, 2, "FileExistsError", rank=0, grew=FILES[:1]).job)
     assert (status["state"], status["appended_twice"]) == ("FAILED", [FILES[0]])
     rows = {line.split()[0]: line for line in format_verdict(decode_status(status), "/runs/x")}
-    assert "rank 0 on node a: FileExistsError" in rows["because"]
-    assert "attempt 1, train.py:10: crash of rank 1 on node a: OSError" in rows["first"]
+    assert "FAILED: rank 0 raised FileExistsError" in rows[status["job"]]
+    assert "attempt 1, train.py:10: rank 1 raised OSError" in rows["first"]
     assert rows["repeated"].endswith("rows may be duplicated: predictions-0.jsonl (in /out)")
 
 

@@ -1,11 +1,17 @@
 """A non-finite loss is reported once, and a rollback undoes it."""
 
+from functools import reduce
+from itertools import permutations
+
+import pytest
 from tests.decisions.playbook import After, asks, fails, goes_on, heard, killed, running, verified
 
+from zrun.cli.output.verdict import format_verdict
 from zrun.decisions.events import BadLossReported, CheckpointCommitted
+from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.notifications import list_notifications
 from zrun.decisions.views.status import verdict_view
-from zrun.wire.metrics import BadLoss
+from zrun.wire.metrics import BadLoss, HealthySave, LossCourse
 
 
 def saved(attempt, step):
@@ -30,6 +36,46 @@ def test_other_ranks_and_attempts_do_not_repeat_it_but_a_new_divergence_is_repor
         "loss became nan at step 25 on rank 0",
         "loss became nan at step 95 on rank 1",
     ]
+
+
+def course(attempt, step, *, finite=False, save=None):
+    return BadLossReported(attempt, BadLoss(25, 0, "loss", "nan", course=LossCourse(step, finite, save)))
+
+
+def bad_loss_row(play):
+    play.given(heard("a", "finished", play.job.attempt))
+    (row,) = [line for line in format_verdict(decode_status(verdict_view(play.done())), "/r") if "bad loss" in line]
+    return row.removeprefix("  bad loss  ")
+
+
+@pytest.mark.parametrize(
+    ("events", "rest"),
+    [
+        ([nan(1, 25)], ""),
+        ([course(1, 25), course(1, 26, finite=True)], ""),
+        ([course(1, 25), course(1, 34)], ", and never finite again"),
+        ([course(1, 26, finite=True, save=HealthySave(20, "/kept"))], "; the script's save of step 20 is in /kept"),
+        (
+            [course(1, 26, finite=True, save=HealthySave(24, "/kept"))],
+            "; the script's save of step 24 is in /kept, and may already hold the bad weights",
+        ),
+        ([course(1, 26, finite=True, save=HealthySave(25, "/kept"))], ""),
+    ],
+)
+def test_the_verdict_says_whether_the_loss_recovered_and_where_the_last_good_save_is(events, rest):
+    assert bad_loss_row(running().given(*events)) == f"nan at step 25{rest}"
+
+
+@pytest.mark.parametrize(("again", "rest"), [([], ""), ([course(2, 31)], ", and never finite again")])
+def test_only_the_last_attempt_shows_that_the_loss_never_recovered(again, rest):
+    play = goes_on(fails(running().given(course(1, 34)), 1, killed(1)).given(After(5)), 2, 20)
+    assert bad_loss_row(play.given(*again)) == f"nan at step 25{rest}"
+
+
+def test_reports_of_the_course_combine_in_any_order():
+    reports = [LossCourse(26, finite=True), LossCourse(26), LossCourse(25, save=HealthySave(20, "/kept"))]
+    results = {reduce(LossCourse.followed_by, order) for order in permutations(reports)}
+    assert results == {LossCourse(26, save=HealthySave(20, "/kept"))}
 
 
 def test_a_rollback_holds_until_a_new_checkpoint_exists():

@@ -57,7 +57,7 @@ def test_advice_to_fix_a_bug_is_followed_by_the_command_to_continue():
     fails(play, 1, raised(1), step=60)
     fails(goes_on(play, 2, 50), 2, raised(1), step=60)
     assert verdict_view(play.job)["hint"] == (
-        "fix the error at train.py:10, which would occur again; to continue after that, run `zrun resume gpt2-7f3a91`"
+        "fix the error at train.py:10; to continue after that, run `zrun resume gpt2-7f3a91`"
     )
 
 

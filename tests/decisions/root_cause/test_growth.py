@@ -25,8 +25,8 @@ def test_the_verdict_names_the_growth_and_neither_the_line_nor_the_batch():
     assert (job.state, job.quarantined) == (JobState.FAILED, [])
     lines = format_verdict(decode_status(job_view(job, 100.0, {})), "/run")
     rows = {line.split()[0]: line for line in lines}
-    assert rows["because"].endswith(
-        "likely cause: the number of open files of the loader workers of rank 1 (pid 77) grew by 120 per minute for "
+    assert lines[0].endswith(
+        "likely cause: the number of open files of the loader workers of rank 1 grew by 120 per minute for "
         "8m 20s, up to the limit of 1,024 (ulimit -n)"
     )
     assert "the symptom was: rank 1: OSError: [Errno 24] Too many open files" in rows["why"]

@@ -20,8 +20,9 @@ def recorder(tmp_path):
     notes.close()
 
 
-def events(recorder, *keys):
-    return [tuple(event[key] for key in keys) for event in RankEventReader(recorder.rank.notes.path).read()]
+def events(recorder, *keys, kind=None):
+    found = RankEventReader(recorder.rank.notes.path).read()
+    return [tuple(event[key] for key in keys) for event in found if kind in (None, event["kind"])]
 
 
 def test_any_value_is_recorded_as_strict_json(recorder, tmp_path):
@@ -47,11 +48,12 @@ def test_one_overflow_does_not_hide_a_later_divergence(recorder):
         recorder.watch(step, {"loss": 1.0})  # another micro-batch
         assert recorder.finite_loss() is not bad
         if step == 48 + LASTING_STEPS:
-            assert events(recorder, "step") == [(5,)]
-    assert events(recorder, "step", "name", "value", "lasts_after") == [
+            assert events(recorder, "step", kind="bad-loss") == [(5,)]
+    assert events(recorder, "step", "name", "value", "lasts_after", kind="bad-loss") == [
         (5, "loss", "nan", None),
         (50, "loss", "nan", 49),
     ]
+    assert events(recorder, "step", "finite", kind="loss-course") == [(5, False), (6, True), (59, False)]
 
 
 @pytest.mark.parametrize(

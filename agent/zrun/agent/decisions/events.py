@@ -188,6 +188,9 @@ class CollectEnded:
     """The ranks that have a thread in the middle of a save."""
     loader_places: dict[int, str] = field(default_factory=dict)
     """The line of a busy worker, for each rank that waits for its loader."""
+    calls: dict[int, str] = field(default_factory=dict)
+    """The library function below each of `places`."""
+    working: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)

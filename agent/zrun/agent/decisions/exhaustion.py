@@ -9,9 +9,13 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.diagnosis.growth import Growth, Resource
 
 _NO_MEMORY: Final = r"MemoryError|(?:can't|cannot|unable to) allocate|bad_alloc|out of memory|failed to map segment"
+_SHM_FULL: Final = r"(?:/dev/shm|</torch_|shared memory).*no space left"
+_WORKER_BUS_ERROR: Final = r"DataLoader worker.*bus error|insufficient shared memory"
+"""torch blames shared memory for each one, but a mapped file that is cut short causes them too."""
+_SMALL_SHM: Final = 1 << 30
 _SYMPTOMS: Final = {
     Resource.OPEN_FILES: r"too many open files|\bEMFILE\b|received 0 items of ancdata",
-    Resource.SHM: r"bus error|SIGBUS|(?:/dev/shm|</torch_|shared memory).*no space left|insufficient shared memory",
+    Resource.SHM: rf"bus error|SIGBUS|{_SHM_FULL}|{_WORKER_BUS_ERROR}",
     Resource.HOST_MEMORY: _NO_MEMORY,
     Resource.ADDRESS_SPACE: rf"{_NO_MEMORY}|can't start new thread",
     Resource.MAPPINGS: rf"{_NO_MEMORY}|can't start new thread",
@@ -28,12 +32,18 @@ class Shortages(TypedDict, total=False):
     suspects: list[dict[str, Any]]
     """The fields of each Growth that was near its limit."""
     open_files_limit: int
+    shm_bytes: int
+    workers_bytes: int
 
 
 def blame_growth(failure: Failure, shortages: Shortages) -> Failure:
     """Add the first of the suspects that fits the failure. The data that the rank was reading is then innocent."""
     if (limit := shortages.get("open_files_limit")) and _lacks(Resource.OPEN_FILES, failure):
         failure = replace(_without_data(failure), open_files_limit=limit)
+    if (size := shortages.get("shm_bytes")) and _has_filled_shm(failure, size):
+        failure = replace(_without_data(failure), measurements={**failure.measurements, "shm_bytes": size})
+    if held := shortages.get("workers_bytes"):
+        failure = replace(failure, measurements={**failure.measurements, "workers_bytes": held})
     suspects = map(Growth.from_dict, shortages.get("suspects", ()))
     growth = next((one for one in suspects if _explains(one, failure)), None)
     return failure if growth is None else replace(_without_data(failure), growth=growth)
@@ -43,13 +53,25 @@ def _without_data(failure: Failure) -> Failure:
     return replace(failure, batch=None, sample=None, failed_read=None, outage=None)
 
 
+def _has_filled_shm(failure: Failure, size: int) -> bool:
+    text = _text_of(failure)
+    if _is_shm_full(failure):
+        return bool(re.search(_SYMPTOMS[Resource.SHM], text, re.IGNORECASE))
+    symptoms = f"{_SHM_FULL}|{_WORKER_BUS_ERROR}" if size <= _SMALL_SHM else _SHM_FULL
+    return bool(re.search(symptoms, text, re.IGNORECASE))
+
+
+def _is_shm_full(failure: Failure) -> bool:
+    return any(disk.startswith("/dev/shm ") for disk in failure.full_disks)  # noqa: S108
+
+
 def _lacks(resource: Resource, failure: Failure) -> bool:
     """Whether the failure itself says that this resource, or one with the same symptom, has run out."""
     if failure.code == ErrorCode.DEVICE_OOM or resource is Resource.GPU_MEMORY:
         return failure.code == ErrorCode.DEVICE_OOM and resource is Resource.GPU_MEMORY
     if failure.kind is FailureKind.OOM and resource is Resource.HOST_MEMORY:
         return True
-    if resource is Resource.SHM and any(disk.startswith("/dev/shm ") for disk in failure.full_disks):  # noqa: S108
+    if resource is Resource.SHM and _is_shm_full(failure):
         return True
     return bool(re.search(_SYMPTOMS[resource], _text_of(failure), re.IGNORECASE))
 

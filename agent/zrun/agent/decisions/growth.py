@@ -182,6 +182,7 @@ class GrowthDetector:
             room=max(0, int(room)),
             limit=reading.limit,
             limit_name=reading.limit_name,
+            across_steps=_spans_steps(watched.track, trend),
         )
 
 

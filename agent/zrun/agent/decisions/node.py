@@ -259,6 +259,9 @@ class NodeMachine:
             worker.where = event.places.get(rank, worker.where)
             worker.loader_where = event.loader_places.get(rank)
             worker.in_save = rank in event.saving
+            if rank in event.places:
+                worker.call = event.calls.get(rank)
+                worker.working = rank in event.working
         if incident == 0:
             state.record.linger_dump_done = True
         elif incident == state.collecting:

@@ -9,6 +9,7 @@ from typing import Any, Final
 from zrun.agent.decisions.exhaustion import Shortages, blame_growth
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.diagnosis.measurements import Measurements
 from zrun.core.ipc.events import RankEvent, RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.ipc.heartbeat_reader import HeartbeatState
@@ -87,6 +88,12 @@ class WorkerRecord:
     """The line of user code in the latest stack, if one was taken."""
     loader_where: str | None = None
     """The line of a busy worker of the loader that the rank was then waiting for."""
+    call: str | None = None
+    """The library function below `where`."""
+    working: bool = False
+    """Whether it was at work when that stack was taken."""
+    own_timeout: tuple[float, list[str]] | None = None
+    """The shortest timeout that the script has given a process group, and the libraries that created the group."""
     in_save: bool = False
     """Whether the latest stack showed a thread in the middle of a save."""
     early: bool = False
@@ -123,6 +130,12 @@ class WorkerRecord:
     def fatal_error(self) -> RankEvent | None:
         """The report of the exception that is terminating the rank."""
         return self.error_report or (None if self.catching else self.fresh_candidate())
+
+    def record_group(self, note: RankEvent) -> None:
+        """A timeout that zrun has chosen differs from the one that the group would have under torchrun."""
+        seconds = float(note.get("timeout_s") or 0.0)
+        if seconds and seconds == note.get("limit_s") and (self.own_timeout is None or seconds < self.own_timeout[0]):
+            self.own_timeout = (seconds, list(note.get("libraries") or []))
 
     def record_restore(self, note: RankEvent) -> None:
         """Record when a loop was ready for its first step. A script's own resume may be reported only at that step."""
@@ -308,6 +321,18 @@ def _classify_exit(worker: WorkerRecord, why: str) -> tuple[FailureKind | None, 
     return FailureKind.EXITED, None
 
 
+def _measurements(worker: WorkerRecord, report: RankEvent, *, uses_stack: bool) -> Measurements:
+    """With `uses_stack`, the failure's location is that of the latest stack, and not of an exception."""
+    found = report.get("measurements", Measurements()).copy()
+    if uses_stack and worker.call:
+        found["inside"] = worker.call
+    if uses_stack and worker.working:
+        found["working"] = True
+    if worker.own_timeout is not None:
+        found["timeout_s"], found["timeout_libraries"] = worker.own_timeout
+    return found
+
+
 def _build_failure(
     worker: WorkerRecord, node: str, kind: FailureKind, at: float, report: RankEvent, message: str | None
 ) -> Failure:
@@ -357,6 +382,7 @@ def _build_failure(
         sample=report.get("sample"),
         failed_read=report.get("failed_read"),
         boundary=report.get("boundary"),
+        measurements=_measurements(worker, report, uses_stack=bool(noticed or not report.get("where"))),
         outage=report.get("outage"),
     )
     failure = blame_growth(failure, report.get("shortages") or worker.after.shortages)

@@ -13,7 +13,7 @@ from zrun.core.ipc.first_steps import FIELDS
 from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.decisions.job.recovery.appends import MAX_FILES
 from zrun.decisions.stop_step import StopProposal
-from zrun.wire.metrics import BadLoss, is_news, parse_bad_loss
+from zrun.wire.metrics import BadLoss, HealthySave, LossCourse, is_news, parse_bad_loss, with_course
 from zrun.wire.order import Ending, JobOrder, LaunchPlan
 from zrun.wire.report import CheckpointInfo, CommonAnswer, Doing, MemoryCopy, Persisted, Protection, ScriptSave
 from zrun.wire.risks import ResumeRisk, parse_risk, should_add
@@ -206,6 +206,7 @@ class AttemptRecord:
             case RankEventKind.GROUP:
                 worker.groups.add(code := int(note.get("code") or 0))
                 (worker.whole_groups.add if note.get("whole") else worker.whole_groups.discard)(code)
+                worker.record_group(note)
                 self._take_timeout(float(note.get("timeout_s") or 0.0))
                 self.collective_limit_s = max(self.collective_limit_s, float(note.get("limit_s") or 0.0))
             case RankEventKind.PIPELINE_STAGE:
@@ -220,12 +221,21 @@ class AttemptRecord:
                 self.resume_risks = [*self.resume_risks, risk]
             case RankEventKind.BAD_LOSS:
                 self._take_bad_loss(parse_bad_loss(rank, note))
+            case RankEventKind.LOSS_COURSE:
+                self._take_course(LossCourse(int(note.get("step") or 0), bool(note.get("finite"))))
+            case RankEventKind.HEALTHY_SAVE:
+                save = HealthySave(int(note.get("step") or 0), str(note.get("path")))
+                self._take_course(LossCourse(finite=True, save=save))
             case RankEventKind.WARNING:
                 self.warn(f"rank {rank}: {note.get('message')}")
 
     def _take_bad_loss(self, loss: BadLoss) -> None:
         if is_news(loss, self.bad_losses[-1] if self.bad_losses else None):
             self.bad_losses = [*self.bad_losses[:1], loss]
+
+    def _take_course(self, course: LossCourse) -> None:
+        if self.bad_losses:
+            self.bad_losses = [*self.bad_losses[:-1], with_course(self.bad_losses[-1], course)]
 
     def _take_append(self, note: RankEvent) -> None:
         path = str(note.get("path"))

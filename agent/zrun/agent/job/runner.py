@@ -301,6 +301,7 @@ class JobRunner(Job):
         attempt, state = self.attempt, self.machine.state
         into = self.storage.folder.incident(incident) if incident else self.paths.attempt_dir / "lingering"
         stacks = monitor_stacks.TakenStacks()
+        working = attempt.heartbeats.working() if attempt is not None else frozenset()  # first: dumps are work too
         try:
             if attempt is not None:
                 stacks = await attempt.collect_diagnostics(state.record.workers.values(), into, self.node)
@@ -309,7 +310,8 @@ class JobRunner(Job):
         users = torchrun.users_code(self.spec)
         places = monitor_stacks.user_lines(stacks, users, Path(self.spec.workdir))
         loader_places = monitor_stacks.loader_lines(stacks, users, Path(self.spec.workdir))
-        self.feed(e.CollectEnded(incident, places, saving_ranks(stacks.own), loader_places))
+        calls = monitor_stacks.library_calls(stacks, users)
+        self.feed(e.CollectEnded(incident, places, saving_ranks(stacks.own), loader_places, calls, working))
 
     def _limits(self) -> e.SpecChanged:
         """Return the settings that the state machine needs from the job spec."""

@@ -3,7 +3,7 @@
 import math
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
@@ -12,7 +12,7 @@ from zrun.agent.decisions.growth import GrowthDetector, Sample
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.host.usage import LiveRank, UsageMeter, ZrunMemory
 from zrun.core import env
-from zrun.core.diagnosis.growth import Growth
+from zrun.core.diagnosis.growth import Growth, Resource, Role
 from zrun.core.ipc.heartbeat import Phase
 from zrun.wire.findings import Finding
 from zrun.wire.usage import NodeUsage
@@ -50,6 +50,8 @@ class GrowthMonitor:
         self._request: _Request | None = None
         self._results: deque[tuple[Sample, NodeUsage] | Exception] = deque()
         self._in_step: dict[int, bool] = {}
+        self._workers_peak: Counter[int] = Counter()
+        """The most host memory that each rank's loader workers have held."""
         self._wake = threading.Event()
         self._closed = False
 
@@ -67,7 +69,12 @@ class GrowthMonitor:
         self._take_results()
         suspects = self._detector.suspects(rank, time.monotonic(), in_step=self._in_step.get(rank, False))
         limit = next((one.open_files_limit for one in self.usage.ranks if one.rank == rank), 0)
-        return {"suspects": [growth.to_dict() for growth in suspects], "open_files_limit": limit}
+        return {
+            "suspects": [growth.to_dict() for growth in suspects],
+            "open_files_limit": limit,
+            "shm_bytes": self.usage.shm_limit_bytes,
+            "workers_bytes": self._workers_peak[rank],
+        }
 
     def close(self) -> None:
         self._closed = True
@@ -104,6 +111,7 @@ class GrowthMonitor:
                 self.usage = NodeUsage()
             elif result[0].readings:
                 self._detector.add(result[0])
+                self._workers_peak |= _held_by_workers(result[0])
                 self.usage = result[1]
         return found
 
@@ -129,6 +137,11 @@ class GrowthMonitor:
                 pause_s = max(INTERVAL_S, cost_s / CORE_SHARE)
             if self._wake.wait(pause_s):
                 self._wake.clear()
+
+
+def _held_by_workers(sample: Sample) -> Counter[int]:
+    shares = next((one.shares for one in sample.readings if one.resource is Resource.HOST_MEMORY), {})
+    return Counter({holder.rank: used for holder, used in shares.items() if holder.role is Role.LOADER})
 
 
 def _allocation_left_s() -> float:

@@ -1,9 +1,12 @@
 """Keeps the script's last save from before a non-finite loss, which its own rotation would soon delete."""
 
-from collections.abc import Iterable, Mapping
+import os
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from zrun.core.ipc.events import RankEventKind
 from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.history import SaveId
 from zrun.watch.rank.context import RankContext
@@ -11,6 +14,33 @@ from zrun.watch.rank.metrics import recorder_of
 
 _MAX_SAVES: Final = 3
 """Per process, so that a loss that often overflows cannot fill the disk."""
+
+
+@dataclass(slots=True)
+class _Choice:
+    """What is kept from before one run of bad losses."""
+
+    files: set[Path]
+    """Those that have not been preserved yet."""
+    step: int = 0
+    named: frozenset[Path] = frozenset()
+    """The step and the files of the save that the verdict names."""
+    backups: list[Path] = field(default_factory=list)
+    """Of the files in `named`."""
+    is_announced: bool = False
+
+
+def _choose(saves: Mapping[Path, SaveId | None], bad_step: int) -> _Choice:
+    """Choose the newest save before `bad_step`, and also the one before it if the newest may hold bad weights.
+
+    A save of the step just before may: another rank's bad loss shows in this rank's only one update later.
+    """
+    earlier = {save for save in saves.values() if save is not None and save.step < bad_step}
+    if not earlier:
+        return _Choice(set())
+    safe = max((save for save in earlier if save.step < bad_step - 1), default=max(earlier))
+    files = {path for path, save in saves.items() if save in (safe, max(earlier))}
+    return _Choice(files, safe.step, frozenset(path for path in files if saves[path] == safe))
 
 
 class LastHealthySave:
@@ -23,9 +53,8 @@ class LastHealthySave:
     def __init__(self, rank: RankContext, backup_dir: Path) -> None:
         self._rank = rank
         self._backup_dir = backup_dir
-        self._chosen: dict[int, set[Path]] = {}
-        """By the first step with a bad loss: the files of the save that have not been preserved yet."""
-        self._announced: set[int] = set()
+        self._chosen: dict[int, _Choice] = {}
+        """By the first step with a bad loss."""
 
     @property
     def is_needed(self) -> bool:
@@ -39,9 +68,10 @@ class LastHealthySave:
         if step is None or (step not in self._chosen and len(self._chosen) >= _MAX_SAVES):
             return
         if step not in self._chosen:
-            newest = max((save for save in saves.values() if save is not None and save.step < step), default=None)
-            self._chosen[step] = {path for path, save in saves.items() if save is not None and save == newest}
-        files = self._chosen[step]
+            self._chosen[step] = choice = _choose(saves, step)
+            self._report(choice.step, choice.named)
+        choice = self._chosen[step]
+        files = choice.files
         paths = list(paths)
         folders = {path.parent for path in paths if path in files}
         doomed = [path for path in paths if path in files or (path.parent in folders and path not in saves)]
@@ -52,9 +82,17 @@ class LastHealthySave:
             for path in filter(Path.is_file, doomed):
                 inside = path.relative_to(root.parent)
                 backup = kept_files.keep(path, [place / inside for place in places], *means)
-                if step not in self._announced:
-                    self._announced.add(step)
+                if path in choice.named:
+                    choice.backups.append(backup)
+                if not choice.is_announced:
+                    choice.is_announced = True
                     kept = backup.parents[len(inside.parts) - 1]
-                    self._rank.warn(f"{root} is the last save before step {step}, so it is preserved in {kept}")
+                    self._rank.warn(f"{root} was saved before the bad loss, so it is preserved in {kept}")
         except OSError as error:
-            self._rank.warn(f"{root} is the last save before step {step}, and could not be preserved: {error}")
+            self._rank.warn(f"{root} was saved before the bad loss, and could not be preserved: {error}")
+        if doomed:
+            self._report(choice.step, choice.backups)
+
+    def _report(self, step: int, files: Collection[Path]) -> None:
+        if files and self._rank.rank == 0:  # the others have written only their own parts of it
+            self._rank.note(RankEventKind.HEALTHY_SAVE, step=step, path=os.path.commonpath(files))

@@ -46,6 +46,12 @@ class GroupReporter:
                 self._reported[name] = timeouts
                 code, whole = zlib.crc32(name.encode()), group.size() == self._rank.world_size
                 self._rank.note(
-                    RankEventKind.GROUP, code=code, name=name, whole=whole, timeout_s=timeouts[0], limit_s=timeouts[1]
+                    RankEventKind.GROUP,
+                    code=code,
+                    name=name,
+                    whole=whole,
+                    timeout_s=timeouts[0],
+                    limit_s=timeouts[1],
+                    libraries=self.timeouts.libraries.get(name, []),
                 )
         self._count, self._checked_at = len(groups), now

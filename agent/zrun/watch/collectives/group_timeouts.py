@@ -4,10 +4,13 @@ It also remembers the timeout that each group would have under torchrun: the def
 """
 
 import contextlib
+import sys
+import traceback
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Final
 
+from zrun.core.diagnosis.user_code import UserCode
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.watch.guard import Guard
@@ -25,6 +28,8 @@ class GroupTimeouts:
         """A timeout that zrun chose -> torch's default, which it replaced."""
         self._created: dict[str, float] = {}
         self._longest_s = 0.0
+        self.libraries: dict[str, list[str]] = {}
+        """By group, the packages through which the script has created it. Each has its own timeout setting."""
 
     def install(self, patches: Patches) -> None:
         """Hook the two private functions through which every public way of creating a group passes."""
@@ -56,7 +61,19 @@ class GroupTimeouts:
         if error is None and hasattr(group := result[0], "group_name"):  # a rank outside the group gets a placeholder
             (timeout,) = (one for one in (*args, *kwargs.values()) if isinstance(one, timedelta))
             self._created[group.group_name] = timeout.total_seconds()
+            self.libraries[group.group_name] = _calling_libraries()
             self._longest_s = max(self._longest_s, self.of(group)[1])
+
+
+def _calling_libraries() -> list[str]:
+    found = set()
+    for frame, _ in traceback.walk_stack(sys._getframe()):  # noqa: SLF001 - the documented way to the current frame
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package not in {"zrun", "torch"}:
+            if UserCode().has(frame.f_code.co_filename):
+                break
+            found.add(package)
+    return sorted(found)
 
 
 def _configured_s(group: Any) -> float:

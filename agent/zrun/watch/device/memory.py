@@ -9,7 +9,8 @@ from typing import Final
 import torch
 
 from zrun.core.hooks.patches import Patches
-from zrun.core.ipc.heartbeat import GpuMemory
+from zrun.core.ipc.heartbeat import GpuMemory, Phase
+from zrun.watch.device.memory_history import GpuMemoryHistory
 from zrun.watch.rank.context import RankContext
 
 _INTERVAL_S: Final = 0.5
@@ -52,6 +53,8 @@ class GpuMemoryReader:
         if found:
             self._fullest = min(found, key=lambda device: found[device].limit - found[device].peak)
             heartbeat.put_gpu_memory(found[self._fullest])
+            if self._rank.phase()[0] is Phase.STEP and not self._rank.over:
+                self._rank.part(GpuMemoryHistory).add(heartbeat.completed(), found[self._fullest])
 
     def _read(self, device: int) -> GpuMemory | None:
         """Return None if the rank does not use this device."""

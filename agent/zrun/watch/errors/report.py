@@ -29,6 +29,7 @@ from zrun.core.host.private_files import write_text
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.strings.text import shorten_strings
+from zrun.watch.device.memory_history import GpuMemoryHistory
 from zrun.watch.errors import outages, own_exit, remote, samples
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext, current_rank
@@ -278,7 +279,10 @@ def send(rank: RankContext, error: BaseException, *, final: bool) -> None:
     rank.reported_error, rank.over = serial_of(error), rank.over or final
     if rank.notes is None:
         return
-    rank.note(RankEventKind.ERROR_REPORT, **record_origin(rank, error), **_describe_safely(error), final=final)
+    fields = {**record_origin(rank, error), **_describe_safely(error)}
+    rank.note(
+        RankEventKind.ERROR_REPORT, **fields, measurements=rank.part(GpuMemoryHistory).measurements(), final=final
+    )
     if final:
         rank.raise_flag(Flag.ERROR_REPORT)
 

@@ -59,7 +59,7 @@ class MetricRecorder:
 
     Of the names that look like a loss, those with the highest priority are watched. A run of non-finite losses is
     announced at once if it is this process's first. Any run is announced once it lasts, so that one overflow early in
-    training does not hide a divergence later.
+    training does not hide a divergence later. The end of an announced run is announced too.
     """
 
     def __init__(self, rank: RankContext) -> None:
@@ -80,6 +80,7 @@ class MetricRecorder:
         self._run_length = 0
         self._finite_step: int | None = None
         self._announced = False
+        self._owes_recovery = False
 
     def finite_loss(self) -> bool | None:
         """Whether the newest loss is finite, or None if there has been none."""
@@ -147,6 +148,9 @@ class MetricRecorder:
                 self._bad.pop(name, None)
         if priority and priority == self._priority and not self._bad:
             self._finite_step = step
+            if self._owes_recovery:
+                self._owes_recovery = False
+                self.rank.note(RankEventKind.LOSS_COURSE, step=step, finite=True)
 
     def _count_bad(self, step: int, name: str, value: float, *, announce: bool) -> None:
         if not self._bad:
@@ -158,9 +162,11 @@ class MetricRecorder:
         lasting = new_step and self._run_length == LASTING_STEPS
         if announce and (lasting or not self._announced):
             self._announced = True
+            self._owes_recovery = True
             first, name, value = self._run
             after = self._finite_step if lasting else None
             self.rank.note(RankEventKind.BAD_LOSS, step=first, name=name, value=str(value), lasts_after=after)
+            self.rank.note(RankEventKind.LOSS_COURSE, step=step, finite=False)
 
 
 def recorder_of(rank: RankContext) -> MetricRecorder:

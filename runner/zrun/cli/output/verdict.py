@@ -1,6 +1,7 @@
 """Formats a finished job's verdict in at most 30 lines: root cause, consequences and log locations."""
 
 import os
+import re
 import textwrap
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -12,12 +13,14 @@ from zrun.core.batches.bad_samples import batches_among, samples_among
 from zrun.core.diagnosis.device_errors import DEVICE_CODES
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.risks import NOT_RESUMED, TRAINING_FAULTS, describe_checks
+from zrun.core.diagnosis.user_code import format_call
 from zrun.core.resume_advice import spell_out
 from zrun.core.resume_point import ResumeKind
 from zrun.core.states import FINAL, FaultClass, JobState, name_fault
 from zrun.core.strings.formatting import format_list, format_ranks
 from zrun.decisions.views.account import is_notable, without_cause
 from zrun.decisions.views.schema import (
+    AttemptStatus,
     AttemptSummary,
     BadLossStatus,
     IncidentSummary,
@@ -46,12 +49,13 @@ def format_verdict(status: JobVerdict, run_dir: str, command: str = "") -> list[
     if fatal is not None and own_status(status):
         ending = [*_format_warnings(status), *_format_findings(status), *_format_places(status, None, run_dir)]
         return [f"{status['job']}: {fatal['headline']}", *ending]
+    cause = _wrapped(f"{status['job']} {status['state']}: ", reason if fatal is None else _describe(fatal))
+    decision = ""
     if fatal is not None:
-        reason = without_cause(reason, fatal["headline"]) or reason  # the cause has its own row
-    cause = _wrapped(f"{status['job']} {status['state']}: ", reason)
-    if fatal is not None:
-        cause += format_cause(fatal)
+        cause += _format_evidence(fatal)
+        decision = without_cause(reason, fatal["headline"])
     rest = [
+        *_wrapped(f"  {'decided':<{_WIDTH}}", decision),
         *_format_history(status, fatal),
         *_format_warnings(status),
         *_format_findings(status),
@@ -72,13 +76,12 @@ def _format_history(status: JobVerdict, fatal: IncidentSummary | None) -> list[s
     faults = [incident for incident in status["incidents"] if not incident["suspicion"]]
     failed = status["state"] == JobState.FAILED
     lines = []
-    if faults and failed and faults[0] is not fatal:  # a retry may only trip over its remains
-        first = faults[0]
+    if faults and failed and (fatal is None or _describe(faults[0]) != _describe(fatal)):
+        first = faults[0]  # a retry may only trip over its remains
         place = f"attempt {first['attempt']}" + (f", {first['where']}" if first["where"] else "")
-        same = fatal is not None and headline(first) == headline(fatal)
-        lines.append(_row("first", f"{place}: {'the same failure' if same else headline(first)}"))
-    lines.append(_row("attempts", f"{len(status['attempts'])}, incidents {len(faults)}"))
-    lines += [_row("", text) for text in format_attempts(status["attempts"], 3)]
+        lines.append(_row("first", f"{place}: {_describe(first)}"))
+    without_incidents: list[AttemptStatus] = [{**attempt, "cause": None} for attempt in status["attempts"]]
+    lines += _rows("attempts", format_attempts(without_incidents, 3))
     # A node's departure without a recovery was the preemption of the whole job.
     others = [] if failed else [one for one in faults if one["class"] != "preemption" or one["recovered_s"] is not None]
     refusals = [one for one in others if one["class"] == FaultClass.REFUSAL]
@@ -98,7 +101,7 @@ def _has_got_past(status: JobVerdict, fault: IncidentSummary) -> bool:
 
 def _list_faults(label: str, faults: list[IncidentSummary]) -> list[str]:
     """Name the first and the last two different ones in one row, and count the others."""
-    headlines = list(dict.fromkeys(map(headline, faults)))
+    headlines = list(dict.fromkeys(map(_describe, faults)))
     if len(headlines) > _FAULTS:
         headlines = [headlines[0], *headlines[1 - _FAULTS :], f"and {len(headlines) - _FAULTS} more"]
     return [_row(label, "; ".join(headlines))] if headlines else []
@@ -120,7 +123,9 @@ def _format_warnings(status: JobVerdict) -> list[str]:
     if pauses := sum(not one["unresolved"] for one in suspicions):
         lines.append(_row("pauses", f"{pauses} looked like a hang but did not count as a fault: see `zrun incidents`"))
     if losses := status["bad_losses"]:
-        lines.append(_row("bad loss", f"at step {losses[-1]['step']}{format_way_back(status, losses[-1])}"))
+        loss = losses[-1]
+        course = f"{loss['value']} at step {loss['step']}" + (", and never finite again" if loss["lasting"] else "")
+        lines.append(f"  {'bad loss':<{_WIDTH}}{one_line(course)}{clean(format_way_back(status, loss))}")
     return [*lines, *_format_risks(status)]
 
 
@@ -190,10 +195,14 @@ def _format_saved(saved: SavedStatus, job: str) -> list[str]:
 
 def format_way_back(status: JobVerdict, loss: BadLossStatus) -> str:
     """Say how to return to before a non-finite loss, as a suffix for its line."""
-    if loss["checkpoint"] is None:
-        return ""
-    stop = "" if status["state"] in FINAL else "stop the job and "
-    return f"; to go back, {stop}run `zrun resume {status['job']} --step {loss['checkpoint']}`"
+    text = ""
+    if loss["checkpoint"] is not None:
+        stop = "" if status["state"] in FINAL else "stop the job and "
+        text = f"; to go back, {stop}run `zrun resume {status['job']} --step {loss['checkpoint']}`"
+    if (save := loss["script_save"]) and save["step"] > (loss["checkpoint"] or 0):
+        doubt = ", and may already hold the bad weights" if save["step"] == loss["step"] - 1 else ""
+        text += f"; the script's save of step {save['step']} is in {save['path']}{doubt}"
+    return text
 
 
 def risk_lines(risk: RiskStatus) -> list[str]:
@@ -204,11 +213,36 @@ def risk_lines(risk: RiskStatus) -> list[str]:
     return [f"resume risk [{one_line(risk['code'])}]: {one_line(risk['what'], MAX_TEXT_LENGTH)}", *hint]
 
 
+def _describe(incident: IncidentSummary) -> str:
+    """Releases up to 0.4.0 have stored no description."""
+    return incident["description"] or headline(incident)
+
+
+def _format_evidence(incident: IncidentSummary) -> list[str]:
+    """Format what the verdict's first line leaves out. `zrun incidents` has the ids and counters."""
+    said = _describe(incident)
+    frames = incident["frames"][-_FRAMES:]
+    where = incident["where"]
+    inside = incident["inside"] if incident["inside"] and incident["inside"] not in said else None
+    lines = []
+    if where and where not in said and not (frames and f"{where} in " in frames[-1]):
+        lines.append(_row("where", format_call(where, inside)))
+    elif frames and inside:
+        frames.append(f"inside {inside}")
+    first, last = incident["step_range"] or (0, 0)
+    if first != last:
+        lines.append(_row("at", f"one of steps {first}-{last}"))
+    elif incident["step"] and not re.search(rf"\bstep {incident['step']}\b", said):
+        lines.append(_row("at", f"step {incident['step']}"))
+    reasons = incident["details"] if incident["description"] else incident["because"]
+    return [*lines, *_rows("stack", frames), *_rows("why", reasons[:_REASONS]), *_format_aftermath(incident)]
+
+
 def format_cause(incident: IncidentSummary) -> list[str]:
-    """Format an incident's root cause."""
+    """Format an incident's root cause in full."""
     lines = [_row("because", headline(incident))]
     if incident["where"] and incident["where"] not in lines[0]:
-        lines.append(_row("where", incident["where"]))
+        lines.append(_row("where", format_call(incident["where"], incident["inside"])))
     place = {"step": incident["step"], "batch": incident["batch"], "collective": incident["collective"]}
     at = [f"{name} {value}" for name, value in place.items() if value is not None]
     first, last = incident["step_range"] or (0, 0)
@@ -217,7 +251,11 @@ def format_cause(incident: IncidentSummary) -> list[str]:
     if at:
         lines.append(_row("at", ", ".join(at)))
     lines += _rows("stack", incident["frames"][-_FRAMES:])
-    lines += _rows("why", incident["because"][:_REASONS])
+    return [*lines, *_rows("why", incident["because"][:_REASONS]), *_format_aftermath(incident)]
+
+
+def _format_aftermath(incident: IncidentSummary) -> list[str]:
+    lines = []
     if incident["followed"]:
         lines.append(_row("followed", format_ranks(incident["followed"])))
     if not (incident["exception"] and incident["frames"]):  # otherwise the last lines repeat the traceback
@@ -227,6 +265,8 @@ def format_cause(incident: IncidentSummary) -> list[str]:
 
 def headline(incident: IncidentSummary) -> str:
     """`crash of rank 1 on node a: ValueError: bad sample`."""
+    if incident["class"] in {FaultClass.OOM, FaultClass.DISK} and incident["description"]:
+        return one_line(incident["description"])  # the names of these classes are no nouns for a fault
     fault = name_fault(incident["class"]) or "incident"
     named = format_ranks(incident["ranks"]) if len(incident["ranks"]) > 1 else f"rank {incident['rank']}"
     who = "" if incident["rank"] is None else f" of {named}"

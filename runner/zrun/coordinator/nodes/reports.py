@@ -42,7 +42,7 @@ from zrun.decisions.events import (
 from zrun.decisions.hang.wait_graph import describe_mismatch
 from zrun.decisions.job.recovery.appends import MAX_FILES
 from zrun.wire.findings import Finding, is_new_finding
-from zrun.wire.metrics import BadLoss, is_news
+from zrun.wire.metrics import BadLoss, is_news, with_course
 from zrun.wire.report import Doing, JobReport
 from zrun.wire.risks import ResumeRisk, should_add
 
@@ -342,6 +342,12 @@ def _bad_losses(summary: EventSummary, report: JobReport) -> list[Event]:
         if is_news(loss, known):
             known = loss
             found.append(BadLossReported(report.attempt, loss))
+    if (
+        known is not None
+        and report.bad_losses
+        and (updated := with_course(known, report.bad_losses[-1].course)) != known
+    ):
+        found.append(BadLossReported(report.attempt, updated))
     return found
 
 

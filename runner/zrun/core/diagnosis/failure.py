@@ -14,6 +14,7 @@ from zrun.core.diagnosis.device_errors import (
 )
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.growth import Growth
+from zrun.core.diagnosis.measurements import Measurements
 from zrun.core.strings.text import encodable
 
 
@@ -102,6 +103,7 @@ class Failure:
     """The rank's last completed step, if it was outside its steps. Otherwise that is the one before `step`."""
     outage: str | None = None
     """The `Outage` that the chain of exceptions shows."""
+    measurements: Measurements = field(default_factory=Measurements)
 
     def __post_init__(self) -> None:
         if not self.code:
@@ -154,8 +156,8 @@ class Failure:
         aborted = self.exception and "NCCL communicator was aborted" in (self.message or "")
         return logged_nccl_error("\n".join(self.last_lines)) if aborted else ""
 
-    def headline(self) -> str:
-        """One line: `rank 1: ValueError: bad sample (data.py:10, step 61, batch e0-s000061-…)`."""
+    def describe(self) -> str:
+        """How it ended: `ValueError: bad sample`, `killed by SIGKILL` or `exited with code 7`."""
         if self.rank < 0 and self.message:  # a launch or setup failure
             what = self.message
         elif self.abort_message:
@@ -176,13 +178,17 @@ class Failure:
                 what += f": {self.message}"
         else:
             what = self.message or self.kind.value
+        return what
+
+    def headline(self) -> str:
+        """One line: `rank 1: ValueError: bad sample (data.py:10, step 61, batch e0-s000061-…)`."""
         first, last = self.step_range or (self.step, self.step)
         steps = f"step {last}" if first == last else f"one of steps {first}-{last}"
         places = [p for p in (self.where, steps if last else None, f"batch {self.batch}" if self.batch else None) if p]
         if self.sample is not None:
             places.append(self._describe_sample())
         who = f"rank {self.rank}" if self.rank >= 0 else f"node {self.node}"
-        return f"{who}: {what}" + (f" ({', '.join(places)})" if places else "")
+        return f"{who}: {self.describe()}" + (f" ({', '.join(places)})" if places else "")
 
     def _describe_sample(self) -> str:
         """Batches list the loader's indices, and the quarantine those of the dataset inside a Subset. Give both."""

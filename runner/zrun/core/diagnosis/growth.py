@@ -79,6 +79,8 @@ class Growth:
     """Where the limit comes from, such as `ulimit -n`."""
     exhausted: bool = False
     """The limit was reached, as far as sampling can tell."""
+    across_steps: bool = True
+    """Otherwise it grew between two steps, as in one evaluation."""
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)

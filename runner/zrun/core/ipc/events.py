@@ -15,6 +15,7 @@ from typing import Any, TypedDict
 
 from zrun.core.batches.bad_samples import FailedRead
 from zrun.core.compat import StrEnum
+from zrun.core.diagnosis.measurements import Measurements
 from zrun.core.host.private_files import identify_file, open_append
 from zrun.core.lenient_json import parse_objects
 from zrun.core.strings.text import encodable
@@ -93,6 +94,10 @@ class RankEventKind(StrEnum):
     """part (optimizer or data): after a resume, it agrees with the save. A difference is a RESUME_RISK."""
     BAD_LOSS = "bad-loss"
     """step, name, value, lasts_after: a loss is not finite; see wire/metrics.py."""
+    LOSS_COURSE = "loss-course"
+    """step, finite: whether the loss is finite at this step, after a BAD_LOSS."""
+    HEALTHY_SAVE = "healthy-save"
+    """step, path: where the script's last save before a BAD_LOSS is now."""
     FINISHED = "finished"
     """The script ended by itself; exit_code."""
 
@@ -154,6 +159,7 @@ class RankEventFields(TypedDict, total=False):
     collective: str | None
     device_step: int | None
     boundary: int | None
+    measurements: Measurements
     sample: str
     failed_read: FailedRead | None
     outage: str | None
@@ -163,11 +169,13 @@ class RankEventFields(TypedDict, total=False):
     # Losses
     value: str
     lasts_after: int | None
+    finite: bool
     # Groups and stages
     name: str
     whole: bool
     timeout_s: float
     limit_s: float
+    libraries: list[str]
     index: int
 
 

@@ -1,65 +1,147 @@
-"""Chooses the advice for a failed job."""
+"""The advice for a failed job, by cause, phase and what was measured.
 
-from typing import Final
+The first row that matches applies. If none does, there is no advice. A row names only settings that act on every job
+that it matches, and repeats no fact of the verdict's other rows.
+"""
 
-from zrun.core.diagnosis.error_codes import ErrorCode
-from zrun.core.diagnosis.failure import Failure
+from typing import Final, NamedTuple
+
+from zrun.core.diagnosis.gpu_memory import Filler
 from zrun.core.diagnosis.growth import Resource, advise_on
-from zrun.core.states import FaultClass
-from zrun.decisions.job.state import Incident
-from zrun.decisions.root_cause.classify import short_type
-from zrun.decisions.root_cause.formatting import explain_uneven_steps
-from zrun.decisions.root_cause.growth import growth_of
-
-_BUGS: Final = frozenset(
-    {"AttributeError", "ImportError", "ModuleNotFoundError", "NameError", "SyntaxError", "TypeError"}
-)
-"""Exceptions that show a bug without a second attempt."""
-_DEVICE_MEMORY: Final = (
-    "use less GPU memory (a smaller micro-batch, shorter sequences, activation checkpointing), and check for other "
-    "processes on the GPU"
-)
-_STAY_IN_STEP: Final = (
-    "give all ranks the same number of batches, and make them call the same collectives in the same order"
-)
-_HOST_MEMORY: Final = "give the job more memory, or use less (smaller batches, fewer DataLoader workers)"
+from zrun.decisions.advice.evidence import Cause, Evidence, Sign, When, gather
+from zrun.decisions.job.state import Incident, Job
 
 
-def _is_outside_training(failure: Failure) -> bool:
-    """Return whether a sample has raised in an evaluation, or in a read whose purpose is unknown."""
-    read = failure.failed_read
-    return failure.sample is not None and (read is None or not read["is_training"])
+class Row(NamedTuple):
+    """A phase or a sign of None matches any. The text's fields are keys of `Evidence.words`."""
+
+    when: When | None
+    sign: Sign | Filler | None
+    text: str
+
+    def matches(self, evidence: Evidence) -> bool:
+        return self.when in (None, evidence.when) and (self.sign is None or self.sign in evidence.signs)
 
 
-def advise(incident: Incident, *, recurs: bool) -> str:
-    """Return advice that fits the cause, or "". With `recurs`, another attempt is known to fail in the same way."""
-    verdict = incident.verdict
-    if verdict is None:
+_LEAK: Final = Row(None, Sign.LEAK, "{suspects}; if the growth is intended, raise the limit")
+_MORE_MEMORY: Final = "give the job more memory"
+_LARGER_SHM: Final = "enlarge /dev/shm (--shm-size for Docker, or a volume in memory on Kubernetes)"
+_RAISE_TIMEOUT: Final = "raise the script's own collective timeout{timeout} ({setting})"
+
+TABLE: Final[dict[Cause, tuple[Row, ...]]] = {
+    Cause.GPU_MEMORY: (
+        Row(None, Sign.LEAK, "{suspects}"),
+        Row(None, Filler.GROWTH, "what stays allocated between steps has grown by {grown}: {suspects}"),
+        Row(
+            None,
+            Filler.OTHER_PROCESS,
+            "another process seems to hold {others} of the GPU: look for it with nvidia-smi, and check that each rank "
+            "uses only its own GPU",
+        ),
+        Row(None, Filler.FRAGMENTATION, "torch's cache had the room, but is fragmented: set {option}"),
+        Row(
+            When.STEP,
+            Filler.LARGER_STEP,
+            "no earlier step needed more than {usual}: look for an unusually large batch, and limit the length or "
+            "size of its samples",
+        ),
+        Row(None, Filler.FRACTION, "the process has limited itself to {allowed}: raise its memory fraction"),
+        Row(
+            When.EVALUATION,
+            Sign.IN_TRAINER,
+            "make the evaluation need less: lower per_device_eval_batch_size, or set eval_accumulation_steps to move "
+            "its predictions off the GPU",
+        ),
+        Row(
+            When.EVALUATION,
+            None,
+            "make the evaluation need less: use smaller batches and torch.no_grad(), and keep no outputs on the GPU",
+        ),
+        Row(When.SAVE, None, "make the save need less: write the state in shards, or gather it on the CPU"),
+        Row(When.START, None, "use less GPU memory (a sharded model, a lower precision, a smaller micro-batch)"),
+        Row(
+            When.STEP, None, "use less GPU memory (a smaller micro-batch, shorter sequences, activation checkpointing)"
+        ),
+    ),
+    Cause.HOST_MEMORY: (
+        _LEAK,
+        Row(
+            When.EVALUATION,
+            Sign.GREW_IN_PHASE,
+            "look for predictions or logits that the evaluation keeps, and reduce each batch to what its metric needs",
+        ),
+        Row(
+            When.SAVE,
+            None,
+            f"{_MORE_MEMORY}, or make the save need less: write the state in shards, without gathering it first",
+        ),
+        Row(
+            None, Sign.GREW_IN_PHASE, "look for what the script collects there; if it needs all of it, raise the limit"
+        ),
+        Row(None, Sign.LARGE_WORKERS, f"{_MORE_MEMORY}, or use fewer DataLoader workers, which held {{workers}}"),
+        Row(When.EVALUATION, None, f"{_MORE_MEMORY}, or make the evaluation keep fewer predictions at a time"),
+        Row(When.START, None, f"{_MORE_MEMORY}, or load less of the model and the data at once"),
+        Row(
+            When.STEP,
+            Sign.STEPS_HAVE_FITTED,
+            f"{_MORE_MEMORY}, or look for what the script does at step {{step}} and not in the steps before it",
+        ),
+        Row(When.STEP, None, f"{_MORE_MEMORY}, or use smaller batches"),
+        Row(None, None, _MORE_MEMORY),
+    ),
+    Cause.SHARED_MEMORY: (
+        Row(None, Sign.LEAK, f"{{suspects}}; if the growth is intended, {_LARGER_SHM}"),
+        Row(None, Sign.IN_LOADER, f"{_LARGER_SHM}, or lower the DataLoader's num_workers or prefetch_factor"),
+        Row(None, None, _LARGER_SHM),
+    ),
+    Cause.OPEN_FILES: (_LEAK, Row(None, None, f"{advise_on(Resource.OPEN_FILES)}, or raise the limit with ulimit -n")),
+    Cause.MAPPINGS: (_LEAK,),
+    Cause.LOCKED_MEMORY: (Row(None, None, "raise the locked-memory limit (ulimit -l) on the node"),),
+    Cause.NETWORK_ADAPTER: (Row(None, None, "check the state of the node's network adapter, and NCCL's settings"),),
+    Cause.DISK: (
+        Row(None, Sign.FILE_TOO_LARGE, "raise the limit on a file's size (ulimit -f), or write smaller files"),
+        Row(None, Sign.NO_INODES, "delete files, however small, then run `zrun resume`"),
+        Row(None, None, "free some disk space, then run `zrun resume`"),
+    ),
+    Cause.SETUP: (Row(None, None, "fix the set-up"),),
+    Cause.OUT_OF_STEP: (
+        Row(
+            None,
+            None,
+            "give all ranks the same number of batches, and make them call the same collectives in the same order",
+        ),
+    ),
+    Cause.SCRIPT_TIMEOUT: (
+        Row(When.START, Sign.WORKING, f"{_RAISE_TIMEOUT}, or do that work before the job starts"),
+        Row(None, Sign.WORKING, _RAISE_TIMEOUT),
+        Row(None, None, f"fix the hang{{at}}; if it is only a long pause, {_RAISE_TIMEOUT}"),
+    ),
+    Cause.HANG: (
+        Row(None, Sign.WORKING, "look for an endless loop{at}, or raise {setting} if the work takes that long"),
+        Row(None, Sign.UNPROVED, "fix the hang{at}, or raise {setting} if it is only a long pause"),
+        Row(None, Sign.REPEATS, "fix the hang{at}"),
+    ),
+    Cause.ERROR: (
+        Row(
+            None,
+            Sign.BAD_SAMPLE,
+            "repair the sample, or fix the error{at}; zrun replaces only what it has seen to be training data",
+        ),
+        Row(
+            None,
+            Sign.GOT_FURTHER,
+            "an earlier attempt got further, so look for what differs now{at}: files that it left behind, the inputs "
+            "or the script",
+        ),
+        Row(None, Sign.REPEATS, "fix the error{at}"),
+    ),
+}
+
+
+def advise(job: Job, incident: Incident, *, recurs: bool) -> str:
+    """Return the advice, or "". With `recurs`, another attempt has ended in the same way."""
+    if incident.verdict is None:
         return ""
-    if (growth := growth_of(verdict)) is not None:
-        return f"{growth.advice()}; if the growth is intended, raise the limit"
-    if verdict.failure is not None and verdict.failure.open_files_limit:
-        return f"{advise_on(Resource.OPEN_FILES)}, or raise the limit with ulimit -n"
-    failure, stall = verdict.failure, incident.suspected
-    where = (failure.where if failure else None) or (stall.where if stall else None)
-    at = f" at {where}" if where else ""
-    match verdict.fault:
-        case FaultClass.OOM:
-            advice = _DEVICE_MEMORY if failure is not None and failure.code == ErrorCode.DEVICE_OOM else _HOST_MEMORY
-        case FaultClass.DISK:
-            return "free some disk space, then run `zrun resume`"
-        case FaultClass.SETUP:
-            advice = "fix the set-up, which would fail again"
-        case FaultClass.HANG if recurs and stall is not None and stall.provable:
-            advice = _STAY_IN_STEP if stall.kind in {"mismatched", "deadlock"} else f"fix the hang{at}"
-        case FaultClass.HANG if recurs:
-            advice = f"fix the hang{at}, or raise watchdog.patience or watchdog.collective if it is only a long pause"
-        case FaultClass.CRASH if recurs and failure is not None and explain_uneven_steps(failure, incident.failures):
-            advice = _STAY_IN_STEP
-        case FaultClass.CRASH if recurs and failure is not None and _is_outside_training(failure):
-            advice = f"repair the sample, or fix the error{at}; zrun replaces only what it has seen to be training data"
-        case FaultClass.CRASH if recurs or (failure is not None and short_type(failure) in _BUGS):
-            advice = f"fix the error{at}, which would occur again"
-        case _:
-            return ""
-    return advice
+    evidence = gather(job, incident, incident.verdict, recurs=recurs)
+    row = next((row for row in TABLE.get(evidence.cause, ()) if row.matches(evidence)), None)
+    return row.text.format_map(evidence.words) if row is not None else ""

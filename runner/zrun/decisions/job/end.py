@@ -110,7 +110,7 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
     incident.decision, incident.hint = decision.reason, decision.hint
     incident.waited = decision.waits
     if not decision.restart and (not decision.hint or context.spec.observe):
-        incident.hint = advise(incident, recurs=decision.recurs) or decision.hint
+        incident.hint = advise(job, incident, recurs=decision.recurs) or decision.hint
     _count_batch_failure(context, attempt, incident)
     check_failure_followed(context, verdict)
     if decision.restart:

@@ -1,6 +1,9 @@
 """Records a loss that is not finite, and takes the job back to an earlier checkpoint when the user asks for it."""
 
+from dataclasses import replace
 from typing import Final
+
+from msgspec import structs
 
 from zrun.core.batches.batch_id import any_batch_at
 from zrun.decisions.events import AttemptStarted, BadLossReported, Command
@@ -19,6 +22,11 @@ def handle_bad_loss(context: EventContext, event: BadLossReported) -> None:
     if is_news(loss, job.bad_losses[-1].loss if job.bad_losses else None):
         job.bad_losses = [*job.bad_losses, BadLossRecord(event.attempt, context.now, loss)][-MAX_BAD_LOSSES:]
         context.record("bad-loss", attempt=event.attempt, step=loss.step, rank=loss.rank, value=loss.value)
+    elif loss.course is not None:
+        known = job.bad_losses[-1]
+        save = loss.course.save or (known.loss.course.save if known.loss.course else None)
+        followed = structs.replace(known.loss, course=structs.replace(loss.course, save=save))
+        job.bad_losses = [*job.bad_losses[:-1], replace(known, loss=followed, repeated_in=event.attempt)]
 
 
 def roll_back(context: EventContext, command: Command) -> bool:

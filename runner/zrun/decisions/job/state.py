@@ -327,6 +327,8 @@ class BadLossRecord:
     attempt: int
     at: float
     loss: BadLoss
+    repeated_in: int = 0
+    """The attempt that has last reported its course, if any has."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,15 +21,22 @@ _USER_CODE: Final = UserCode(ours=tuple(folder(root) for root in zrun.__path__))
 
 def excerpt(traceback: str | None, most: int = FRAMES) -> list[str]:
     """Return the innermost `most` user frames, outermost first, as `train.py:52 in main: loss = model(x)`."""
-    if not traceback:
-        return []
-    if traceback.startswith("Fatal Python error"):
-        frames = [(file, line, name, "") for file, line, name in reversed(_DUMPED.findall(_fatal_thread(traceback)))]
-    else:
-        root = _NEXT_IN_CHAIN.split(traceback, maxsplit=1)[0]
-        frames = _FRAME.findall(root)
+    frames = _root_frames(traceback or "")
     theirs = [frame for frame, _ in groupby(frames) if _USER_CODE.has(frame[0])]  # pdb and recursion repeat frames
     return [_format_frame(*frame) for frame in theirs[-most:]]
+
+
+def library_call(traceback: str | None) -> str | None:
+    """Return the function of a framework or another library in which the error arose, below the user's line."""
+    frames = [(file, name) for file, _, name, _ in reversed(_root_frames(traceback or ""))]
+    return _USER_CODE.library_call(frames)
+
+
+def _root_frames(traceback: str) -> list[tuple[str, str, str, str]]:
+    """Return the file, line, function and code of each frame, outermost first."""
+    if traceback.startswith("Fatal Python error"):
+        return [(file, line, name, "") for file, line, name in reversed(_DUMPED.findall(_fatal_thread(traceback)))]
+    return _FRAME.findall(_NEXT_IN_CHAIN.split(traceback, maxsplit=1)[0])
 
 
 def raised_by_user_code(traceback: str | None) -> bool:

@@ -6,10 +6,13 @@ from typing import Final
 
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.diagnosis.gpu_memory import parse_figures
+from zrun.core.diagnosis.user_code import format_call
 from zrun.core.ipc.heartbeat import Phase
-from zrun.core.strings.formatting import format_ranks
+from zrun.core.strings.formatting import format_ranks, format_size
 from zrun.decisions.events import Suspected
 from zrun.decisions.root_cause.classify import Weight, lost_loader_worker, short_type, text_of, weigh
+from zrun.decisions.root_cause.excerpt import library_call
 from zrun.decisions.root_cause.signature import EXTERNAL_SIGNALS
 
 _MAX_HEADLINE_LENGTH: Final = 1000
@@ -18,9 +21,22 @@ _NATIVE_MESSAGE: Final = re.compile(r"what\(\): +(\S.*)")
 _EXPLANATIONS: Final[dict[str, str]] = {
     ErrorCode.DEVICE_HARDWARE: "the device reported a hardware error; check the node's GPUs",
     ErrorCode.DEVICE_PEER_ACCESS: "access to another GPU's memory failed; that GPU or the link may be the cause",
-    ErrorCode.LOCKED_MEMORY: "RDMA could not pin memory; raise the locked-memory limit (ulimit -l) on the node",
-    ErrorCode.NETWORK_ADAPTER: "a call to the node's own network adapter failed; check its state and NCCL's settings",
+    ErrorCode.LOCKED_MEMORY: "RDMA could not pin memory: the limit of ulimit -l was reached",
+    ErrorCode.NETWORK_ADAPTER: "a call to the node's own network adapter failed",
 }
+SYMPTOM: Final = "the symptom was: "
+DISK_IS_FULL: Final = "a disk or a quota is full"
+_RESTATEMENT: Final = re.compile(
+    rf"^it ran out of (?:device )?memory$|^{DISK_IS_FULL}$"
+    r"|; (?:nothing else failed|all failed in the same way|no other failure could be a cause)$"
+    r"|^ranks? [-\d, ]+(?:: only a consequence, |: ended by zrun during cleanup)"
+    r"|^ranks? [-\d, ]+ (?:timed out waiting|was alive and in no collective)"
+)
+
+
+def restates_cause(reason: str) -> bool:
+    """Whether one of the reasons worded here only says again which ranks failed how, or which followed."""
+    return _RESTATEMENT.search(reason) is not None
 
 
 def explain_crash(cause: Failure) -> list[str]:
@@ -49,13 +65,16 @@ def explain_crash(cause: Failure) -> list[str]:
 
 
 def describe_full_disks(cause: Failure) -> list[str]:
+    if size := cause.measurements.get("shm_bytes"):
+        return [f"the size of /dev/shm is {format_size(size)}"]
     return [f"disk full on {place}" for place in cause.full_disks]
 
 
 def describe_out_of_memory(cause: Failure) -> str:
     """Describe an out-of-memory failure, with the peak usage and the limit if known."""
     if cause.code == ErrorCode.DEVICE_OOM:
-        return "it ran out of device memory; reduce the micro-batch, or check for other processes on the device"
+        figures = parse_figures(cause.message or "")
+        return figures.describe() if figures is not None else "it ran out of device memory"
     by_kernel = cause.kind is FailureKind.OOM and (not cause.exception or "SIGKILL" in (cause.message or ""))
     by_kernel = by_kernel or "killed by signal: Killed" in (cause.message or "")
     text = "the kernel's OOM killer killed it" if by_kernel else "it ran out of memory"
@@ -93,18 +112,26 @@ def with_source_lines(suspicion: Suspected, failures: Sequence[Failure] = ()) ->
     """Add the source line of each side of a deadlock, or else of the first suspect, to a roll call."""
     text = suspicion.roll_call
     lines = {failure.rank: failure.where for failure in failures if failure.where} | suspicion.side_lines
+    calls = {failure.rank: find_call(failure) for failure in failures} | suspicion.calls
     first = min(suspicion.ranks, default=-1)
     where = suspicion.where or lines.get(first)
     # The host of a stalled device has run ahead of the cause.
     subject = "the host of rank" if suspicion.on_device else "rank"
-    if places := [f"{subject} {rank} at {lines[rank]}" for rank in suspicion.sides if rank in lines]:
-        return f"{text}; {', '.join(places)}"
+    sides = [rank for rank in suspicion.sides if rank in lines]
+    if places := [f"{subject} {rank} at {format_call(lines[rank], calls.get(rank))}" for rank in sides]:
+        return f"{text}; {('; ' if any(map(calls.get, sides)) else ', ').join(places)}"
     if not where or where in text or suspicion.on_device or suspicion.kind == "early-exit":
         return text
+    where = format_call(where, calls.get(first))
     place = f"at {where}" if len(suspicion.ranks) == 1 else f"rank {first} at {where}"
     if suspicion.loader_line:
         place += f", its loader worker at {suspicion.loader_line}"
     return f"{text[:-1]}, {place})" if text.endswith(")") else f"{text} ({place})"
+
+
+def find_call(failure: Failure) -> str | None:
+    """Return the library function that the rank was in, below its line of the user's code."""
+    return failure.measurements.get("inside") or library_call(failure.traceback)
 
 
 def format_nodes(failures: Iterable[Failure]) -> str:

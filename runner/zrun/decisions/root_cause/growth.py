@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 from zrun.core.diagnosis.growth import Growth
+from zrun.decisions.root_cause.formatting import SYMPTOM
 from zrun.decisions.root_cause.verdict import Verdict
 
 
@@ -19,6 +20,6 @@ def attribute_to_growth(verdict: Verdict) -> Verdict:
     return replace(
         verdict,
         headline=f"likely cause: {growth.history()}",
-        because=(f"the symptom was: {verdict.headline}", *verdict.because),
+        because=(f"{SYMPTOM}{verdict.headline}", *verdict.because),
         same_as=f"growth|{growth.resource}",
     )

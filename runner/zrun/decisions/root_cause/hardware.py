@@ -8,6 +8,7 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure
 from zrun.core.states import FaultClass
 from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.formatting import SYMPTOM
 from zrun.decisions.root_cause.verdict import Verdict
 
 _SYMPTOM_CODES: Final = frozenset(
@@ -52,5 +53,5 @@ def blame_node(verdict: Verdict, node: str, problem: str) -> Verdict:
         verdict,
         fault=FaultClass.HARDWARE,
         headline=f"node {node}: {problem}",
-        because=(f"the symptom was: {verdict.headline}", *verdict.because),
+        because=(f"{SYMPTOM}{verdict.headline}", *verdict.because),
     )

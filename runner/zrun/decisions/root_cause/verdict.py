@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.diagnosis.user_code import format_call
 from zrun.core.states import FaultClass
 from zrun.core.strings.formatting import format_ranks
 from zrun.decisions.events import Suspected
@@ -20,12 +21,14 @@ from zrun.decisions.root_cause.classify import (
     weigh,
 )
 from zrun.decisions.root_cause.formatting import (
+    DISK_IS_FULL,
     describe_full_disks,
     describe_out_of_memory,
     describe_secondary_failures,
     explain_crash,
     explain_root_cause,
     explain_uneven_steps,
+    find_call,
     format_headline,
     format_nodes,
     truncate_line,
@@ -190,8 +193,9 @@ def _secondary_only_verdict(ordered: Sequence[Failure]) -> Verdict:
     if not absent:
         return blame_first(FaultClass.HANG, f"{waited}; no rank is known to have died")
     culprit = absent[0]
-    place = f" ({culprit.where})" if culprit.where else ""
-    headline = f"{format_ranks(f.rank for f in absent)} missing{place}: {waited}"
+    place = f" ({format_call(culprit.where, find_call(culprit))})" if culprit.where else ""
+    state = "still working" if culprit.measurements.get("working") else "missing"
+    headline = f"{format_ranks(f.rank for f in absent)} {state}{place}: {waited}"
     reasons = (
         f"{waiting} timed out waiting{where}",
         f"{format_ranks(f.rank for f in absent)} was alive and in no collective until zrun ended it",
@@ -239,7 +243,7 @@ def _classify(cause: Failure, *, ran_before: bool) -> tuple[FaultClass, list[str
     if is_out_of_memory(cause):
         return FaultClass.OOM, [describe_out_of_memory(cause)]
     if is_disk_full(cause):
-        return FaultClass.DISK, describe_full_disks(cause) or ["a disk or a quota is full"]
+        return FaultClass.DISK, describe_full_disks(cause) or [DISK_IS_FULL]
     return FaultClass.CRASH, [*explain_crash(cause), *describe_full_disks(cause)]
 
 

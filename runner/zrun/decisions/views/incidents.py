@@ -7,8 +7,11 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.states import FaultClass
 from zrun.core.strings.text import map_leaves
+from zrun.decisions.advice.evidence import find_library_call
+from zrun.decisions.events import Suspected
 from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.root_cause.excerpt import excerpt
+from zrun.decisions.views.cause import describe_cause
 from zrun.decisions.views.cost import incident_cost, rounded
 from zrun.decisions.views.schema import IncidentDetail, IncidentEvidence, IncidentSummary
 
@@ -38,8 +41,11 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
     """One entry of the status object's `incidents`."""
     verdict, suspected = incident.verdict, incident.suspected
     failure = verdict.failure if verdict is not None else None
+    stall = _stall_of_culprit(incident)
+    nodes = _nodes_of(incident)
+    description, details = describe_cause(job, incident, nodes)
     growth = failure.growth if failure is not None else None
-    where = _first(failure.where if failure else None, suspected.where if suspected else None)
+    where = _first(failure.where if failure else None, stall.where if stall else None)
     by_us = failure is not None and failure.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US}
     has_code = failure is not None and (not by_us or failure.code == ErrorCode.SAVE_CUT_OFF)
     suspect = suspected.ranks[0] if suspected is not None and suspected.ranks and not suspected.ambiguous else None
@@ -50,17 +56,21 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "rank": verdict.rank if verdict is not None else suspect,
             "ranks": list(verdict.alike) if verdict is not None else list(suspected.ranks) if suspected else [],
             "node": (verdict.node if verdict is not None else None) or (suspected.node if suspected else None),
-            "nodes": _nodes_of(incident),
+            "nodes": nodes,
             "exit_code": failure.exit_code if failure and not by_us else None,
             "signal": failure.signal if failure and not by_us else None,
             "code": failure.code if failure and has_code else incident.fault.value,
             "step_range": failure.step_range if failure else None,
             "exception": failure.exception if failure else None,
             "message": failure.message if failure else None,
-            "step": _first(failure.step if failure else None, suspected.step if suspected else None),
-            "batch": _first(failure.batch if failure else None, suspected.batch if suspected else None),
+            "step": _first(failure.step if failure else None, stall.step if stall else None),
+            "batch": _first(failure.batch if failure else None, stall.batch if stall else None),
             "collective": _collective(incident),
             "where": where if growth is None else None,
+            "inside": find_library_call(incident) if growth is None else None,
+            "phase": failure.phase if failure else None,
+            "description": description,
+            "details": details,
             "frames": excerpt(failure.traceback if failure else None),
             "peak_rss_bytes": failure.peak_rss_bytes if failure else None,
             "growth": growth.to_dict() if growth is not None else None,
@@ -123,12 +133,25 @@ def is_unresolved(job: Job, incident: Incident) -> bool:
     return incident.closed_at == attempt.ended_at
 
 
+def _stall_of_culprit(incident: Incident) -> Suspected | None:
+    """Return the suspicion, unless the cause has turned out to be the failure of another rank."""
+    verdict, stall = incident.verdict, incident.suspected
+    is_of_others = verdict is not None and stall is not None and verdict.rank not in {None, *stall.ranks}
+    return None if is_of_others else stall
+
+
 def _collective(incident: Incident) -> str | None:
-    """Prefer the roll call's number, which counts within the process group. A rank counts those of all its groups."""
-    failure = incident.verdict.failure if incident.verdict is not None else None
-    return _first(
-        incident.suspected.collective if incident.suspected else None, failure.collective if failure else None
-    )
+    """Prefer the roll call's number, which counts within the process group. A rank counts those of all its groups.
+
+    If a suspect has then failed outside any collective, the roll call's is only the one in which the others waited.
+    """
+    verdict = incident.verdict
+    failure = verdict.failure if verdict is not None else None
+    stall = _stall_of_culprit(incident)
+    is_stall = verdict is None or verdict.fault is FaultClass.HANG
+    if not is_stall and failure is not None and failure.kind is not FailureKind.EARLY and failure.collective is None:
+        return None
+    return _first(stall.collective if stall else None, failure.collective if failure else None)
 
 
 def _nodes_of(incident: Incident) -> list[str]:

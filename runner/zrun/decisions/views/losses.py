@@ -1,7 +1,9 @@
 """Describes a job's non-finite losses, in the one wording that the console, status, dashboard and webhook show."""
 
+from zrun.decisions.job.recovery.script_saves import script_checkpoint
 from zrun.decisions.job.state import BadLossRecord, Job
-from zrun.decisions.views.schema import BadLossStatus
+from zrun.decisions.views.schema import BadLossStatus, HealthySaveStatus
+from zrun.wire.metrics import BadLoss, HealthySave
 
 
 def bad_losses_view(job: Job) -> list[BadLossStatus]:
@@ -12,6 +14,7 @@ def _view(job: Job, record: BadLossRecord) -> BadLossStatus:
     """The text must not change later, or the console would print it again."""
     loss = record.loss
     earlier = [saved.step for saved in job.checkpoints if saved.step < loss.step and is_engine_checkpoint(saved.path)]
+    is_lasting = record is job.bad_losses[-1] and loss.course is not None and not loss.course.finite
     return {
         "name": loss.name,
         "step": loss.step,
@@ -21,7 +24,17 @@ def _view(job: Job, record: BadLossRecord) -> BadLossStatus:
         "at_s": round(record.at, 3),
         "checkpoint": max(earlier, default=None),
         "text": f"{loss.name} became {loss.value} at step {loss.step} on rank {loss.rank}",
+        "lasting": is_lasting and max(record.attempt, record.repeated_in) == job.attempt,
+        "script_save": _find_script_save(job, loss),
     }
+
+
+def _find_script_save(job: Job, loss: BadLoss) -> HealthySaveStatus | None:
+    """A rank names the save once the script writes or deletes another. Until then it is the script's newest."""
+    save = loss.course.save if loss.course is not None else None
+    if save is None and (newest := script_checkpoint(job)) is not None:
+        save = HealthySave(newest["step"], newest["path"])
+    return {"step": save.step, "path": save.path} if save is not None and save.step < loss.step else None
 
 
 def is_engine_checkpoint(path: str) -> bool:

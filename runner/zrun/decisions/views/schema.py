@@ -231,6 +231,13 @@ class IncidentFields(_FaultClassKey):
     batch: str | None
     collective: str | None
     where: str | None
+    inside: NotRequired[str | None]
+    """The library function below `where`, as `package.module.function`."""
+    phase: NotRequired[str | None]
+    description: NotRequired[str]
+    """The cause of a fault in one sentence, without ids and counters."""
+    details: NotRequired[list[str]]
+    """Those of `because` that add to `description`."""
     frames: list[str]
     peak_rss_bytes: int | None
     growth: NotRequired[dict[str, Any] | None]
@@ -367,6 +374,13 @@ class LossStatus(TypedDict):
     value: float | str
 
 
+class HealthySaveStatus(TypedDict):
+    """The script's own last save before a non-finite loss, where it is now."""
+
+    step: int
+    path: str
+
+
 class BadLossStatus(LossStatus):
     """The first step of a run of non-finite losses. `checkpoint` is the step of the newest checkpoint before it."""
 
@@ -375,6 +389,9 @@ class BadLossStatus(LossStatus):
     at_s: float
     checkpoint: int | None
     text: str
+    lasting: NotRequired[bool]
+    """The newest attempt has shown no finite loss since."""
+    script_save: NotRequired[HealthySaveStatus | None]
 
 
 class Overdue(TypedDict):

@@ -295,7 +295,7 @@ def _explain_patience(incident: Incident, verdict: Verdict) -> Verdict:
     stall = incident.suspected
     if verdict.fault is not FaultClass.HANG or stall is None or stall.provable or stall.timed_out or stall.busy:
         return verdict
-    reason = f"zrun waited {incident.stood_s:.0f} s for progress; if such pauses are normal, raise watchdog.patience"
+    reason = f"zrun waited {incident.stood_s:.0f} s for progress (watchdog.patience)"
     return replace(verdict, because=(*verdict.because[:1], reason, *verdict.because[1:]))
 
 

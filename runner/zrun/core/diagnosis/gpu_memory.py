@@ -1,0 +1,104 @@
+"""Reads the figures in torch's error for a full GPU, and tells what has filled it.
+
+Only the message has the figures of that moment: the exception frees the step's tensors as it unwinds.
+"""
+
+import re
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+from zrun.core.diagnosis.measurements import GpuSteps
+from zrun.core.strings.formatting import format_size
+
+_SIZE: Final = r"(\d+(?:\.\d+)?) (bytes|[KMG]iB)"
+_UNITS: Final = {"bytes": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
+_CONTEXT_BYTES: Final = 2 << 30
+"""An allowance for the process's CUDA context and NCCL's buffers, if the driver has not said what it holds."""
+_OTHERS_SHARE: Final = 0.1
+_CACHED_SHARE: Final = 0.05
+_LEAK_SHARE: Final = 0.02
+"""Below these shares of the capacity, an amount is found on any full GPU."""
+_LEAK_SHARE_OF_ROOM: Final = 1 / 3
+_FAR_LARGER: Final = 1.25
+
+
+class Filler(Enum):
+    """Why an allocation did not fit."""
+
+    GROWTH = auto()
+    LARGER_STEP = auto()
+    OTHER_PROCESS = auto()
+    FRAGMENTATION = auto()
+    FRACTION = auto()
+    """The process has limited itself to a part of the GPU."""
+
+
+@dataclass(frozen=True, slots=True)
+class GpuFigures:
+    """In bytes, at the allocation that failed."""
+
+    requested: int
+    total: int
+    free: int
+    allocated: int
+    cached: int
+    """Reserved by torch, but not allocated."""
+    own: int | None = None
+    """All that the process holds, according to the driver. In a container, torch cannot find that."""
+    allowed: int | None = None
+
+    @property
+    def needed(self) -> int:
+        return self.allocated + self.requested
+
+    @property
+    def others(self) -> int:
+        """What other processes hold, at least."""
+        return max(0, self.total - self.free - (self.own or self.allocated + self.cached + _CONTEXT_BYTES))
+
+    def describe(self) -> str:
+        return (
+            f"torch asked for {format_size(self.requested)} on a GPU of {format_size(self.total)}, with "
+            f"{format_size(self.allocated)} in tensors, {format_size(self.cached)} in its cache and "
+            f"{format_size(self.free)} free"
+        )
+
+
+def parse_figures(message: str) -> GpuFigures | None:
+    """Return None unless the error comes from torch's caching allocator."""
+
+    def find(pattern: str) -> int | None:
+        found = re.search(pattern.format(_SIZE), message)
+        return int(float(found[1]) * _UNITS[found[2]]) if found else None
+
+    requested = find("Tried to allocate {}")
+    total = find("total capacity of {}")
+    free = find("{} is free")
+    allocated = find("{} is allocated by PyTorch")
+    cached = find("{} is reserved by PyTorch but unallocated")
+    if requested is None or total is None or free is None or allocated is None or cached is None:
+        return None
+    return GpuFigures(requested, total, free, allocated, cached, find("this process has {}"), find("{} allowed;"))
+
+
+def find_fillers(figures: GpuFigures, steps: GpuSteps | None) -> set[Filler]:
+    """Return what the figures show. `steps` are the rank's earlier ones, if there were enough."""
+    capacity = min(figures.total, figures.allowed or figures.total)
+    if steps is not None:
+        room = capacity - figures.others - steps["early_peak"]
+        if steps["resting"] - steps["early_resting"] >= max(_LEAK_SHARE * capacity, _LEAK_SHARE_OF_ROOM * room):
+            return {Filler.GROWTH}
+        # The rest of such a step would hardly have fitted, whatever else takes room.
+        if figures.needed >= _FAR_LARGER * steps["peak"]:
+            return {Filler.LARGER_STEP}
+    unreserved = min(figures.free, capacity - figures.allocated - figures.cached)
+    shown = {
+        Filler.LARGER_STEP: steps is not None and figures.needed > steps["peak"],
+        Filler.OTHER_PROCESS: figures.free < figures.requested <= figures.free + figures.cached + figures.others
+        and figures.others >= _OTHERS_SHARE * figures.total,
+        Filler.FRAGMENTATION: figures.requested <= unreserved + figures.cached
+        and figures.cached >= _CACHED_SHARE * capacity,
+        Filler.FRACTION: capacity < figures.total and unreserved < figures.requested <= figures.free,
+    }
+    return {filler for filler, holds in shown.items() if holds}

@@ -1,0 +1,34 @@
+"""What a rank and its agent have measured around a failure. It words the verdict, and decides nothing."""
+
+from typing import TypedDict
+
+
+class GpuSteps(TypedDict):
+    """The bytes that torch had allocated on a rank's GPU in the steps that this process completed."""
+
+    early_resting: int
+    """Between two of the first steps, once the optimizer had its state."""
+    early_peak: int
+    resting: int
+    """Between the latest steps."""
+    peak: int
+
+
+class Measurements(TypedDict, total=False):
+    """A key is missing if its value is unknown or does not apply. Journals store it, as part of a Failure."""
+
+    inside: str
+    """The library function that the rank's stack showed below the user's line."""
+    working: bool
+    """The rank was computing, or reading or writing files, when the evidence was collected."""
+    timeout_s: float
+    """The shortest timeout that the script has given a process group."""
+    timeout_libraries: list[str]
+    """The packages through which the script created that group."""
+    shm_bytes: int
+    """The size of /dev/shm, if the error is one that a lack of it causes."""
+    workers_bytes: int
+    """The host memory of the rank's loader workers and other children."""
+    gpu_steps: GpuSteps
+    expandable_segments: bool
+    """The allocator's option of that name is set."""

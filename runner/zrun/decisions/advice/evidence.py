@@ -1,0 +1,315 @@
+"""Reduces an incident to what its advice and its description depend on: the cause, the phase and the signs."""
+
+import re
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Final
+
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure
+from zrun.core.diagnosis.gpu_memory import Filler, find_fillers, parse_figures
+from zrun.core.diagnosis.growth import Growth, Resource, Role, advise_on
+from zrun.core.diagnosis.measurements import GpuSteps
+from zrun.core.states import FaultClass
+from zrun.core.strings.formatting import format_size
+from zrun.decisions.hang.timeouts import format_seconds
+from zrun.decisions.job.state import Incident, Job
+from zrun.decisions.root_cause.classify import Weight, is_collective_timeout, short_type, text_of, weigh
+from zrun.decisions.root_cause.formatting import explain_uneven_steps, find_call
+from zrun.decisions.root_cause.verdict import Verdict
+
+
+class Cause(Enum):
+    GPU_MEMORY = auto()
+    HOST_MEMORY = auto()
+    SHARED_MEMORY = auto()
+    OPEN_FILES = auto()
+    MAPPINGS = auto()
+    LOCKED_MEMORY = auto()
+    NETWORK_ADAPTER = auto()
+    DISK = auto()
+    SETUP = auto()
+    OUT_OF_STEP = auto()
+    """The ranks do not call the same collectives."""
+    SCRIPT_TIMEOUT = auto()
+    """A timeout that the script has set, and that no setting of zrun changes, ended a wait for other ranks."""
+    HANG = auto()
+    ERROR = auto()
+    OTHER = auto()
+
+
+class When(Enum):
+    """What the rank was doing."""
+
+    START = auto()
+    STEP = auto()
+    EVALUATION = auto()
+    SAVE = auto()
+    UNKNOWN = auto()
+
+
+class Sign(Enum):
+    """Something that was measured. The others are the members of Filler."""
+
+    REPEATS = auto()
+    """Another attempt has ended in the same way, or the error is one that only a bug raises."""
+    GOT_FURTHER = auto()
+    """It repeats, but an earlier attempt has passed that point."""
+    LEAK = auto()
+    """Growth from step to step, or in the loader's workers."""
+    GREW_IN_PHASE = auto()
+    STEPS_HAVE_FITTED = auto()
+    LARGE_WORKERS = auto()
+    IN_LOADER = auto()
+    IN_TRAINER = auto()
+    WORKING = auto()
+    """It repeats or has met the script's timeout, and the rank that the others waited for was at work."""
+    UNPROVED = auto()
+    """A hang repeats, and one of zrun's limits has ended it."""
+    BAD_SAMPLE = auto()
+    """It repeats, on a sample that is not known to be training data."""
+    NO_INODES = auto()
+    FILE_TOO_LARGE = auto()
+
+
+@dataclass(slots=True)
+class Evidence:
+    cause: Cause
+    when: When
+    signs: set[Sign | Filler] = field(default_factory=set)
+    words: dict[str, str] = field(default_factory=dict)
+    """The figures, places and names of settings that go with the signs."""
+
+
+_WHEN: Final = {
+    "boot": When.START,
+    "setup": When.START,
+    "first_step": When.STEP,
+    "step": When.STEP,
+    "eval": When.EVALUATION,
+    "save": When.SAVE,
+}
+_CAUSE_OF_GROWTH: Final = {
+    Resource.HOST_MEMORY: Cause.HOST_MEMORY,
+    Resource.ADDRESS_SPACE: Cause.HOST_MEMORY,
+    Resource.GPU_MEMORY: Cause.GPU_MEMORY,
+    Resource.SHM: Cause.SHARED_MEMORY,
+    Resource.OPEN_FILES: Cause.OPEN_FILES,
+    Resource.MAPPINGS: Cause.MAPPINGS,
+}
+_CAUSE_OF_CODE: Final[dict[str, Cause]] = {
+    ErrorCode.DEVICE_OOM: Cause.GPU_MEMORY,
+    ErrorCode.LOCKED_MEMORY: Cause.LOCKED_MEMORY,
+    ErrorCode.NETWORK_ADAPTER: Cause.NETWORK_ADAPTER,
+}
+_CAUSE_OF_FAULT: Final = {
+    FaultClass.OOM: Cause.HOST_MEMORY,
+    FaultClass.DISK: Cause.DISK,
+    FaultClass.SETUP: Cause.SETUP,
+    FaultClass.HANG: Cause.HANG,
+    FaultClass.CRASH: Cause.ERROR,
+}
+_BUGS: Final = frozenset(
+    {"AttributeError", "ImportError", "ModuleNotFoundError", "NameError", "SyntaxError", "TypeError"}
+)
+"""Exceptions that show a bug without a second attempt."""
+_TIMEOUT_SETTINGS: Final = {
+    "transformers": "Trainer's ddp_timeout",
+    "lightning": "the timeout of Lightning's strategy",
+    "pytorch_lightning": "the timeout of Lightning's strategy",
+    "lightning_fabric": "the timeout of Fabric's strategy",
+    "accelerate": "the timeout in Accelerate's InitProcessGroupKwargs",
+    "deepspeed": "the timeout of deepspeed.init_distributed",
+}
+"""By the library that has created the process group. One that calls another comes first."""
+_MILLISECONDS: Final = re.compile(r"Timeout\(ms\)=(\d+)|\b(\d+) ?ms\b")
+_ALLOCATOR_OPTION: Final = re.compile(r"PYTORCH_\w*ALLOC_CONF=expandable_segments:True")
+_WARM_UP_STEPS: Final = 3
+_LARGE_WORKERS_SHARE: Final = 0.25
+"""Of the rank's own peak."""
+
+
+def gather(job: Job, incident: Incident, verdict: Verdict, *, recurs: bool = False) -> Evidence:
+    """With `recurs`, another attempt has ended in the same way."""
+    failure = verdict.failure
+    evidence = Evidence(_find_cause(incident, verdict), _find_phase(job, incident, failure))
+    stall = incident.suspected if verdict.fault is FaultClass.HANG else None
+    where = (failure.where if failure else None) or (stall.where if stall else None)
+    # Above a library's function, the user's line is only a call of fit(), or an installed program's stub.
+    evidence.words["at"] = f" at {where}" if where and not find_library_call(incident) else ""
+    if recurs or (failure is not None and short_type(failure) in _BUGS):
+        evidence.signs.add(Sign.REPEATS)
+    if evidence.cause in {Cause.HANG, Cause.SCRIPT_TIMEOUT}:
+        _add_wait(evidence, incident, failure)
+    if failure is None:
+        return evidence
+    if failure.growth is not None:
+        _add_growth(evidence, failure.growth)
+    if evidence.cause is Cause.GPU_MEMORY:
+        _add_gpu_figures(evidence, job, failure)
+    _add_failure(evidence, job, incident, failure)
+    return evidence
+
+
+def find_library_call(incident: Incident) -> str | None:
+    """Return the function of a framework or another library in which the culprit was, below the user's line."""
+    failure = incident.verdict.failure if incident.verdict is not None else None
+    stall = incident.suspected
+    if failure is not None and (found := find_call(failure)):
+        return found
+    is_first_suspect = stall is not None and stall.ranks and (failure is None or failure.rank == stall.ranks[0])
+    return stall.calls.get(stall.ranks[0]) if stall is not None and is_first_suspect and stall.where else None
+
+
+def has_timed_out(failure: Failure) -> bool:
+    """Whether the rank's own wait has timed out. The message of one that zrun has ended may quote another's error."""
+    return weigh(failure) is not Weight.OURS and is_collective_timeout(failure)
+
+
+def _find_cause(incident: Incident, verdict: Verdict) -> Cause:
+    failure = verdict.failure
+    if verdict.fault not in _CAUSE_OF_FAULT:
+        return Cause.OTHER
+    if failure is not None and (exhausted := _find_exhausted(failure)) is not None:
+        return exhausted
+    if _is_out_of_step(incident, verdict):
+        return Cause.OUT_OF_STEP
+    if verdict.fault is FaultClass.HANG and _find_timeout(incident) is not None:
+        return Cause.SCRIPT_TIMEOUT
+    return _CAUSE_OF_FAULT[verdict.fault]
+
+
+def _find_exhausted(failure: Failure) -> Cause | None:
+    if failure.growth is not None:
+        return _CAUSE_OF_GROWTH[failure.growth.resource]
+    if failure.open_files_limit:
+        return Cause.OPEN_FILES
+    return Cause.SHARED_MEMORY if "shm_bytes" in failure.measurements else _CAUSE_OF_CODE.get(failure.code)
+
+
+def _is_out_of_step(incident: Incident, verdict: Verdict) -> bool:
+    stall = incident.suspected
+    failure = verdict.failure
+    if verdict.fault is FaultClass.HANG:
+        is_proved = stall is not None and stall.provable and stall.kind in {"mismatched", "deadlock"}
+        return is_proved or bool(incident.roll)
+    if verdict.fault is not FaultClass.CRASH or failure is None:
+        return False
+    # A rank that has raised an error of its own may enter other collectives as it cleans up.
+    is_symptom = bool(failure.abort_message) or weigh(failure) is not Weight.CAUSE
+    return bool(explain_uneven_steps(failure, incident.failures) or (incident.roll and is_symptom))
+
+
+def _find_phase(job: Job, incident: Incident, failure: Failure | None) -> When:
+    attempt = job.find_attempt(incident.attempt)
+    if failure is None or (attempt is not None and not attempt.watched):
+        return When.UNKNOWN
+    when = _WHEN.get(failure.phase or "", When.UNKNOWN)
+    is_after_steps = when is When.START and failure.completed_step  # as between two trainings
+    return When.UNKNOWN if is_after_steps else when
+
+
+def _find_timeout(incident: Incident) -> Failure | None:
+    """Return a rank whose wait has reached the script's timeout, whether torch or zrun noticed that first."""
+    if raised := next(filter(has_timed_out, incident.failures), None):
+        return raised
+    stall = incident.suspected
+    if stall is None or not stall.timed_out:
+        return None
+    return next((one for one in incident.failures if 0 < one.measurements.get("timeout_s", 0) <= stall.timeout_s), None)
+
+
+def _add_wait(evidence: Evidence, incident: Incident, culprit: Failure | None) -> None:
+    stall = incident.suspected
+    waiter = _find_timeout(incident)
+    repeats = Sign.REPEATS in evidence.signs
+    if waiter is not None:
+        evidence.words |= _describe_timeout(waiter)
+    elif stall is not None and not stall.provable and repeats:
+        evidence.signs.add(Sign.UNPROVED)
+        evidence.words["setting"] = "watchdog.collective" if stall.timed_out else "watchdog.patience"
+    else:
+        return
+    if stall is not None:
+        is_working = stall.busy and not stall.on_purpose
+    else:
+        is_working = culprit is not None and culprit.measurements.get("working", False)
+    if culprit is not None and has_timed_out(culprit):  # nobody is known to have kept it waiting
+        evidence.words["at"] = ""
+    elif is_working:
+        evidence.signs.add(Sign.WORKING)
+
+
+def _describe_timeout(waiter: Failure) -> dict[str, str]:
+    of_group = waiter.measurements.get("timeout_s", 0.0)
+    stated = _MILLISECONDS.search(text_of(waiter)) if has_timed_out(waiter) else None
+    seconds = int(stated[1] or stated[2]) / 1000 if stated else of_group
+    libraries = waiter.measurements.get("timeout_libraries", [])
+    settings = [setting for library, setting in _TIMEOUT_SETTINGS.items() if library in libraries]
+    setting = settings[0] if settings else "the timeout of init_process_group or new_group"
+    if not of_group:
+        setting = "the timeout of init_process_group, or of the call that waited"
+    elif abs(seconds - of_group) >= 1:
+        setting = "the timeout of the call or the group that waited"
+    return {"timeout": f" of {format_seconds(seconds)}" if seconds else "", "setting": setting}
+
+
+def _add_growth(evidence: Evidence, growth: Growth) -> None:
+    is_leak = growth.across_steps or growth.role is Role.LOADER or evidence.cause is not Cause.HOST_MEMORY
+    evidence.signs.add(Sign.LEAK if is_leak else Sign.GREW_IN_PHASE)
+    evidence.words["suspects"] = growth.advice()
+
+
+def _add_gpu_figures(evidence: Evidence, job: Job, failure: Failure) -> None:
+    figures = parse_figures(failure.message or "")
+    if figures is None:
+        return
+    steps = _find_gpu_steps(job, failure)
+    fillers = find_fillers(figures, steps)
+    option = _ALLOCATOR_OPTION.search(failure.message or "")
+    if option is None or failure.measurements.get("expandable_segments"):
+        fillers.discard(Filler.FRAGMENTATION)
+    if job.quarantined and Sign.REPEATS in evidence.signs:  # the next batch has not fitted either
+        fillers.discard(Filler.LARGER_STEP)
+    evidence.signs |= fillers
+    evidence.words |= {
+        "suspects": advise_on(Resource.GPU_MEMORY),
+        "grown": format_size(steps["resting"] - steps["early_resting"]) if steps else "",
+        "usual": format_size(steps["peak"]) if steps else "",
+        "others": format_size(figures.others),
+        "allowed": format_size(figures.allowed or 0),
+        "option": option[0] if option else "",
+    }
+
+
+def _find_gpu_steps(job: Job, failure: Failure) -> GpuSteps | None:
+    """A retry that resumes just before the failing step has measured none, but the attempt before it has."""
+    earlier = [one.verdict.failure for one in job.incidents if one.attempt > job.launched_after and one.verdict]
+    alike = [one for one in earlier if one is not None and (one.code, one.step) == (failure.code, failure.step)]
+    return next(filter(None, (one.measurements.get("gpu_steps") for one in (failure, *reversed(alike)))), None)
+
+
+def _add_failure(evidence: Evidence, job: Job, incident: Incident, failure: Failure) -> None:
+    repeats = Sign.REPEATS in evidence.signs
+    trace = failure.traceback or ""
+    workers_bytes = failure.measurements.get("workers_bytes", 0)
+    is_training_data = failure.failed_read is not None and failure.failed_read["is_training"]
+    signs = {
+        Sign.GOT_FURTHER: repeats and _has_got_further(job, incident, failure, evidence.when),
+        Sign.STEPS_HAVE_FITTED: (failure.step or 0) > _WARM_UP_STEPS,
+        Sign.LARGE_WORKERS: workers_bytes > _LARGE_WORKERS_SHARE * (failure.peak_rss_bytes or workers_bytes),
+        Sign.IN_LOADER: "DataLoader worker" in f"{failure.message} {trace}" or (workers_bytes > 0 and not trace),
+        Sign.IN_TRAINER: "/transformers/trainer.py" in trace,
+        Sign.BAD_SAMPLE: repeats and failure.sample is not None and not is_training_data,
+        Sign.NO_INODES: bool(failure.full_disks) and all("no inodes" in disk for disk in failure.full_disks),
+        Sign.FILE_TOO_LARGE: "file too large" in text_of(failure).lower(),
+    }
+    evidence.signs |= {sign for sign, holds in signs.items() if holds}
+    evidence.words |= {"step": str(failure.step), "workers": format_size(workers_bytes)}
+
+
+def _has_got_further(job: Job, incident: Incident, failure: Failure, when: When) -> bool:
+    reached = max((one.reached for one in job.attempts if one.number < incident.attempt), default=0)
+    if when is When.START:
+        return reached > 0
+    return failure.step is not None and reached > failure.step

@@ -1,0 +1,107 @@
+"""Words a fault for the verdict: one plain sentence, and the reasons that add to it. Neither has ids or counters."""
+
+import re
+from typing import Final
+
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.diagnosis.gpu_memory import parse_figures
+from zrun.core.states import FaultClass
+from zrun.core.strings.formatting import format_list, format_ranks, format_ranks_with
+from zrun.decisions.advice.evidence import Cause, Evidence, Sign, When, gather, has_timed_out
+from zrun.decisions.events import Suspected
+from zrun.decisions.job.state import Incident, Job
+from zrun.decisions.root_cause.formatting import SYMPTOM, restates_cause, truncate_line
+from zrun.decisions.root_cause.verdict import Verdict
+
+_DURING: Final = {When.EVALUATION: " in an evaluation", When.SAVE: " in a save"}
+_EXHAUSTED: Final = {
+    Cause.GPU_MEMORY: "GPU memory",
+    Cause.HOST_MEMORY: "memory",
+    Cause.SHARED_MEMORY: "shared memory",
+    Cause.OPEN_FILES: "file descriptors",
+    Cause.MAPPINGS: "memory mappings",
+    Cause.DISK: "disk space",
+}
+_ABSENT: Final = frozenset({"not-arrived", "in-loader", "gil-held", "uninterruptible"})
+"""The kinds of hang in which the suspects are in no collective."""
+_IDS: Final = re.compile(r"(?<=\w) #\d+|, batch [\w*-]*\d[\w*-]*(?=[,;)])| \(pid \d+\)")
+
+
+def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str, list[str]]:
+    """Return the sentence and the reasons. `nodes` are those of the ranks that failed."""
+    verdict = incident.verdict
+    if verdict is None or incident.suspicion:
+        return "", []
+    evidence = gather(job, incident, verdict)
+    failure = verdict.failure
+    attempt = job.find_attempt(incident.attempt)
+    on_nodes = ""
+    if nodes and attempt is not None and len(attempt.nodes) > 1:
+        on_nodes = f" on node{'s' if len(nodes) > 1 else ''} {format_list(nodes, 4)}"
+    who = f"{format_ranks(verdict.alike)}{on_nodes}"
+    reasons = [reason for reason in verdict.because if not restates_cause(reason)]
+    sentence = None
+    if failure is not None and verdict.rank is not None and evidence.cause in _EXHAUSTED:
+        sentence = _describe_exhaustion(who, failure, evidence)
+        if not failure.exception:  # the symptom was a kill
+            reasons = [reason for reason in reasons if not reason.startswith(SYMPTOM)]
+    elif verdict.fault is FaultClass.HANG:
+        sentence = _describe_hang(who, incident, verdict, evidence)
+    elif failure is not None and verdict.rank is not None and verdict.fault in {FaultClass.CRASH, FaultClass.OUTAGE}:
+        sentence = _describe_crash(who, failure, evidence)
+    return truncate_line(sentence or _without_ids(incident.headline)), [*map(_without_ids, reasons)]
+
+
+def _describe_exhaustion(who: str, failure: Failure, evidence: Evidence) -> str:
+    during = " before the first step" if evidence.when is When.START else _DURING.get(evidence.when, "")
+    text = f"{who} ran out of {_EXHAUSTED[evidence.cause]}{during}"
+    if failure.growth is not None:
+        return f"{text}; likely cause: {_without_ids(failure.growth.history())}"
+    has_said_all = not failure.exception or parse_figures(failure.message or "") is not None
+    return text if has_said_all else f"{text}: {failure.describe()}"
+
+
+def _describe_crash(who: str, failure: Failure, evidence: Evidence) -> str | None:
+    if failure.exception:
+        what = f"raised {failure.describe()}"
+    elif failure.kind is FailureKind.SIGNALED:
+        what = f"{'were' if who.startswith('ranks') else 'was'} {failure.describe()}"
+    elif failure.kind is FailureKind.EXITED:
+        what = failure.describe()
+    elif failure.kind is FailureKind.EARLY:
+        what = "ended with code 0 before the others"
+    else:
+        return None
+    during = _DURING.get(evidence.when)
+    return f"{during.lstrip()}, {who} {what}" if during else f"{who} {what}"
+
+
+def _describe_hang(who: str, incident: Incident, verdict: Verdict, evidence: Evidence) -> str | None:
+    stall = incident.suspected
+    failure = verdict.failure
+    if evidence.cause is Cause.SCRIPT_TIMEOUT and verdict.rank is not None:
+        timeout = f"the script's collective timeout{evidence.words['timeout']}"
+        if failure is not None and has_timed_out(failure):
+            return f"{who} waited for other ranks until {timeout}"
+        if Sign.WORKING in evidence.signs:
+            return f"{format_ranks_with(verdict.alike, 'was', 'were')} still working when {timeout} ran out"
+        return f"{who} kept the others waiting until {timeout}"
+    if stall is None:
+        return None
+    if verdict.rank is None or stall.kind not in _ABSENT:
+        return f"the job hung: {_without_ids(incident.headline)}"
+    duration = incident.headline.removeprefix(verdict.headline) if verdict.headline in incident.headline else ""
+    return f"{who} hung{_describe_absence(stall, evidence)}{duration}"
+
+
+def _describe_absence(stall: Suspected, evidence: Evidence) -> str:
+    place = _DURING.get(evidence.when, "")
+    if stall.kind == "in-loader":
+        place = " in the data loader" + (f", whose worker was at {stall.loader_line}" if stall.loader_line else "")
+    is_awaited = stall.collective is not None and stall.kind in {"not-arrived", "in-loader"}
+    return f"{place}, while others waited in {_without_ids(stall.collective or '')}" if is_awaited else place
+
+
+def _without_ids(text: str) -> str:
+    """Remove the numbers of collectives, and the ids of batches and processes, from zrun's own words."""
+    return _IDS.sub("", text)
