@@ -98,7 +98,7 @@ class LaunchOptions:
 @click.option("-d", "--detach", is_flag=True, help="Run in the background and print the job id.")
 @job_options
 @click.option("--observe", is_flag=True, help="Only report crashes and hangs; kill, restart, seed and save nothing.")
-@click.option("--capture-loop", is_flag=True, help="Save and resume a plain training loop with all its variables.")
+@click.option("--capture-loop", is_flag=True, help="Experimental: save and resume a plain loop with all its variables.")
 @click.option("--fresh", is_flag=True, help="Start a new run instead of resuming.")
 @allow_changed_option
 @click.option(

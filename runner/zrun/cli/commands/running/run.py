@@ -54,7 +54,7 @@ def run(ctx: click.Context) -> int:
       --name NAME     Name the job. Its runs are then recognized by this name instead of by the command.
       --set a.b=c     Set a job file field; repeatable.
       --observe       Only report crashes and hangs; kill, restart, seed and save nothing.
-      --capture-loop  Experimental: save and resume a plain training loop with all its variables.
+      --capture-loop  Experimental: save and resume a plain loop with all its variables.
       --rank-prefix   Show the ranks' logs, each line with its rank, in place of their streams.
       --run-dir DIR   Parent of the run directories (default: ./runs).
       --dry-run       Print the equivalent job file and exit.
