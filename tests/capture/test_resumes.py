@@ -386,7 +386,8 @@ def stop(job, step, *, number=0):
     """Ask for a stop after `step`, while the script waits in that step. Return the attempt and its steps."""
     attempt = job.start()
     until("the script waits", (job.work / "waiting").exists)
-    attempt.heartbeat().write_order(StopKind.STOP, 1, step, 1, time.time() + 120, signal=number)
+    for rank in range(job.ranks):
+        attempt.heartbeat(rank).write_order(StopKind.STOP, 1, step, 1, time.time() + 120, signal=number)
     (job.work / "waiting").unlink()
     assert attempt.ranks_started.wait() == 0, attempt.story()
     return [note["step"] for note in attempt.notes("stopped-at")], attempt.heartbeat().read().completed
@@ -415,6 +416,18 @@ def test_a_stop_saves_and_leaves_steps_to_compare(make_loop, step, number, saved
     last = job.attempt()
     assert (last.code, last.resumed_at, job.differences()) == (0, saved[-1], []), last.story()
     assert "3 repeated steps agree" in last.err()
+
+
+def test_a_preemption_of_two_ranks_saves_after_rank_zeros_own_save_and_resumes_exactly(make_loop):
+    text = own_resume(after=waits_in(13).replace("== '1':", "== '1' and os.environ['RANK'] == '0':"))
+    wrap = "torch.distributed.init_process_group('gloo'); model = nn.parallel.DistributedDataParallel(model)"
+    text = text.replace("    data = Rows()", f"    {wrap}; torch.manual_seed(int(os.environ['RANK'])); data = Rows()")
+    text = text.replace("torch.save({", "os.environ['RANK'] == '0' and torch.save({")
+    job = make_loop(text.replace('"result.pt"', "f\"result{os.environ['RANK']}.pt\""), ranks=2)
+    job.change(save_every_steps=1000)
+    assert stop(job, 13, number=signal.SIGTERM) == ([13, 22], 25)
+    last = job.attempt()
+    assert (last.code, last.resumed_at, last.risks, job.differences()) == (0, 22, [], []), last.story()
 
 
 def test_the_step_before_a_recurring_exception_is_saved(make_loop):

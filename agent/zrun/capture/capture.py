@@ -3,7 +3,6 @@
 import gc
 import sys
 import threading
-import time
 import uuid
 import weakref
 from collections.abc import Callable, Mapping
@@ -37,7 +36,6 @@ from zrun.core.diagnosis.error_codes import NOT_RESTORABLE
 from zrun.core.errors import CheckpointError
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import acquire
-from zrun.core.ipc.heartbeat import Flag
 from zrun.formats.step_records import Part
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify.verification import verifier_of
@@ -109,7 +107,6 @@ class Capture:
         """The script's DistributedDataParallel objects."""
         self._steps_before = 0
         self._knows_of_debugger = False
-        self._give_up_at: float | None = None
         if facts.plan is not None and facts.nest is not None:
             self._stage = _CaptureStage.REENTERING
             self._plan = facts.plan
@@ -459,21 +456,14 @@ class Capture:
     # Ending
 
     def _poll(self, at_boundary: bool) -> None:
-        if self._stage is not _CaptureStage.SAVING or self._saver is None:
+        if self._stage is not _CaptureStage.SAVING:
             return
         if at_boundary:
             if self._training.in_training_thread():
                 self._check_still_inside()
-            return
-        innermost = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented
-        if self._training.stops.requested():
-            self._give_up_at = self._give_up_at or self._training.stops.halfway()
-            is_overdue = time.time() > self._give_up_at and not (
-                self._saver.is_saving or self._saver.has_saved_for_stop
-            )
-            # The agent then sends its signal, as for a script that zrun does not save.
-            if not self._training.has_stopped and (is_overdue or not self._is_inside(innermost)):
-                self.rank.lower_flag(Flag.STOPS_AT_STEP)
+        elif self._training.stops.requested():
+            innermost = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented
+            self._training.give_up_stop_if_late(in_loop=self._is_inside(innermost))
 
     @dynamo.skipped
     def _collecting(self, phase: str, _details: object) -> None:

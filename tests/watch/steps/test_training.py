@@ -106,6 +106,68 @@ def test_a_postponed_request_is_noted_once_and_served_by_all_savers_at_one_later
     assert (loop.log, state.requests) == (["state saves 4", "program saves 4"], [2])
 
 
+class Delaying(Recording):
+    """Saves at the steps in `saves`, and delays the stop until the step `until`."""
+
+    def __init__(self, loop, *, saves, until):
+        super().__init__(loop, "state")
+        self._saves = saves
+        self._until = until
+
+    def save(self, request, *, last):
+        step = self._loop.training.step
+        if step < min(self._saves):
+            return SaveStatus.POSTPONED
+        return SaveStatus.SAVED if step in self._saves else SaveStatus.NOT_SAVED
+
+    def delays_stop(self):
+        return self._loop.training.step < self._until
+
+
+def test_a_saver_can_delay_a_stop_and_save_again_and_only_its_saves_are_reported(loop):
+    Delaying(loop, saves=(2, 4), until=6)
+    loop.ask(StopKind.STOP, 1)
+    with pytest.raises(SystemExit, match="0"):
+        loop.run(*range(1, 9))
+    assert (loop.log, loop.training.step) == (["stopped at 2, saved: True", "stopped at 4, saved: True"], 6)
+
+
+def test_a_delay_ends_before_a_step_that_would_last_beyond_half_of_the_stops_time(loop, monkeypatch):
+    now = [time.time()]
+    monkeypatch.setattr(time, "time", lambda: now[0])
+    monkeypatch.setattr(time, "monotonic", lambda: now[0])
+    monkeypatch.setattr(loop.training.stops, "_clock", time.time)
+    Delaying(loop, saves=(1,), until=99)
+    loop.ask(StopKind.STOP, 1)
+
+    def train():
+        for step in range(1, 9):
+            loop.steps.on_step_begin(step)
+            now[0] += 7
+            loop.steps.on_step_end(step)
+            loop.steps.on_safe_point(step)
+
+    with pytest.raises(SystemExit, match="0"):
+        train()
+    assert loop.training.step == 4, "the limit is halfway from 7 s to 60 s"
+
+
+@pytest.mark.parametrize(
+    ("in_loop", "is_late", "is_saved", "stops_at_step"),
+    [(True, False, False, True), (True, True, False, False), (True, True, True, True), (False, False, True, False)],
+)
+def test_a_stop_is_left_to_the_agent_outside_the_loop_or_without_a_save_in_time(
+    loop, monkeypatch, in_loop, is_late, is_saved, stops_at_step
+):
+    Delaying(loop, saves=(1 if is_saved else 9,), until=99)
+    loop.ask(StopKind.STOP, 1)
+    loop.run(1)
+    later = loop.training.stops.delay_limit() + (1 if is_late else -1)
+    monkeypatch.setattr(time, "time", lambda: later)
+    loop.training.give_up_stop_if_late(in_loop=in_loop)
+    assert loop.stops_at_step is stops_at_step
+
+
 def test_the_next_saver_serves_a_stop_at_which_the_first_one_fails(loop):
     Recording(loop, "state", fails=True)
     Recording(loop, "program")

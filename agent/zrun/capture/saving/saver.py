@@ -1,10 +1,8 @@
-"""The Saver of a captured loop. It reaches its safe point only on demand, and serves a stop in its own way."""
+"""The Saver of a captured loop. It reaches its safe point only on demand."""
 
 import signal
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
-from enum import IntEnum
 from typing import Final
 
 from zrun.capture.refusal import RefusalError
@@ -30,42 +28,23 @@ _REPORT_S: Final = 2.0
 """As in the coordinator: the script's save is given up once it is late by that factor of its interval and this time."""
 
 
-class _Next(IntEnum):
-    """What the ranks do after a step during a stop."""
-
-    TRAIN = 0
-    SAVE = 1
-    LEAVE = 2
-
-
-@dataclass(slots=True)
-class _Stop:
-    """A stop under way. The times are Unix times, and count on rank 0 only."""
-
-    leave_by: float
-    script_saves_by: float
-    """0 unless the script's next save is worth waiting for."""
-    script_saves: int
-    """How many it had made at zrun's last save."""
-    saved: int | None = None
-
-
 class LoopSaver(Saver, DiskPolicy):
     """Saves through the job's StateSequence. On every rank, and for each step:
 
         is_due          when the step is counted. If it is not, the step ends at once, and nothing is saved.
         arrive          otherwise, where the trace has ended. The step ends there.
 
-    A resume may still be refused. So after its save for a stop, the loop goes on for a few steps, which a resume then
+    A resume may still be refused. So after its save for a stop, it delays the stop by a few steps, which a resume then
     compares. A preemption also waits for the script's own save if that is due soon, and saves once more after it.
 
     `guard` gets every RefusalError that the ranks have agreed on. `on_first_state` is called once one is taken.
     """
 
+    saves_state = True
+
     def __init__(self, rank: RankContext, tracker: Tracker, state: LoopState, guard: Guard) -> None:
         self.guard = guard
         self.on_first_state: Callable[[], object] | None = None
-        self.is_saving = False
         self._rank = rank
         self._tracker = tracker
         self._state = state
@@ -84,9 +63,8 @@ class LoopSaver(Saver, DiskPolicy):
         self._seen_saves = 0
         self._follows_save = False
         """The script has saved, and the next safe point gets a snapshot, so that a restart need not use that save."""
-        self._stop: _Stop | None = None
-        self._ended_at = time.time()
-        """When the previous step ended."""
+        self._awaits_save_until = 0.0
+        """During a preemption, the Unix time until which rank 0 waits for the script's next save."""
 
     def start(self, components: TrainState, training: str) -> None:
         """Join the Training's savers, after the StateSaver has adopted or restored the components. Collective."""
@@ -142,7 +120,6 @@ class LoopSaver(Saver, DiskPolicy):
     def depart(self) -> None:
         """Call after the step has ended."""
         self._has_arrived = False
-        self._ended_at = time.time()
         self._saver.begin_step()
         self._state.leave()
 
@@ -155,7 +132,7 @@ class LoopSaver(Saver, DiskPolicy):
     # As a Saver and a DiskPolicy
 
     def snapshot(self, *, last: bool) -> None:
-        if not self._has_arrived or self._stop is not None:
+        if not self._has_arrived or self._training.stop_step is not None:
             return
         if self._affordable is None:
             self._saver.snapshot(last=last)
@@ -179,23 +156,17 @@ class LoopSaver(Saver, DiskPolicy):
         self._sequence.cache.requested(self._training.step)
 
     def save(self, request: StopKind, *, last: bool) -> SaveStatus:  # noqa: ARG002 - no step is known to be the last
-        if request is StopKind.STOP:
-            self._serve_stop()
-            return SaveStatus.POSTPONED  # the Training must not report this step as the saved one
         if request is StopKind.NONE and not self._saver.save_due:
             return SaveStatus.NOT_SAVED
-        return self._save(request) if self._has_arrived else SaveStatus.POSTPONED
-
-    def _save(self, request: StopKind) -> SaveStatus:
+        if not self._has_arrived:
+            return SaveStatus.POSTPONED
+        if request is StopKind.STOP and not self._begin_save_for_stop():
+            return SaveStatus.NOT_SAVED
         self._state.try_to_take()
         self.agree_on_refusal()
         self._note_first_state()
         self._verifier.record_steps(after_checkpoint=True)
-        self.is_saving = True
-        try:
-            return self._saver.save(request, last=False)
-        finally:
-            self.is_saving = False
+        return self._saver.save(request, last=False)
 
     def on_any_rank(self, own: bool) -> bool:
         return self._ranks.on_any_rank(own)
@@ -208,53 +179,32 @@ class LoopSaver(Saver, DiskPolicy):
 
     # Stops
 
-    def _serve_stop(self) -> None:
-        stops = self._training.stops
-        step = self._training.step
-        stop = self._stop or self._begin_stop()
-        self._stop = stop
-        step_s = time.time() - self._ended_at
-        if self._agree(stop, step_s) is _Next.SAVE:
-            stop.script_saves = self._tracker.finished_saves.count
-            is_saved = self._save(StopKind.STOP) is SaveStatus.SAVED
-            if is_saved or stop.saved is None:
-                stop.saved = step
-                stops.report_stop(step, saved=is_saved)
-        if self._agree(stop, step_s) is _Next.LEAVE:
-            self._verifier.recorder.flush(wait=True)
-            has_handler = self.on_any_rank(stops.script_handles_stop())
-            self._training.has_stopped = True
-            stops.leave(has_handler=has_handler)
+    def _begin_save_for_stop(self) -> bool:
+        """Return whether this is the stop's first save, or the one that follows the script's. Collective."""
+        count = self._tracker.finished_saves.count
+        if self._training.stop_step is None:
+            self._seen_saves = count
+            self._awaits_save_until = self._time_of_awaited_save()
+            return True
+        if self._ranks.broadcast_from_rank_zero(bool(self._awaits_save_until) and count > self._seen_saves):
+            self._awaits_save_until = 0.0
+            return True
+        return False
 
-    def _begin_stop(self) -> _Stop:
+    def _time_of_awaited_save(self) -> float:
+        """Return the Unix time by which the script's next save will have ended, or 0 if it is not worth waiting for."""
         stops = self._training.stops
         saves = self._tracker.finished_saves
         request = self._rank.stop_request()
-        now = time.time()
-        leave_by = stops.halfway()
-        is_preemption = self._rank.has_flag(Flag.TERM_SEEN) or (
-            request is not None and request.signal == signal.SIGTERM
-        )
-        due_at = now + saves.last_at - time.monotonic() + _LATENESS * saves.interval_s + _REPORT_S
-        waits = is_preemption and saves.count and due_at <= leave_by and not stops.script_handles_stop()
-        return _Stop(leave_by, due_at if waits else 0.0, saves.count)
+        has_sigterm = request is not None and request.signal == signal.SIGTERM
+        if not (has_sigterm or self._rank.has_flag(Flag.TERM_SEEN)) or not saves.count or stops.script_handles_stop():
+            return 0.0
+        due_at = time.time() + saves.last_at - time.monotonic() + _LATENESS * saves.interval_s + _REPORT_S
+        return due_at if due_at <= stops.delay_limit() else 0.0
 
-    def _agree(self, stop: _Stop, step_s: float) -> _Next:
-        return _Next(self._ranks.broadcast_from_rank_zero(self._decide(stop, step_s)))
-
-    def _decide(self, stop: _Stop, step_s: float) -> _Next:
-        now = time.time()
-        if stop.saved is None:
-            return _Next.SAVE if self._has_arrived else _Next.TRAIN
-        if now + step_s >= stop.leave_by:
-            return _Next.LEAVE
-        if stop.script_saves_by and self._tracker.finished_saves.count > stop.script_saves:
-            if self._has_arrived:
-                stop.script_saves_by = 0.0
-            return _Next.SAVE if self._has_arrived else _Next.TRAIN
-        is_recorded = self._training.step >= stop.saved + repeated_steps.STEPS
-        return _Next.LEAVE if is_recorded and now >= stop.script_saves_by else _Next.TRAIN
-
-    @property
-    def has_saved_for_stop(self) -> bool:
-        return self._stop is not None and self._stop.saved is not None
+    def delays_stop(self) -> bool:
+        assert self._training.stop_step is not None
+        self._verifier.recorder.flush(wait=True)  # the Training may leave in any case
+        if self._training.step < self._training.stop_step + repeated_steps.STEPS:
+            return True
+        return bool(self._ranks.broadcast_from_rank_zero(time.time() < self._awaits_save_until))

@@ -38,6 +38,10 @@ class Saver:
         """Save the completed step if that is due or requested. For a stop, wait until it is on disk. Collective."""
         raise NotImplementedError
 
+    def delays_stop(self) -> bool:
+        """After the save for a stop: return whether to train one more step, and then call `save` again. Collective."""
+        return False
+
     def on_any_rank(self, own: bool) -> bool:
         """Return whether `own` is true on any rank. Collective."""
         raise NotImplementedError

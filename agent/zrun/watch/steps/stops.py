@@ -42,6 +42,7 @@ class StopHandler:
         self._rank = rank
         self._clock = clock
         self._obeyed = 0
+        self._delay_limit: float | None = None
 
     def requested(self) -> bool:
         """Return whether a stop has been requested."""
@@ -62,6 +63,11 @@ class StopHandler:
         notice = self.notice()
         deadline = notice.deadline if notice is not None and notice.deadline else now + _UNTIMED_S
         return (now + deadline) / 2
+
+    def delay_limit(self) -> float:
+        """Return the Unix time until which the requested stop may be delayed: `halfway`, as of the first call."""
+        self._delay_limit = self._delay_limit or self.halfway()
+        return self._delay_limit
 
     def on_step_start(self, step: int) -> None:
         """Acknowledge a request for this step or a later one. Call after publishing `step` in the heartbeat."""

@@ -15,10 +15,11 @@ The source calls, on every rank:
     end                 when the loop is over
 
 A framework logs, evaluates and saves between `count_step` and `end_step`. The optimizer hooks know no safe point, so
-their script has no savers, unless `checkpoint.capture_loop` finds one for it (loops/).
+their script has no savers, unless `checkpoint.capture_loop` finds one for it (zrun.capture).
 
 *Savers* (saver.py) act at the safe point, in order: zrun's own state first, and then the program's checkpoint. While
 there is one, the rank tells the agent that it stops at a step. Otherwise the agent ends it with a signal.
+After its save for a stop, a saver may ask for more steps, and gets them until half of the stop's time is used.
 
 Invariant: all ranks make the same collective calls in the same order. So every decision at a safe point follows from
 the step number or from values that the ranks have exchanged, and never from one rank's clock or memory alone.
@@ -67,6 +68,8 @@ class Training:
         self.stops = StopHandler(rank)
         self.savers: list[Saver] = []
         self.protection = ProtectionReporter(rank)
+        self.stop_step: int | None = None
+        """The step that was last reported as saved for a stop, or as not saved. A saver may delay the stop itself."""
         self.has_stopped = False
         """The rank has obeyed a stop. If the script's signal handler lets the loop go on, nothing more is saved."""
         self.update_listeners: list[Callable[[Any], object]] = []
@@ -84,6 +87,9 @@ class Training:
         self._asked_until = 0
         """The last step for which a request was looked up."""
         self._ended_step = 0
+        self._step_s = 0.0
+        """How long the last step took. It stays as it is during a stop, because it would then include the save."""
+        self._is_saving = False
         self._began_at: float | None = None
         """When the current step began, if that is known."""
         self._thread = threading.get_ident()
@@ -171,6 +177,8 @@ class Training:
         now = time.monotonic()
         step_s = 0.0 if self._began_at is None else now - self._began_at
         self._began_at = now
+        if self.stop_step is None:
+            self._step_s = step_s
         self._thread = threading.get_ident()
 
         phase, _ = rank.phase()
@@ -220,18 +228,42 @@ class Training:
         has_handler = False
         for saver in self._each_saver():
             with saver.guard:
-                result = saver.save(request, last=last)
-                if result is SaveStatus.POSTPONED:
+                if not self._save(saver, request, last=last):
                     return
                 if request is StopKind.STOP and not self.has_stopped:
-                    # The agent learns of the first save at once, because the time may not suffice for the next.
                     has_handler = saver.on_any_rank(self.stops.script_handles_stop())
-                    self.stops.report_stop(self.step, saved=result is SaveStatus.SAVED)
                     self.has_stopped = True
         self._request = StopKind.NONE
 
         if self.has_stopped:
             self.stops.leave(has_handler=has_handler)
+
+    def _save(self, saver: Saver, request: StopKind, *, last: bool) -> bool:
+        """Return False if the request stays pending, because the saver has postponed it or delays the stop."""
+        self._is_saving = True
+        try:
+            result = saver.save(request, last=last)
+        finally:
+            self._is_saving = False
+        if request is not StopKind.STOP or self.has_stopped:
+            return result is not SaveStatus.POSTPONED
+
+        # The agent learns of the first saver's save at once, because the time may not suffice for anything more.
+        if result is SaveStatus.SAVED or (result is SaveStatus.NOT_SAVED and self.stop_step is None):
+            self.stop_step = self.step
+            self.stops.report_stop(self.step, saved=result is SaveStatus.SAVED)
+        if self.stop_step is None:
+            return False
+        return not saver.delays_stop() or saver.on_any_rank(time.time() + self._step_s >= self.stops.delay_limit())
+
+    def give_up_stop_if_late(self, *, in_loop: bool) -> None:
+        """Leave the requested stop to the agent's signal, if the script has left its loop or no save has begun in time.
+
+        A source whose next safe point may never come calls it during a stop, from any thread.
+        """
+        is_late = time.time() > self.stops.delay_limit() and self.stop_step is None and not self._is_saving
+        if (is_late or not in_loop) and not self.has_stopped:
+            self.rank.lower_flag(Flag.STOPS_AT_STEP)
 
     def pending_request(self) -> StopKind:
         """Return what all ranks are asked to do after the completed step, and wait for that to be confirmed.
