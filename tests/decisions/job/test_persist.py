@@ -19,13 +19,14 @@ from tests.decisions.playbook import (
 
 from zrun.cli.output.verdict import format_verdict
 from zrun.core.states import JobState
-from zrun.decisions.events import CoordinatorStarted
+from zrun.decisions.events import CoordinatorStarted, ProtectionReported, RiskReported
 from zrun.decisions.policy import CURRENT_POLICY
 from zrun.decisions.transitions import Stage
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.status import verdict_view
 from zrun.spec.job import Restart
-from zrun.wire.report import MemoryCopy, Persisted
+from zrun.wire.report import MemoryCopy, Persisted, Protection
+from zrun.wire.risks import ResumeRisk
 
 HELD = MemoryCopy(60, 2_000_000_000)
 WRITTEN = Persisted(1, attempt=1, step=60, path="/ckpt/step-000060", bytes=8)
@@ -64,6 +65,20 @@ def test_advice_to_fix_a_bug_is_followed_by_the_command_to_continue():
 @pytest.mark.parametrize(("before", "snapshot"), [([], None), ([committed(1, 60)], HELD)])
 def test_nothing_is_written_without_a_newer_snapshot(before, snapshot):
     assert failing(*before, snapshot=snapshot).job.state is JobState.FAILED
+
+
+REFUSED = RiskReported(1, ResumeRisk("loop-not-captured", "why"))
+
+
+def test_the_snapshot_of_a_refused_loop_is_not_written():
+    assert failing(ProtectionReported(1, Protection("zrun")), REFUSED).job.state is JobState.FAILED
+
+
+@pytest.mark.parametrize(("saver", "is_written"), [("", False), ("zrun", True)])
+def test_after_a_refusal_a_snapshot_is_written_only_if_the_loop_was_captured_anew(saver, is_written):
+    play = goes_on(fails(running().given(REFUSED), 1, killed(1), step=100), 2, resumed=0)
+    play.given(ProtectionReported(2, Protection(saver)), asks("stop"), heard("a", "idle", 2, snapshot=HELD))
+    assert (play.job.stage is Stage.PERSISTING) is is_written
 
 
 def test_a_checkpoint_that_a_later_attempt_has_overtaken_covers_no_snapshot():

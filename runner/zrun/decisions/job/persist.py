@@ -12,6 +12,7 @@ from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.nodes import RECONNECT_S, members
 from zrun.decisions.job.start import handle_checkpoint
 from zrun.decisions.job.state import Conclusion, Job, Member, Persisting
+from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import Stage
 from zrun.wire.report import Persisted
 
@@ -27,7 +28,7 @@ def conclude(context: EventContext, conclusion: Conclusion, *, at_once: bool = F
     job = context.job
     holders = _find_holders(job)
     is_late = job.gone_by is not None and context.now >= job.gone_by
-    if at_once or is_late or not holders:
+    if at_once or is_late or not holders or (job.policy >= Policy.V6 and _is_state_refused(job)):
         context.finish(conclusion.stage, conclusion.reason())
         return
     job.persist_requests += 1
@@ -45,6 +46,14 @@ def _find_holders(job: Job) -> list[Member]:
     newest = saved.step if saved is not None else 0
     reachable = [node for node in members(job) if node.fresh and not node.silent and not node.gone]
     return [node for node in reachable if node.snapshot is not None and node.snapshot.step > newest]
+
+
+def _is_state_refused(job: Job) -> bool:
+    """Return whether zrun has refused a captured loop, and no later attempt has saved it anew."""
+    for attempt in reversed(job.attempts):
+        if attempt.state_refused or (attempt.protection is not None and attempt.protection.saver == "zrun"):
+            return attempt.state_refused
+    return False
 
 
 def advance_persisting(context: EventContext) -> None:
