@@ -1,5 +1,6 @@
 """A set-up that refuses the job's own earlier output is tried again with that folder renamed, and nothing is lost."""
 
+import argparse
 import itertools
 import os
 import shutil
@@ -7,11 +8,13 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 from tests.restart.verify.test_verification import start
 from tests.worker.hooked import install
 
 from zrun.core import env
 from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.events import RankEventKind
 from zrun.formats.script_saves import output_folders
 from zrun.formats.script_saves.ledger import Ledger
@@ -66,7 +69,14 @@ def with_logs(attempt):
 
 def with_checkpoint(attempt):
     with_logs(attempt)
-    attempt.save("out/last.pt").train()
+    torch.save({"model": attempt.model.state_dict(), "optimizer": attempt.optimizers[0].state_dict()}, "out/last.pt")
+    attempt.train()
+
+
+def resume_option():
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--resume")
+    return parser.parse_args([]).resume
 
 
 def test_the_files_return_at_the_first_update_and_a_log_continues(restart, capsys):
@@ -88,12 +98,53 @@ def test_the_files_return_at_the_first_update_and_a_log_continues(restart, capsy
     assert sorted(os.listdir()) == ["out", "run"]  # noqa: PTH208
 
 
+def test_a_resume_option_gets_the_path_that_the_checkpoint_has_meanwhile(restart):
+    with_checkpoint(restart(1))
+    restart(2)
+    assert resume_option() == str(Path("out/last.pt").absolute())
+    assert is_retried(FileExistsError(17, "File exists", "out"))
+    third = restart(3, REFUSAL)
+    OUT.mkdir()
+    path = resume_option()
+    assert Path(path).is_file()
+    third.model.load_state_dict(torch.load(path)["model"])
+    assert third.train().save("out/next.pt").outcome == ([2], [True], [])
+    assert Path("out/last.pt").is_file()
+
+
 def test_a_checkpoint_that_only_the_script_can_find_is_never_hidden(restart):
     with_checkpoint(restart(1))
     for number in (2, 3, 4):
         attempt = restart(number)
         assert not is_retried(GUARD)
     assert "--resume" in attempt.of(RankEventKind.WARNING, "message")[-1]
+
+
+def test_a_script_that_has_saved_only_its_weights_starts_over_and_keeps_them(restart):
+    first = restart(1)
+    with_logs(first)
+    first.save("out/weights.pt").train()
+    trained = contents()["out/weights.pt"]
+    restart(2)
+    assert is_retried(GUARD)
+    restart(3, REFUSAL).train(2).save("out/weights.pt")
+    assert Path("run/preserved/attempt-1/out/weights.pt").read_bytes() == trained
+
+
+def test_a_retry_that_would_start_over_ends_before_it_saves(restart):
+    with_checkpoint(restart(1))
+    before = contents()
+    restart(2)
+    resume_option()
+    assert is_retried(FileExistsError())
+    third = restart(3, REFUSAL)
+    with pytest.raises(ResumeRiskError) as raised:
+        third.train(2).save("out/last.pt")
+    assert raised.value.code is ErrorCode.SET_UP_RETRIED
+    assert contents() == before
+    restart(4, REFUSAL)
+    resume_option()
+    assert not is_retried(FileExistsError())
 
 
 def test_a_checkpoint_of_the_set_up_does_not_hide_the_trained_one(restart):
@@ -153,7 +204,14 @@ def test_a_failure_that_names_nothing_must_recur_unless_it_ends_the_job(restart,
     assert (OUT.exists(), Path("download").exists(), Path("cache").exists()) == (False, True, True)
 
 
-@pytest.mark.parametrize("error", [KeyboardInterrupt(), RuntimeError("CUDA out of memory. Tried to allocate 2 GiB")])
+@pytest.mark.parametrize(
+    "error",
+    [
+        KeyboardInterrupt(),
+        RuntimeError("CUDA out of memory. Tried to allocate 2 GiB"),
+        ConnectionRefusedError(111, "Connection refused"),
+    ],
+)
 def test_other_ends_move_nothing(restart, error):
     with_logs(restart(1))
     for number in (2, 3):

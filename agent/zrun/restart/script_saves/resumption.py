@@ -1,5 +1,6 @@
 """Decides whether an attempt has resumed from a checkpoint that the script wrote, or has started over."""
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -35,6 +36,8 @@ class Resumption:
         self.started_over = False
         self.has_workers = False
         """The script has started processes that may train."""
+        self.refusal_of_start_over: Callable[[Path], BaseException | None] = lambda _: None
+        """Gets the checkpoint that the script has ignored. Returns an error if the attempt must not train on."""
         self._rank = rank
         self._ledger = ledger
         self._handover = handover
@@ -90,9 +93,10 @@ class Resumption:
 
     # Reads
 
-    def read(self, path: Path) -> None:
+    def read(self, path: Path, place: Path) -> None:
+        """`place` is where the file is, which differs from its `path` while its folder is renamed."""
         file = self._earlier.get(path) if self.awaits_read and path in self.checkpoints else None
-        if file is not None and file.save not in self._read and file_types.is_complete(path):
+        if file is not None and file.save not in self._read and file_types.is_complete(place):
             self._read[file.save] = str(path)
             self._resumed |= not self.stepped
             self._ledger.append("read" if self.stepped else "resumed", path=str(path), save=file.save)
@@ -217,7 +221,8 @@ class Resumption:
             return
         self.started_over = True
         if for_save or self.checkpoints[ignored].rank % self._rank.world_size == self._rank.rank:
-            self._refusal = self._handover.refusal_of_ignored() if may_refuse else None
+            if may_refuse:
+                self._refusal = self.refusal_of_start_over(ignored) or self._handover.refusal_of_ignored()
             if self._refusal is not None:
                 raise self._refusal
             self.not_resumed(ignored)

@@ -122,7 +122,7 @@ class Tracker:
 
     def _track(self, event: FileEvent) -> None:
         if event.operation is Operation.READ and self.resumption.awaits_read:
-            self.resumption.read(event.path)
+            self.resumption.read(self.output.home_of(event.path), event.path)
         elif event.operation is Operation.WRITE:
             self._write(event.path, event.kind, event.holds)
         elif event.operation is Operation.MAKE_FOLDER:

@@ -5,7 +5,7 @@ import sys
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final
 
@@ -27,6 +27,7 @@ from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.latest import Checkpoint
 from zrun.restart.script_saves.resumption import Resumption
 from zrun.watch.errors import report
+from zrun.watch.errors.outages import find_outage_of
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
@@ -65,6 +66,7 @@ class EarlierOutput:
         self.is_over = False
         """The set-up has passed or failed."""
         self._refusal: ZrunError | None = None
+        resumption.refusal_of_start_over = self._refusal_of_start_over
 
     @property
     def is_aside(self) -> bool:
@@ -115,8 +117,7 @@ class EarlierOutput:
                 self._rank.warn(f"zrun cannot rename {folder} for the script's set-up: {error}")
         given = next(filter(None, (one["checkpoint"] for one in self._failures)), None)
         if self.is_aside and given is not None:
-            moved = {key: str(self.locate(Path(given[key]))) for key in ("path", "folder", "file") if given[key]}
-            self._handover.newest = replace(Checkpoint(**given), **moved)
+            self._handover.newest = Checkpoint(**_with_paths(given, self.locate))
 
     # After the set-up
 
@@ -127,6 +128,7 @@ class EarlierOutput:
         self._places = {}
         for folder, place in places.items():
             self._put_back(place, folder, lambda path: path not in self._resumption.checkpoints)
+            vars(self._handover).pop("newest", None)  # it is cached, and its files have moved
 
     def _put_back(self, place: Path, folder: Path, yields: Callable[[Path], bool]) -> None:
         try:
@@ -136,14 +138,18 @@ class EarlierOutput:
             what = f"zrun cannot move the job's earlier output from {place} back to {folder}: {error}"
             raise ResumeRiskError(what, "Move its files back, and resume the job.") from error
 
-    def refusal_of_start_over(self, ignored: Path) -> ZrunError | None:
+    def _refusal_of_start_over(self, ignored: Path) -> ZrunError | None:
         """The script trains without reading `ignored`. Return the error to raise if the rename may be the reason."""
-        if not any(map(ignored.is_relative_to, self._state.folders)):
+        if not any(map(ignored.is_relative_to, self._state.folders)) or self._has_only_exports():
             return None
         self._propose(RetryState(RetryStage.SPENT))
         error = ResumeRiskError(f"with its output folder renamed, the script began training without {ignored}", "")
         error.code = ErrorCode.SET_UP_RETRIED
         return error
+
+    def _has_only_exports(self) -> bool:
+        """A script cannot resume from those, so it would start over in any case."""
+        return self._handover.newest is not None and self._handover.newest.is_export
 
     def script_ended(self, error: BaseException | None) -> ZrunError | None:
         """Return the error to report in place of `error`, if the next attempt is to try the set-up in another way."""
@@ -171,7 +177,7 @@ class EarlierOutput:
         return self._refusal
 
     def _has_failed_by_itself(self, error: BaseException | None) -> bool:
-        """Whether a set-up that once passed has ended, and no stop, device, other rank or zrun is the cause."""
+        """Whether a set-up that once passed has ended, and the cause is no stop, nothing outside it, and not zrun."""
         if training_of(self._rank).stops.requested() or self._rank.has_flag(Flag.TERM_SEEN):
             return False
         if error is not None and (isinstance(error, KeyboardInterrupt | MemoryError | ZrunError) or _is_outside(error)):
@@ -193,7 +199,8 @@ class EarlierOutput:
             likely = frozenset() if named or self.is_aside else folders.likely(sys.argv[1:])
         handover = self._handover
         by_zrun = self._rank.settings.resume != "never" and any(one["event"] == "training" for one in self._entries)
-        can_resume = by_zrun or handover.is_withheld
+        can_resume = by_zrun or handover.is_withheld or handover.passed is not None
+        needs_files = not can_resume and not self._has_only_exports()
         return SetUpFailure(
             named,
             likely,
@@ -201,15 +208,20 @@ class EarlierOutput:
             is_exit=is_exit,
             has_loaded=self._resumption.has_resumed(),
             may_be_option=handover.has_another_value,
-            needed=frozenset(() if can_resume else filter(Path.exists, self._resumption.checkpoints)),
+            needed=frozenset(filter(Path.exists, self._resumption.checkpoints) if needs_files else ()),
         )
 
     def _propose(self, following: RetryState) -> None:
-        given: dict[str, Any] | None = None if self._handover.passed is None else asdict(self._handover.passed)
-        if given is not None:
-            given |= {key: str(self.home_of(Path(given[key]))) for key in ("path", "folder", "file") if given[key]}
+        passed = self._handover.passed
+        given = None if passed is None else _with_paths(asdict(passed), self.home_of)
         folders = sorted(map(str, following.folders))
         self._ledger.append(_FAILED, stage=following.stage, folders=folders, checkpoint=given)
+
+
+def _with_paths(checkpoint: dict[str, Any], change: Callable[[Path], Path]) -> dict[str, Any]:
+    return checkpoint | {
+        key: str(change(Path(checkpoint[key]))) for key in ("path", "folder", "file") if checkpoint[key]
+    }
 
 
 def _rebased(path: Path, roots: dict[Path, Path]) -> Path:
@@ -217,10 +229,11 @@ def _rebased(path: Path, roots: dict[Path, Path]) -> Path:
 
 
 def _is_outside(error: BaseException) -> bool:
-    """Whether it comes from a device, or from an exchange with other ranks."""
+    """Whether it comes from a device, an outage, or an exchange with other ranks."""
     modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__)]
     in_exchange = any(name.startswith(("torch.distributed", "torch.nn.parallel")) for name in modules[-1:])
-    return (in_exchange and isinstance(error, RuntimeError)) or device_error_code(_summary(error)) is not None
+    is_of_device = device_error_code(_summary(error)) is not None
+    return is_of_device or find_outage_of(error) is not None or (in_exchange and isinstance(error, RuntimeError))
 
 
 def _summary(error: BaseException | None) -> str:
