@@ -318,8 +318,8 @@ class Viewer:
             self._show_state(status, incident, now)
         for text in collect_notices(status):
             self._display.notice(text)
-        if line := self._resume_notice.update(status, now):
-            self._print_message(line)
+        if promise := self._resume_notice.update(status, now):
+            self._print_message(promise)
         if self._display.lines is not None:
             for line in self._display.lines.tail_failed_ranks(status["incidents"]):
                 self._display.show_line(line, "red")
