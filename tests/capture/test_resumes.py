@@ -325,6 +325,20 @@ def test_what_the_set_up_replaces_or_deletes_is_put_back(make_loop):
     assert make_loop(script(set_up=set_up, epilogue=epilogue)).kill_and_resume() is None
 
 
+def test_a_set_up_that_leaves_if_its_output_exists_resumes_with_the_same_files(make_loop):
+    set_up = """
+    if os.path.exists("out"): raise SystemExit
+    os.mkdir("out"); log = open("out/log.txt", "w"); torch.save(model.state_dict(), "out/best.pt")
+    """
+    epilogue = "if epoch == 1: torch.save(model.state_dict(), 'out/best.pt')"
+    job = make_loop(script(set_up=set_up, after="print(step, file=log, flush=True)", epilogue=epilogue))
+    job.attempt(KILLED)
+    second = job.attempt(ZRUN_RESTART_CAUSE="incident 1: crash")
+    assert [note["code"] for note in second.notes("last-words")][-1:] == ["set-up-retried"], second.story()
+    third = job.attempt(ZRUN_RESTART_CAUSE="incident 2: refusal")
+    assert (third.code, third.resumed_at, third.risks, job.differences()) == (0, SAVED, [], []), third.story()
+
+
 def test_what_the_loop_has_deleted_after_the_state_can_be_deleted_again(make_loop):
     epilogue = """
     os.makedirs(str(epoch), exist_ok=True); torch.save(step, f"{epoch}/a.pt"); torch.save(step, f"{epoch}.pt")

@@ -275,7 +275,6 @@ class Capture:
             return
         self._use_nest(found[0])
         found[0].bind(found[1], self._left)
-        self.logs.set_up_ended()
         self._stage = _CaptureStage.FOUND
 
     def _check_ranks_step_together(self) -> None:

@@ -190,6 +190,20 @@ def test_files_that_a_forced_save_overwrites_return_unless_it_succeeds(begin, fa
     assert "12" in kept if isinstance(fault, Killed) else not Path("run/preserved").exists()
 
 
+def test_a_link_to_the_newest_folder_returns_after_a_forced_save_that_fails(begin):
+    class Linking(Rotating):
+        def rotate(self, newest):
+            Path("latest").unlink(missing_ok=True)
+            Path("latest").symlink_to(newest)
+            if step_of(newest) % 10:
+                raise OSError("no space")
+
+    begin()
+    ask(StopKind.SAVE, 12)
+    train(Linking(), 1, 13)
+    assert Path("latest").readlink() == OUT / "step-10"
+
+
 def test_a_checkpoint_that_has_returned_is_not_taken_for_the_save_that_was_cut_off(begin):
     class Program(SaveAdapter):
         def save(self, step, *, force):

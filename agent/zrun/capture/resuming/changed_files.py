@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
 
 from zrun.capture.refusal import RefusalError
-from zrun.capture.saving.logs import LOG, appended_log, open_files
+from zrun.capture.saving.logs import LOG, open_files
 from zrun.capture.script import frames
 from zrun.formats.script_saves import kept_files
 from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
@@ -27,8 +27,8 @@ from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.steps.training import training_of
 
 _CHANGED: Final = "loop-file"
-"""A ledger event: the loop has changed this file `after` the state of that step. `at` is None if it only adds to it.
-`existed` is as before the change."""
+"""A ledger event: the loop has changed this file `after` the state of that step. `existed` is as before the change.
+Releases up to 0.4.0 have also entered logs, whose `at` is None."""
 _MAX_FILES: Final = 256
 """Between two states, besides checkpoints."""
 
@@ -52,7 +52,6 @@ class ChangedFiles:
         """The id of the training whose changes are being recorded."""
         self._state_step = 0
         self._recorded: set[Path] = set()
-        self._appended: set[Path] = set()
         self._earlier: list[dict[str, Any]] = []
         self._protected: set[Path] = set()
         """From the set-up, while that runs."""
@@ -69,10 +68,8 @@ class ChangedFiles:
             self._check(event)
         for path, kind in event.changes():
             self._preserve(path)
-            if kind or len(self._recorded) < _MAX_FILES:
-                self._append(path, self._recorded, self._training.step)
-        if self._id is not None and len(self._appended) < _MAX_FILES and (name := appended_log(event)) is not None:
-            self._append(Path(name), self._appended, None)
+            if self._id is not None and (kind or len(self._recorded) < _MAX_FILES):
+                self._record(path)
 
     # Recording
 
@@ -88,12 +85,11 @@ class ChangedFiles:
         self._id = None
         self._ahead = {}
 
-    def _append(self, path: Path, known: set[Path], step: int | None) -> None:
-        if self._id is not None and path not in known and is_the_scripts(str(path)):
-            known.add(path)
-            self._tracker.ledger.append(
-                _CHANGED, training=self._id, path=str(path), after=self._state_step, at=step, existed=path.exists()
-            )
+    def _record(self, path: Path) -> None:
+        if path not in self._recorded and is_the_scripts(str(path)):
+            self._recorded.add(path)
+            steps = {"after": self._state_step, "at": self._training.step}
+            self._tracker.ledger.append(_CHANGED, training=self._id, path=str(path), existed=path.exists(), **steps)
 
     # The set-up of a restart
 
@@ -103,9 +99,8 @@ class ChangedFiles:
         self._earlier = [entry for entry in changes if entry["training"] == training]
         self._attempt = attempt
         logs = [one for one in self._tracker.entries if one["event"] == LOG and one["rank"] == self._tracker.rank.rank]
-        self._protected = {Path(entry["path"]) for entry in self._earlier} | {
-            Path(one["path"]).resolve() for one in logs
-        }
+        self._protected = {Path(entry["path"]) for entry in self._earlier}
+        self._protected |= {Path(entry["path"]).resolve() for entry in logs}
 
     def _preserve(self, root: Path) -> None:
         for path in [one for one in self._protected if f"{one}/".startswith(f"{root}/")]:

@@ -60,7 +60,7 @@ def end_before_resume(rank: RankContext, error: BaseException | None, *, has_beg
     has_succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
     if has_begun and error is not None and not has_succeeded:
         fail_resume(rank, error)
-    if has_succeeded and not _is_interrupted(rank) and hooks.set_up_refusal(error) is None:
+    if has_succeeded and not _is_interrupted(rank) and hooks.refusal(error) is None:
         refuse_resume(rank, RefusalError("the script has ended before it came to the loop"))
 
 

@@ -11,8 +11,9 @@ from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_s
 from zrun.restart.script_saves.tracker import Tracker
 
 LOG: Final = "loop-log"
-"""A ledger event: the set-up has emptied this file, and the loop adds to it."""
-_MAX_LOGS: Final = 32
+"""A ledger event: the script adds to this file."""
+_MAX_LOGS: Final = 256
+_MAX_MEASURED: Final = 64
 
 
 def open_files() -> dict[Any, str]:
@@ -28,11 +29,6 @@ def path_of(buffer: Any) -> str | None:
     return path if is_the_scripts(path) else None
 
 
-def appended_log(event: FileEvent) -> str | None:
-    """Return the path of the script's file that has just been opened for appending, if that is the event."""
-    return path_of(event.buffer) if event.operation is Operation.LOG_OPENED and "a" in event.buffer.mode else None
-
-
 class Logs:
     """The files that the loop adds to. A state has their sizes.
 
@@ -42,27 +38,24 @@ class Logs:
 
     def __init__(self, tracker: Tracker) -> None:
         self._tracker = tracker
-        self._emptied: frozenset[str] = frozenset()
         self._appended: set[str] = set()
         self._known: set[str] = set()
+        """Those in the ledger."""
         tracker.listeners.append(self._on_event)
 
     def _on_event(self, event: FileEvent) -> None:
-        if len(self._appended) < _MAX_LOGS * _MAX_LOGS and (path := appended_log(event)) is not None:
+        is_new = event.operation is Operation.LOG_OPENED and len(self._appended) < _MAX_LOGS
+        if is_new and "a" in event.buffer.mode and (path := path_of(event.buffer)) is not None:
             self._appended.add(path)
 
-    def set_up_ended(self) -> None:
-        self._emptied = frozenset(self._tracker.appends.emptied)
-
     def sizes(self) -> dict[str, int]:
-        """Return the size of each log, and enter the emptied ones in the ledger."""
+        """Enter the logs in the ledger, and return their sizes. Of too many, those that were emptied come first."""
         writers = open_files()
-        logs = sorted({*self._appended, *writers.values()})
-        for path in [one for one in logs if os.path.realpath(one) in self._emptied][:_MAX_LOGS]:
-            if path not in self._known:
-                self._known.add(path)
-                self._tracker.ledger.append(LOG, path=path)
-        measured = {*self._known, *logs[:_MAX_LOGS]}
+        logs = {*self._appended, *writers.values()}
+        for path in logs - self._known if len(self._known) < _MAX_LOGS else ():
+            self._known.add(path)
+            self._tracker.ledger.append(LOG, path=path)
+        measured = sorted(logs, key=lambda one: (one not in self._tracker.appends.emptied, one))[:_MAX_MEASURED]
         for buffer, path in writers.items():
             if path in measured:
                 buffer.flush()
@@ -70,8 +63,7 @@ class Logs:
 
     def resumed(self, sizes: Mapping[str, int]) -> None:
         """Follow the saved logs again, and name those that have rows from after the state."""
-        self.set_up_ended()
-        self._appended |= {path for path in sizes if os.path.realpath(path) in self._emptied}
+        self._appended.update(sizes)
         if longer := sorted(path for path, size in sizes.items() if _size_of(path) > size):
             self._tracker.rank.say(f"the repeated steps may appear twice in {format_list(longer, 3)}")
 

@@ -362,7 +362,7 @@ class FrameworkCheckpoints:
             may_resume = self._rank.attempt > 1 and self._rank.settings.resume != "never"
             if may_resume and self._tracker is not None and self._newest is not None:
                 advice = "Not every node sees it. Save to a shared directory, or set a shorter checkpoint.every."
-                self._tracker.not_resumed(self._newest, advice if unshared else "")
+                self._tracker.resumption.not_resumed(self._newest, advice if unshared else "")
             return
         path = checkpoint["path"]
         hooks.expect_resume(path, functools.partial(renamed_weights.reload, Path(path)))

@@ -15,13 +15,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.core import env
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.ipc.injected_faults import Drill
 from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves.file_types import is_metrics
 from zrun.formats.script_saves.ledger import Entry, Ledger
-from zrun.restart.script_saves.file_events import FileEvent, Operation
+from zrun.restart.script_saves.file_events import FileEvent, Operation, list_own_folders
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
@@ -43,7 +41,7 @@ class Appends:
         self._poll_at = 0.0
         self._known: set[str] = set()
         """The names of the files that Python has opened to append to them, or that were found open."""
-        self._own_dirs = _list_own_dirs()
+        self._own_dirs = list_own_folders()
         self._reported: set[str] = set()
         self.emptied: set[str] = set()
         """The real paths that the script has written anew or deleted."""
@@ -99,15 +97,6 @@ class Appends:
                 self._rank.warn(
                     f"the script runs again from its first line, so it may write the same rows to {listed} again"
                 )
-
-
-def _list_own_dirs() -> tuple[str, ...]:
-    """Return the prefixes of the files that zrun itself writes."""
-    places = list(env.select((env.RUN_DIR, env.SPOOL_DIR, env.ATTEMPT_DIR, env.SHM_DIR)).values())
-    if drill := env.get(env.DRILL):
-        with suppress(ValueError, KeyError, TypeError):  # the bootstrap reports a malformed value
-            places.append(str(Drill.from_json(drill).traces))
-    return tuple(f"{name}/" for place in places for name in (place, os.path.realpath(place)))
 
 
 def _is_data(path: str) -> bool:

@@ -2,6 +2,7 @@
 
 import os
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import cached_property
@@ -9,7 +10,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.ipc.injected_faults import Drill
 from zrun.formats.script_saves.file_types import Holds, Kind
+from zrun.formats.script_saves.kept_files import is_folder
 
 _NOT_THE_SCRIPTS: Final = re.compile(r"/__pycache__/|/\.cache/|/torchinductor_|/\.triton/|^/(dev|proc|sys)/")
 
@@ -59,7 +62,7 @@ class FileEvent:
         """Return each file or folder that is about to be written, replaced or deleted, with its new kind."""
         if self.target is not None:
             return [(self.path, Kind.OTHER), (self.target, self.kind)]
-        removes = self.is_removal and self.path.is_dir() == (self.operation is Operation.REMOVE_TREE)
+        removes = self.is_removal and is_folder(self.path) == (self.operation is Operation.REMOVE_TREE)
         return [(self.path, self.kind)] if removes or self.operation is Operation.WRITE else []
 
     def recreate(self) -> None:
@@ -69,9 +72,16 @@ class FileEvent:
 
 def is_the_scripts(path: str) -> bool:
     """Return False for zrun's own files, and for those of caches and of the system."""
-    folders = env.select((env.RUN_DIR, env.SPOOL_DIR, env.ATTEMPT_DIR, env.SHM_DIR, env.CHECKPOINT_DIR)).values()
-    own = tuple(f"{name}/" for folder in folders for name in (folder, os.path.realpath(folder)))
-    return not path.startswith(own) and not _NOT_THE_SCRIPTS.search(path)
+    return not path.startswith(list_own_folders()) and not _NOT_THE_SCRIPTS.search(path)
+
+
+def list_own_folders() -> tuple[str, ...]:
+    """Return the prefixes of the files that zrun itself writes."""
+    places = list(env.select((env.RUN_DIR, env.SPOOL_DIR, env.ATTEMPT_DIR, env.SHM_DIR, env.CHECKPOINT_DIR)).values())
+    if drill := env.get(env.DRILL):
+        with suppress(ValueError, KeyError, TypeError):  # the bootstrap reports a malformed value
+            places.append(str(Drill.from_json(drill).traces))
+    return tuple(f"{name}/" for place in places for name in (place, os.path.realpath(place)))
 
 
 def real_path(name: Any) -> Path | None:

@@ -92,19 +92,11 @@ def refusal(error: BaseException | None) -> BaseException | None:
     return None
 
 
-def set_up_refusal(error: BaseException | None) -> BaseException | None:
-    """The part of `refusal` that is about the job's earlier output. It may be called before that."""
-    if (tracker := current()) is not None:
-        with tracker.guard, tracker.paused():
-            return tracker.output.script_ended(error)
-    return None
-
-
 def expect_resume(checkpoint: str | Path, reload: Reload | None = None) -> None:
     """Call on every rank when zrun has chosen a checkpoint that the script or its framework wrote. See `Resume`."""
     if (tracker := current()) is not None and (path := real_path(checkpoint)):
         with tracker.guard, tracker.paused():
-            tracker.expect_resume(path, reload)
+            tracker.resumption.expect(path, reload)
 
 
 def report(event: FileEvent) -> None:

@@ -102,7 +102,7 @@ class Shield:
         """A path that cannot be held goes unprotected."""
         name = hashlib.sha256(os.fsencode(path)).hexdigest()[:12]
         folders = (
-            Path(env.get(env.RUN_DIR), "preserved", f"held-{self._extras.rank.attempt}-{name}"),
+            Path(env.get(env.RUN_DIR), kept_files.STORE, f"held-{self._extras.rank.attempt}-{name}"),
             self._extras.scratch_in(path.parent.parent, f"held-{name}"),
         )
         for folder in folders:
@@ -130,7 +130,8 @@ class Shield:
                 if path not in self._renamed and not os.path.lexists(path):
                     _put_back(place, path)
                 elif path in self._kept:
-                    self._extras.rank.warn(_describe_displaced(path, place))
+                    what = f"the program has saved {path} again. The earlier one has been changed by someone"
+                    self._extras.rank.warn(f"{what}, and is kept as {place}")
                     continue
                 _remove_place(place)
 
@@ -179,10 +180,6 @@ def put_back_all(earlier: list[Entry], say: Callable[[str], object]) -> None:
             _remove_place(place)
 
 
-def _describe_displaced(path: Path, place: Path) -> str:
-    return f"the program has saved {path} again. The earlier one has been changed by someone, and is kept as {place}"
-
-
 def without_undone(entries: list[Entry]) -> list[Entry]:
     """Drop the file operations of the forced saves that were undone, since the earlier files are back."""
     undone = _undone(entries)
@@ -212,6 +209,6 @@ def _put_back(place: Path, path: Path, aside: Path | None = None) -> None:
 
 def _remove_place(place: Path) -> None:
     shutil.rmtree(place.parent, ignore_errors=True)
-    if place.parent.parent.name == "preserved":
+    if place.parent.parent.name == kept_files.STORE:
         with suppress(OSError):  # it holds something else
             place.parent.parent.rmdir()

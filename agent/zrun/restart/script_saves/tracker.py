@@ -28,7 +28,7 @@ from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.last_healthy import LastHealthySave
 from zrun.restart.script_saves.open_save import OpenSave
 from zrun.restart.script_saves.resumption import Resumption
-from zrun.restart.verify.verification import Reload, verifier_of
+from zrun.restart.verify.verification import verifier_of
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
@@ -124,9 +124,10 @@ class Tracker:
         if event.operation is Operation.READ and self.resumption.awaits_read:
             self.resumption.read(self.output.home_of(event.path), event.path)
         elif event.operation is Operation.WRITE:
-            self._write(event.path, event.kind, event.holds)
+            path = staging.final_name(event.path)
+            self._write(path, event.kind or file_types.kind_of_name(path), event.holds)
         elif event.operation is Operation.MAKE_FOLDER:
-            self._make_folder(event.path)
+            self._make_folder(staging.final_name(event.path))
         elif event.target is not None:
             self._move(event.path, event.target)
         elif event.changes():
@@ -134,17 +135,12 @@ class Tracker:
 
     def _make_folder(self, path: Path) -> None:
         """A save may be cut off before its first file, and a script may take its empty directory for a checkpoint."""
-        path = staging.final_name(path)
-        likely = (re.search(r"\d", path.name) or file_types.is_named_checkpoint(path)) and not file_types.is_temporary(
-            path
-        )
-        if likely and self.resumption.stepped and self._is_tracked(path) and not path.exists():
+        likely = re.search(r"\d", path.name) or file_types.is_named_checkpoint(path)
+        is_new = self.resumption.stepped and self._is_tracked(path) and not path.exists()
+        if likely and is_new and not file_types.is_temporary(path):
             self._append_part("made", path)
 
     def _write(self, path: Path, kind: Kind, holds: Holds | None) -> None:
-        if (final := staging.final_name(path)) != path:
-            path = final
-            kind = kind or file_types.kind_of_name(final)
         if kind is Kind.STATE and self._is_tracked(path):
             self.resumption.end_warm_up(for_save=True)
         previous = self.earlier.get(path)
@@ -167,7 +163,7 @@ class Tracker:
     def _move(self, source: Path, target: Path) -> None:
         known = target in self.earlier
         if source.is_dir():
-            self._make_folder(target)
+            self._make_folder(staging.final_name(target))
         self._keep_last_healthy(target, in_place=False)
         self._protect(target, target, in_place=False)
         for file in files_of(source):
@@ -248,17 +244,9 @@ class Tracker:
             with self.guard, self.paused():
                 self.output.set_up_passed()
 
-    def expect_resume(self, checkpoint: Path, reload: Reload | None) -> None:
-        """Have a resume checked that zrun starts from this file or directory."""
-        self.resumption.expect(checkpoint, reload)
-
     def resumed_elsewhere(self) -> None:
         """Note that zrun has restored its own state, so that the script needs none of its files."""
         self.resumption.resumed_elsewhere()
-
-    def not_resumed(self, path: Path | str, advice: str = "") -> None:
-        """Report that training starts without the checkpoint at `path`, and protect the earlier files from now on."""
-        self.resumption.not_resumed(path, advice)
 
     def step_counted(self, _step: int) -> None:
         """After the first step of this process, decide whether the script has resumed."""
