@@ -4,6 +4,7 @@ It stores no training state itself. It follows the files that the script or its 
 destroying them, hands the newest complete one to the next attempt, and checks that the resume was right.
 
     script_saves/    follows the script's saves, and hands one over after a restart; start with tracker.py
+                     earlier_output/ in it gets a restart past a set-up that refuses the job's output folder
     resume/          chooses what a training of Trainer or Lightning resumes from
     saves/           has a program write its own checkpoint for a stop or a request
     verify/          compares a resumed attempt with the record of the earlier one

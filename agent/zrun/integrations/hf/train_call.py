@@ -19,7 +19,7 @@ from zrun.restart.resume.call_matching import Call
 from zrun.restart.resume.chooser import Candidate
 from zrun.restart.resume.framework_checkpoints import Format, FrameworkCheckpoints, describe
 from zrun.restart.resume.model_changes import ModelChanges
-from zrun.restart.resume.source import ResumeSource, choose_source, end_set_up
+from zrun.restart.resume.source import ResumeSource, await_set_ups, choose_source
 from zrun.restart.verify.verification import verifier_of
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
@@ -70,7 +70,7 @@ class TrainCall:
         self._epochs: int | None = None
         """The number of epochs, if Trainer was told that there are none, or gets a saved number."""
         self._restores_state = False
-        end_set_up(trainer.args.world_size)
+        await_set_ups(trainer.args.world_size)
         is_leader = is_on("trainer-resume") and getattr(trainer.args, "process_index", 0) == 0
         self._checkpoints = FrameworkCheckpoints(self._describe, _format(trainer.args.world_size), leader=is_leader)
 

@@ -151,7 +151,9 @@ class FrameworkCheckpoints:
         self._extras = extra_saves_of(self._rank)
         self._regular: tuple[str, int, list[int] | None] | None = None
         """The path, the step and the previous stamp of the newest regular save, until it is known to be complete."""
-        self._tracker = hooks.current() if leader and not handed_over(self._rank) else None
+        if (tracker := hooks.current()) is not None:
+            tracker.set_up_passed()
+        self._tracker = tracker if leader and not handed_over(self._rank) else None
         self.format = checkpoints
         self.id = uuid.uuid4().hex
         self._newest: str | None = None

@@ -17,7 +17,6 @@ from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.resume import chooser
 from zrun.restart.resume.chooser import Candidate
 from zrun.restart.resume.framework_checkpoints import Format, FrameworkCheckpoints
-from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.earlier_output import retries
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
@@ -66,15 +65,13 @@ class _Choice:
     """A checkpoint was passed over, because some rank does not see it."""
 
 
-def end_set_up(world_size: int) -> None:
-    """Bring back an output folder that was renamed for the set-up. Collective. Call it when a training begins.
+def await_set_ups(world_size: int) -> None:
+    """Keep a renamed output folder from returning before every rank's set-up has looked for it. Collective.
 
-    It waits for the other ranks first, whose set-up may not have looked at the folder yet.
+    Call it before creating FrameworkCheckpoints, unless the framework's ranks have just met, as Lightning's have.
     """
     if retries.follows_refusal(env.get(env.RESTART_CAUSE)):
         _gather(None, world_size)
-    if (tracker := hooks.current()) is not None:
-        tracker.set_up_passed()
 
 
 def choose_source(
