@@ -1,5 +1,6 @@
 """Outages are recognized from the errors of real clients, servers and file systems, also in another process."""
 
+import asyncio
 import errno
 import gzip
 import multiprocessing
@@ -17,8 +18,12 @@ from tests.outages import mounted_storage, running_server
 from tests.servers import free_ports
 from torch._utils import ExceptionWrapper
 
-from zrun.watch.errors import samples
+from zrun.core.hooks.table import FEATURES
+from zrun.core.ipc.settings import RankSettings
+from zrun.watch.errors import failed_requests, samples
 from zrun.watch.errors.report import describe
+from zrun.watch.hook_installer import install_feature
+from zrun.watch.rank.context import RankContext
 
 TIMEOUT_S = 0.3
 
@@ -151,6 +156,46 @@ def test_an_untrusted_certificate_is_none(server, client):
     trustme.CA().issue_cert("127.0.0.1").configure_cert(context)
     server.socket = context.wrap_socket(server.socket, server_side=True)
     assert outage_of(partial(client, server.url.replace("http", "https"))) is None
+
+
+@pytest.fixture
+def _watching_requests(monkeypatch):
+    import aiohttp
+
+    monkeypatch.setattr(failed_requests, "_failed_at", {})
+    hooks = install_feature(RankContext(0, 1, 1, RankSettings()), FEATURES["failed-requests"], aiohttp)
+    yield
+    hooks.remove()
+
+
+def require_file(url):
+    import fsspec
+
+    if not fsspec.filesystem("http").isfile(f"{url}/data"):
+        raise FileNotFoundError(url)
+
+
+@pytest.mark.usefixtures("_watching_requests")
+def test_a_failure_that_fsspec_takes_for_a_missing_file_is_an_outage_until_the_server_answers(server):
+    server.fault = 500
+    assert outage_of(partial(require_file, server.url)) == "server"
+    assert outage_of(lose_peer) is None
+    server.fault = 404
+    assert outage_of(partial(require_file, server.url)) is None
+    assert outage_of(partial(require_file, f"http://127.0.0.1:{free_ports(1)[0]}")) == "server"
+
+
+@pytest.mark.usefixtures("_watching_requests")
+def test_a_failure_that_the_script_has_coped_with_excuses_no_bug(server):
+    import aiohttp
+
+    async def report():
+        async with aiohttp.request("GET", server.url) as response:
+            return response.status
+
+    server.fault = 500
+    assert asyncio.run(report()) == 500
+    assert outage_of(partial(int, "x")) is None
 
 
 @pytest.mark.system("root")

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.diagnosis.outage import Outage
-from zrun.watch.errors import remote
+from zrun.watch.errors import failed_requests, remote
 
 FOUND_IN_WORKER: Final = "_zrun_outage"
 """The attribute in which a forked loader worker passes on its finding. It sees more than the traceback shows."""
@@ -92,12 +92,19 @@ class _Facts:
     raised_in: str
 
 
+_DROPPED_ANSWER: Final = _Facts(frozenset(), None, HTTPStatus.SERVICE_UNAVAILABLE, names_file=False, raised_in="")
+"""Stands for the cause that fsspec has dropped."""
+
+
 def find_outage(errors: Sequence[BaseException]) -> Outage | None:
     """Return the outage that a chain of exceptions shows, if any. The chain is ordered root first."""
     try:
         found = (vars(error).get(FOUND_IN_WORKER) for error in errors)
         links = (link for error in errors for link in _with_hidden_causes(error))
-        return next(filter(None, found), None) or _judge_chain([facts for link in links for facts in _read(link)])
+        chain = [facts for link in links for facts in _read(link)]
+        if _may_be_disguised(errors[0]) and failed_requests.has_just_failed():
+            chain.insert(0, _DROPPED_ANSWER)
+        return next(filter(None, found), None) or _judge_chain(chain)
     except Exception:  # an exception's own code may fail, and must not cost the report
         return None
 
@@ -107,6 +114,11 @@ def find_outage_of(error: BaseException) -> Outage | None:
     return find_outage(_with_causes(error))
 
 
+def _may_be_disguised(error: BaseException) -> bool:
+    """The errors of torch's collectives and devices are RuntimeErrors, and have causes of their own."""
+    return isinstance(error, Exception) and not isinstance(error, RuntimeError)
+
+
 def _judge_chain(chain: list[_Facts]) -> Outage | None:
     if any(_REFUSED_CERTIFICATE in facts.types for facts in chain):
         return None
@@ -114,8 +126,7 @@ def _judge_chain(chain: list[_Facts]) -> Outage | None:
     if not answers:
         found = [_judge(facts) for facts in chain]
         return next((outage for outage in Outage if outage in found), None)
-    status = chain[answers[-1]].status or 0
-    if status == HTTPStatus.TOO_MANY_REQUESTS or status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+    if failed_requests.is_unavailable(chain[answers[-1]].status or 0):
         return Outage.SERVER
     # The server has refused the request, which s3fs reports as EIO. Only a later try elsewhere can be an outage.
     return Outage.SERVER if Outage.SERVER in map(_judge, chain[answers[-1] + 1 :]) else None

@@ -26,6 +26,7 @@ SUPPORTED: Final = {
     "megatron": ("0.19", "0.19"),
     "wandb": ("0.32", "0.32"),
     "mlflow": ("3.0", "3.19"),
+    "aiohttp": ("3.9", "3.14"),
 }
 """Library -> the oldest supported version and the newest tested one."""
 
@@ -809,6 +810,13 @@ _LIBRARIES: Final = (
             Hook("training_log", "Records the losses"),
             *_phases("evaluate", "eval"),
         ),
+    ),
+    Feature(
+        "failed-requests",
+        ("aiohttp",),
+        "watch.errors.failed_requests:install",
+        "an outage that fsspec reports as a missing file counts as a crash",
+        _hooks("ClientResponse.release ClientConnectorError.__init__", "Notes that a server has failed fsspec"),
     ),
     Feature(
         "wandb",
