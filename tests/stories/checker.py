@@ -17,7 +17,7 @@ COMPLAINT = re.compile(
     r"zrun: warning: |resume risk \[|was disabled| is off because| is incomplete because|checkpoint skipped"
     r"|left behind|the save of step \d+ failed|internal error"
 )
-CLASSES = {"kill": "crash", "raise": "crash", "hang": "hang", "bug": "crash"}
+CLASSES = {"kill": "crash", "raise": "crash", "hang": "hang", "bug": "crash", "outage": "outage"}
 UNREPORTED = 10
 """The steps that may pass between a killed agent's last report and the end of its ranks, at most one second's."""
 
@@ -134,7 +134,7 @@ def check_incidents(story, run):
             ] in source
         if fault.rank is not None:
             causes = {"kill": ("SIGKILL", None), "raise": (None, "ValueError"), "hang": (None, None)}
-            causes["bug"] = (None, "KeyError")
+            causes |= {"bug": (None, "KeyError"), "outage": (None, "urllib.error.HTTPError")}
             assert (incident["signal"], incident["exception"]) == causes[fault.kind]
         if fault.attempt not in fatal:  # `check_only_copy` sees to the others
             check_lost_steps(story, run, fault, incident["steps_lost"])

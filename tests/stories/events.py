@@ -14,6 +14,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.outages import running_server
 from tests.stories.run import LAST_STEP, PACE_S, RANKS, Failure, Fault, own_checkpoints
 
 from zrun.core.ipc.snapshots import list_snapshot_files, read_sealed
@@ -101,6 +102,33 @@ class Bug(Event):
         script.write_text(f"# The fix moves every line.\n{script.read_text()}")
         (run.job.folder / ".bug").unlink()
         run.launch(resume=True)
+
+
+@dataclass
+class Outage(Event):
+    """A server that a rank reads from answers 503 for three attempts, which is one more than a bug would get."""
+
+    rank: int = 1
+    position: int = 7
+
+    def happen(self, run):
+        def suffered():
+            lines = ((attempt, line) for (attempt, _), record in run.records.items() for line in record.lines)
+            found = [(at, line["step"]) for at, line in lines if line.get("fault") == "outage" and at >= first]
+            return [Fault(at, "outage", self.rank, step) for at, step in sorted(found)]
+
+        first = run.until_position(self.position)
+        with running_server() as server:
+            server.fault = 503
+            run.tell(".server", {"rank": self.rank, "url": server.url})
+            for count in (1, 2, 3):
+                run.until(f"failure {count} of the outage", lambda count=count: len(suffered()) >= count)
+            server.fault = None
+            run.until("a step after the outage", lambda: run.records[max(run.records)].values("completed"))
+            run.faults += suffered()
+            (run.job.folder / ".server").unlink()
+            run.until_training()  # by then, no rank is still reading
+        assert "waiting for the server" in run.console
 
 
 @dataclass
@@ -326,17 +354,19 @@ class KillFromOutside(Event):
 
 @dataclass
 class KillOwn(Event):
-    """One of zrun's processes gets SIGKILL. Training outlives the supervisor and the coordinator."""
+    """One of zrun's processes gets SIGKILL, or two at once. Training outlives the supervisor and the coordinator."""
 
     process: str
     position: int = 9
+    together_with: str = ""
 
     @property
     def loses_snapshots(self):
-        return self.process in ("agent", "keeper")
+        return bool({self.process, self.together_with} & {"agent", "keeper"})
 
     def happen(self, run):
         attempt = run.until_position(self.position)
-        _send([run.job.pid_of(self.process)], signal.SIGKILL)
+        names = [name for name in (self.process, self.together_with) if name]
+        _send([run.job.pid_of(name) for name in names], signal.SIGKILL)
         if self.loses_snapshots:
-            run.faults.append(Fault(attempt, self.process))
+            run.faults.append(Fault(attempt, "agent" if "agent" in names else "keeper"))

@@ -9,6 +9,8 @@ from tests.stories import events
 from tests.stories.run import RANKS
 from tests.stories.story import SCRIPTS, Story
 
+OWN_PROCESSES = ("supervisor", "coordinator", "agent", "keeper")
+
 
 def draw(seed):
     rng = random.Random(seed)
@@ -23,21 +25,26 @@ def draw(seed):
     def from_outside():
         return events.KillFromOutside(rng.choice(RANKS), rng.uniform(0, 1))
 
+    def own_pair():
+        first, second = rng.sample(OWN_PROCESSES, 2)
+        in_turn = [events.KillOwn(first, position()), events.KillOwn(second, position())]
+        return rng.choice([in_turn, [events.KillOwn(first, position(), together_with=second)]])
+
     choices = [
         lambda: [rank_fault()],
         lambda: [events.StandbysReady(), rank_fault()],
         lambda: [rank_fault(), events.KillDuringRecovery(rng.choice(RANKS))],
         lambda: [from_outside()],
         lambda: [from_outside()],
+        lambda: [events.Outage(rng.choice(RANKS), position())],
         lambda: [events.Preempt(position())],
         lambda: [events.LoseEverything(position())],
     ]
     nodes = rng.choice([1, 1, 2])
     if nodes == 1:
-        choices += [lambda name=name: [events.KillOwn(name, position())] for name in ("coordinator", "agent", "keeper")]
+        choices += [lambda: [events.KillOwn(rng.choice(OWN_PROCESSES), position())]] * 2
+        choices += [own_pair] * 2
     plot = [event for _ in range(rng.randint(2, 3)) for event in rng.choice(choices)()]
-    if rng.random() < 0.2:  # last, because nothing replaces a process that dies after it
-        plot.append(events.KillOwn("supervisor", position()))
     return Story(rng.choice(SCRIPTS), tuple(plot), nodes)
 
 

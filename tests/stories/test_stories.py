@@ -4,6 +4,8 @@ Each row of PLOTS runs with the scripts that it names, and checker.py judges eve
 imports cost more than all else, so add an event to an existing row unless it needs other options or settings.
 """
 
+from itertools import combinations
+
 import pytest
 from tests.stories.events import (
     Bug,
@@ -15,6 +17,7 @@ from tests.stories.events import (
     LookFromSecondNode,
     LoseEverything,
     LoseNode,
+    Outage,
     Preempt,
     Raise,
     Save,
@@ -27,8 +30,9 @@ from tests.stories.story import FRAMEWORKS, Story
 KILL_THEN_HANG = [StandbysReady(), Kill(), Hang()]
 FAULT_IN_RECOVERY = [Raise(), KillDuringRecovery()]
 SIGTERM_THEN_LOSS = [Preempt(), LoseEverything()]
-OWN_PROCESSES = [KillOwn("coordinator"), KillOwn("agent"), KillOwn("supervisor")]
-"""These come last, because nothing replaces a process that dies after the supervisor."""
+OWN_PROCESSES = [KillOwn("supervisor"), KillOwn("coordinator"), KillOwn("agent")]
+WITH_SUPERVISOR = [KillOwn("supervisor", together_with=name) for name in ("coordinator", "agent", "keeper")]
+OTHER_PAIRS = [KillOwn(one, together_with=other) for one, other in combinations(("coordinator", "agent", "keeper"), 2)]
 UNSHARED_FAULTS = [Kill(), LookFromSecondNode(), Preempt()]
 
 GPU = {"null_gpu": True}
@@ -48,12 +52,16 @@ PLOTS = [
     # A resume from Lightning's checkpoint may be inexact, which would hide a wrong one elsewhere in a chain.
     ("everything-lost", [LoseEverything()], {}, "lightning", ""),
     ("sigterm-then-everything-lost", SIGTERM_THEN_LOSS, {}, "", "lightning"),
+    ("outage", [Outage()], {}, "", "trainer lightning loop session"),
+    ("pairs-with-the-supervisor", WITH_SUPERVISOR, {}, "", "session"),
+    ("other-pairs", OTHER_PAIRS, {}, "", "session"),
     # Saves on request
     ("save-then-kill", [Save(), Kill()], {}, "", "adapter trainer lightning"),
     ("sigterm", [Preempt()], {}, "adapter", ""),
     # Nodes
     ("two-nodes", [Kill()], TWO_NODES, "", "trainer lightning loop session"),
     ("two-nodes-sigterm", [Preempt()], TWO_NODES, "", "trainer lightning loop session adapter"),
+    ("two-nodes-outage", [Outage()], TWO_NODES, "", "session"),
     ("each-node-lost", [LoseNode(0), LoseNode(1)], TWO_NODES, "", "trainer lightning session"),
     ("unshared-first-node-lost", [LoseNode(0), LookFromSecondNode()], UNSHARED, "", "trainer"),
     ("unshared", UNSHARED_FAULTS, UNSHARED, "", "trainer lightning session"),

@@ -1,9 +1,9 @@
 """The record that a story's script keeps of itself, and the faults that it suffers on request. Does not use zrun.
 
 Each process writes JSON lines to a file of its own in `records/`. The test steers it through files in the working
-directory: `.pace` holds the seconds that a step sleeps, `.fault` holds the next fault, and `.bug` an error that recurs
-in every attempt. Without them, as in the reference run, the script trains at full speed. They are hidden, because a
-change of a visible file that the script reads at its start is an edit.
+directory: `.pace` holds the seconds that a step sleeps, `.fault` holds the next fault, `.bug` an error that recurs in
+every attempt, and `.server` an address that a rank reads from. Without them, as in the reference run, the script trains
+at full speed. They are hidden, because a change of a visible file that the script reads at its start is an edit.
 """
 
 import atexit
@@ -13,6 +13,7 @@ import os
 import signal
 import sys
 import time
+import urllib.request
 from pathlib import Path
 
 import torch
@@ -71,6 +72,7 @@ def loss(net, features):
 def sets_up():
     """Call after the process group exists, and before the training is restored."""
     _suffer(None)
+    _download(None)
 
 
 def begins(step, index):
@@ -81,6 +83,7 @@ def begins(step, index):
     if _read(".count-overlaps"):  # the one thing that only zrun knows
         _note(overlapped=sys.modules["zrun.state.tensors.side_copy"].SideCopy.verified)
     _suffer(step)
+    _download(step)
     time.sleep(_read(".pace") or 0)
 
 
@@ -133,6 +136,16 @@ def _meet_bug(step):
     if _read(".bug") == {"rank": RANK, "step": step}:
         _note(fault="bug", step=step)
         raise KeyError("the story's bug")
+
+
+def _download(step):
+    server = _read(".server")
+    if server and server["rank"] == RANK:
+        try:
+            urllib.request.build_opener(urllib.request.ProxyHandler({})).open(server["url"]).close()
+        except OSError:
+            _note(fault="outage", step=step)
+            raise
 
 
 def _suffer(step):
