@@ -37,6 +37,7 @@ KINDS: Final = {
         Kind("spin", ("hang",)),
         Kind("stop", ("hang",)),
         Kind("oom", ("oom",)),
+        Kind("outage", ("outage",)),
         Kind("slow"),
         Kind("poison", ("crash", "poison")),
         Kind("corrupt-checkpoint", ("crash",), outside=True),

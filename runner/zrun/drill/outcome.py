@@ -89,10 +89,12 @@ def _incidents(run: RunResult) -> list[dict[str, Any]]:
 
 
 def _incidents_of(one: Outcome, run: RunResult, taken: set[int]) -> list[dict[str, Any]]:
-    """Return the incident of the fault's attempt or, for a poisoned batch, all incidents that name the batch."""
+    """Return the incident of the fault's attempt. An outage has two, and a poisoned batch all that name it."""
     left = [incident for incident in _incidents(run) if int(incident["id"]) not in taken]
     if batch := one.came.get("batch"):
         return [incident for incident in left if incident.get("batch") == batch]
+    if one.fault.kind.name == "outage":
+        return [i for i in left if i.get("attempt", 0) - one.came["attempt"] in (0, 1) and not i["suspicion"]]
     here = [incident for incident in left if incident.get("attempt") == one.came["attempt"]]
     if not one.fault.kind.classes:
         return [i for i in here if one.fault.kind.name == "preempt" and i["class"] == FaultClass.PREEMPTION]

@@ -3,6 +3,7 @@
 import errno
 import json
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -139,3 +140,16 @@ def test_a_rank_without_faults_is_only_traced(tmp_path: Path) -> None:
     assert one.rank.faults is None
     one.step(1)
     assert len(one.lines()) == 2
+
+
+@pytest.mark.parametrize("attempt", [2, 3])
+def test_an_outage_lasts_into_the_next_attempt_only(tmp_path: Path, attempt: int) -> None:
+    one = Rank(tmp_path, ("outage", 2))
+    one.step(1)
+    with pytest.raises(OSError, match="Input/output error"):
+        one.step(2)
+    optimizer_steps._listeners[BEFORE_STEP].pop()
+    later = Rank(tmp_path, ("outage", 2), attempt=attempt)
+    later.step(1)
+    with pytest.raises(OSError, match="Input/output error") if attempt == 2 else nullcontext():
+        later.step(2)

@@ -28,6 +28,7 @@ _TOO_MUCH: Final = 1 << 60
 """More bytes than any address space holds, so the allocation fails at once without using memory."""
 _POISON: Final = "poison"
 _DISK_FULL: Final = "disk-full"
+_OUTAGE: Final = "outage"
 
 
 def arm(rank: RankContext, text: str) -> None:
@@ -56,6 +57,10 @@ class FaultInjector:
         ]
         self._poisons = [fault for fault in mine if fault.kind == _POISON]
         self._full = [fault for fault in mine if fault.kind == _DISK_FULL and not drill.has_fired(fault.number)]
+        self._lasting = [
+            fault for fault in mine if fault.kind == _OUTAGE and 0 < drill.fired_in(fault.number) == rank.attempt - 1
+        ]
+        """An outage also ends the next attempt. Any other error that did so would count as a bug or as bad data."""
         self._begun_at = time.monotonic()
         self._begun = 0
         self._step_s = 0.0
@@ -74,6 +79,9 @@ class FaultInjector:
         self._begun = step
         if step <= self._slow_until:
             time.sleep(self._slow_s)
+        for fault in self._lasting:
+            if step >= fault.step:
+                self._inject(fault, step)
         for fault in self._waiting:
             if step >= fault.step and self._claim(fault, step):
                 self._waiting.remove(fault)
@@ -124,6 +132,8 @@ class FaultInjector:
                 os._exit(EXIT_CODE)
             case "raise":
                 raise RuntimeError(f"injected fault: {fault.kind} on rank {fault.rank} at step {fault.step}")
+            case "outage":
+                raise OSError(errno.EIO, f"injected fault: {os.strerror(errno.EIO)}")
             case "hang":
                 while True:
                     time.sleep(3600.0)

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.host import atomic_files
+from zrun.core.lenient_json import read_json
 
 TRACE_SUFFIX: Final = ".jsonl"
 UNTRAINED: Final = "untrained "
@@ -19,7 +20,7 @@ OUTSIDE_MODULES: Final = "the optimizer's own parameters"
 
 @dataclass(frozen=True, slots=True)
 class InjectedFault:
-    """A fault that fires once across all attempts. A poisoned batch fires every time it is read."""
+    """A fault that fires once across all attempts. A poisoned batch fires at every read, and an outage twice."""
 
     number: int
     kind: str
@@ -67,6 +68,10 @@ class Drill:
 
     def has_fired(self, number: int) -> bool:
         return (self.came / f"{number}.json").exists()
+
+    def fired_in(self, number: int) -> int:
+        """Return the attempt in which the fault has fired, or 0."""
+        return int(read_json(self.came / f"{number}.json").get("attempt", 0))
 
     def comes(self, number: int, **where: Any) -> bool:
         """Record that fault `number` fires now. Return False if it has already fired. Raises OSError."""
