@@ -55,7 +55,7 @@ def test_a_resume_that_loses_weights_ends_the_job_without_a_retry(make_job, tmp_
 def test_each_rank_verifies_its_own_shards(make_job):
     job = make_job(str(SCRIPTS / "unedited/resume_shards.py"))
     assert job.run() == 0, job.story()
-    assert "resumed at step 5, weights and optimizer verified; data not checked" in job.output()
+    assert "resumed at step 5, verified" in job.output()
     assert job.verdict["resume_risks"] == []
 
 

@@ -1,5 +1,7 @@
 """Recording a plain loop's loss neither waits for the GPU nor breaks the capture of a graph."""
 
+import json
+
 import pytest
 from tests.null_gpu.conftest import SCRIPTS
 from tests.worker.stage import Stage
@@ -11,7 +13,7 @@ from zrun.formats.metrics.records import read_records
 @pytest.mark.cold
 @pytest.mark.timeout(900)
 def test_the_losses_arrive_without_a_wait(null_gpu_env, tmp_path):
-    stage = Stage(tmp_path / "stage", 1, env=null_gpu_env())
+    stage = Stage(tmp_path / "stage", 1, env=null_gpu_env() | {"ZRUN_RUN_DIR": str(tmp_path)})
     try:
         assert stage.run(SCRIPTS / "plain_loss.py") == 0, stage.story()
     finally:
@@ -20,3 +22,8 @@ def test_the_losses_arrive_without_a_wait(null_gpu_env, tmp_path):
     assert stage.notes("warning") == []
     recorded = [(record.step, record.values) for record in read_records([stage.logs / "rank-0.metrics"])]
     assert recorded == [(step, {"backward_loss": step}) for step in range(1, 7)]
+    (after_save,) = tmp_path.glob("audit/steps-of-attempt-*/*")
+    steps = [json.loads(line)["parts"] for line in after_save.read_text().splitlines()]
+    assert [(parts["losses"]["loss"], "torch 0" in parts["generators"]) for parts in steps] == [
+        (step / 2, True) for step in (1, 2, 3)
+    ]

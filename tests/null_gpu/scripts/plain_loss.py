@@ -5,6 +5,9 @@ import json
 import torch
 from tests.null_gpu import controls
 
+from zrun.restart.verify.verification import verifier_of
+from zrun.watch.rank.context import current_rank
+
 STEPS = 6
 WAITS = ("cudaDeviceSynchronize", "cudaStreamSynchronize", "cudaEventSynchronize", "pageable copy")
 
@@ -24,6 +27,8 @@ class Given(torch.autograd.Function):
 weight = torch.zeros(()).cuda().requires_grad_()
 optimizer = torch.optim.SGD([weight], lr=0.1)
 halves = [torch.tensor(step / 2).cuda() for step in range(1, STEPS + 1)]
+verifier = verifier_of(current_rank())
+verifier.record_steps(after_checkpoint=True)  # as after a save, which itself would wait
 before = sum(map(controls.calls, WAITS))
 controls.busy(2)
 for half in halves:
@@ -41,4 +46,5 @@ with torch.cuda.stream(torch.cuda.Stream()):  # `torch.cuda.graph` would first w
     optimizer.step()
     graph.capture_end()
 graph.replay()
+verifier.recorder.flush(wait=True)
 print(json.dumps({"waits": waits}))

@@ -27,6 +27,7 @@ if args.resume:
     set_state_dict(model, optimizer, model_state_dict=loaded["model"], optim_state_dict=loaded["optimizer"])
     done = int(args.resume.rpartition("-")[2])
 for step in range(done + 1, 8):
+    torch.manual_seed(step)
     model(torch.randn(2, 8)).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
