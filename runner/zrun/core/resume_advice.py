@@ -10,6 +10,8 @@ OBSERVED: Final = "continue it as you would without zrun, which does not resume 
 """For a run without checkpoints of a Session. Resuming it would only start the script from the top."""
 TYPED: Final = "typed"
 """The key in a spec's `torchrun.options` of the command as the user gave it."""
+_LONGEST_COMMAND: Final = 200
+"""A longer command is not repeated unless it needs a change."""
 _RESUME: Final = r"(?:run )?`?zrun resume((?: --allow-changed [^\s`]+)*)(?: {job})?`?"
 _SAME: Final = re.compile(
     r"run the same command(?! on every node)"
@@ -35,7 +37,8 @@ def for_torchrun_form(hint: str, job: str, nodes: int) -> str:
 
 def spell_out(hint: str, typed: str) -> str:
     """Add the whole command to a hint that asks for the same one. `typed` is that command without --resume."""
-    if (found := _SAME.search(hint)) is None:
+    found = _SAME.search(hint)
+    if found is None or (len(typed) > _LONGEST_COMMAND and not found["added"]):
         return hint
     if not found["added"]:
         advice = f"{found[0]}: `{typed}`"

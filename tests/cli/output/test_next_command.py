@@ -91,3 +91,7 @@ def test_a_job_that_holds_a_command_is_no_new_run_if_a_launch_may_resume(make_ru
     wanted = launch.LaunchOptions(earlier.root.parent, fresh, detach=False, as_json=False)
     said = launch._describe_start(JobSpec("train", ["train.py"], once_per_node=True), wanted, RunChoice(None, ""))
     assert (said == "a new run") is new
+
+
+def test_a_long_command_that_needs_no_change_is_not_repeated(next_line):
+    assert next_line("zrun train.py" + " --long 1" * 150, repeat_command(None, 1)) == "run the same command to resume"

@@ -6,6 +6,7 @@ from typing import Any, Final
 from zrun.capture.refusal import RefusalError
 from zrun.formats.step_records import Part
 from zrun.restart.resume.chooser import FEW_STEPS
+from zrun.restart.script_saves.handover import OPTION_GIVEN_UP, STATE_GAVE_WAY
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify.results import FoundRisk, Risk
 
@@ -19,11 +20,13 @@ _TOLERATED: Final = {
 
 
 def has_own_checkpoint(tracker: Tracker) -> bool:
-    """Return whether the script has a checkpoint that it has loaded by itself, or that it can be given."""
+    """Return whether the script has a checkpoint to count on. An export is none, nor one that it has not accepted."""
     with tracker.paused():
-        if tracker.handover.newest is None:
+        newest = tracker.handover.newest
+        if newest is None or newest.is_export:
             return False
-        return tracker.resumption.has_resumed() or tracker.handover.describe_restart() is not None
+        is_given_up = any(one["event"] == OPTION_GIVEN_UP for one in tracker.entries)
+        return tracker.resumption.has_resumed() or (tracker.handover.describe_restart() is not None and not is_given_up)
 
 
 def weigh_differences(reasons: Mapping[Part, str], *, has_checkpoint: bool) -> FoundRisk:
@@ -45,13 +48,15 @@ def weigh_own_checkpoint(tracker: Tracker, state: Mapping[str, Any] | None) -> t
     with tracker.paused():
         checkpoint = tracker.handover.newest
         has_loaded = tracker.resumption.has_resumed()
-    has_checkpoint = has_own_checkpoint(tracker)
-    needs_restart = has_checkpoint and not has_loaded
+    needs_restart = checkpoint is not None and tracker.handover.describe_restart() is not None and not has_loaded
     if state is None:
         return "none was left", needs_restart
-    if checkpoint is None or not has_checkpoint or tracker.rank.settings.rollback_step is not None:
+    if checkpoint is None or not has_own_checkpoint(tracker) or tracker.rank.settings.rollback_step is not None:
         return None, False
     repeated = checkpoint.step - state["step"]
-    if repeated > FEW_STEPS and repeated * state["position"]["step_s"] > WORTH_REPEATING_S:
-        return f"it is of step {state['step']}, and the script has saved step {checkpoint.step}", needs_restart
-    return None, False
+    if repeated <= FEW_STEPS or repeated * state["position"]["step_s"] <= WORTH_REPEATING_S:
+        return None, False
+    if needs_restart:
+        with tracker.paused():
+            tracker.ledger.append(STATE_GAVE_WAY)
+    return f"it is of step {state['step']}, and the script has saved step {checkpoint.step}", needs_restart

@@ -6,7 +6,7 @@ It is a ledger entry, because the states themselves can be read only once the sc
 import ast
 import hashlib
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -16,6 +16,7 @@ from zrun.capture.script import syntax
 from zrun.capture.script.nest import Level, Nest
 from zrun.capture.script.own_code import OwnCode
 from zrun.formats.script_saves.ledger import Entry
+from zrun.restart.script_saves.handover import OPTION_GIVEN_UP, STATE_GAVE_WAY
 
 PLANNED: Final = "loop"
 """A ledger event: this attempt has taken a state of the loop."""
@@ -110,9 +111,15 @@ def read_plan(entry: Entry) -> LoopPlan:
     return LoopPlan(**entry["plan"])
 
 
-def newest_entry(entries: Iterable[Entry]) -> Entry | None:
+def newest_entry(entries: Sequence[Entry]) -> Entry | None:
     """Return the entry that decides what a restart does: a plan, a refusal or none. They are ordered by attempt."""
     relevant = [entry for entry in entries if entry["event"] in {PLANNED, REFUSED}]
+    if given_up := [entry["attempt"] for entry in entries if entry["event"] == OPTION_GIVEN_UP]:
+        # The state was refused only in favour of the script's save, which did not load.
+        gave_way = [
+            one["attempt"] for one in entries if one["event"] == STATE_GAVE_WAY and one["attempt"] < given_up[-1]
+        ]
+        relevant = [entry for entry in relevant if entry["event"] == PLANNED or entry["attempt"] not in gave_way[-1:]]
     lasting = (entry for entry in relevant if entry.get("lasting"))
     # Within one attempt, a plan follows a refusal of the earlier states.
     newest = max(relevant, key=lambda entry: (entry["attempt"], entry["event"] == PLANNED), default=None)

@@ -25,8 +25,10 @@ from zrun.watch.rank.context import RankContext
 NOT_THE_SCRIPTS_FAULT: Final = re.compile(
     r"gloo|nccl|^Dist\w+Error|connection|timed out|cuda error|terminated with signal", re.IGNORECASE
 )
-_EXPORT_REFUSED: Final = "export-refused"
-"""A ledger event."""
+STATE_GAVE_WAY: Final = "state-gave-way"
+"""A ledger event: zrun has not restored its state, so that the next attempt is given a newer save of the script."""
+OPTION_GIVEN_UP: Final = "option-given-up"
+"""A ledger event: the script has accepted no value for its option, and the job goes on without that save."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +130,13 @@ class Handover:
     def _is_export_refused(self) -> bool:
         """Whether the newest save is an export, and the script has accepted none of zrun's values for one."""
         is_export = self.newest is not None and self.newest.is_export
-        return is_export and any(one["event"] == _EXPORT_REFUSED for one in self._entries)
+        return is_export and any(one["event"] == OPTION_GIVEN_UP for one in self._entries)
+
+    def _has_state_left(self) -> bool:
+        """Whether zrun's state has given way to the save, and all attempts since then have failed to load that."""
+        attempts = [one["attempt"] for one in self._entries if one["event"] == STATE_GAVE_WAY]
+        failed = {one["attempt"] for one in self._entries if one["event"] == "option-failed"}
+        return bool(attempts) and failed.issuperset(range(max(attempts) + 1, self._rank.attempt))
 
     def choose(self, count: int) -> int:
         """Return which of `count` candidate values this attempt passes."""
@@ -179,13 +187,16 @@ class Handover:
         return self._refuse(ResumeRiskError, "it began training without reading the checkpoint")
 
     def _refuse(self, kind: type[ZrunError], how: str) -> ZrunError:
-        """After the last value, the job fails and keeps its checkpoint. If that is only an export, it starts over."""
-        is_export = self.passed is not None and self.passed.is_export
-        is_final = self._try.last and not is_export
+        """After the last value, a job falls back to zrun's state, or starts over if the save is only an export.
+
+        Otherwise it fails, and keeps its checkpoint.
+        """
+        can_go_on = self._has_state_left() or (self.passed is not None and self.passed.is_export)
+        is_final = self._try.last and not can_go_on
         error = kind(f"the script did not resume with {self._filled}: {how}", self.advice if is_final else "")
         error.code = ErrorCode.OPTION_EXHAUSTED if is_final else ErrorCode.OPTION_REFUSED
-        if self._try.last and is_export:
-            self._ledger.append(_EXPORT_REFUSED)
+        if self._try.last and can_go_on:
+            self._ledger.append(OPTION_GIVEN_UP)
         self._ledger.append("option-failed")
         self._filled = ""
         return error

@@ -79,10 +79,11 @@ def _host(spec: JobSpec, runs_dir: Path) -> int:
         if (ended := folder.ended()) is not None:
             processes.end_command(ending_signal)
             processes.close_launches(folder, ended)
-            said = (
-                ["the rest of the command was not run"] if child.returncode != 0 else []
-            )  # 0: it left a launch behind
-            said += ["run the same command to resume"] if ended == Exit.PREEMPTED and not _has_advised(folder) else []
+            said = []
+            if child.returncode != 0:  # otherwise it has run to its end, and has left a launch behind
+                said.append("the rest of the command was not run")
+            if ended == Exit.PREEMPTED and not _has_advised(folder):
+                said.append("run the same command again to continue")
             if said:
                 console.say(f"zrun: {'; '.join(said)}")
             return -signal.SIGINT if ended == Exit.INTERRUPTED else ended
