@@ -339,6 +339,11 @@ EXACT = {
         prologue="print('epoch', epoch, 'at', step, file=log)\nwith open('epochs.csv', 'a') as rows: print(step, file=rows)",
         after="print(step, loss.item(), file=log)",
     ),
+    "a counter that is named like the loop's limit": script(
+        set_up="config = types.SimpleNamespace(epochs=4); meter = types.SimpleNamespace(epochs=0.0)",
+        after="meter.epochs = step / 10",
+        result="meter.epochs",
+    ).replace("range(4)", "range(config.epochs)"),
     "a clock and a temporary folder": script(
         set_up="""
         import shutil

@@ -355,7 +355,7 @@ class Reentry:
         late = {f"{one.name}.{name}" for one in self._nest.scopes(frame, only_live=False) for name in one.late}
         paths = [path for holder, path in overridden if _is_setting(holder, path) and path not in late]
         if (header := self._nest.headers.get(0)) is not None:
-            read_checkpoint = self._facts.read_checkpoint or self._host.tracker.resumption.has_resumed()
+            read_checkpoint = self._facts.read_checkpoint or self._has_own_checkpoint
             for path in [*paths, *(self.changed if read_checkpoint else ())]:
                 name = path.replace("[", ".").rstrip("]").rpartition(".")[2]
                 if name in header.variables or name in header.attributes:
