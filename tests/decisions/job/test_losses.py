@@ -53,7 +53,7 @@ def bad_loss_row(play):
     [
         ([nan(1, 25)], ""),
         ([course(1, 25), course(1, 26, finite=True)], ""),
-        ([course(1, 25), course(1, 34)], ", and never finite again"),
+        ([course(1, 25), course(1, 34)], ", and not finite from then on"),
         ([course(1, 26, finite=True, save=HealthySave(20, "/kept"))], "; the script's save of step 20 is in /kept"),
         (
             [course(1, 26, finite=True, save=HealthySave(24, "/kept"))],
@@ -66,7 +66,7 @@ def test_the_verdict_says_whether_the_loss_recovered_and_where_the_last_good_sav
     assert bad_loss_row(running().given(*events)) == f"nan at step 25{rest}"
 
 
-@pytest.mark.parametrize(("again", "rest"), [([], ""), ([course(2, 31)], ", and never finite again")])
+@pytest.mark.parametrize(("again", "rest"), [([], ""), ([course(2, 31)], ", and not finite from then on")])
 def test_only_the_last_attempt_shows_that_the_loss_never_recovered(again, rest):
     play = goes_on(fails(running().given(course(1, 34)), 1, killed(1)).given(After(5)), 2, 20)
     assert bad_loss_row(play.given(*again)) == f"nan at step 25{rest}"

@@ -124,7 +124,9 @@ def _format_warnings(status: JobVerdict) -> list[str]:
         lines.append(_row("pauses", f"{pauses} looked like a hang but did not count as a fault: see `zrun incidents`"))
     if losses := status["bad_losses"]:
         loss = losses[-1]
-        course = f"{loss['value']} at step {loss['step']}" + (", and never finite again" if loss["lasting"] else "")
+        course = f"{loss['value']} at step {loss['step']}" + (
+            ", and not finite from then on" if loss["lasting"] else ""
+        )
         lines.append(f"  {'bad loss':<{_WIDTH}}{one_line(course)}{clean(format_way_back(status, loss))}")
     return [*lines, *_format_risks(status)]
 
@@ -232,6 +234,8 @@ def _format_evidence(incident: IncidentSummary) -> list[str]:
     first, last = incident["step_range"] or (0, 0)
     if first != last:
         lines.append(_row("at", f"one of steps {first}-{last}"))
+    elif incident["after_step"]:
+        lines.append(_row("after", f"step {incident['after_step']}"))
     elif incident["step"] and not re.search(rf"\bstep {incident['step']}\b", said):
         lines.append(_row("at", f"step {incident['step']}"))
     reasons = incident["details"] if incident["description"] else incident["because"]

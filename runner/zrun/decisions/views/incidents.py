@@ -69,6 +69,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "where": where if growth is None else None,
             "inside": find_library_call(incident) if growth is None else None,
             "phase": failure.phase if failure else None,
+            "after_step": failure.completed_step if failure else None,
             "description": description,
             "details": details,
             "frames": excerpt(failure.traceback if failure else None),

@@ -234,6 +234,8 @@ class IncidentFields(_FaultClassKey):
     inside: NotRequired[str | None]
     """The library function below `where`, as `package.module.function`."""
     phase: NotRequired[str | None]
+    after_step: NotRequired[int | None]
+    """The last completed step, if the rank was outside its steps."""
     description: NotRequired[str]
     """The cause of a fault in one sentence, without ids and counters."""
     details: NotRequired[list[str]]
