@@ -23,7 +23,8 @@ def test_a_leak_is_charted_warned_of_once_and_named_in_the_verdict(tmp_path, kin
     assert names(Growth.from_dict(incident["growth"]), JOBS[kind], ranks - 1), console
     assert warning["text"] in console.partition("Traceback")[0]
     assert re.search(r"\(as of step \d+\)$", warning["text"])
-    assert incident["headline"] in console
+    assert " ".join(incident["description"].split()) in " ".join(console.split())
+    assert "likely cause: " in incident["description"]
     usage = json.loads(next(tmp_path.rglob("series.json")).read_text())["usage"]
     column = {"kept-batches": "open_files:max", "memory-in-worker": "rank_memory_bytes", "gpu": "rank_gpu_bytes"}[kind]
     values = [value for value in usage[column] if value is not None]

@@ -248,6 +248,12 @@ def test_the_verdict_says_each_fact_once_and_has_no_ids():
     assert ("7f3a9c21" in text, "incident " in text, "incidents " in text) == (False, False, False)
 
 
+def test_an_earlier_fault_is_named_only_if_it_differs_in_more_than_its_numbers():
+    for earlier, is_named in (("bad sample 3", False), ("another error", True)):
+        play = goes_on(fails(running(), 1, raised(1, message=earlier)).given(After(5)), 2)
+        assert (earlier in until_failed(raised(1, message="bad sample 7"), play=play)[2]) is is_named
+
+
 def test_every_field_of_the_table_is_one_that_the_evidence_supplies():
     texts = [row.text for rows in TABLE.values() for row in rows]
     used = {name for text in texts for _, name, _, _ in string.Formatter().parse(text) if name}

@@ -76,7 +76,7 @@ def _format_history(status: JobVerdict, fatal: IncidentSummary | None) -> list[s
     faults = [incident for incident in status["incidents"] if not incident["suspicion"]]
     failed = status["state"] == JobState.FAILED
     lines = []
-    if faults and failed and (fatal is None or _describe(faults[0]) != _describe(fatal)):
+    if faults and failed and (fatal is None or _signature(faults[0]) != _signature(fatal)):
         first = faults[0]  # a retry may only trip over its remains
         place = f"attempt {first['attempt']}" + (f", {first['where']}" if first["where"] else "")
         lines.append(_row("first", f"{place}: {_describe(first)}"))
@@ -90,6 +90,12 @@ def _format_history(status: JobVerdict, fatal: IncidentSummary | None) -> list[s
     lines += _list_faults("faults", [one for one in others if not _has_got_past(status, one)])
     lines += [_row("refused", one["headline"]) for one in refusals[-1:]]
     return lines
+
+
+def _signature(fault: IncidentSummary) -> tuple[object, ...]:
+    """What tells two faults apart for a reader, which excludes their numbers."""
+    message = fault["message"] if fault["exception"] else _describe(fault)
+    return fault["class"], fault["exception"], fault["where"], re.sub(r"\d+", "", message or "")
 
 
 def _has_got_past(status: JobVerdict, fault: IncidentSummary) -> bool:
@@ -262,7 +268,8 @@ def _format_aftermath(incident: IncidentSummary) -> list[str]:
     lines = []
     if incident["followed"]:
         lines.append(_row("followed", format_ranks(incident["followed"])))
-    if not (incident["exception"] and incident["frames"]):  # otherwise the last lines repeat the traceback
+    has_traceback = incident["exception"] and incident["frames"]  # the last lines repeat it
+    if not has_traceback and incident["class"] != FaultClass.OOM:  # the kernel's kill leaves no words
         lines += _rows("last line", incident["last_lines"][-_LAST_LINES:])
     return lines
 

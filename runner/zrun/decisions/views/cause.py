@@ -49,6 +49,8 @@ def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str,
         sentence = _describe_hang(who, incident, verdict, evidence)
     elif failure is not None and verdict.rank is not None and verdict.fault in {FaultClass.CRASH, FaultClass.OUTAGE}:
         sentence = _describe_crash(who, failure, evidence)
+    elif verdict.fault is FaultClass.PREEMPTION:
+        sentence = f"preemption of {_without_ids(incident.headline)}"
     return truncate_line(sentence or _without_ids(incident.headline)), [*map(_without_ids, reasons)]
 
 
