@@ -42,6 +42,14 @@ def test_a_killed_rank_is_detected_and_survived_with_identical_results(make_job:
 
 
 @pytest.mark.long
+def test_an_outage_is_waited_out_with_identical_results(make_job: Make) -> None:
+    found = drilled(make_job(f"{TOY} 20", every=5), "outage:step=13")
+    assert found["passed"], found["problems"]
+    assert equal(found) == EQUAL
+    assert found["runs"]["disturbed"]["attempts"] == 3
+
+
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_faults_from_within_and_without_are_survived_one_after_the_other(make_job: Make) -> None:
     faults = [
