@@ -154,7 +154,7 @@ def test_an_error_in_a_step_is_no_part_of_an_outage():
     assert [incident.fault for incident in play.done().incidents] == ["outage", "crash", "crash"]
 
 
-@pytest.mark.parametrize("attempt_s", [0.5, 3.0, 10.0, 20.0, 50.0])
+@pytest.mark.parametrize("attempt_s", [0.5, 3.0, 10.0, 25.0])
 @pytest.mark.parametrize("failure", [MISTYPED, raised(1, "OSError", step=1, outage="server", failed_read=READ)])
 def test_a_job_without_a_step_fails_within_a_minute(attempt_s, failure):
     play = not_started()
@@ -162,13 +162,14 @@ def test_a_job_without_a_step_fails_within_a_minute(attempt_s, failure):
     job = play.done()
     assert (job.state, job.quarantined) == (JobState.FAILED, [])
     assert job.ended_at < 55
-    assert (job.attempt > 1) == (attempt_s < 50)
+    assert job.attempt > 1
     assert verdict_view(job)["hint"].startswith("check the address")
 
 
-def test_a_long_set_up_gets_one_more_attempt():
+@pytest.mark.parametrize("attempt_s", [40, 600])
+def test_a_long_set_up_gets_one_more_attempt(attempt_s):
     play = not_started()
-    suffer(play, MISTYPED, for_s=7200, attempt_s=600, step=0)
+    suffer(play, MISTYPED, for_s=7200, attempt_s=attempt_s, step=0)
     assert (play.done().state, play.job.attempt) == (JobState.FAILED, 2)
 
 

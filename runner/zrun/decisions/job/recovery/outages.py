@@ -23,10 +23,8 @@ from zrun.spec.job import Backoff
 DEFAULT_DELAY: Final = Backoff(2.0, 120.0)
 _DELAY_SHARE: Final = 1 / 3
 """The delay is this share of the outage so far, which bounds the time lost after its end."""
-UNPROVEN_S: Final = 45.0
-"""A job without a step tries only while the next attempt would fail within this time of the first one's start."""
-_SLOW_START_S: Final = 60.0
-"""A job that has worked this long before the outage gets one more attempt in any case."""
+_UNPROVEN_S: Final = 40.0
+"""After its second attempt, a job without a step tries only if that would fail within this time of its start."""
 _SET_UP_FAILURES: Final = frozenset(
     {
         FailureKind.RAISED,
@@ -39,8 +37,8 @@ _SET_UP_FAILURES: Final = frozenset(
 )
 """The codes of the failures that missing data can cause in a set-up."""
 _WHY: Final = {
-    Outage.STORAGE: "the storage returned an error, which says nothing about the script or its data",
-    Outage.SERVER: "a server could not be reached or was unavailable, which says nothing about the script or its data",
+    Outage.STORAGE: "the storage returned an error",
+    Outage.SERVER: "a server could not be reached, or answered that it was unavailable",
     Outage.TIMEOUT: "something that the script waited for did not answer in time",
 }
 _DISGUISED: Final = "the script had got through its set-up before the outage, so the outage probably caused this too"
@@ -98,8 +96,8 @@ def decide_wait(job: Job, attempt: AttemptRecord, incident: Incident) -> Wait | 
 def _wait_briefly(job: Job, attempt: AttemptRecord, incident: Incident, delay_s: float, awaited: str) -> Wait:
     first = next(iter(_earlier_attempts(job)), attempt)
     attempt_s = incident.opened_at - attempt.ordered_at
-    room_s = first.ordered_at + UNPROVEN_S - incident.opened_at - attempt_s
-    if first is attempt and attempt_s > _SLOW_START_S:
+    room_s = first.ordered_at + _UNPROVEN_S - incident.opened_at - attempt_s
+    if first is attempt:  # one lost request must not end a job, however long its set-up takes
         room_s = delay_s
     if room_s < min(delay_s, 1.0):
         return Wait(None, f"zrun waits no longer for {awaited}, because the job has never taken a step")
