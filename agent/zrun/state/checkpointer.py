@@ -139,18 +139,28 @@ class Checkpointer:
 
         Raises CheckpointError on every rank if that checkpoint is not complete, or the later ones cannot be moved.
         """
-        problem = None
+
+        def act() -> None:
+            if place := _move_later_aside(self.directory, self._job, step):
+                self._warn(f"the checkpoints after step {step} were moved to {place}; delete them to free space")
+
+        self._run_on_rank_zero(act)
+        self._fresh = True  # ignores the snapshots, which the claim then overtakes
+
+    def _run_on_rank_zero(self, act: Callable[[], Any]) -> Any:
+        """Return the JSON result of `act` on every rank, or raise CheckpointError there if it has failed."""
+        result = None
+        problem: dict[str, Any] | None = None
         if self._rank == 0:
             try:
-                if place := _move_later_aside(self.directory, self._job, step):
-                    self._warn(f"the checkpoints after step {step} were moved to {place}; delete them to free space")
-            except OSError as error:
-                problem = _encode_error(explain_error(error, self.directory))
-            except CheckpointError as error:
-                problem = _encode_error(error)
-        if problem := self._consensus.broadcast_from_rank_zero(problem):
+                result = act()
+            except (OSError, CheckpointError) as failure:
+                error = explain_error(failure, self.directory) if isinstance(failure, OSError) else failure
+                problem = {"message": f"{error} ({error.hint})" if error.hint else str(error), "code": error.code}
+        result, problem = self._consensus.broadcast_from_rank_zero([result, problem])
+        if problem is not None:
             raise CheckpointError(**problem)
-        self._fresh = True  # ignores the snapshots, which the claim then overtakes
+        return result
 
     def restore(self, train_state: TrainState, resume: str, fingerprint: dict[str, Any]) -> RestoreResult:
         """Load the newest state that is valid on every rank, in place. All ranks must call this.
@@ -241,19 +251,9 @@ class Checkpointer:
                     f"disk full: {self.directory} has no space for a claim file; the first save will retry"
                 )
             self._sweep(made.attempt)
-            return [made.attempt, made.device, made.by, None]
+            return [made.attempt, made.device, made.by]
 
-        answer: list[Any] = [0, 0, "", None]
-        if self._rank == 0:
-            try:
-                answer = act()
-            except OSError as error:
-                answer[-1] = _encode_error(explain_error(error, self.directory))
-            except CheckpointError as error:
-                answer[-1] = _encode_error(error)
-        number, device, by, problem = self._consensus.broadcast_from_rank_zero(answer)
-        if problem is not None:
-            raise CheckpointError(**problem)
+        number, device, by = self._run_on_rank_zero(act)
         self.attempt = number
         self._claim = FencingToken(self._job, number, resumed_step, device, by=by)
 
@@ -428,10 +428,6 @@ class Checkpointer:
         except OSError as error:
             self._warn(f"old checkpoints in {self.directory} could not be removed: {error}")
             return []
-
-
-def _encode_error(error: CheckpointError) -> dict[str, str]:
-    return {"message": f"{error} ({error.hint})" if error.hint else str(error), "code": error.code}
 
 
 def _move_later_aside(directory: StoragePath, job: str, step: int) -> StoragePath | None:

@@ -7,7 +7,7 @@ attempt, which may have had more or fewer, so a rank speaks for several parts or
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from zrun.core.errors import CheckpointError
+from zrun.core.errors import CheckpointError, describe_error
 from zrun.watch.rank.consensus import Consensus
 
 _FAILED: Final = "#failed"
@@ -36,8 +36,7 @@ class Parts:
             try:
                 answers = [*plan(), *[None] * self.consensus.world_size]
             except Exception as error:  # the other ranks are waiting
-                text = str(error) if isinstance(error, CheckpointError) else f"{type(error).__name__}: {error}"
-                answers = [{_FAILED: text}] * self.consensus.world_size
+                answers = [{_FAILED: describe_error(error)}] * self.consensus.world_size
         found = []
         for start in self._rounds:
             found.append(self.consensus.scatter(answers[start : start + self.consensus.world_size]))

@@ -126,3 +126,8 @@ class BadLossError(ZrunError):
 
 class LaunchError(ZrunError):
     """The processes of a job could not be started on this node."""
+
+
+def describe_error(error: BaseException) -> str:
+    """Return an error's message, after its class unless it is a CheckpointError, which explains itself."""
+    return str(error) if isinstance(error, CheckpointError) else f"{type(error).__name__}: {error}"

@@ -23,6 +23,7 @@ from typing import Final
 
 from zrun.capture.script import syntax
 from zrun.capture.script.syntax import SourceFile
+from zrun.state.audit.usage import nested_code
 
 HOOKS: Final = "__zrun_loops__"
 """The name in `builtins` of the object that the edited loops call."""
@@ -85,7 +86,7 @@ def rewrite(source: SourceFile, levels: Mapping[int, int]) -> CodeType:
 
 def replace_functions(source: SourceFile, levels: Mapping[int, int]) -> None:
     """Give the functions of a module that has been imported their edited code."""
-    edited = {(code.co_name, code.co_firstlineno): code for code in syntax.codes_in(rewrite(source, levels))}
+    edited = {(code.co_name, code.co_firstlineno): code for code in nested_code(rewrite(source, levels))}
     for function in gc.get_objects():
         if type(function) is not FunctionType or function.__code__.co_filename != source.file:
             continue

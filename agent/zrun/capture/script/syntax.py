@@ -12,6 +12,7 @@ from types import CodeType
 from typing import Final
 
 from zrun.capture.refusal import RefusalError
+from zrun.state.audit.usage import nested_code
 
 Loop = ast.For | ast.While
 FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
@@ -27,7 +28,7 @@ class SourceFile:
         with io.open_code(file) as stream:
             self.text = decode_source(stream.read())
         self.tree = ast.parse(self.text, file)
-        self._codes = set(codes_in(compile(self.text, file, "exec", dont_inherit=True)))
+        self._codes = set(nested_code(compile(self.text, file, "exec", dont_inherit=True)))
         self._scopes: dict[tuple[str, int], ast.AST] = {("<module>", 1): self.tree}
         for node in ast.walk(self.tree):
             if isinstance(node, FUNCTIONS):
@@ -36,7 +37,7 @@ class SourceFile:
 
     def add_rewritten(self, code: CodeType) -> None:
         """Accept code that was compiled from this source with its loops edited."""
-        self._codes.update(codes_in(code))
+        self._codes.update(nested_code(code))
 
     def scope_of(self, code: CodeType) -> ast.AST | None:
         """Return the module or function that `code` was compiled from, or None if this text did not produce it."""
@@ -95,14 +96,6 @@ def source_of(file: str) -> SourceFile:
         return SourceFile(file)
     except (OSError, SyntaxError, ValueError) as error:
         raise RefusalError(f"the source of {file} cannot be read ({error})") from None
-
-
-def codes_in(code: CodeType) -> Iterator[CodeType]:
-    """Yield a code object and all that are nested in it."""
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from codes_in(constant)
 
 
 def inner_statements(node: ast.AST) -> Iterator[ast.stmt]:

@@ -19,6 +19,7 @@ from zrun.integrations.lightning.save_adapter import SealedSaves
 from zrun.restart.resume import rank_files
 from zrun.restart.resume.chooser import CheckpointList, Selection, newest_first
 from zrun.restart.script_saves import staging
+from zrun.restart.script_saves.extra_saves import is_remote
 from zrun.state.data.sampler_state import has_state_dict
 from zrun.state.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
 
@@ -58,7 +59,7 @@ class Fit:
             loop.before_restore = self._track_models
             loop.facts = {"seed": self.exact.seed}
         path = self._chosen.path
-        if path is None and checkpoints.is_remote(checkpoint_path):
+        if path is None and is_remote(checkpoint_path):
             return original(checkpoint_path, *args, **kwargs)  # only Lightning can read a remote checkpoint
         return original(str(path) if path is not None else None, *args, **kwargs)
 
@@ -71,7 +72,7 @@ class Fit:
         earlier = map(checkpoints.to_candidate, recorded.paths if recorded is not None else ())
         own = CheckpointList(newest_first([*checkpoints.list_checkpoints(searched), *earlier]), searched[0], _HINT)
         requested = None
-        if argument and not checkpoints.is_remote(argument):
+        if argument and not is_remote(argument):
             named = Path(argument).absolute()
             folders = checkpoints.checkpoint_dirs(self.trainer)
             inside = named.resolve().parent in {folder.resolve() for folder in folders}
@@ -159,7 +160,7 @@ class Fit:
         result = original(filepath, weights_only, *args, **kwargs)
         if (staged := staging.current()) is not None:
             staged.when_published.append(functools.partial(self._seal, staged.target, started_at))
-        elif not weights_only and not checkpoints.is_remote(filepath):
+        elif not weights_only and not is_remote(filepath):
             self._seal(Path(filepath).absolute(), started_at)
         return result
 

@@ -6,14 +6,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.restart.resume.chooser import Candidate, seal_of
+from zrun.restart.script_saves.extra_saves import is_remote
 
 _STEP: Final = re.compile(r"step=(\d+)")
 _VERSION: Final = re.compile(r"version_\d+")
-
-
-def is_remote(path: Any) -> bool:
-    """Return whether `path` is a URL. Remote checkpoints get no seal."""
-    return "://" in str(path)
 
 
 def checkpoint_dirs(trainer: Any) -> list[Path]:

@@ -15,6 +15,7 @@ from zrun.restart.resume.chooser import Lack
 from zrun.restart.resume.framework_checkpoints import Format, FrameworkCheckpoints, describe
 from zrun.restart.resume.model_changes import ModelChanges
 from zrun.restart.resume.source import choose_source
+from zrun.restart.script_saves.extra_saves import is_remote
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext, current_rank
 
@@ -123,7 +124,7 @@ def _save_checkpoint(original: Callable[..., Any], trainer: Any, /, filepath: An
         fit.loop.framework_saves()
     if fit.checkpoints is None or weights_only:
         return original(trainer, filepath, *args, **kwargs)
-    remote = checkpoints.is_remote(filepath)
+    remote = is_remote(filepath)
     path = filepath if remote else Path(filepath).absolute()
     lasting = not remote and checkpoints.is_in_checkpoint_dir(trainer, path)  # a script may save to a temporary one
     with fit.checkpoints.saving(lambda: str(path), trainer.global_step, lasting=lasting):

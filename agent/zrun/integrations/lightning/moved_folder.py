@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.integrations.lightning import checkpoints
+from zrun.restart.script_saves.extra_saves import is_remote
 
 _PATHS: Final = ("best_model_path", "kth_best_model_path", "last_model_path")
 
@@ -27,7 +27,7 @@ def carry_over(trainer: Any, callback: Any, state: dict[str, Any]) -> dict[str, 
     if old is None or new is None or str(old) == str(new):
         return state
     kept = {*state.get("best_k_models", ()), *(state.get(key) for key in _PATHS)} - {"", None}
-    local = trainer.is_global_zero and not (checkpoints.is_remote(old) or checkpoints.is_remote(new))
+    local = trainer.is_global_zero and not (is_remote(old) or is_remote(new))
     moved = trainer.strategy.broadcast({path: _link(path, str(old), str(new)) for path in kept} if local else {})
     return (
         state

@@ -5,6 +5,7 @@ from typing import Any
 
 from zrun.integrations.lightning import checkpoints
 from zrun.restart.saves.save_adapter import StagedSaves
+from zrun.restart.script_saves.extra_saves import is_remote
 
 
 class LightningSaves(StagedSaves):
@@ -22,7 +23,7 @@ class LightningSaves(StagedSaves):
 
     def place(self, step: int) -> Path | None:
         callback = self._callback
-        if checkpoints.is_remote(callback.dirpath):
+        if is_remote(callback.dirpath):
             return None
         is_last = callback.save_last and callback.CHECKPOINT_NAME_LAST == "last"
         return Path(callback.dirpath, f"{'last-' if is_last else ''}zrun-step={step}{callback.FILE_EXTENSION}")

@@ -137,7 +137,7 @@ class Audit:
                 self._inputs.step_done()
                 self._recorder.flush(wait=False)
                 if step == self._measured[-1]:
-                    groups = [group for one in self._train_state.optimizers.values() for group in one.param_groups]
+                    groups = self._train_state.param_groups()
                     rates = [group["lr"] for group in groups if isinstance(group.get("lr"), float)]
                     self._recorder.add(step, {Part.RATES: {"rates": sum(rates, 0.0)}})
         if self._unregistered is not None and not self._optimizer_guard.disabled:

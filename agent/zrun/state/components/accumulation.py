@@ -64,8 +64,7 @@ class Accumulation:
         if stepped or not self._train_state.optimizers:
             self._versions = []
             return False
-        groups = [group for optimizer in self._train_state.optimizers.values() for group in optimizer.param_groups]
-        trained = [parameter for group in groups for parameter in group["params"]]
+        trained = [parameter for group in self._train_state.param_groups() for parameter in group["params"]]
         before, self._versions = self._versions, [p._version for p in trained]  # noqa: SLF001 - counts changes in place
         if before and before != self._versions:
             return False  # updated by an optimizer that is not torch's

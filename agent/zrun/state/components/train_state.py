@@ -412,6 +412,10 @@ class TrainState:
             for name, p in model.parameters.items()
         }
 
+    def param_groups(self) -> list[dict[str, Any]]:
+        """Return the parameter groups of all optimizers."""
+        return [group for optimizer in self.optimizers.values() for group in optimizer.param_groups]
+
     def parameter_shapes(self) -> dict[str, list[Any]]:
         """Return [dtype, *shape] of each whole parameter, as of the last `flatten`."""
         found: dict[str, list[Any]] = {}

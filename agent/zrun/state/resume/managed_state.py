@@ -25,7 +25,7 @@ import torch.distributed as dist
 from zrun.core import env
 from zrun.core.diagnosis.error_codes import NOT_RESTORABLE
 from zrun.core.diagnosis.risks import NOT_RESUMED, ResumeRiskError
-from zrun.core.errors import CheckpointError
+from zrun.core.errors import CheckpointError, describe_error
 from zrun.core.hooks.patches import is_disabled
 from zrun.core.hooks.table import FEATURES
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
@@ -270,7 +270,7 @@ class ManagedTraining(Saver, DiskPolicy):
                 parts.attribute_state.state_dict()
                 problem = parts.attribute_state.unsavable_reason
         except Exception as error:
-            problem = _describe(error)
+            problem = describe_error(error)
         if problems := self._sequence.open().problems(problem):
             raise CheckpointError(next(iter(problems.values())))
         self._saver.attach(state)
@@ -283,7 +283,7 @@ class ManagedTraining(Saver, DiskPolicy):
         except CheckpointError as error:
             self.step_aside(str(error))
             return
-        self._checkpoints.optimizers_built({} if done else _settings_of(state), restored=False)
+        self._checkpoints.optimizers_built({} if done else settings.of_groups(state.param_groups()), restored=False)
         self._move_to(done, done)
         self._saver.adopt({"training": self._id}, strategy, self._context.rank)
         self._saver.save_initial(None)
@@ -299,7 +299,7 @@ class ManagedTraining(Saver, DiskPolicy):
             if not self.active:
                 raise CheckpointError("zrun's saving was switched off before it could restore")
             state, strategy = self._attach(build)
-            self._checkpoints.optimizers_built(_settings_of(state), restored=True)
+            self._checkpoints.optimizers_built(settings.of_groups(state.param_groups()), restored=True)
             restored = self._saver.restore({"training": self._id}, None, strategy, context.rank)
         if restored is None or restored.run_state["step"] != saved.step:
             raise CheckpointError(
@@ -331,7 +331,7 @@ class ManagedTraining(Saver, DiskPolicy):
             if not is_transient:
                 reject_earlier_states()
             raise CheckpointError(
-                f"zrun could not restore its own state: {_describe(error)}",
+                f"zrun could not restore its own state: {describe_error(error)}",
                 hint="the next attempt resumes from the newest state or checkpoint that is usable",
             ) from None  # the report would take the cause's code, which rules a restart out
 
@@ -515,16 +515,8 @@ class ManagedTraining(Saver, DiskPolicy):
         self.close()
 
 
-def _settings_of(state: TrainState) -> dict[str, str]:
-    return settings.of_groups(group for optimizer in state.optimizers.values() for group in optimizer.param_groups)
-
-
 def _notice(cause: str) -> str:
     return f"zrun takes no snapshots of this training, and cannot save it at a stop, because {cause.rstrip('.')}"
-
-
-def _describe(error: Exception) -> str:
-    return str(error) if isinstance(error, CheckpointError) else f"{type(error).__name__}: {error}"
 
 
 def _group_size() -> int:

@@ -138,18 +138,15 @@ class RepeatedPrologue:
         self._state = state
         self._values = deepcopy(state.values)
         self._stateful = [(one, _copied(one.state_dict())) for one in train_state.stateful.values()]
-        self._groups = [_copied(group | {"params": None}) for group in self._live_groups()]
+        self._groups = [_copied(group | {"params": None}) for group in self._train_state.param_groups()]
         self._versions = self._live_versions()
         self._rng = rng.capture() if context.settings.rng == "stream" else None
-
-    def _live_groups(self) -> list[dict[str, Any]]:
-        return [group for optimizer in self._train_state.optimizers.values() for group in optimizer.param_groups]
 
     def _live_versions(self) -> list[int]:
         return [one._version for one in self._train_state.parameters().values() if not one.is_inference()]  # noqa: SLF001
 
     def undo(self) -> None:
-        if self._versions != self._live_versions() or len(self._groups) != len(self._live_groups()):
+        if self._versions != self._live_versions() or len(self._groups) != len(self._train_state.param_groups()):
             self._context.report_risk(
                 Risk.INEXACT_RESUME,
                 "the code before run.batches() changes weights or parameter groups, and ran twice in the resumed epoch",
@@ -157,7 +154,7 @@ class RepeatedPrologue:
             )
         for owner, state in self._stateful:
             owner.load_state_dict(state)
-        for group, saved in zip(self._live_groups(), self._groups, strict=False):
+        for group, saved in zip(self._train_state.param_groups(), self._groups, strict=False):
             for key in saved.keys() - {"params"}:
                 if isinstance(group.get(key), torch.Tensor):
                     group[key].detach().copy_(saved[key])

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
-from zrun.core.errors import CheckpointError
+from zrun.core.errors import CheckpointError, describe_error
 from zrun.core.storage.protocol import OpenFile
 from zrun.formats.checkpoint.catalog import Piece
 from zrun.formats.checkpoint.manifest import FORMAT, Chunk, Manifest, without_rank
@@ -138,7 +138,7 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
         values = [part.header["values"] for part in own.values()]
         first = bare_manifest(key, own[0].header, parts.count) if 0 in own else None
     except Exception as error:  # perhaps written by another zrun version; the other ranks are waiting
-        problem = str(error) if isinstance(error, CheckpointError) else f"{type(error).__name__}: {error}"
+        problem = describe_error(error)
     if failed := consensus.problems(problem):
         return failed[min(failed)]
     try:

@@ -16,7 +16,7 @@ from typing import Any, Final, cast
 
 import torch
 
-from zrun.core.errors import CheckpointError
+from zrun.core.errors import describe_error
 from zrun.core.ipc.snapshots import SlotHeader
 from zrun.restart.models.checksums import pack_checksums
 from zrun.state.components.replicas import Comparison, Ranks
@@ -225,7 +225,7 @@ def _seal(
     except Exception as error:  # reported by the training thread
         slot.distrust()
         snapshot.torn = side is not None
-        snapshot.error = str(error) if isinstance(error, CheckpointError) else f"{type(error).__name__}: {error}"
+        snapshot.error = describe_error(error)
     if side is not None:
         snapshot.overlapped_s = time.perf_counter() - started_at
     if contended:
