@@ -52,7 +52,10 @@ async def first_sample(monitor):
         ("init", 18, "the GPU driver is unusable"),
         pytest.param("init", 9, None, id="no driver"),
         pytest.param("handle", 4, None, id="no permission"),
+        ("xid", 119, "GPU 1: Xid 119"),
+        ("xid", 150, "GPU 1: Xid 150"),
         pytest.param("xid", 31, None, id="a kernel's page fault"),
+        pytest.param("xid", 145, None, id="a link error that needs no reset"),
         pytest.param("ecc", 5, None, id="old errors"),
     ],
 )
@@ -94,6 +97,21 @@ def test_new_errors_and_a_stuck_driver_are_reported(set_gpu, monkeypatch):
     monkeypatch.setattr(gpu_monitor, "TIMEOUT_S", 0.3)
     set_gpu("hang", 1)
     monitored(GpuMonitor, stuck)
+
+
+@needs_compiler
+@pytest.mark.parametrize("xid", [149, 154])
+def test_a_request_for_a_reset_is_read_as_soon_as_its_xid_arrives(set_gpu, monkeypatch, xid):
+    monkeypatch.setattr(gpu_monitor, "SAMPLE_S", 3600)
+
+    async def scenario(monitor, changed):
+        await first_sample(monitor)
+        set_gpu("recovery", 1)
+        set_gpu("xid", xid)
+        await changed()
+        assert "requests a reset" in monitor.sample.problems[0]
+
+    monitored(GpuMonitor, scenario)
 
 
 @needs_compiler

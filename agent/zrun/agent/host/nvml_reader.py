@@ -1,8 +1,8 @@
 """Reads GPU usage and health through NVML: `python -m zrun.agent.host.nvml_reader`.
 
-It prints a JSON line for each line on stdin and for each hardware Xid, and exits when stdin closes. It is a separate
-process because NVML calls can block forever on a broken GPU, and it stays alive because Xids are delivered only to
-current listeners.
+It prints a JSON line for each line on stdin and for each Xid that may be a hardware fault, and exits when stdin closes.
+It is a separate process because NVML calls can block forever on a broken GPU, and it stays alive because Xids are
+delivered only to current listeners.
 """
 
 import contextlib
@@ -20,14 +20,34 @@ from zrun.agent.host.gpus import VISIBLE_DEVICES
 from zrun.core import env
 
 HARDWARE_XIDS: Final = {
+    46: "the GPU stopped processing",
     48: "double-bit ECC error",
+    62: "a microcontroller halted",
     64: "row remapping or page retirement failed",
     74: "NVLink error",
     79: "fallen off the bus",
     94: "contained ECC error",
     95: "uncontained ECC error",
+    109: "a context switch timed out",
+    110: "security fault",
+    119: "the GPU's system processor did not answer",
+    120: "error in the GPU's system processor",
+    136: "link training failed",
+    140: "unrecovered ECC error",
+    143: "the GPU failed to initialize",
+    150: "error in NVLink's management engine",
+    151: "key rotation failed",
+    155: "an NVLink was taken down",
+    156: "a faulty unit was retired",
+    158: "fatal timeout",
 }
-"""Xids that a program cannot cause. Others, such as 13, 31 and 43, usually mean a bug in a kernel."""
+"""The Xids for which NVIDIA's catalogue prescribes a reset or a reboot, and those of ECC and NVLink errors.
+
+Others, such as 13, 31 and 43, usually mean a bug in a kernel.
+"""
+_NVLINK5_XIDS: Final = range(144, 150)
+"""Fatal or harmless by a subcode that NVML does not deliver, so they count only if the driver requests a recovery."""
+_RECOVERY_CHANGED_XID: Final = 154
 _THROTTLE_REASONS: Final = {
     nvml.nvmlClocksEventReasonHwThermalSlowdown: "overheating",
     nvml.nvmlClocksEventReasonSwThermalSlowdown: "temperature limit",
@@ -81,7 +101,7 @@ class GpuReader:
                 nvml.nvmlDeviceRegisterEvents(handle, nvml.nvmlEventTypeXidCriticalError, self._events)
 
     def poll_events(self) -> bool:
-        """Record pending Xids, and return whether one indicates a hardware fault."""
+        """Record pending Xids, and return whether one may indicate a hardware fault."""
         found = False
         with contextlib.suppress(nvml.NVMLError):  # a timeout means that there are no more
             for _ in range(_MAX_EVENTS if self._events else 0):
@@ -90,6 +110,8 @@ class GpuReader:
                 if index is not None and event.eventData in HARDWARE_XIDS:
                     self._record_error(index, f"Xid {event.eventData} ({HARDWARE_XIDS[event.eventData]})")
                     found = True
+                elif event.eventData in _NVLINK5_XIDS or event.eventData == _RECOVERY_CHANGED_XID:
+                    found = True  # the next reading has the driver's request
         return found
 
     def read(self) -> list[list[Any]]:
