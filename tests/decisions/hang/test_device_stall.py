@@ -36,6 +36,14 @@ def test_the_device_that_is_behind_is_named_with_the_oldest_unfinished_collectiv
     assert (verdict.rank, verdict.node) == (9, "n1")
 
 
+def test_devices_that_wait_in_another_pipeline_stage_neither_name_the_collective_nor_count_as_in_it():
+    rows = {rank: row(rank, 60.0, F.DEVICE_STALLED, cpu=1.0, state="R", coll_seq=900) for rank in range(8)}
+    standings = {rank: [reached(70, "all_gather", group=2)] for rank in range(5)}
+    standings |= {5: [reached(40, "all_to_all")], 6: [reached(41, "all_to_all")], 7: [reached(41, "all_to_all")]}
+    [found] = HangDetector(Watchdog(step_s=5.0), 1).look(rows, 100.0, {}, {}, 0, None, standings)
+    assert found.roll_call.startswith("2 of 8 ranks in all_to_all #41; the device of rank 5 is stuck before it")
+
+
 def test_without_evidence_all_ranks_are_candidates():
     found, verdict = judge([reached(500)])
     assert (found.kind, found.busy, found.provable) == ("stalled-in-collective", False, False)

@@ -185,16 +185,25 @@ def _classify_uniform_stall(seen: Sequence[ObservedRank], inside: bool) -> str:
 def collective_of(diagnosis: Diagnosis) -> str | None:
     """Return the most common collective of the waiting ranks, or else of the culprits: `all_reduce #17`."""
     for group in (diagnosis.waiting, diagnosis.culprits):
-        places = Counter(s.place for s in group if s.recorded and s.row.coll_seq and not s.row.meeting)
+        placed = _without_bystanders(group)
+        places = Counter(s.place for s in placed if s.recorded and s.row.coll_seq and not s.row.meeting)
         if places and any(s.blocked for s in group) | (group is diagnosis.waiting):
             return places.most_common(1)[0][0]
     return None
 
 
+def _without_bystanders(group: Sequence[ObservedRank]) -> Sequence[ObservedRank]:
+    """Leave out devices that are stalled outside any collective, as behind a receive, if other ranks are inside one."""
+    if not any(s.inside for s in group):
+        return group
+    return [s for s in group if s.inside or not s.device_stalled]
+
+
 def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
     """Summarize a stall: `3 of 4 ranks in all_reduce #17; rank 2 missing (phase step, step 41, batch …)`."""
     culprits, waiting, because = diagnosis.culprits, diagnosis.waiting, "; ".join(diagnosis.because)
-    who, others = format_ranks(s.rank for s in culprits), f"{len(waiting)} of {total} ranks"
+    who = format_ranks(s.rank for s in culprits)
+    others = f"{len(_without_bystanders(waiting))} of {total} ranks"
     alike = who if len(culprits) != total else f"all {total} ranks" if total > 1 else "the only rank"
     place, still = collective_of(diagnosis), f"{min(s.quiet_s for s in culprits):.1f} s"
     each, first = format_details(culprits), format_details(culprits[:1])
