@@ -31,7 +31,10 @@ _WAITS_FOR: Final = {"asked": "its agent", "waiting": "the end of a step", "reco
     "--steps", type=click.IntRange(1, MAX_STEPS), default=3, show_default=True, metavar="N", help="Steps to record."
 )
 def profile(target: Target, rank: int, steps: int, as_json: bool) -> int:
-    """Record a few steps of JOB with torch.profiler, print the top operators, and store a trace for Perfetto."""
+    """Record a few steps of JOB with torch.profiler, print the top operators, and store a trace for Perfetto.
+
+    A job on GPUs may stay slower afterwards, until it restarts.
+    """
     if (state := target.read_verdict()["state"]) in FINAL:
         raise UnreachableError(f"{target.job} has finished ({state})", "only a running job can be profiled")
     with target.live_client() as client:
@@ -80,6 +83,8 @@ def describe_profile(profile: Profile) -> Iterator[str]:
     yield ""
     yield f"trace: {profile.trace}"
     yield "open it in https://ui.perfetto.dev"
+    if profile.kernels:
+        yield "the job may stay slower until `zrun restart`, because torch can leave CUDA's profiler attached"
 
 
 def _table(title: str, operators: Sequence[Operator], seconds: float) -> Iterator[str]:
