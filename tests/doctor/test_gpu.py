@@ -40,7 +40,7 @@ def check(tmp_path):
     def spec_with(*overrides):
         return GpuRuns(tmp_path, find_rank_packages()["worker"], None, overrides).spec
 
-    def judge(*overrides, torchrun=(), plain=(), session=None):
+    def judge(*overrides, gpus=2, torchrun=(), plain=(), session=None):
         def take(outcomes):
             return outcomes.pop(0) if len(outcomes) > 1 else outcomes[0]
 
@@ -60,7 +60,7 @@ def check(tmp_path):
                 return (session or recovered()) if mode == "session" else take(plains)
 
         judge.runs = []
-        found = [one for one in check_gpus(Runs(), 2) if one.weight != "ok"]
+        found = [one for one in check_gpus(Runs(), gpus) if one.weight != "ok"]
         for one in found:  # every setting that is named exists
             spec_with(*re.findall(r"--set ([\w.]+=[\w-]+)", one.way_out))
         return {one.subject: (one.weight, one.way_out) for one in found}
@@ -95,6 +95,10 @@ def test_each_failure_names_its_way_out(check, outcomes, subject, weight, settin
     [(found, (severity, way_out))] = check(**outcomes).items()
     assert (found, severity) == (subject, weight)
     assert setting in way_out
+
+
+def test_with_one_gpu_it_says_what_it_could_not_try(check):
+    assert check(gpus=1, session=recovered(blamed=0)) == {"peers": ("note", "")}
 
 
 def test_blaming_the_wrong_rank_is_a_problem(check):

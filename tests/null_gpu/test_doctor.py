@@ -1,7 +1,10 @@
 """`zrun doctor --gpu` on torch's real CUDA code, and the settings that it names."""
 
+import getpass
 import json
 import os
+import re
+import socket
 import subprocess
 import sys
 
@@ -26,6 +29,31 @@ def test_every_check_runs_and_the_faulty_arithmetic_is_found(null_gpu_env, tmp_p
     assert "disable_hooks=pinning" in found["pinning"]["way_out"]
     assert "2 x Null H100" in result["report"]
     assert result["logs"].startswith(str(tmp_path))
+
+
+def test_one_gpu_is_checked_from_a_notebook_cell_and_the_report_names_nothing_private(null_gpu_env, tmp_path):
+    """A cell's `!` runs a shell on a terminal that nobody types on, with the kernel's variables."""
+    token = "a-value-that-is-private"
+    own = {"TMPDIR": str(tmp_path), "NULL_GPU_COUNT": "1", "MPLBACKEND": "module://matplotlib_inline.backend_inline"}
+    command = f"{sys.executable} -m zrun.cli.main doctor --gpu --set env.ACCOUNT={token}"
+    in_terminal = "import os, pty, sys; sys.exit(os.waitstatus_to_exitcode(pty.spawn(['sh', '-c', sys.argv[1]])))"
+    done = subprocess.run(
+        [sys.executable, "-c", in_terminal, command],
+        cwd=tmp_path,
+        env=os.environ | null_gpu_env() | own,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 1, done.stdout  # the null GPU's arithmetic fails the node check
+    report = (tmp_path / "zrun-gpu-report.txt").read_text()
+    assert report in done.stdout
+    assert "1 x Null H100" in report
+    assert "note    peers: not tested" in report
+    assert all(f"ok      {name}:" in report for name in ("weights", "kill", "hang", "resume", "contexts")), report
+    private = {token, getpass.getuser(), socket.gethostname(), str(tmp_path), sys.prefix}
+    assert [text for text in private if re.search(rf"(?<!\w){re.escape(text)}\b", report)] == []
 
 
 @pytest.mark.parametrize(

@@ -3,9 +3,8 @@
 A check whose feature is switched off is skipped, and each failure names the setting that switches off its cause.
 """
 
-from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final, Protocol
+from collections.abc import Iterator, Sequence
+from typing import Final, Protocol
 
 from zrun.core.hooks.patches import is_disabled
 from zrun.core.hooks.table import FEATURES
@@ -44,6 +43,8 @@ def check_gpus(runs: Runs, gpus: int) -> Iterator[CheckResult]:
         yield CheckResult("node-check", Severity.PROBLEM, f"the node check failed: {error}", _NOT_OURS)
     else:
         yield CheckResult("node-check", Severity.OK, "computation and all-reduce work on every GPU")
+    if gpus == 1:
+        yield _skipped("peers", "communication between GPUs, and telling the faulty rank from others, need two GPUs")
     reference = runs.under_torchrun(gpus)
     if not reference.ranks:
         text = f"training under torchrun failed, so nothing else was tried: {reference.error}"
@@ -205,22 +206,3 @@ def _judge_contexts(outcomes: Sequence[Outcome], reference: Outcome) -> CheckRes
     single = all(len(rank["contexts"]) <= 1 for rank in reference.ranks)
     text = "each GPU has one context" if single else "zrun adds no context to those that exist under torchrun"
     return CheckResult("contexts", Severity.OK, text)
-
-
-def bug_report(
-    version: str, facts: Mapping[str, Any], gpus: Sequence[str], settings: str, found: Sequence[CheckResult]
-) -> str:
-    """Summarize the machine and the results. `facts` are the node's; its host name and paths are left out."""
-    python = facts["python"]
-    libraries = {"torch": python.get("torch"), "CUDA": python.get("cuda"), "NCCL": python.get("nccl")}
-    drivers = sorted({gpu["driver"] for gpu in facts["gpus"].get("found", ())})
-    models = ", ".join(f"{count} x {name}" for name, count in Counter(gpus).items())
-    return "\n".join(
-        [
-            f"zrun {version}, Python {python.get('version')}, Linux {facts['kernel']}",
-            ", ".join(f"{name} {number or 'unknown'}" for name, number in libraries.items()),
-            f"{models or 'no GPU'}, driver {', '.join(drivers) or 'unknown'}",
-            f"settings: {settings or 'defaults'}",
-            *(f"{one.weight.value:<8}{one.subject}: {one.text}" for one in found),
-        ]
-    )

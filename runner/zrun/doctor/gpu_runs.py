@@ -67,7 +67,7 @@ class GpuRuns:
         inherited.pop(env.COORDINATOR, None)
         # A state directory of their own keeps the runs out of `zrun ls`.
         own = {"XDG_STATE_HOME": str(folder / "state"), "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
-        self._variables = inherited | dict(job.env if job else {}) | dict(self.spec.env) | own
+        self.variables = inherited | dict(job.env if job else {}) | dict(self.spec.env) | own
         self._count = 0
 
     def find_gpus(self) -> tuple[list[str], str]:
@@ -126,7 +126,7 @@ class GpuRuns:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                env=self._variables,
+                env=self.variables,
                 cwd=self._folder,
                 start_new_session=True,  # Ctrl-C reaches it through `_stop`
             )

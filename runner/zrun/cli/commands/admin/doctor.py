@@ -3,11 +3,15 @@
 zrun.agent.launch.probe collects the facts, and zrun.doctor evaluates them.
 """
 
+import os
+import pwd
 import shutil
+import socket
 import sys
 import tempfile
 import textwrap
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,6 +26,7 @@ from zrun.core.interpreters import default_python
 from zrun.doctor import hooks
 from zrun.doctor.node import judge_node
 from zrun.doctor.nodes import compare_nodes, judge_node_check
+from zrun.doctor.report import FILE_NAME, Anonymizer, format_report
 from zrun.doctor.result import CheckResult, Severity
 
 if TYPE_CHECKING:
@@ -35,13 +40,14 @@ _SIGNS: Final = {
 }
 _TIMEOUT_S: Final = 180.0
 _CHECK_TIMEOUT_S: Final = 400.0
+_NAME_VARIABLES: Final = ("USER", "LOGNAME", "SUDO_USER", "JUPYTERHUB_USER", "HOSTNAME", "SLURMD_NODENAME")
 
 
 @click.command()
 @click.argument("file", required=False, type=FILE)
 @click.option("--nodes", is_flag=True, help="Check every node of the coordinator instead of this machine.")
 @click.option("--all-reduce", is_flag=True, help="With --nodes, also test computation and all-reduce on idle nodes.")
-@click.option("--gpu", is_flag=True, help="Also train on this machine's GPUs, and compare zrun with torchrun (2 min).")
+@click.option("--gpu", is_flag=True, help="Also compare zrun with torchrun on the GPUs, and write a report (2 min).")
 @click.option("--set", "overrides", multiple=True, metavar="a.b=c", help="With --gpu, override a field of its jobs.")
 @click.option("--run-dir", type=FOLDER, help="Parent of the run directories (default: ./runs).")
 @env_file_option("Check the job in FILE with the variables in this .env file.")
@@ -122,7 +128,7 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
     from zrun.agent.launch.probe import probe_node
     from zrun.agent.launch.torchrun import find_rank_packages
     from zrun.core.commit import find_commit
-    from zrun.doctor.gpu import bug_report, check_gpus
+    from zrun.doctor.gpu import check_gpus
     from zrun.doctor.gpu_runs import GpuRuns
 
     workdir, disabled = (job.workdir, job.disable_hooks) if job else (".", [])
@@ -153,15 +159,39 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
     finally:
         if not keep:
             shutil.rmtree(scratch, ignore_errors=True)
-    settings = " ".join([*([f"disable_hooks={','.join(disabled)}"] if disabled else []), *map(_hide_value, overrides)])
-    report = bug_report(f"{facts['zrun']} {find_commit()}".strip(), facts, gpus, settings, found[first:])
+    settings = [*([f"disable_hooks={','.join(disabled)}"] if disabled else []), *overrides]
+    results = [one for one in found[:first] if one.weight is not Severity.OK] + found[first:]
+    anonymizer = _make_anonymizer(job, runs.variables, [folder, str(scratch), runs.spec.python or ""])
+    report = format_report(f"{facts['zrun']} {find_commit()}".strip(), facts, gpus, settings, results, anonymizer)
+    file = _write_report(report)
     if as_json:
-        logs = str(scratch) if keep else None
-        console.put_json(_to_json(found, {"": facts}, runs.spec.disable_hooks) | {"report": report, "logs": logs})
-    elif gpus:
-        console.put(f"\nthe logs are in {scratch}" * keep + "\nfor a bug report:\n")
+        more = {"report": report, "report_file": file, "logs": str(scratch) if keep else None}
+        console.put_json(_to_json(found, {"": facts}, runs.spec.disable_hooks) | more)
+    else:
+        console.put(f"\nthe logs, which are private, are in {scratch}" * keep + "\nthis report is meant for sharing:\n")
         console.put("\n".join(["```text", *map(console.clean, report.splitlines()), "```"]))
+        if file:
+            console.put(f"\nit is also in {FILE_NAME}")
     return Exit.DONE if _is_healthy(found) else Exit.OWN_FAILURE
+
+
+def _make_anonymizer(job: "JobSpec | None", variables: Mapping[str, str], folders: list[str]) -> Anonymizer:
+    names = [socket.gethostname(), *(variables.get(name, "") for name in _NAME_VARIABLES)]
+    with suppress(KeyError):  # a container's user may have no entry
+        names.append(pwd.getpwuid(os.getuid()).pw_name)
+    secrets = [variables.get(name, "") for name in (job.secret_names if job else ())]
+    return Anonymizer(variables, secrets, names, [*folders, str(Path.cwd()), sys.prefix])
+
+
+def _write_report(report: str) -> str | None:
+    """Return the file's path, or None after a warning."""
+    file = Path(FILE_NAME).absolute()
+    try:
+        file.write_text(f"{report}\n", "utf-8", "backslashreplace")
+    except OSError as error:
+        console.say(f"zrun: could not write {file}: {error.strerror}")
+        return None
+    return str(file)
 
 
 def _is_healthy(found: list[CheckResult]) -> bool:
@@ -171,11 +201,6 @@ def _is_healthy(found: list[CheckResult]) -> bool:
 def _to_json(found: list[CheckResult], facts: dict[str, Any], disabled: list[str]) -> dict[str, Any]:
     listed = [one.to_json() for one in found]
     return {"healthy": _is_healthy(found), "findings": listed, "facts": facts, "hooks": hooks.to_json(disabled)}
-
-
-def _hide_value(override: str) -> str:
-    """A variable may hold a secret."""
-    return f"{override.partition('=')[0]}=..." if override.lower().startswith("env") else override
 
 
 def _probe_nodes(address: str, python: str, workdir: str, folder: str) -> tuple[dict[str, Any], list[str]]:
