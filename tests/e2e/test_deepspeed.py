@@ -30,3 +30,9 @@ def test_the_example_learns_and_survives_a_kill(make_job):
         losses.append([float(loss) for loss in re.findall(r"step \d+ loss (\S+)", job.output())])
     assert losses[0] == losses[1]
     assert losses[0][-1] < 3.3  # the entropy of the byte frequencies
+
+
+def test_a_pipeline_stage_with_more_work_is_reported_as_a_stage(make_job):
+    job = make_job(str(SCRIPTS / "deepspeed_pipeline.py"))
+    assert job.run() == 0, job.story()
+    assert [one["subject"] for one in job.verdict["findings"] if one["code"] == "straggler"] == ["pipeline stage 1"]

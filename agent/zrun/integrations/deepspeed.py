@@ -1,4 +1,4 @@
-"""Reports the steps, evaluations and saves of a DeepSpeed engine.
+"""Reports the steps, evaluations, saves and pipeline stage of a DeepSpeed engine.
 
 The general hooks miss them: ZeRO steps its inner optimizer once per group and on flat copies of the parameters, and
 `engine.eval()` bypasses `Module.eval`.
@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final
 
 from zrun.core.hooks.patches import Patches
+from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.watch.observers import Observers
 from zrun.watch.pytorch import eval_mode
@@ -31,6 +32,8 @@ def install(patches: Patches, rank: RankContext) -> None:
         if _STAND_IN not in vars(engine):
             vars(engine)[_STAND_IN] = _EngineOptimizer(engine)
             steps.continue_from(engine.global_steps)
+            if getattr(engine, "pipeline_parallelism", False) and engine.num_stages > 1:
+                rank.note(RankEventKind.PIPELINE_STAGE, index=int(engine.stage_id))
         steps.before_step(vars(engine)[_STAND_IN])
 
     def after_step(engine: Any, *_: Any, **__: Any) -> None:

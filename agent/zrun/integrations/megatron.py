@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 from zrun.core.hooks.layers import Layer, layers_in_use
 from zrun.core.hooks.patches import Patches
+from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.integrations.logged import LoggedValues
+from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.program import ProgramSteps
 
@@ -36,6 +38,14 @@ class _Loop:
         return self.steps.step_done(arguments["iteration"], partial(decide, **arguments))
 
 
+def _report_stage(rank: RankContext, training: Any) -> None:
+    """A program that passes its process groups around never initializes `mpu`."""
+    with Guard("reporting the pipeline stage", rank.warn):
+        mpu = training.mpu
+        if mpu.model_parallel_is_initialized() and mpu.get_pipeline_model_parallel_world_size() > 1:
+            rank.note(RankEventKind.PIPELINE_STAGE, index=int(mpu.get_pipeline_model_parallel_rank()))
+
+
 def install(patches: Patches, rank: RankContext) -> None:
     """Raises TypeError if Megatron's functions no longer take the arguments that this relies on."""
     training = patches.module
@@ -50,6 +60,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     def train(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if (loop := values.observers.guard.wrap(_Loop)(rank, training)) is None:
             return original(*args, **kwargs)
+        _report_stage(rank, training)
         running[:] = [loop]
         try:
             with loop.scope:

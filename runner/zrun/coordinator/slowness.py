@@ -56,6 +56,7 @@ def check_stragglers(
     current = job.state.current
     assert current is not None
     detector = job.watch.stragglers
+    detector.stages = job.watch.detector.stages if job.watch.detector else {}
     now = cluster.clock.now()
     new = detector.look(
         rows,

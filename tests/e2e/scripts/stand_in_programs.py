@@ -49,6 +49,8 @@ def main():
 MEGATRON = """
 from types import SimpleNamespace
 
+mpu = SimpleNamespace(model_parallel_is_initialized=lambda: False)
+
 def get_args():
     return SimpleNamespace(iteration=10, train_iters=20, save="out", skip_train=False)
 

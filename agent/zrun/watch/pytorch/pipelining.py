@@ -1,4 +1,4 @@
-"""Reports which stages of a `torch.distributed.pipelining` pipeline this rank runs, so that a hang can name them."""
+"""Reports which stages of a `torch.distributed.pipelining` pipeline this rank runs, for hangs and stragglers."""
 
 from typing import Any
 

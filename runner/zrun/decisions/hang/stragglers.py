@@ -3,10 +3,13 @@
 In synchronous training every rank's step takes as long as the slowest rank's, and that rank hardly waits. Ranks are
 therefore compared by their own time: the step time minus the wait for other ranks. Evaluations, saves and zrun's
 own work do not count either, because one rank often does them for all.
+
+The stages of a pipeline differ in their work, so a rank's peers are only the ranks of its own stage. A stage that is
+slower than the others is reported as a whole, and blames no rank or node.
 """
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from statistics import median, median_low
@@ -14,6 +17,7 @@ from typing import Any, Final
 
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.core.ipc.time_account import SEES_WAITS, Account, Part
+from zrun.core.strings.formatting import format_ranks
 from zrun.wire.findings import Finding
 
 CODE: Final = "straggler"
@@ -40,7 +44,7 @@ _PARTS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Straggler:
-    """A slow rank or node. `factor` is its slowdown, and `lost` the fraction of time that others wait for it."""
+    """A slow rank, node or stage. `factor` is its slowdown, and `lost` the share of time spent waiting for it."""
 
     ranks: tuple[int, ...]
     node: str
@@ -53,17 +57,24 @@ class Straggler:
     """Where most of its extra time goes: data, rest or unknown. Empty if the ranks report no time account."""
     extra_s: float = 0.0
     """How much longer than its peers it spends on that part in each step."""
+    stages: tuple[int, ...] = ()
+    """Set if `ranks` are all the ranks of these pipeline stages. `node` is then that of the first."""
 
     @property
     def who(self) -> str:
+        if self.stages:
+            return f"pipeline stage {' and '.join(map(str, self.stages))}"
         return f"rank {self.ranks[0]}" if len(self.ranks) == 1 else f"node {self.node}"
 
     @property
     def text(self) -> str:
+        who = f"{self.who} ({format_ranks(self.ranks)})" if self.stages else self.who
+        peers = "the other stages" if self.stages else "its peers"
         clauses = (
-            f"{self.who} is {self.factor:.2g} x as slow as its peers over {self.steps} steps",
+            f"{who} is {self.factor:.2g} x as slow as {peers} over {self.steps} steps",
             self.part and f"it spends {self.extra_s * 1e3:.0f} ms more per step {_PARTS[self.part]}",
             f"they wait for it {self.lost:.0%} of the time",
+            "it may have more work than they do" if self.stages else "",
             self.throttled,
         )
         return "; ".join(filter(None, clauses))
@@ -95,6 +106,15 @@ class _Sample:
     spent: Mapping[int, Account] = field(default_factory=dict)
     """What each rank has spent since the previous sample. Agents of earlier releases do not report it."""
 
+    def among(self, ranks: Sequence[int]) -> "_Sample":
+        own = {rank: self.own[rank] for rank in ranks if rank in self.own}
+        return replace(self, own=own, spent={rank: self.spent[rank] for rank in ranks if rank in self.spent})
+
+    def by_stage(self, stages: Iterable[Sequence[int]]) -> "_Sample":
+        """Give the first rank of each stage the stage's usual time, which one slow rank does not move."""
+        times = {ranks[0]: [self.own[rank] for rank in ranks if rank in self.own] for ranks in stages}
+        return _Sample(self.step, {rank: median_low(own) for rank, own in times.items() if own}, self.step_s)
+
 
 class StragglerDetector:
     """Samples the heartbeats of one attempt and tracks its stragglers."""
@@ -103,6 +123,8 @@ class StragglerDetector:
         self._samples: deque[_Sample] = deque(maxlen=3 * SAMPLES)
         self._accounts: Mapping[int, Account] = {}
         self.now: list[Straggler] = []
+        self.stages: Mapping[int, Sequence[int]] = {}
+        """The pipeline stages of each rank, if known. Set by the caller."""
         self._since: dict[str, float] = {}
         self._last_slow: dict[str, tuple[float, Straggler]] = {}
 
@@ -119,11 +141,11 @@ class StragglerDetector:
         """
         if not self._take_sample(rows, accounts):
             return []
-        before = {one.ranks for one in self.now}
+        before = {(one.who, one.ranks) for one in self.now}
         self.now = [
             replace(one, throttled=_describe_throttling(one.node, throttled(one.node))) for one in self._find(nodes)
         ]
-        return [one for one in self.now if one.ranks not in before]
+        return [one for one in self.now if (one.who, one.ranks) not in before]
 
     def findings(self, now: float) -> list[Finding]:
         """Return the stragglers as findings, and withdraw those that have recovered. Call after every `look`."""
@@ -135,8 +157,9 @@ class StragglerDetector:
 
     def persistent(self, now: float, for_s: float) -> dict[str, str]:
         """Describe the nodes that have had a straggler for `for_s` without a break. Call after every `look`."""
-        self._since = {one.node: self._since.get(one.node, now) for one in self.now}
-        return {one.node: one.text for one in self.now if now - self._since[one.node] >= for_s}
+        slow = [one for one in self.now if not one.stages]
+        self._since = {one.node: self._since.get(one.node, now) for one in slow}
+        return {one.node: one.text for one in slow if now - self._since[one.node] >= for_s}
 
     def _take_sample(self, rows: Mapping[int, RankRow], accounts: Callable[[], Mapping[int, Account]]) -> bool:
         """Take a sample if every rank is far enough past the previous one, and return whether one was taken."""
@@ -166,23 +189,21 @@ class StragglerDetector:
         recent = self._recent()
         if len(recent) < SAMPLES:
             return []
-        # No rank can be slow without being above the median, and the exact test takes a pass over all ranks.
-        usual = [(sample.own, MIN_SLOWDOWN * _lowest_median(sample.own)) for sample in recent]
-        suspects = [
-            rank for rank in recent[-1].own if 2 * sum(own.get(rank, 0.0) >= at for own, at in usual) > len(usual)
-        ]
-        slow = {rank for rank in suspects if self._is_slow(rank, recent)}
-        if not slow or len(slow) > len(recent[-1].own) // 2:
-            return []  # a slow majority means that the others are fast
+        stages: dict[tuple[int, ...], list[int]] = {}
+        for rank in sorted(recent[-1].own):
+            stages.setdefault(tuple(self.stages.get(rank, ())), []).append(rank)
+        slow: dict[int, Sequence[_Sample]] = {}
+        for ranks in stages.values():
+            peers = [sample.among(ranks) for sample in recent]
+            slow |= dict.fromkeys(_find_slow(peers), peers)
         found: list[Straggler] = []
         for node in sorted({nodes.get(rank, "") for rank in slow}):
             here = sorted(rank for rank in recent[-1].own if nodes.get(rank, "") == node)
             mine = [rank for rank in here if rank in slow]
             whole = len(mine) == len(here) >= _MIN_RANKS_PER_SLOW_NODE
-            found += [
-                self._summarize(group, node, recent) for group in ([mine] if whole else [[rank] for rank in mine])
-            ]
-        return found
+            groups = [mine] if whole else [[rank] for rank in mine]
+            found += [_summarize(group, node, slow[group[0]]) for group in groups]
+        return found + _find_slow_stages(stages, nodes, recent)
 
     def _recent(self) -> Sequence[_Sample]:
         """Return the latest samples that together span enough steps."""
@@ -192,16 +213,43 @@ class StragglerDetector:
                 return samples[start:]
         return []
 
-    def _is_slow(self, rank: int, recent: Sequence[_Sample]) -> bool:
-        factors = [_slowdown((rank,), sample) for sample in recent]
-        return median(factors) >= MIN_SLOWDOWN and sum(f >= MIN_SLOWDOWN for f in factors) >= 0.8 * len(factors)
 
-    def _summarize(self, ranks: Sequence[int], node: str, recent: Sequence[_Sample]) -> Straggler:
-        steps = max(STEPS, recent[-1].step - recent[0].step)
-        lost = median(_lost_fraction(ranks, sample) for sample in recent)
-        factor = median(_slowdown(ranks, sample) for sample in recent)
-        part, extra_s = _slow_part(ranks, recent)
-        return Straggler(tuple(ranks), node, factor, lost, steps, part=part, extra_s=extra_s)
+def _find_slow(recent: Sequence[_Sample]) -> set[int]:
+    """Return the ranks that are slower than the others in these samples."""
+    if any(len(sample.own) < 2 for sample in recent):
+        return set()
+    # No rank can be slow without being above the median, and the exact test takes a pass over all ranks.
+    usual = [(sample.own, MIN_SLOWDOWN * _lowest_median(sample.own)) for sample in recent]
+    suspects = [rank for rank in recent[-1].own if 2 * sum(own.get(rank, 0.0) >= at for own, at in usual) > len(usual)]
+    slow = {rank for rank in suspects if _is_slow(rank, recent)}
+    return slow if len(slow) <= len(recent[-1].own) // 2 else set()  # a slow majority means that the others are fast
+
+
+def _find_slow_stages(
+    stages: Mapping[tuple[int, ...], Sequence[int]], nodes: Mapping[int, str], recent: Sequence[_Sample]
+) -> list[Straggler]:
+    """`stages` has the ranks that run the same stages."""
+    known = {indices: ranks for indices, ranks in stages.items() if indices}
+    usual = [sample.by_stage(known.values()) for sample in recent]
+    slow = _find_slow(usual)
+    return [
+        replace(_summarize(ranks[:1], nodes.get(ranks[0], ""), usual), ranks=tuple(ranks), stages=indices)
+        for indices, ranks in known.items()
+        if ranks[0] in slow
+    ]
+
+
+def _is_slow(rank: int, recent: Sequence[_Sample]) -> bool:
+    factors = [_slowdown((rank,), sample) for sample in recent]
+    return median(factors) >= MIN_SLOWDOWN and sum(f >= MIN_SLOWDOWN for f in factors) >= 0.8 * len(factors)
+
+
+def _summarize(ranks: Sequence[int], node: str, recent: Sequence[_Sample]) -> Straggler:
+    steps = max(STEPS, recent[-1].step - recent[0].step)
+    lost = median(_lost_fraction(ranks, sample) for sample in recent)
+    factor = median(_slowdown(ranks, sample) for sample in recent)
+    part, extra_s = _slow_part(ranks, recent)
+    return Straggler(tuple(ranks), node, factor, lost, steps, part=part, extra_s=extra_s)
 
 
 def _is_comparable(spent: Account) -> bool:
