@@ -532,7 +532,7 @@ _TORCH: Final = (
         "pipeline-stages",
         _STAGE,
         "watch.pytorch.pipelining:install",
-        "a hang report does not name pipeline stages",
+        "a hang report does not name pipeline stages, and a slow stage counts as slow ranks",
         (Hook("_PipelineStageBase.__init__", "Reports the stage's index"),),
     ),
     Feature(
