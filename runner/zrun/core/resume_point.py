@@ -22,6 +22,8 @@ class Obstacle(StrEnum):
     NO_KNOWN_WAY = "no-known-way"
     """The script has a checkpoint, and may load it by itself. zrun cannot make it do so."""
     IGNORED = "ignored"
+    NOT_ACCEPTED = "not-accepted"
+    """The script accepts none of zrun's values for its resume option, so the job fails and keeps the checkpoint."""
     OBSERVED = "observed"
     NEVER = "never"
 

@@ -9,6 +9,7 @@ from tests.decisions.playbook import (
     fails,
     heard,
     killed,
+    raised,
     running,
     spec_of,
     started,
@@ -17,6 +18,7 @@ from tests.decisions.playbook import (
 )
 
 from zrun.cli.output.verdict import format_verdict
+from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.decisions.events import AttemptStarted, ProtectionReported, RiskReported, ScriptSaved
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.resuming import resume_point_view
@@ -116,6 +118,14 @@ def test_an_export_counts_once_the_script_has_resumed_from_it():
     export = saved(20, resumable=False, is_export=True, lacks="the optimizer's state")
     point = resume_point_view(restart(protected(), export, resumed=20).job, 0)
     assert (point["source"], point["step"], point["missing"]) == ("script", 20, ["the optimizer's state"])
+
+
+def test_a_checkpoint_that_the_script_does_not_accept_is_named_but_not_promised():
+    play = fails(running().given(After(100), protected(), saved(20), verified(1, 27)), 1, killed(1, step=28), step=27)
+    play.given(After(5), heard("a", "running", 2))
+    verdict = verdict_view(fails(play, 2, raised(0, step=None, code=ErrorCode.OPTION_EXHAUSTED)).done())
+    assert (verdict["state"], verdict["saved"]["step"]) == ("FAILED", 20)
+    assert verdict["resume_point"]["text"].startswith("fail again")
 
 
 def test_a_refusal_voids_the_checkpoints_of_earlier_attempts():

@@ -65,6 +65,7 @@ def test_a_final_model_that_replaces_the_checkpoint_is_reported(start, monkeypat
 
 
 SWITCH = ("--from_resume", {"type": int, "choices": (0, 1), "default": 0})
+UNTRIED = ", which is untried so far"
 
 
 def terms(attempt, *keys):
@@ -74,10 +75,10 @@ def terms(attempt, *keys):
 @pytest.mark.parametrize(
     ("options", "words", "settings", "how", "arguments"),
     [
-        ([SWITCH], [], {}, "by setting its --from_resume", ""),
-        ([SWITCH], ["--from_resume", "1"], {}, "through its --from_resume, which is set", ""),
+        ([SWITCH], [], {}, f"by setting its --from_resume{UNTRIED}", ""),
+        ([SWITCH], ["--from_resume", "1"], {}, f"through the --from_resume that it is given{UNTRIED}", ""),
         ([SWITCH], [], {"resume": "never"}, "", "--from_resume 1"),
-        ([SWITCH], [], {"restart_args": ["go={checkpoint}"]}, "by adding 'go={checkpoint}'", ""),
+        ([SWITCH], [], {"restart_args": ["go={checkpoint}"]}, "by adding 'go={checkpoint}'" + UNTRIED, ""),
         ([("--resume-epoch", {"type": int})], [], {}, "", "--resume-epoch {step}"),
         ([("words", {"nargs": "*"})], ["lr=1"], {}, "", "={checkpoint}"),
     ],

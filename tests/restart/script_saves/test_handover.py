@@ -198,7 +198,7 @@ def test_the_last_refusal_names_the_scripts_error_and_the_remedy(start, parse):
         assert parse(("--resume", {"action": "store_true"}))
         error = hooks.refusal(KeyError("epoch"))
     assert str(error) == "the script did not resume with --resume: KeyError: 'epoch'"
-    assert "--restart-args=--resume" in error.hint
+    assert error.hint.endswith(f"in --restart-args, where {{checkpoint}} stands for {Path.cwd()}/last.pt.")
 
 
 @pytest.mark.parametrize("framework", [False, True])

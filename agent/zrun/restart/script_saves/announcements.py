@@ -116,6 +116,8 @@ class Announcer:
             how = how or "which it loads by itself"
         elif is_export or resumption.started_over:
             how = None
+        elif how is not None:
+            how += ", which is untried so far"
         return SaveTerms(
             resumable=how is not None,
             how=how or "",

@@ -115,7 +115,7 @@ class Handover:
         """Say how a restart will make the script load its checkpoint, or return None if zrun knows no way."""
         settings = self._rank.settings
         if self.option is not None and self.option.is_set:
-            return f"through its {self.option.name}, which is set"
+            return f"through the {self.option.name} that it is given"
         if settings.resume == "never":
             return None
         if settings.restart_args:
@@ -193,13 +193,21 @@ class Handover:
         """
         can_go_on = self._has_state_left() or (self.passed is not None and self.passed.is_export)
         is_final = self._try.last and not can_go_on
-        error = kind(f"the script did not resume with {self._filled}: {how}", self.advice if is_final else "")
+        error = kind(
+            f"the script did not resume with {self._filled}: {how}", self._ask_for_arguments() if is_final else ""
+        )
         error.code = ErrorCode.OPTION_EXHAUSTED if is_final else ErrorCode.OPTION_REFUSED
         if self._try.last and can_go_on:
             self._ledger.append(OPTION_GIVEN_UP)
         self._ledger.append("option-failed")
         self._filled = ""
         return error
+
+    def _ask_for_arguments(self) -> str:
+        """Give no example, because every value that zrun can think of has failed."""
+        setting = "--restart-args" if self._rank.settings.torchrun_form else "restart.args"
+        path = self.passed.path if self.passed is not None else "the checkpoint"
+        return f"Give the arguments with which the script resumes in {setting}, where {{checkpoint}} stands for {path}."
 
     def suggest_arguments(self) -> str:
         """Guess what `restart.args` would be for this script."""

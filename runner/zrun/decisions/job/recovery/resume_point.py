@@ -113,7 +113,7 @@ def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
     """Return the answer for a job that has nothing to resume from, with the reason and the remedy."""
     protection = next((one.protection for one in reversed(job.attempts) if one.protection), None) or Protection()
     save = job.script_save.save if job.script_save is not None else None
-    is_ignored = job.script_save is not None and use_of_script_save(job, job.script_save) is Use.IGNORED
+    use = use_of_script_save(job, job.script_save) if job.script_save is not None else None
     may_capture = protection.loop == "plain" and not spec.checkpoint.capture_loop
     advice = ""
     is_saving = protection.saver == "zrun" and job.current is not None and not job.current.state_refused
@@ -127,9 +127,11 @@ def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
     elif save is not None and save.is_export:
         obstacle = Obstacle.EXPORT
         advice = _CAPTURE if may_capture else ""
+    elif use is Use.REFUSED:
+        obstacle = Obstacle.NOT_ACCEPTED
     elif save is not None:
-        obstacle = Obstacle.IGNORED if is_ignored else Obstacle.NO_KNOWN_WAY
-        advice = _suggest_arguments(spec, save, is_ignored=is_ignored)
+        obstacle = Obstacle.IGNORED if use is Use.IGNORED else Obstacle.NO_KNOWN_WAY
+        advice = _suggest_arguments(spec, save, is_ignored=use is Use.IGNORED)
     elif protection.loop == "no-optimizer":
         obstacle = Obstacle.NO_OPTIMIZER
         advice = "If the script can resume by itself, make its command do so."

@@ -7,6 +7,7 @@ from dataclasses import replace
 from enum import StrEnum
 from typing import Final
 
+from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.decisions.events import ScriptSaved
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.state import Job
@@ -26,6 +27,8 @@ class Use(StrEnum):
     """zrun knows no way to make the script load it. The script may do so by itself."""
     IGNORED = "ignored"
     """The last restart has trained from the beginning."""
+    REFUSED = "refused"
+    """The script has accepted none of zrun's values for its resume option."""
 
 
 def use_of_script_save(job: Job, save: ScriptSaved) -> Use:
@@ -35,6 +38,9 @@ def use_of_script_save(job: Job, save: ScriptSaved) -> Use:
             break
         if attempt.started_over:
             return Use.IGNORED
+        failures = job.incidents[attempt.incident - 1].failures if attempt.incident is not None else []
+        if any(failure.code == ErrorCode.OPTION_EXHAUSTED for failure in failures):
+            return Use.REFUSED
         is_from_zrun = attempt.resumed_from is not None or attempt.resumed_tier in {"memory", "peer"}
         if attempt.resumed_step and not is_from_zrun and attempt.number > save.attempt:
             return Use.LOADED
