@@ -7,6 +7,7 @@ import uuid
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import asdict
 from enum import Enum, auto
 from types import FrameType
 from typing import Any, Final, NoReturn
@@ -157,7 +158,7 @@ class Capture:
             self._check_still_inside()
             if self._stage is _CaptureStage.SAVING:
                 line = self._loops.own.frames(sys._getframe())[-1].f_lineno  # noqa: SLF001 - documented
-                self._refuse_while_healthy(RefusalError(f"line {line} creates another optimizer during the training"))
+                self._fail(RefusalError(f"line {line} creates another optimizer during the training"))
         original(optimizer, *args, **kwargs)
 
     def _backward(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -355,7 +356,7 @@ class Capture:
 
     def _record_plan(self) -> None:
         if self._plan is not None and env.get("LOCAL_RANK", "0") == "0":
-            self.tracker.ledger.append(plan.PLANNED, plan=self._plan.to_entry())
+            self.tracker.ledger.append(plan.PLANNED, plan=asdict(self._plan))
 
     # Resuming, for the Reentry
 
@@ -533,18 +534,15 @@ class Capture:
         self.files.end()
         self._release(failed=False)
 
-    def _refuse_while_healthy(self, declined: RefusalError) -> None:
-        self._switch_off()
-        refusal.record(declined)
-        consensus.disconnect()  # a rank that has not refused must not wait for this one
-        refusal.report(self.rank, _NOT_CAPTURED, declined)
-
     def _fail(self, error: Exception) -> None:
         """Other errors than refusals leave the earlier states valid."""
         if self._stage is _CaptureStage.OFF:
             return
         if isinstance(error, RefusalError):
-            self._refuse_while_healthy(error)
+            self._switch_off()
+            refusal.record(error)
+            consensus.disconnect()  # a rank that has not refused must not wait for this one
+            refusal.report(self.rank, _NOT_CAPTURED, error)
             return
         consensus.disconnect()
         self._switch_off()

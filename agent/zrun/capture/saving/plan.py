@@ -7,7 +7,7 @@ import ast
 import hashlib
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -46,9 +46,6 @@ class LoopPlan:
     steps_before: int
     """The steps that the script takes before the loop."""
     format: int = FORMAT
-
-    def to_entry(self) -> dict[str, Any]:
-        return asdict(self)
 
     def check_ranks(self, ranks: int) -> None:
         """Raise RefusalError if the states are those of another number of ranks."""
