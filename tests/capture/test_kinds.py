@@ -517,10 +517,13 @@ AT_ONCE = {
         ),
         "draws random numbers in minibatches()",
     ),
-    "a counter in a library": (script(set_up="np.epochs = 0", epilogue="np.epochs += 1"), "changes numpy.epochs"),
+    "a counter in a library": (
+        script(set_up="np.epochs = 0", epilogue="np.epochs += 1"),
+        "numpy.epochs belongs to a library",
+    ),
     "a counter in Python itself": (
         script(set_up="import builtins; builtins.epochs = 0", epilogue="builtins.epochs += 1"),
-        "changes builtins.epochs",
+        "builtins.epochs belongs to a library",
     ),
     "a counter that is used twice": (script(after="for epoch in range(2): pass"), "variable epoch again"),
 }
