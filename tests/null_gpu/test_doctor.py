@@ -14,6 +14,7 @@ from tests.null_gpu.conftest import SCRIPTS
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
 
+@pytest.mark.disables_hooks  # snapshot-overlap, because the null GPU computes no checksums
 def test_every_check_runs_and_the_faulty_arithmetic_is_found(null_gpu_env, tmp_path):
     env = os.environ | null_gpu_env() | {"TMPDIR": str(tmp_path), "NULL_GPU_MAX_PIN_BYTES": "4096"}
     command = [sys.executable, "-m", "zrun.cli.main", "doctor", "--gpu", "--json"]
@@ -31,6 +32,7 @@ def test_every_check_runs_and_the_faulty_arithmetic_is_found(null_gpu_env, tmp_p
     assert result["logs"].startswith(str(tmp_path))
 
 
+@pytest.mark.disables_hooks  # snapshot-overlap, because the null GPU computes no checksums
 def test_one_gpu_is_checked_from_a_notebook_cell_and_the_report_names_nothing_private(null_gpu_env, tmp_path):
     """A cell's `!` runs a shell on a terminal that nobody types on, with the kernel's variables."""
     token = "a-value-that-is-private"
