@@ -64,6 +64,13 @@ def test_a_cut_off_file_and_a_text_have_no_digests(tmp_path):
     assert [digest_tensors(path) for path in tmp_path.iterdir()] == [None, None]
 
 
+def test_a_series_of_archives_is_not_taken_for_its_last(tmp_path):
+    with (tmp_path / "__0_0.distcp").open("wb") as file:
+        torch.save(torch.ones(2), file)
+        torch.save(torch.zeros(2), file)
+    assert digest_tensors(tmp_path / "__0_0.distcp") is None
+
+
 @pytest.fixture
 def saved(tmp_path, monkeypatch):
     """`saved(ema=(value, step))` is a run that has left ema.pt, written after that step."""

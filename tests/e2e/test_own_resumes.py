@@ -80,7 +80,7 @@ def test_a_load_after_a_warm_up_is_a_resume(make_job):
     job.until("the warm-up counts as the attempt's start", lambda: "attempt 2 began at step 1" in job.output())
     (job.folder / "go on").touch()
     assert job.finish() == 0, job.story()
-    assert "a restart sets the script's --from_resume" in job.output()
+    assert "by setting its --from_resume" in job.output()
     assert job.verdict["resume_risks"] == []
     second = job.verdict["attempts"][1]
     assert (second["resumed_step"], second["resume_verified"]) == (3 + 10, True)

@@ -29,7 +29,9 @@ def digest_tensors(path: Path) -> dict[str, str] | None:
                 return dict(_of_array("", file, path.stat().st_size))
             if magic.startswith(b"PK"):
                 with zipfile.ZipFile(file) as archive:
-                    return dict(_of_archive(archive))
+                    # A .distcp file is a series of archives, of which only the last would be read.
+                    is_whole = any(entry.header_offset == 0 for entry in archive.infolist())
+                    return dict(_of_archive(archive)) if is_whole else None
     except Exception:  # malformed input can raise nearly anything
         return None
     return None
