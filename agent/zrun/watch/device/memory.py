@@ -39,7 +39,8 @@ class GpuMemoryReader:
             return
         heartbeat = self._rank.heartbeat
         if heartbeat is None or not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]  # torch's
-            self._due = now + _INTERVAL_S
+            is_starting = heartbeat is not None and not heartbeat.step()  # a delay would skip the first steps
+            self._due = now if is_starting else now + _INTERVAL_S
             return
         if self._began is None or not heartbeat.step():
             self._began = now
