@@ -1,6 +1,7 @@
 """A script that trains without a torch optimizer is reported early, and one that accumulates gradients is not."""
 
 import gc
+from pathlib import Path
 
 import pytest
 import torch
@@ -25,3 +26,27 @@ def test_backward_passes_without_a_step(start, install, has_optimizer, passes, r
         attempt.model(torch.ones(20)).sum().backward()
     assert attempt.of(RankEventKind.PROTECTION, "loop") == ["no-optimizer"] * reported
     assert attempt.of(RankEventKind.RESUME_RISK, "code") == ["loop-not-captured"] * reported
+
+
+@pytest.mark.parametrize(("read", "has_loaded"), [("epoch.json", None), ("data.txt", False)])
+def test_a_restart_that_reads_what_the_training_wrote_may_have_resumed(start, install, read, has_loaded):
+    def begin(number):
+        attempt = start(number)
+        install(attempt.rank, "backward-loss")
+        attempt.optimizers.clear()
+        gc.collect()
+        return attempt
+
+    def train(attempt):
+        for _ in range(20):
+            attempt.model(torch.ones(20)).sum().backward()
+
+    first = begin(1)
+    Path("data.txt").write_text("downloaded by the set-up")
+    train(first)
+    Path("epoch.json").write_text("1")
+
+    second = begin(2)
+    Path(read).read_text()
+    train(second)
+    assert second.of(RankEventKind.PROTECTION, "has_loaded") == [has_loaded]

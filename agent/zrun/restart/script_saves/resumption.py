@@ -58,7 +58,6 @@ class Resumption:
         self._references = References(ledger.node_dir, rank.rank)
         self._training = training_of(rank)
         optimizer_steps_of(rank).awaits_load = lambda: self.awaits_read and not self.has_resumed()
-        self._training.protection.has_loaded = lambda: None if self.may_warm_up else self.has_resumed()
         self._verifier = verifier_of(rank)
         self._verifier.references = self._references
         self._verifier.own_resume = self._own_resume if self.checkpoints else None

@@ -28,6 +28,7 @@ from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.last_healthy import LastHealthySave
 from zrun.restart.script_saves.open_save import OpenSave
 from zrun.restart.script_saves.resumption import Resumption
+from zrun.restart.script_saves.uncounted_saves import UncountedSaves
 from zrun.restart.verify.verification import verifier_of
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
@@ -80,10 +81,17 @@ class Tracker:
         self.handover = Handover(rank, ledger, self.entries, self._backup_dir)
         self.resumption = Resumption(rank, ledger, self.handover, self.earlier, self._backup_dir)
         self._checkpoints = self.resumption.checkpoints
+        self._uncounted = UncountedSaves(rank, ledger, self.entries)
+        self._training.protection.has_loaded = self._has_loaded
         self.output = EarlierOutput(rank, ledger, self.entries, self.handover, self.resumption)
         self.open_save = OpenSave(rank)
         self.finished_saves = FinishedSaves()
-        self.listeners: list[Callable[[FileEvent], object]] = [self.output.on_event, self.appends.on_event, self._track]
+        self.listeners: list[Callable[[FileEvent], object]] = [
+            self.output.on_event,
+            self.appends.on_event,
+            self._uncounted.on_event,
+            self._track,
+        ]
         """Called in order. One that may refuse an operation goes first, and one that moves its file away goes last."""
         self.ignored: list[Path] = []
         """Directories that zrun itself writes to."""
@@ -113,6 +121,14 @@ class Tracker:
                 file.kind is Kind.STATE and not file_types.is_temporary(path) and file_types.is_complete(path)
                 for path, file in reversed(self._checkpoints.items())
             )
+
+    def _has_loaded(self) -> bool | None:
+        resumption = self.resumption
+        if resumption.may_warm_up:
+            return None
+        if resumption.has_resumed():
+            return True
+        return None if self._uncounted.were_read and not self._training.step else False
 
     # File operations
 

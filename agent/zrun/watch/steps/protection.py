@@ -21,6 +21,8 @@ class ProtectionReporter:
         """Something may have changed."""
         self.has_loaded: Callable[[], bool | None] = lambda: None
         """Returns whether this attempt has loaded the state of an earlier one, or None if that is unknown."""
+        self.has_early_passes = False
+        """The script has made a backward pass before its first step, if it ever takes one."""
         self._rank = rank
         self._reported: tuple[object, ...] = ()
 

@@ -1,0 +1,44 @@
+"""Notices that a script without a torch optimizer, such as Keras's `fit`, may have resumed by itself."""
+
+import os
+from typing import Final
+
+from zrun.formats.script_saves.ledger import Entry, Ledger
+from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import training_of
+
+_WRITTEN: Final = "written-uncounted"
+"""A ledger event."""
+_MAX_FILES: Final = 1000
+
+
+class UncountedSaves:
+    """Such a script takes no step that zrun could count, so none of its files is known as a checkpoint.
+
+    This records the files that it writes after its first backward pass. A restart that reads one of them before its
+    own first backward pass may have resumed, and is not said to have started over.
+    """
+
+    def __init__(self, rank: RankContext, ledger: Ledger, entries: list[Entry]) -> None:
+        self.were_read = False
+        self._ledger = ledger
+        self._training = training_of(rank)
+        self._earlier = {entry["path"] for entry in entries if entry["event"] == _WRITTEN}
+        self._names = set(map(os.path.basename, self._earlier))
+        """These spare most reads the resolving of their path."""
+        self._written: set[str] = set()
+
+    def on_event(self, event: FileEvent) -> None:
+        if self._training.step:
+            return
+        if self._training.protection.has_early_passes:
+            if event.operation in {Operation.WRITE, Operation.MOVE}:
+                self._record(str(event.target or event.path))
+        elif event.operation is Operation.READ and os.path.basename(event.name) in self._names:  # noqa: PTH119 - a str
+            self.were_read |= str(event.path) in self._earlier
+
+    def _record(self, path: str) -> None:
+        if path not in self._written and len(self._written) < _MAX_FILES and is_the_scripts(path):
+            self._written.add(path)
+            self._ledger.append(_WRITTEN, path=path)
