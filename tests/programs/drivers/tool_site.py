@@ -1,55 +1,47 @@
-"""A user's sitecustomize, which records the steps of a tool that has no script to edit, and suffers its faults.
+"""A user's sitecustomize, which reports each update of a tool that has no script to edit. Does not use zrun.
 
-`faults` in the working directory maps a step to what rank 1 suffers before its update. Does not use zrun.
+It keeps no state and no file, so there is nothing that a resume could restore. The other end is in trial.py.
 """
 
 import hashlib
 import json
 import os
-import signal
+import socket
 import sys
-import time
-from pathlib import Path
-
-PACE_S = 0.2
-SIGNALS = {"kill": signal.SIGKILL, "hang": signal.SIGSTOP}
 
 
-def _completed(optimizer):
-    return int(max((state["step"] for state in optimizer.state.values()), default=0))
+def report(moment, weights):
+    """Send the weights' digest `before` or `after` an update, and wait until the test hangs up."""
+    facts = {
+        "moment": moment,
+        "pid": os.getpid(),
+        "rank": int(os.environ.get("RANK") or os.environ.get("LOCAL_RANK") or 0),
+        "attempt": int(os.environ.get("ZRUN_ATTEMPT", "1")),
+        "shapes": str([tuple(one.shape) for one in weights]),
+        "weights": hashlib.sha256(b"".join(one.detach().numpy().tobytes() for one in weights)).hexdigest(),
+    }
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(f"\0{os.environ['TOOL_TRIAL']}")
+        connection.sendall(json.dumps(facts).encode() + b"\n")
+        connection.recv(1)
 
 
-def _begins(optimizer, *_):
-    if not Path("faults").exists():
-        return
-    kind = json.loads(Path("faults").read_text()).get(str(_completed(optimizer) + 1))
-    if kind and os.environ["RANK"] == "1" and not Path(f"suffered-{kind}").exists():
-        Path(f"suffered-{kind}").touch()
-        if kind in SIGNALS:
-            os.kill(os.getpid(), SIGNALS[kind])
-        while not Path("signalled").exists():
-            time.sleep(0.02)
-    time.sleep(PACE_S)
-
-
-def _completes(optimizer, *_):
-    weights = b"".join(one.detach().numpy().tobytes() for group in optimizer.param_groups for one in group["params"])
-    with Path(f"steps-{os.environ['RANK']}").open("a") as record:
-        print(_completed(optimizer), hashlib.sha256(weights).hexdigest(), file=record)
+def _weights(optimizer):
+    return [one for group in optimizer.param_groups for one in group["params"]]
 
 
 class _Finder:
-    """Waits for Trainer, so that the tool's other processes need not import torch."""
+    """Waits for torch's optimizers, so that the tool's other processes need not import torch."""
 
     is_installed = False
 
     def find_spec(self, name, *_):
-        if name == "transformers.trainer" and not self.is_installed:
+        if name == "torch.optim.sgd" and not self.is_installed:
             self.is_installed = True
             from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-            register_optimizer_step_pre_hook(_begins)
-            register_optimizer_step_post_hook(_completes)
+            register_optimizer_step_pre_hook(lambda optimizer, *_: report("before", _weights(optimizer)))
+            register_optimizer_step_post_hook(lambda optimizer, *_: report("after", _weights(optimizer)))
 
 
 sys.meta_path.insert(0, _Finder())
