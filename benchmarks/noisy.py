@@ -3,7 +3,7 @@
 noise     log-normal steps (sigma 0.6), 1 in 50 is 8 x as long; a long evaluation, a save, a long compilation
 save      rank 0 writes a checkpoint to a slow disk for 20 s while the others wait
 loader    the data of all ranks stalls for 10 s
-compile   one rank compiles anew at step 500 (or half way) for 20 s
+compile   one rank recompiles at step 500 (or half way) for 20 s
 none      plain steps (what is done to it comes from outside)
 """
 

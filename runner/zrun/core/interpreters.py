@@ -58,7 +58,7 @@ def active_python(path: str | None = None, workdir: str = ".") -> str:
 
 
 def _behind_shim(python: Path, workdir: str) -> str:
-    """The shim of pyenv or asdf chooses anew at each start, by variables that a later shell may lack."""
+    """The shim of pyenv or asdf chooses again at each start, by variables that a later shell may lack."""
     if python.parent.name == "shims":
         with suppress(OSError, subprocess.SubprocessError):
             command = [str(python), "-c", "import sys; print(sys.executable)"]

@@ -58,7 +58,7 @@ class ResumeSource:
 
 
 @dataclass(frozen=True, slots=True)
-class _Choice:
+class _AgreedSource:
     checkpoint: Entry | None
     reason: str = chooser.NEWEST
     unshared: bool = False
@@ -109,7 +109,7 @@ def choose_source(
     if choice is None and may_resume:
         choice = _agree(checkpoints, None, functools.partial(_gather, world_size=world_size))
     if choice is None:
-        choice = _Choice(None)
+        choice = _AgreedSource(None)
     checkpoints.resume_from(choice.checkpoint, unshared=choice.unshared)
     if choice.checkpoint is not None:
         return ResumeSource(checkpoint=choice.checkpoint["path"], is_of_job=True)
@@ -120,15 +120,15 @@ def choose_source(
     return ResumeSource()
 
 
-def _agree(checkpoints: FrameworkCheckpoints, state: Candidate | None, gather: _Gather) -> _Choice:
+def _agree(checkpoints: FrameworkCheckpoints, state: Candidate | None, gather: _Gather) -> _AgreedSource:
     """Take the leader's choice, unless it is a checkpoint that some rank does not see. Collective."""
     proposal = next(filter(None, gather(checkpoints.propose(state))), None)
     if proposal is None:
-        return _Choice(None)
+        return _AgreedSource(None)
     checkpoint, reason = proposal
     if checkpoint is None or all(gather(checkpoints.is_visible(checkpoint["path"]))):
-        return _Choice(checkpoint, reason)
-    return _Choice(None, f"not every rank sees {checkpoint['path']}", unshared=True)
+        return _AgreedSource(checkpoint, reason)
+    return _AgreedSource(None, f"not every rank sees {checkpoint['path']}", unshared=True)
 
 
 def _gather(value: Any, world_size: int) -> list[Any]:

@@ -44,7 +44,7 @@ class Appends:
         self._own_dirs = list_own_folders()
         self._reported: set[str] = set()
         self.emptied: set[str] = set()
-        """The real paths that the script has written anew or deleted."""
+        """The real paths that the script has overwritten or deleted."""
 
     def on_event(self, event: FileEvent) -> None:
         name = str(event.name)

@@ -20,7 +20,7 @@ _NOT_THE_SCRIPTS: Final = re.compile(r"/__pycache__/|/\.cache/|/torchinductor_|/
 class Operation(Enum):
     READ = auto()
     WRITE = auto()
-    """The file is written anew."""
+    """The file is created or overwritten."""
     EXTEND = auto()
     """The file is opened only for writing, and keeps its content."""
     LIST = auto()

@@ -49,7 +49,7 @@ def _find_holders(job: Job) -> list[Member]:
 
 
 def _is_state_refused(job: Job) -> bool:
-    """Return whether zrun has refused a captured loop, and no later attempt has saved it anew."""
+    """Return whether zrun has refused a captured loop, and no later attempt has saved it again."""
     for attempt in reversed(job.attempts):
         if attempt.state_refused or (attempt.protection is not None and attempt.protection.saver == "zrun"):
             return attempt.state_refused
