@@ -65,6 +65,8 @@ def _reached(run, attempt):
         return {done, done - 1}  # a step whose evaluation has failed may count as unfinished
     if not done or not kinds:
         return {done}
+    if kinds[0] == "unwatched":
+        return set(range(done + 2))
     return set(range(done - (UNREPORTED if kinds[0] in ("agent", "keeper") else 1), done + 2))
 
 
@@ -196,7 +198,7 @@ def check_watched(run):
         assert [(rank["phase"], rank["state"]) for rank in ranks] == [("step", "alive")] * 2, f"attempt {attempt}"
     launchers = re.findall(r'"attempt": (\d+), .*"launcher": "(\w+)', (run.job.run_dir / "agent.log").read_text())
     assert {(str(attempt), "standbys") for attempt in run.from_standbys} <= set(launchers)
-    cut_short = {fault.attempt for fault in run.faults if fault.kind in ("loss", "node")}
+    cut_short = {fault.attempt for fault in run.faults if fault.kind in ("loss", "node", "unwatched")}
     ids = defaultdict(set)
     for (attempt, rank), record in run.records.items():
         logged = []

@@ -368,5 +368,7 @@ class KillOwn(Event):
         attempt = run.until_position(self.position)
         names = [name for name in (self.process, self.together_with) if name]
         _send([run.job.pid_of(name) for name in names], signal.SIGKILL)
-        if self.loses_snapshots:
+        if {"agent"} < {*names} - {"supervisor"}:  # nothing is left that knows the ranks' last step
+            run.faults.append(Fault(attempt, "unwatched"))
+        elif self.loses_snapshots:
             run.faults.append(Fault(attempt, "agent" if "agent" in names else "keeper"))

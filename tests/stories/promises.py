@@ -1,6 +1,6 @@
 """Compares what zrun had promised before each fault with the step at which the script then really went on."""
 
-LOSES_MEMORY = ("loss", "agent", "keeper", "node")
+LOSES_MEMORY = ("loss", "agent", "keeper", "unwatched", "node")
 
 
 def check_promises(run, resumed_at):
