@@ -9,6 +9,8 @@ from msgspec.structs import replace
 from zrun.core import sources
 from zrun.core.errors import UsageError
 from zrun.core.resume_advice import for_torchrun_form
+from zrun.formats.script_saves import output_folders
+from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import command_record, runs, same_command
 from zrun.launch.same_command import Command
 from zrun.launch.supervisor import slurm_job
@@ -76,6 +78,17 @@ def test_fresh_observing_and_other_commands_leave_a_run_alone(launch):
     second = launch("PREEMPTED", fresh=True)
     third = launch("SUCCEEDED", replace(SPEC, observe=True))
     assert len({first.job, second.job, third.job, launch("SUCCEEDED").job}) == 4
+
+
+def test_an_output_folder_that_zrun_has_renamed_was_not_deleted(launch, tmp_path):
+    first = launch("PREEMPTED")
+    output = tmp_path / "out"
+    output.mkdir()
+    (record := sources.locate(first.root, 0)).parent.mkdir()
+    record.write_text(json.dumps({str(output): sources.OUTPUT}))
+    first.node("a").mkdir()
+    assert output_folders.set_aside(output, Ledger(first.node("a"), 3, 0))
+    assert Command(tmp_path, SPEC).choose().folder == first
 
 
 @pytest.mark.parametrize("change", ["settings.json was edited", "out was deleted", "elsewhere was deleted", "nothing"])

@@ -112,11 +112,12 @@ def test_a_resume_option_gets_the_path_that_the_checkpoint_has_meanwhile(restart
     assert Path("out/last.pt").is_file()
 
 
-def test_a_checkpoint_that_only_the_script_can_find_is_never_hidden(restart):
+@pytest.mark.parametrize("error", [GUARD, SystemExit(0)])
+def test_a_checkpoint_that_only_the_script_can_find_is_never_hidden(restart, error):
     with_checkpoint(restart(1))
     for number in (2, 3, 4):
         attempt = restart(number)
-        assert not is_retried(GUARD)
+        assert not is_retried(error)
     assert "--resume" in attempt.of(RankEventKind.WARNING, "message")[-1]
 
 

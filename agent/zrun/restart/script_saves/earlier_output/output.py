@@ -163,10 +163,10 @@ class EarlierOutput:
         failure = self._describe(error, is_exit=succeeded or (error is not None and report.is_own_exit(error)))
         following = retries.after_failure(self._state, failure)
         self._propose(following)
-        if failure.named and failure.would_start_over:
+        if failure.would_start_over and (failure.named or failure.says_exists or failure.is_exit):
             self._rank.warn(
-                f"zrun leaves {_names(failure.named)} in place, because the script would start over without the "
-                f"checkpoints there. {self._handover.advice}"
+                f"the script has ended before it trained, perhaps because {_names(failure.folders)} exists. zrun does "
+                f"not rename that, as the script would start over without its checkpoint. {self._handover.advice}"
             )
         if retries.is_free(self._state, following):
             how = "ended before it trained" if succeeded else f"failed in its set-up ({_summary(error)})"
