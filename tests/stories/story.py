@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from tests.stories.events import Bug, Event
+from tests.stories.events import Bug, Event, KillOwn
 
 FRAMEWORKS = ("trainer", "lightning")
 SCRIPTS = (*FRAMEWORKS, "loop", "session")
@@ -34,8 +34,13 @@ class Story:
             return [r"cannot write checkpoints of sharded state.*checkpoint\.dir"]
         if self.script in CAPTURED and any(isinstance(event, Bug) for event in self.events):
             return [r"train\.py was edited, but the resume gives all variables"]
-        loses_snapshots = any(event.loses_snapshots for event in self.events)
-        return [r"\[inexact-resume\]: Lightning's checkpoint"] if self.script == "lightning" and loses_snapshots else []
+        expected = []
+        if self.script == "lightning" and any(event.loses_snapshots for event in self.events):
+            expected.append(r"\[inexact-resume\]: Lightning's checkpoint")
+        pairs = [{event.process, event.together_with} for event in self.events if isinstance(event, KillOwn)]
+        if {"agent", "keeper"} in pairs:  # the ranks train on without the keeper's memory until a new agent ends them
+            expected.append(r"no snapshot could be taken in memory.*/proc/\d+/fd/")
+        return expected
 
     @property
     def lossless(self):
