@@ -54,6 +54,18 @@ def test_a_copy_of_the_best_model_is_not_what_a_restart_uses(start):
     assert [f"{Path.cwd()}/last.pt," in what for what in second.of(RankEventKind.RESUME_RISK, "what")] == [True]
 
 
+def test_a_best_model_that_replaces_only_its_own_copy_is_not_either(start):
+    attempt = start(1).train(3).save().save("best.pt").train(2).save("best.pt").train(2)
+    assert announced(attempt) == [3]
+
+
+def test_the_first_best_model_after_a_resume_is_not_either(start):
+    start(1).train(3).save().train(2)
+    second = start(2).load().train(2).save("best.pt").train(2)
+    assert announced(second) == []
+    assert announced(second.save().train(2)) == [7]
+
+
 def test_a_final_model_that_replaces_the_checkpoint_is_reported(start, monkeypatch):
     at_exit = []
     monkeypatch.setattr(announcements.atexit, "register", at_exit.append)

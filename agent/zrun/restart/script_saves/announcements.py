@@ -87,7 +87,8 @@ class Announcer:
                 self._finished(save)
 
     def _finished(self, save: saves.Save) -> None:
-        if self._newest is not None and latest.holds_less(save, self._newest):
+        earlier = self._newest or self._loaded
+        if earlier is not None and latest.holds_less(save, earlier):
             return
         if save.foreground:
             interval_s = time.monotonic() - self._saved_at
@@ -97,6 +98,14 @@ class Announcer:
             self._tracker.finished_saves = FinishedSaves(count, self._saved_at, interval_s)
             path = os.path.commonpath(save.state_files)
             self._announce(save.id.step, path, interval_s, is_export=latest.is_export(save))
+
+    @cached_property
+    def _loaded(self) -> saves.Save | None:
+        """The save of an earlier attempt from which this one has resumed."""
+        loaded = self._tracker.resumption.loaded_save
+        if loaded is None:
+            return None
+        return next((one for one in saves.replay(self._tracker.entries) if one.id == loaded and one.state_files), None)
 
     def _announce(self, step: int, path: str, next_s: float = 0.0, *, is_export: bool) -> None:
         judge = self._rank.part(FrameworkTerms).judge

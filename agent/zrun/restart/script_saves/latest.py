@@ -70,7 +70,7 @@ def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
 
 def holds_less(save: Save, other: Save) -> bool:
     """Whether `newest_complete` would prefer the older save `other`, as far as that shows without reading files."""
-    if not other.files.keys().isdisjoint(save.state_files):
+    if not set(other.state_files).isdisjoint(save.state_files):
         return False  # it has replaced the other one
     ours = _contents(save)
     theirs = _contents(other)
