@@ -31,7 +31,7 @@ pytest_plugins = [
     "tests.no_processes",
     "tests.scheduling",
 ]
-pytest.register_assert_rewrite("tests.stories.checker", "tests.stories.events")
+pytest.register_assert_rewrite("tests.stories.checker", "tests.stories.events", "tests.stories.promises")
 
 _skipped = []
 

@@ -5,12 +5,9 @@ The truth is the same command without zrun, and the weights that each rank has a
 
 import pytest
 from tests.null_gpu import build
-
-pytest.register_assert_rewrite("tests.stories.promises")
-
-from tests.programs.tools import TOOLS  # noqa: E402 - after the line above
-from tests.programs.trial import BIN, Trial, prepare  # noqa: E402
-from tests.stories.promises import check_promises  # noqa: E402
+from tests.programs.tools import TOOLS
+from tests.programs.trial import BIN, Trial, prepare
+from tests.stories.promises import check_promises
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
 

@@ -50,3 +50,13 @@ def test_a_restart_that_reads_what_the_training_wrote_may_have_resumed(start, in
     Path(read).read_text()
     train(second)
     assert second.of(RankEventKind.PROTECTION, "has_loaded") == [has_loaded]
+
+
+@pytest.mark.parametrize(("inside", "loop"), [(False, "plain"), (True, "generator")])
+def test_a_loop_inside_a_generator_is_told_apart_because_it_cannot_be_captured(start, inside, loop):
+    attempt = start(1)
+    if inside:
+        next(attempt.train(2) for _ in range(1))
+    else:
+        attempt.train(2)
+    assert attempt.of(RankEventKind.PROTECTION, "loop") == [loop]

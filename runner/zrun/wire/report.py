@@ -86,7 +86,7 @@ class Protection(msgspec.Struct, frozen=True):
     saver: str = ""
     """zrun if it saves the training's state itself, program if it can have the program save, and otherwise empty."""
     loop: str = ""
-    """session, framework, plain, or no-optimizer for backward passes without a torch optimizer."""
+    """session, framework or plain; generator for a plain loop inside one, which cannot be captured; or no-optimizer."""
     has_loaded: bool | None = None
     """Whether the attempt has loaded the state of an earlier one. None if that is unknown, or not decided yet."""
 

@@ -203,7 +203,7 @@ def test_the_last_refusal_names_the_scripts_error_and_the_remedy(start, parse):
 
 @pytest.mark.parametrize("framework", [False, True])
 def test_only_a_script_without_a_framework_is_asked_how_it_resumes(start, framework):
-    run(start(1), *ONE_FILE)
+    start(1).train(2).save_all().train(2)
     if framework:
         hooks.current().ledger.append("training", call={})
     start(2, torchrun_form=True)

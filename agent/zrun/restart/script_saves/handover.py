@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.diagnosis.error_codes import ErrorCode
-from zrun.core.diagnosis.risks import CAPTURE_ADVICE, ResumeRiskError
+from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.errors import ZrunError
 from zrun.core.host.file_system import is_network
 from zrun.core.ipc.heartbeat import Flag
@@ -224,10 +224,9 @@ class Handover:
                 "zrun resumes Trainer and Lightning by itself, but could not use this checkpoint. "
                 "If the script trains several times, give each training its own output directory or logger name."
             )
-        if self._is_export_refused():
-            advice = "That save holds no optimizer state. Have the script save all that it needs to resume."
-            return advice if self._rank.settings.capture_loop else f"{advice} {CAPTURE_ADVICE}"
+        is_export = self.newest is not None and self.newest.is_export
+        if self._is_export_refused() or (is_export and not self.suggestion):
+            return "That save holds no optimizer state. Have the script save and load all that it needs to resume."
         setting = "--restart-args=" if self._rank.settings.torchrun_form else "restart.args: "
         example = shlex.quote(self.suggest_arguments())
-        advice = f"Tell zrun how the script resumes, for example with {setting}{example}."
-        return advice if self._rank.settings.capture_loop else f"{advice} {CAPTURE_ADVICE}"
+        return f"Tell zrun how the script resumes, for example with {setting}{example}."

@@ -3,6 +3,8 @@
 This module must not import torch.
 """
 
+import inspect
+import traceback
 from collections.abc import Callable, Sequence
 
 from zrun.core.ipc.events import RankEventKind
@@ -34,7 +36,16 @@ class ProtectionReporter:
         saver = ""
         if savers:
             saver = "zrun" if savers[0].saves_state else "program"
+        if loop == "plain" and _is_in_generator():
+            loop = "generator"
         facts = (saver, loop, self.has_loaded())
         if facts != self._reported:
             self._reported = facts
             self._rank.note(RankEventKind.PROTECTION, saver=saver, loop=loop, has_loaded=facts[2])
+
+
+def _is_in_generator() -> bool:
+    """Whether the caller runs inside a generator, other than one of zrun's hooks."""
+    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    generators = (frame for frame in frames if frame.f_code.co_flags & inspect.CO_GENERATOR)
+    return any(not str(frame.f_globals.get("__name__")).startswith("zrun.") for frame in generators)

@@ -171,7 +171,7 @@ class EarlierOutput:
         if retries.is_free(self._state, following):
             how = "ended before it trained" if succeeded else f"failed in its set-up ({_summary(error)})"
             what = f"with {_names(self._state.folders)} renamed, the script still" if self.is_aside else "the script"
-            plan = f"trying with {_names(following.folders)} renamed" if following.folders else "undoing the rename"
+            plan = f"renaming the output in {_names(following.folders)}" if following.folders else "undoing the rename"
             self._refusal = ZrunError(f"{plan}: {what} {how}")
             self._refusal.code = ErrorCode.SET_UP_RETRIED
         return self._refusal

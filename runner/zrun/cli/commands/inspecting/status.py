@@ -135,7 +135,7 @@ def _newest_checkpoint(found: StatusView) -> list[str]:
     if own and (newest is None or own["step"] > newest["step"]):
         text = f"step {own['step']} (the script's own {own['path']})"
         if own["use"] == "ignored":
-            text += ", which the last restart did not read"
+            text += ", but the last restart read no checkpoint"
     elif newest:
         text = f"step {newest['step']} ({'in memory' if newest['tier'] == 'memory' else 'on disk'})"
     # Until the ranks have resumed, nobody reports the step of the snapshots.
