@@ -16,9 +16,10 @@ from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.watch.errors import samples
 from zrun.watch.guard import Guard
-from zrun.watch.pytorch.loader_roles import LoaderRole, LoaderRoles, PassEvidence, has_optimizer, innermost_index
+from zrun.watch.pytorch.loader_roles import LoaderRole, LoaderRoles, PassEvidence, innermost_index
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps import reads
+from zrun.watch.steps.missing_optimizer import has_optimizer
 from zrun.watch.steps.reads import PassRecord, ReadListener
 from zrun.watch.steps.training import training_of
 

@@ -23,7 +23,7 @@ from zrun.decisions.events import AttemptStarted, ProtectionReported, RiskReport
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.resuming import resume_point_view
 from zrun.decisions.views.status import verdict_view
-from zrun.spec.job import Torchrun
+from zrun.spec.job import Restart, Torchrun
 from zrun.wire.report import Protection, ScriptSave
 from zrun.wire.risks import ResumeRisk
 
@@ -95,6 +95,9 @@ def test_step_one_comes_with_the_option_that_helps(events, option):
 
 def test_an_option_that_cannot_act_on_the_job_is_not_suggested():
     assert resume_point_view(running().given(protected(loop="framework")).job, 0)["advice"] is None
+    assert resume_point_view(running().given(protected(loop="generator")).job, 0)["advice"] is None
+    told = spec_of(restart=Restart(args=["--resume"]))
+    assert resume_point_view(running(told).given(protected()).job, 0)["advice"] is None
 
 
 def restart(*events, resumed=None, **origin):

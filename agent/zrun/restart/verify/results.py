@@ -62,7 +62,7 @@ _HINTS: Final = {
     Risk.OPTIMIZER_DIFFERS: (
         "Save the state_dict() of each optimizer and scheduler, and load it after creating them all."
     ),
-    Risk.WEIGHTS_DIFFER: "Check that the script loads every weight, under the name that it was saved with.",
+    Risk.WEIGHTS_DIFFER: "Check that the script loads every weight, unless it resumes from an average on purpose.",
 }
 
 

@@ -57,7 +57,7 @@ class BackwardLoss:
         self._unscaled: deque[tuple[weakref.ref[torch.Tensor], torch.Tensor]] = deque(maxlen=_MAX_SCALED)
         """The latest results of a scaler, each with the detached loss that it was given."""
         self.passes = 0
-        """The backward passes of a plain loop's training."""
+        """The backward passes of a plain loop's training. It stays 0 while the feature is off."""
         self.latest: torch.Tensor | None = None
         """The unscaled scalar of the last backward pass, until its update is done."""
         self._in_backward = False
@@ -237,18 +237,13 @@ def _is_loss(value: object) -> bool:
 _installed: list[BackwardLoss] = []
 
 
-def count_passes() -> int:
-    """Return how many backward passes a plain loop has trained with. It stays 0 while the feature is off."""
-    return _installed[0].passes if _installed else 0
-
-
 def latest_loss() -> torch.Tensor | None:
     """Return the scalar of the last backward pass, if a plain loop has made one for the coming update."""
     return _installed[0].latest if _installed else None
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    loss = BackwardLoss(rank)
+    loss = rank.part(BackwardLoss)
     _installed[:] = [loss]
     patches.around("autograd.backward", loss.backward)
     patches.around("amp.GradScaler.__init__", loss.create_scaler)

@@ -11,7 +11,6 @@ through `zip`, count as one. Any other round with several loaders proves nothing
 # ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes
 
 import dis
-import gc
 import inspect
 import sys
 import weakref
@@ -75,6 +74,7 @@ class LoaderRoles:
     def __init__(self, rank: RankContext) -> None:
         self._training = training_of(rank)
         self._steps = optimizer_steps_of(rank)
+        self._backward = rank.part(backward_loss.BackwardLoss)
         self._datasets: list[weakref.ref[Any]] = []
         """The datasets inside any Subset, in the order of their first loaders."""
         self._loaders: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -114,7 +114,7 @@ class LoaderRoles:
         return alike.index(id(dataset)) + 1
 
     def _work(self) -> int:
-        return self._steps.calls + backward_loss.count_passes()
+        return self._steps.calls + self._backward.passes
 
     def before_read(self, record: PassRecord) -> None:
         """End the round if the script has trained since it began, and note on which passes."""
@@ -188,11 +188,6 @@ class LoaderRoles:
         others = [loader for loader in self._loaders if loader.dataset is not batches._dataset]
         alone_shuffles = _shuffles(batches._index_sampler) and not any(_shuffles(one._index_sampler) for one in others)
         return alone_shuffles or not others
-
-
-def has_optimizer() -> bool:
-    """Return whether the script has created an optimizer. It searches all objects, so it is slow."""
-    return any(issubclass(type(one), torch.optim.Optimizer) for one in gc.get_objects())
 
 
 def innermost(dataset: Any) -> Any:

@@ -20,7 +20,7 @@ def check(rank: RankContext, passes: int) -> None:
     protection.has_early_passes = True
     if rank.rank != 0 or passes not in (_PASSES_WITHOUT_OPTIMIZER, _PASSES_WITHOUT_STEP):
         return
-    if passes == _PASSES_WITHOUT_OPTIMIZER and _has_optimizer():
+    if passes == _PASSES_WITHOUT_OPTIMIZER and has_optimizer():
         return
     protection.report((), "no-optimizer")
     protection.is_due = True
@@ -32,6 +32,7 @@ def check(rank: RankContext, passes: int) -> None:
         )
 
 
-def _has_optimizer() -> bool:
+def has_optimizer() -> bool:
+    """Return whether the script has created an optimizer. It searches all objects, so it is slow."""
     # By type, because isinstance would ask each lazy proxy for its class.
     return any(issubclass(kind, torch.optim.Optimizer) for kind in set(map(type, gc.get_objects())))

@@ -61,4 +61,4 @@ def describe_point(point: ResumePoint) -> str:
         text = f"resume from zrun's {'snapshot' if point.tier == 'memory' else 'checkpoint'} of step {point.step}"
     else:
         text = f"resume from the script's checkpoint of step {point.step}" + (f", {point.how}" if point.how else "")
-    return f"{text}, without {' and '.join(point.missing)}" if point.missing else text
+    return f"{text}, without {', '.join(point.missing)}" if point.missing else text

@@ -23,6 +23,8 @@ _NOT_IN_STATE: Final = {
 }
 """What zrun's own state lacks, by the resume risk that has reported it."""
 _NOT_IN_SCRIPT_SAVE: Final = {
+    "weights-differ": "the exact weights",
+    "generators-differ": "the random generators",
     "optimizer-differs": "the optimizer's state",
     "learning-rate-differs": "the learning rate",
     "batch-differs": "the position in the data",
@@ -137,7 +139,7 @@ def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
         advice = "If the script can resume by itself, make its command do so."
     else:
         obstacle = Obstacle.NO_CHECKPOINT
-        advice = _CAPTURE if may_capture else ""
+        advice = _CAPTURE if may_capture and not spec.restart.args else ""  # with those, the user expects a save
     return ResumePoint(ResumeKind.START, path=save.path if save else "", obstacle=obstacle, advice=advice)
 
 
