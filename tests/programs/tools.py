@@ -97,7 +97,7 @@ AXOLOTL = LORA | {
     "max_memory": {"cpu": "1GiB"},  # or several ranks would load the model onto GPUs
     "ddp_backend": "gloo",
 }
-WITH_HANG = (PlannedFault("kill", 7, 4), PlannedFault("hang", 10, 8), PlannedFault("preempt", 13, 12))
+WITH_HANG = (PlannedFault("kill", 7, 4), PlannedFault("hang", 10, 8), PlannedFault("preempt", 11, 8))
 BETWEEN_TENS = (PlannedFault("kill", 16, 10), PlannedFault("preempt", 34, 30))
 
 LEROBOT = (
