@@ -164,7 +164,7 @@ def _request_stop(context: EventContext, request: PendingStop) -> None:
     job.pending_stop = request
     _cancel_fault_timers(context)
     context.set_timer(STOP, request.within_s + GUARD_S)
-    held = f"; SIGTERM waits up to {request.hold_s:.0f} s for the script's next save" if request.hold_s else ""
+    held = f"; SIGTERM waits up to {request.hold_s:.0f} s for the script's next save" if request.hold_s >= 1 else ""
     context.transition(Stage.STOPPING, request.why + held)
 
 
