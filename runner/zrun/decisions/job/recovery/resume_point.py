@@ -14,7 +14,7 @@ from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.spec.job import JobSpec
 from zrun.wire.report import Protection, ScriptSave
 
-_CAPTURE: Final = "With --capture-loop, which is experimental, zrun saves the loop itself."
+_CAPTURE: Final = "With --capture-loop, which is experimental, zrun tries to save the loop itself."
 _NOT_IN_STATE: Final = {
     "state-not-saved": "some attributes",
     "state-unsavable": "some objects",
