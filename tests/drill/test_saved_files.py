@@ -1,6 +1,7 @@
 """The tensors in the files of two runs are compared, and no code from those files runs."""
 
 import collections
+import hashlib
 import os
 import types
 from pathlib import Path
@@ -55,6 +56,22 @@ def test_a_function_that_a_pickle_names_is_not_called(tmp_path):
     torch.save({"object": Makes(), "w": torch.ones(2), "generator": torch.get_rng_state()}, tmp_path / "last.pt")
     assert list(digest_tensors(tmp_path / "last.pt")) == ["w"]
     assert not (tmp_path / "made").exists()
+
+
+@pytest.mark.parametrize("protocol", [2, 4, 5])
+def test_the_tensors_of_a_whole_checkpoint_are_found_in_each_protocol(tmp_path, protocol):
+    model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3))
+    optimizer = torch.optim.Adam(model.parameters())
+    model(torch.randn(2, 3)).sum().backward()
+    optimizer.step()
+    other = {"tags": {"a"}, "path": tmp_path, "big": 2**80, "raw": b"x", "type": torch.float16, "model": model}
+    saved = {"weights": model.state_dict(), "optimizer": optimizer.state_dict(), "other": other}
+    torch.save(saved, tmp_path / "last.pt", pickle_protocol=protocol)
+    digests = digest_tensors(tmp_path / "last.pt")
+    for name, tensor in model.state_dict().items():
+        assert digests[f"weights/{name}"] == hashlib.sha256(tensor.numpy().tobytes()).hexdigest()[:16]
+    assert "optimizer/state/0/exp_avg" in digests
+    assert digests["other/model/_modules/0/_parameters/weight"] == digests["weights/0.weight"]
 
 
 def test_a_cut_off_file_and_a_text_have_no_digests(tmp_path):

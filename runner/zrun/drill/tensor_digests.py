@@ -1,13 +1,13 @@
 """Digests the tensors in a file of `torch.save`, safetensors or NumPy. It needs no torch, and runs no pickled code."""
 
 import hashlib
-import pickle
 import zipfile
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Any, Final, NamedTuple, Self
+from typing import IO, Any, Final, NamedTuple
 
+from zrun.drill.pickle_outline import Outline, Reference, read_outline
 from zrun.formats.checkpoint.safetensors import parse_header
 
 _CHUNK_BYTES: Final = 1 << 20
@@ -61,13 +61,12 @@ def _of_archive(archive: zipfile.ZipFile) -> Iterator[tuple[str, str]]:
                 yield from _of_array(entry.filename.removesuffix(".npy"), file, entry.file_size)
         elif name == "data.pkl":
             with archive.open(entry) as file:
-                root = _InertUnpickler(file).load()
+                root = read_outline(file)
             for key, tensor in _find_tensors(root):
                 yield key, _digest_tensor(archive, f"{folder}/data/{tensor.storage.key}", tensor)
 
 
 class _Storage(NamedTuple):
-    kind: str
     key: str
     elements: int
 
@@ -87,53 +86,20 @@ def _digest_tensor(archive: zipfile.ZipFile, member: str, tensor: _Tensor) -> st
         return _digest(file, tensor.offset * item_bytes, (last + 1) * item_bytes if all(tensor.shape) else 0)
 
 
-class _Inert:
-    """Stands in for every class and function that a pickle names. It only keeps what it is given."""
-
-    arguments: tuple[Any, ...]
-    contents: dict[Any, Any]
-
-    def __new__(cls, *arguments: Any, **named: Any) -> Self:
-        inert = super().__new__(cls)
-        inert.arguments = arguments
-        inert.contents = named
-        return inert
-
-    def __call__(self, *arguments: Any) -> "_Inert":
-        return _Inert(*arguments)
-
-    def __setstate__(self, state: Any) -> None:
-        self.contents.update(state if isinstance(state, dict) else {"state": state})
-
-    def __setitem__(self, key: Any, value: Any) -> None:
-        self.contents[key] = value
-
-    def append(self, item: Any) -> None:
-        self.contents[len(self.contents)] = item
-
-
-class _InertUnpickler(pickle.Unpickler):
-    def find_class(self, module: str, name: str) -> Any:
-        return OrderedDict if (module, name) == ("collections", "OrderedDict") else type(name, (_Inert,), {})
-
-    def persistent_load(self, pid: Any) -> _Storage:
-        _, kind, key, _, elements = pid
-        return _Storage(kind.__name__, key, elements)
-
-
 def _find_tensors(root: Any) -> Iterator[tuple[str, _Tensor]]:
-    """Yield each tensor with the keys that lead to it. Those of a set, or below a key that is an object, are missed."""
+    """Yield each tensor with the keys that lead to it. Those below a key that is an object are missed."""
     seen: set[int] = set()
     queue = deque([("", root)])
     while queue:
         path, value = queue.popleft()
-        arguments = value.arguments if isinstance(value, _Inert) else ()
-        if arguments and isinstance(arguments[0], _Storage):
-            if arguments[0].kind not in _BYTES and len(arguments) >= len(_Tensor._fields):
-                yield path.lstrip("/"), _Tensor(*arguments[: len(_Tensor._fields)])
-        elif isinstance(value, (dict, list, tuple, _Inert)) and id(value) not in seen:
+        arguments = value.arguments if isinstance(value, Outline) else ()
+        if arguments and isinstance(arguments[0], Reference):
+            _, kind, key, _, elements = arguments[0].value
+            if kind.name not in _BYTES and len(arguments) >= len(_Tensor._fields):
+                yield path.lstrip("/"), _Tensor(_Storage(key, elements), *arguments[1 : len(_Tensor._fields)])
+        elif isinstance(value, (dict, list, tuple, Outline)) and id(value) not in seen:
             seen.add(id(value))
-            items = value.contents if isinstance(value, _Inert) else value
+            items = value.contents if isinstance(value, Outline) else value
             pairs = items.items() if isinstance(items, dict) else enumerate(items)
             queue += ((f"{path}/{key}", item) for key, item in pairs if isinstance(key, (str, int)))
             # The first argument is the value itself, such as a parameter's tensor.
