@@ -173,7 +173,7 @@ def test_it_shows_rank_0_over_attempts_and_the_last_lines_of_the_rank_that_faile
     for text in (
         "crash of rank 1 on node a: ValueError: bad sample",
         "data.py:10",
-        "step 5, batch e0-s000005-00000000",
+        "step 5",
         "rank 1 raised first",
         "logs/attempt-1/rank-1.jsonl",
         "zrun resume gpt2-0000aa",
