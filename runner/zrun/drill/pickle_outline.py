@@ -31,7 +31,7 @@ class Reference:
 def read_outline(file: IO[bytes]) -> Any:
     """Return the pickled value, with an Outline for each object. Raises any exception for a malformed pickle."""
     reader = _Reader()
-    for opcode, argument, _ in pickletools.genops(file):  # type: ignore[arg-type]
+    for opcode, argument, _ in pickletools.genops(file):
         if opcode.name == "STOP":
             break
         reader.apply(opcode.name, argument, is_literal=opcode.arg is not None and not opcode.stack_before)
