@@ -239,7 +239,7 @@ def test_a_rank_is_not_placed_in_the_collective_in_which_others_waited_for_it():
 
 
 def test_the_verdict_says_each_fact_once_and_has_no_ids():
-    failure = raised(1, batch="b-7f3a9c21", phase="eval", traceback=trace(("/work/train.py", "evaluate")))
+    failure = raised(1, batch="b-7f3a9c21", phase="eval", traceback=trace(("/data/train.py", "evaluate")))
     echo = raised(0, "RuntimeError", at=2.0, message="Connection closed by peer")
     first, _, text = until_failed(failure, echo)
     assert first == "in an evaluation, rank 1 raised ValueError: bad sample"

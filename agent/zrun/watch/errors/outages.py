@@ -62,7 +62,7 @@ _SERVER_TYPES: Final = frozenset(
 _TIMEOUT_TYPES: Final = frozenset({"builtins.TimeoutError", "asyncio.TimeoutError"})
 """These differ before Python 3.11."""
 _REFUSED_CERTIFICATE: Final = "ssl.SSLCertVerificationError"
-"""Clients wrap it in their connection errors, but no wait mends it."""
+"""Clients wrap it in their connection errors, but waiting does not fix it."""
 _PIPE: Final = "builtins.BrokenPipeError"
 """A ConnectionError too, but alone it more often means that a child process has died."""
 _PEER_CODE: Final = ("/multiprocessing/", "/torch/distributed/", f"{Path(__file__).parents[2]}/")
