@@ -69,6 +69,8 @@ def _fit(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: An
         _running.pop(id(trainer), None)
         if fit.loop is not None:
             fit.loop.close()
+        if fit.checkpoints is not None:
+            fit.checkpoints.close()  # it outlives the call, to judge the last save at the exit
     if fit.checkpoints is not None:
         fit.checkpoints.finish()
     return result
