@@ -1,4 +1,4 @@
-# What a cluster needs once, for jobs rendered by `zrun render --to job|jobset|trainjob`: docs/guides/kubernetes.md.
+# What a cluster needs once, for jobs rendered by `zrun render --to job|jobset|trainjob`: docs/reference/kubernetes.md.
 #   kubectl create secret generic zrun-token --from-literal=token=$(openssl rand -hex 32)
 #   kubectl apply -k deploy/kubernetes
 apiVersion: kustomize.config.k8s.io/v1beta1

@@ -50,7 +50,7 @@ def test_scancel_ends_the_command_on_every_node_and_resume_continues_its_launch(
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_the_manuals_batch_script_is_requeued_at_the_time_limit_and_not_after_scancel(slurm, tmp_path):
-    page = (Path(__file__).parents[2] / "docs/guides/slurm.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/slurm.md").read_text()
     script = page.partition("```sh\n")[2].partition("```")[0]
     (port,) = free_ports(1)
     place = f"--nnodes 2 --node-rank $SLURM_NODEID --master-addr $MASTER_ADDR --master-port {port}"

@@ -43,8 +43,8 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def test_the_states_page_matches_the_transition_table() -> None:
-    assert (ROOT / "docs" / "states.md").read_text() == render_states_page(), (
-        "python -m zrun.decisions.transitions > docs/states.md"
+    assert (ROOT / "docs/reference/states.md").read_text() == render_states_page(), (
+        "python -m zrun.decisions.transitions > docs/reference/states.md"
     )
 
 

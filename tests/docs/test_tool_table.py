@@ -4,7 +4,7 @@ from pathlib import Path
 
 from tests.programs.table import format_table
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/guides/commands.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/reference/tools.md"
 
 
 def test_the_table_of_tools_is_the_generated_one():

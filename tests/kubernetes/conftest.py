@@ -1,4 +1,4 @@
-"""A cluster with deploy/kubernetes applied unchanged, as docs/guides/kubernetes.md describes."""
+"""A cluster with deploy/kubernetes applied unchanged, as docs/reference/kubernetes.md describes."""
 
 import compileall
 import secrets

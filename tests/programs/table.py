@@ -1,4 +1,4 @@
-"""The manual's table of tools. `python -m tests.programs.table` prints it, for docs/guides/commands.md."""
+"""The manual's table of tools. `python -m tests.programs.table` prints it, for docs/reference/tools.md."""
 
 import re
 import shlex

@@ -93,4 +93,6 @@ def test_names_of_other_tools_lead_to_fields_that_exist() -> None:
 
 
 def test_the_page_of_documentation_is_the_generated_one() -> None:
-    assert (ROOT / "docs" / "job-yaml.md").read_text() == render_docs(), "python -m zrun.spec.docs > docs/job-yaml.md"
+    assert (ROOT / "docs/reference/job-yaml.md").read_text() == render_docs(), (
+        "python -m zrun.spec.docs > docs/reference/job-yaml.md"
+    )

@@ -118,7 +118,7 @@ RENDEZVOUS = _row(
 PROCESS = _row(
     Form.BOTH,
     "The process",
-    "A rank has [hooks and seeds](../guides/other-scripts.md#what-zrun-changes-in-the-process), a watcher thread, "
+    "A rank has [hooks and seeds](other-scripts.md#what-zrun-changes-in-the-process), a watcher thread, "
     "a handler for TERM, and a few file descriptors that its programs do not inherit. "
     "Each loader worker has one more thread and file descriptor.",
     rules.becomes("handler SIGTERM", "SIG_DFL", "zrun.watch.rank.sigterm"),
@@ -136,15 +136,14 @@ RESTART = _row(
 PRELOADED = _row(
     Form.BOTH,
     "Imports",
-    "After a restart or a resume, the script may find its libraries "
-    "[already imported](../guides/other-scripts.md#imports).",
+    "After a restart or a resume, the script may find its libraries [already imported](other-scripts.md#imports).",
     rules.when("packages", lambda bare, zrun: bool(bare and zrun) and set(bare) < set(zrun)),
 )
-_row(Form.BOTH, "Hangs", "They [end the attempt](../guides/watchdog.md).")
+_row(Form.BOTH, "Hangs", "They [end the attempt](watchdog.md).")
 _row(
     Form.BOTH,
     "Bad samples",
-    "A training sample that raises in two attempts [is replaced](../guides/data.md#bad-samples).",
+    "A training sample that raises in two attempts [is replaced](bad-data.md#bad-samples).",
 )
 _row(
     Form.BOTH,
@@ -166,7 +165,7 @@ PREEMPTION = _row(
     Form.BOTH,
     "Preemption",
     "zrun saves if it can, and exits with 105. The same command then "
-    "[resumes](../guides/torchrun.md#running-a-command-again), and repeats what comes before the training.",
+    "[resumes](identity.md#running-a-command-again), and repeats what comes before the training.",
     rules.becomes("status", 1, 105),
     *_SECOND_ATTEMPT,
     rules.repeated_lines("stdout|stderr"),
@@ -205,7 +204,7 @@ SUBSTITUTION = _row(
 TORCHRUN_VARIABLES = _row(
     Form.IN_FRONT,
     "Other launchers",
-    "DeepSpeed's ranks also get those of torchrun's variables that describe their place. So do Lightning's, if zrun [starts them again](../guides/frameworks.md#lightnings-own-launcher).",
+    "DeepSpeed's ranks also get those of torchrun's variables that describe their place. So do Lightning's, if zrun [starts them again](frameworks.md#lightnings-own-launcher).",
     rules.added(_variables("RANK", "LOCAL_WORLD_SIZE", "GROUP_*", "ROLE_*", "TORCHELASTIC_*")),
 )
 
@@ -233,8 +232,8 @@ Until a fault, a command behaves as it does without zrun, apart from the differe
 
 | Form | Example | Compared with |
 |---|---|---|
-| [In front of a command](../guides/commands.md) | `zrun bash train.sh` | `bash train.sh` |
-| [In place of torchrun](../guides/torchrun.md) | `zrun --nproc-per-node 8 train.py` | `torchrun --nproc-per-node 8 train.py` |
+| [In front of a command](your-command.md) | `zrun bash train.sh` | `bash train.sh` |
+| [In place of torchrun](torchrun.md) | `zrun --nproc-per-node 8 train.py` | `torchrun --nproc-per-node 8 train.py` |
 
 [A test suite](../../tests/transparency/test_table.py) runs scripts, tools and launchers both ways. It compares their status, output, environment, file descriptors, files and weights, and fails on any difference that is not listed here.
 """

@@ -105,7 +105,7 @@ class Job:
         if any(rank.get("can_save") is False for node in before.raw["nodes"] for rank in node["ranks"]):
             raise UsageError(
                 f"{self.id} cannot save on request: it is not in a training loop whose state zrun saves",
-                "use Session or a framework integration; see docs/guides/checkpoints.md",
+                "use Session or a framework integration; see docs/reference/checkpoints.md",
             )
         with self._target.client() as client:
             client.send_command(self.id, "save")

@@ -1,7 +1,7 @@
 """The kinds of script on which each job field has an effect.
 
 Only a rank can tell the kind. So the agent passes it the entries of this table that the job sets, and the rank warns of
-those that do nothing. docs/job-yaml.md shows the table, and a test compares it with the job's fields.
+those that do nothing. docs/reference/job-yaml.md shows the table, and a test compares it with the job's fields.
 """
 
 from dataclasses import dataclass

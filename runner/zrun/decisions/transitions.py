@@ -1,4 +1,4 @@
-"""A job's stages and the legal transitions between them. docs/states.md is generated from these tables.
+"""A job's stages and the legal transitions between them. docs/reference/states.md is generated from these tables.
 
 Stages are finer than the states that users see (core/states.py). Each stage maps to exactly one state.
 """
@@ -159,7 +159,7 @@ class IllegalTransitionError(Exception):
 
 
 def render_states_page() -> str:
-    """Return the text of docs/states.md."""
+    """Return the text of docs/reference/states.md."""
     rows = [f"| {stage} | {PUBLIC_STATE[stage]} | {MEANING[stage]} |" for stage in Stage]
     return "\n".join(
         [

@@ -37,7 +37,7 @@ zrun --set disable_hooks=gpu train.py                             # all that cal
 | `disable_hooks=all` | zrun still detects crashes, restarts the job and keeps its logs. |
 
 Without the hook that reports it, an evaluation or a save looks like a slow step. While the rank shows work, the
-watchdog allows it the [collective timeout](../guides/watchdog.md).
+watchdog allows it the [collective timeout](watchdog.md).
 
 Hooks add no graph break and no recompilation to `torch.compile`. A call that becomes part of a graph, such as
 `model.eval()`, is not observed. Optimizer steps are, but several in one graph count as one.

@@ -1,4 +1,4 @@
-"""Generates the job file reference: `python -m zrun.spec.docs > docs/job-yaml.md`."""
+"""Generates the job file reference: `python -m zrun.spec.docs > docs/reference/job-yaml.md`."""
 
 import re
 from typing import Any, Final
@@ -86,7 +86,7 @@ def _table(block: Block) -> str:
     lines = ["| Field | Value | Default | Meaning |", "|---|---|---|---|"]
     for one in block.fields:
         if not isinstance(one.kind, Block) or one.required:  # the other blocks have their own sections
-            meaning = re.sub(r"\(docs/(\S+)\)", r"([guide](\1))", one.doc)
+            meaning = re.sub(r"\(docs/reference/(\S+)\)", r"([details](\1))", one.doc)
             cells = (f"`{one.name}`", _name_value(one.kind.expects), _default(block, one), meaning)
             lines.append("| " + " | ".join(cell.replace(" | ", ", ") for cell in cells) + " |")
     return "\n".join(lines) + "\n"

@@ -1,6 +1,7 @@
 """Defines the name, type and description of every job.yaml field.
 
-The parser, error messages, JSON schema and docs/job-yaml.md derive from this table. Defaults are in spec/job.py.
+The parser, error messages, JSON schema and docs/reference/job-yaml.md derive from this table.
+Defaults are in spec/job.py.
 """
 
 from typing import Any, Final
@@ -153,7 +154,7 @@ WATCHDOG: Final = Block(
             "patience",
             LIMIT,
             "the wait before a hang that cannot be proved is ended; auto depends on what the rank does "
-            "(docs/guides/watchdog.md)",
+            "(docs/reference/watchdog.md)",
         ),
         Field(
             "collective",

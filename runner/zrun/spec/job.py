@@ -252,7 +252,7 @@ class Torchrun(_Data, frozen=True):
 
 
 class JobSpec(_Data, frozen=True):
-    """A resolved job. Names match docs/job-yaml.md, with `_s` and `_bytes` suffixes for durations and sizes."""
+    """A resolved job. Names match docs/reference/job-yaml.md; durations end in `_s`, and sizes in `_bytes`."""
 
     name: str
     run: list[str]

@@ -155,7 +155,7 @@ def test_a_node_exports_the_use_of_its_worst_rank(samples: dict[str, list[Any]])
 
 
 def test_the_page_on_monitoring_names_every_metric(samples: dict[str, list[Any]]) -> None:
-    told = set(NAME.findall((ROOT / "docs/guides/monitoring.md").read_text()))
+    told = set(NAME.findall((ROOT / "docs/reference/monitoring.md").read_text()))
     there = {re.sub(r"_seconds_(sum|count)$", "_seconds", name) for name in samples if not name.endswith("_created")}
     assert told == there
 

@@ -1,4 +1,4 @@
-"""What a check or the audit can find, and the remedies. docs/guides/resume.md lists the risks for users."""
+"""What a check or the audit can find, and the remedies. docs/reference/resume-checks.md lists the risks for users."""
 
 from enum import Enum
 from typing import Final, NamedTuple

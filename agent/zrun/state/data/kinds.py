@@ -9,7 +9,7 @@ from zrun.state.data.samplers import validate_sampler
 from zrun.state.data.sharded import is_sharded
 
 _STREAM: Final = (
-    "implement stream(epoch, start), which yields an epoch's samples from a position; see docs/guides/data.md"
+    "implement stream(epoch, start), which yields an epoch's samples from a position; see docs/reference/loader.md"
 )
 
 

@@ -112,7 +112,7 @@ class MaterializedOrder:
                 raise UsageError(
                     f"{type(self._sampler).__qualname__} yielded {len(self._cached[1])} samples for epoch "
                     f"{epoch}, but {self.size} for epoch 0",
-                    "make all epochs the same length, or use a stream (docs/guides/data.md)",
+                    "make all epochs the same length, or use a stream (docs/reference/loader.md)",
                 )
         return self._cached[1][start : start + count].tolist()
 
