@@ -44,6 +44,15 @@ class LazyCommands(click.Group):
             raise UsageError(f"{args[0]!r} is not a command of zrun, a file or a program on the PATH", hint)
         return super().resolve_command(ctx, args)
 
+    def format_usage(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        formatter.write_usage(ctx.command_path, "[OPTIONS] COMMAND [ARGS]...")
+        formatter.write_usage(ctx.command_path, "SUBCOMMAND [ARGS]...", prefix="   or: ")
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        # click's order would put --version and --help above the subcommands.
+        self.format_commands(ctx, formatter)
+        click.Command.format_options(self, ctx, formatter)
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002 - click's signature
         widest = max(map(len, COMMANDS))
         for title, entries in GROUPS.items():
@@ -76,6 +85,10 @@ def _version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
 @click.group(
     cls=LazyCommands,
     invoke_without_command=True,
+    epilog=(
+        "A subcommand applies to your newest job, unless you give a job's id, a unique prefix of one, or a name.\n\n"
+        "--json prints one JSON value. `logs`, `events` and `status --watch` print one JSON object per line."
+    ),
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
 )
 @click.option(
@@ -88,17 +101,15 @@ def _version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
 )
 @click.pass_context
 def cli(ctx: click.Context) -> None:
-    """Run distributed PyTorch jobs, diagnose their failures and resume them automatically.
+    """Put zrun in front of your training command. It reports crashes and hangs, and restarts and resumes the job.
 
     \b
-    In front of your command:        zrun bash scripts/train.sh
-    In place of torchrun:            zrun --nproc-per-node 8 train.py --lr 1e-4
-    A first try, which only reports: zrun --observe --nproc-per-node 8 train.py
-    The other options of this form:  zrun run --help
+      zrun torchrun --nproc-per-node 8 train.py
+      zrun bash train.sh
+      zrun --observe bash train.sh   # only report; a safe first try
+      zrun --resume bash train.sh    # continue after a stop or a failure
 
-    JOB is a job id, a unique prefix of one, or a job name (its newest run). The default is the newest job.
-
-    --json prints one JSON value. `logs`, `events` and `status --watch` print one JSON object per line.
+    `zrun run --help` lists the other options that can go before COMMAND.
     """  # noqa: D301 - click needs the backspace character
     if ctx.invoked_subcommand is None:
         click.echo(ctx.get_help())

@@ -493,6 +493,14 @@ def test_zrun_alone_prints_the_help_in_groups_one_line_for_each_command(capsys: 
             assert f"  {name:<11}  {entry.help}\n" in shown
 
 
+def test_the_help_leads_with_the_users_own_command_and_the_everyday_subcommands(capsys: Captured) -> None:
+    assert main(["--help"]) == 0
+    first_screen = capsys.readouterr().out.splitlines()[:24]
+    assert first_screen[0] == "Usage: zrun [OPTIONS] COMMAND [ARGS]..."
+    assert "    zrun bash train.sh" in first_screen
+    assert {"status", "logs", "incidents", "dashboard", "stop"} <= {line.split()[0] for line in first_screen if line}
+
+
 def test_dashboard_prints_the_address_of_a_live_job(make_run: MakeRun, coordinator: Any, capsys: Captured) -> None:
     fake = coordinator(make_run("gpt2-0000aa"))
     assert main(["dashboard"]) == 0

@@ -24,50 +24,55 @@ class CommandEntry:
 
 
 GROUPS: Final[dict[str, dict[str, CommandEntry]]] = {
-    "Run a job": {
-        "run": CommandEntry("running.run", "run", "Run your training command, without a job file."),
-        "launch": CommandEntry("running.launch", "launch", "Run a job, or resume its interrupted run."),
-        "resume": CommandEntry("running.resume", "resume", "Resume a job that is no longer running."),
-        "restart": CommandEntry("running.control", "restart", "Restart the workers of a live job."),
-        "save": CommandEntry("running.control", "save", "Save a checkpoint while training continues."),
+    "Everyday subcommands": {
+        "status": CommandEntry("inspecting.status", "status", "Show a job's state, ranks, attempts and incidents."),
+        "logs": CommandEntry("inspecting.logs", "logs", "Show and filter the ranks' output."),
+        "incidents": CommandEntry("inspecting.incidents", "incidents", "Show failures, their causes and their cost."),
+        "dashboard": CommandEntry("inspecting.dashboard", "dashboard", "Show live and finished jobs in a browser."),
         "stop": CommandEntry("running.control", "stop", "Save a checkpoint and stop a job."),
+        "ls": CommandEntry("inspecting.ls", "ls", "List jobs or nodes."),
+    },
+    "Test your setup": {
+        "doctor": CommandEntry("admin.doctor", "doctor", "Check this machine or a cluster's nodes for problems."),
+        "drill": CommandEntry("job_files.drill", "drill", "Inject faults and check that a job resumes exactly."),
+    },
+    "Look deeper": {
+        "stacks": CommandEntry("inspecting.stacks", "stacks", "Show the current stack traces of all ranks."),
+        "profile": CommandEntry("inspecting.profile", "profile", "Record a few steps, and show the top operators."),
+        "top": CommandEntry("inspecting.top", "top", "Monitor a job in the terminal."),
+        "metrics": CommandEntry("inspecting.metrics", "metrics", "Export the reported values as CSV or JSON Lines."),
+        "events": CommandEntry("inspecting.events", "events", "Show a job's events and decisions in order."),
+        "describe": CommandEntry("inspecting.describe", "describe", "Show a job's full status and configuration."),
+        "batches": CommandEntry("inspecting.batches", "batches", "Show the samples in a batch, or replay it."),
+        "debug": CommandEntry("inspecting.debug", "debug", "Attach to ranks that are at a breakpoint."),
+        "bundle": CommandEntry("inspecting.bundle", "bundle", "Pack a job's evidence for a bug report."),
+    },
+    "Control jobs and their files": {
+        "run": CommandEntry("running.run", "run", "Run your command; its help lists the options."),
         "wait": CommandEntry("running.wait", "wait", "Wait for a job to finish and return its exit code."),
+        "save": CommandEntry("running.control", "save", "Save a checkpoint while training continues."),
+        "restart": CommandEntry("running.control", "restart", "Restart the ranks of a live job."),
+        "resume": CommandEntry("running.resume", "resume", "Resume a job that is no longer running."),
+        "ckpt": CommandEntry("ckpt.main", "ckpt", "List, verify, pin, prune, export and import checkpoints."),
         "rm": CommandEntry("running.remove", "rm", "Delete finished runs."),
         "clean": CommandEntry("running.remove", "clean", "Delete all runs that finished long ago."),
     },
-    "Inspect a job": {
-        "ls": CommandEntry("inspecting.ls", "ls", "List jobs or nodes."),
-        "status": CommandEntry("inspecting.status", "status", "Show a job's state, ranks, attempts and incidents."),
-        "top": CommandEntry("inspecting.top", "top", "Monitor a job in the terminal."),
-        "logs": CommandEntry("inspecting.logs", "logs", "Show and filter the ranks' output."),
-        "metrics": CommandEntry("inspecting.metrics", "metrics", "Export the reported values as CSV or JSON Lines."),
-        "incidents": CommandEntry("inspecting.incidents", "incidents", "Show failures, their causes and their cost."),
-        "profile": CommandEntry("inspecting.profile", "profile", "Record a few steps, and show the top operators."),
-        "stacks": CommandEntry("inspecting.stacks", "stacks", "Show the current stack traces of all ranks."),
-        "debug": CommandEntry("inspecting.debug", "debug", "Attach to ranks that are at a breakpoint."),
-        "events": CommandEntry("inspecting.events", "events", "Show a job's events and decisions in order."),
-        "describe": CommandEntry("inspecting.describe", "describe", "Show a job's full status and configuration."),
-        "ckpt": CommandEntry("ckpt.main", "ckpt", "List, verify, pin, prune, export and import checkpoints."),
-        "batches": CommandEntry("inspecting.batches", "batches", "Show the samples in a batch, or replay it."),
-        "dashboard": CommandEntry("inspecting.dashboard", "dashboard", "Show live and finished jobs in a browser."),
-        "bundle": CommandEntry("inspecting.bundle", "bundle", "Pack a job's evidence for a bug report."),
-    },
     "Job files": {
+        "launch": CommandEntry("running.launch", "launch", "Run a job file, or resume its interrupted run."),
         "init": CommandEntry("job_files.jobfile", "init", "Create a job file, optionally from a command."),
         "check": CommandEntry("job_files.jobfile", "check", "Check a job file without running it."),
         "plan": CommandEntry("job_files.plan", "plan", "Estimate memory use and cost before running."),
-        "drill": CommandEntry("job_files.drill", "drill", "Inject faults and check that a job resumes exactly."),
         "render": CommandEntry("job_files.render", "render", "Generate a script or manifest for a scheduler."),
         "schema": CommandEntry("job_files.jobfile", "schema", "Print the job file's JSON schema, with defaults."),
     },
-    "Set up and administer": {
-        "doctor": CommandEntry("admin.doctor", "doctor", "Check this machine or a cluster's nodes for problems."),
+    "Administer": {
         "coordinator": CommandEntry("admin.serve", "coordinator", "Run a coordinator for many jobs."),
         "agent": CommandEntry("admin.serve", "agent", "Join this node to a coordinator."),
         "token": CommandEntry("admin.token", "token", "Print an access token for a job or coordinator."),
         "completion": CommandEntry("admin.completion", "completion", "Print the completions for bash, zsh or fish."),
     },
 }
+"""The sections of `zrun --help`. What most users need comes first."""
 
 COMMANDS: Final[dict[str, CommandEntry]] = {name: entry for group in GROUPS.values() for name, entry in group.items()}
 

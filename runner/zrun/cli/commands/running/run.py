@@ -35,13 +35,16 @@ class _Unparsed(click.Command):
 @click.command(cls=_Unparsed, options_metavar="[OPTIONS] COMMAND [ARGUMENTS]...")
 @click.pass_context
 def run(ctx: click.Context) -> int:
-    """Run your training command, or a script with torchrun's options and PET_* variables. The word `run` is optional.
+    """Run your training command, or a script with torchrun's options and PET_* variables.
 
     \b
       zrun bash scripts/train.sh
       zrun accelerate launch train.py
       zrun --nproc-per-node 8 train.py --lr 1e-4
       zrun --nnodes 2 --node-rank 0 --master-addr HOST --nproc-per-node 8 train.py
+
+    Leave the word `run` out to have your command run as it is. After that word, zrun does not run a launcher such as
+    torchrun, but translates its options, as in a job file.
 
     \b
     In addition to torchrun's options:
