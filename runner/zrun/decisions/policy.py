@@ -30,6 +30,7 @@ class Policy(IntEnum):
     V5 = 5
     """zrun 0.4.0."""
     V6 = 6
+    """zrun 0.5.0."""
 
 
 CURRENT_POLICY: Final = max(Policy)
