@@ -23,7 +23,7 @@ FILES = [
     for path in sorted((ROOT / tree).rglob("*"))
     if path.is_file() and not {"runs", "drills", "__pycache__"} & set(path.relative_to(ROOT).parts)
 ]
-PAGES = [ROOT / "README.md", *(path for path in FILES if path.suffix == ".md")]
+PAGES = [ROOT / "README.md", ROOT / "SECURITY.md", *(path for path in FILES if path.suffix == ".md")]
 INTERNAL_VARIABLES = {
     "ZRUN_ATTEMPT_DIR",
     "ZRUN_SPOOL_DIR",
