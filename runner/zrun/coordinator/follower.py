@@ -54,7 +54,7 @@ async def _wait_for_the_lead(
             if await asyncio.to_thread(store.try_to_lead):
                 log.info("leadership acquired", why="the journal lock was free")
                 return True
-            text = f"on standby; the leader is at {store.leader.address or '(still replaying the journal)'}"
+            text = f"following; the leader is at {store.leader.address or '(still replaying the journal)'}"
             if store.leader.proof not in {"", fingerprint_token(listener.token)}:
                 text += " and uses a different token: copy its `token` file here, or agents will be rejected"
         except sa.exc.SQLAlchemyError as error:
@@ -76,7 +76,7 @@ def _create_referral_app(leader: Callable[[], str]) -> ASGIApp:
         if scope["path"] == "/healthz":
             answer = JSONResponse({"status": "standby"}, 200, headers)
         else:
-            error = f"this coordinator is on standby; the leader is at {address or 'no address yet'}"
+            error = f"this coordinator is a follower; the leader is at {address or 'no address yet'}"
             answer = JSONResponse({"error": error, "hint": "ask the leader", "leader": address}, 503, headers)
         await answer(scope, receive, send if scope["type"] == "http" else adapt_send_for_websocket(send))
 

@@ -103,7 +103,10 @@ def _budgets() -> str:
     """Describe the budgets once, because they differ only in their defaults."""
     defaults = ", ".join(f"`{one.name}: {_default(BUDGETS, one).strip('`')}`" for one in BUDGETS.fields)
     value = BUDGETS.fields[0].kind.expects
-    return f"Each fault class has {value}, which refills on verified progress. The defaults are {defaults}.\n"
+    return (
+        f"Each fault class has {value}, which refills when the job gets past its furthest step. "
+        f"The defaults are {defaults}.\n"
+    )
 
 
 def _effects_table() -> str:

@@ -187,7 +187,7 @@ WATCHDOG: Final = Block(
 BUDGETS: Final = Block(
     job.Budgets,
     tuple(
-        Field(name, BUDGET, f"restarts allowed for {name} faults; refills on verified progress")
+        Field(name, BUDGET, f"restarts allowed for {name} faults; refills when the job gets past its furthest step")
         for name in ("crash", "hang", "node", "preemption", "oom", "poison", "membership", "hardware")
     ),
 )
@@ -218,8 +218,8 @@ RESTART: Final = Block(
         Field(
             "max_restarts",
             number("a number of restarts", at_most=1_000_000),
-            "restarts for all fault classes that have a budget; refills on verified progress; 0: no automatic "
-            "restart of any kind",
+            "restarts for all fault classes that have a budget; refills when the job gets past its furthest step; "
+            "0: no automatic restart of any kind",
         ),
         Field("budgets", BUDGETS, "restart limits per fault class"),
         Field(

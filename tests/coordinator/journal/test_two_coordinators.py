@@ -77,7 +77,7 @@ def test_a_leader_that_stalls_is_followed_and_steps_back_when_it_wakes(pair: tup
     kit.eventually(lambda: '"leadership acquired"' in standby.log(), "the lead to be taken")
     leader.process.send_signal(signal.SIGCONT)
     kit.eventually(lambda: "leadership lost" in leader.log(), "the old leader to notice")
-    kit.eventually(lambda: "on standby; the leader is at" in leader.log(), "the old leader to stand by")
+    kit.eventually(lambda: "following; the leader is at" in leader.log(), "the old leader to follow")
     assert leader.process.poll() is None
 
 

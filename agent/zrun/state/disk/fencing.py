@@ -66,7 +66,7 @@ def claim(directory: StoragePath, job: str, attempt: int, resumed_from: int) -> 
     if owner not in {job, None}:
         raise CheckpointError(
             f"another run, {owner}, has claimed {directory}",
-            hint="point checkpoint.dir elsewhere, or take over this directory with --fresh",
+            hint="point checkpoint.dir elsewhere, or claim this directory with --fresh",
             code=ErrorCode.CHECKPOINT_UNUSABLE,
         )
     number = attempt or newest + 1

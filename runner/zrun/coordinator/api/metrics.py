@@ -80,7 +80,7 @@ def _states(jobs: list[JobRecord]) -> Iterator[Metric]:
 
 
 def _progress(jobs: list[JobRecord], now: float) -> Iterator[Metric]:
-    step = _gauge("zrun_job_step", "Newest step verified on all ranks.")
+    step = _gauge("zrun_job_step", "Newest step that all ranks have completed.")
     attempt = _gauge("zrun_job_attempt", "Newest attempt.")
     good = _gauge("zrun_job_goodput_ratio", "Fraction of time since submission spent on steps that were not lost.")
     saved = _gauge("zrun_job_checkpoint_step", "Newest step with a checkpoint on disk.")

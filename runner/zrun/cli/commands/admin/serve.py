@@ -31,7 +31,7 @@ from zrun.core.run_dir import RunFolder
     "--journal",
     metavar="URL",
     help=(
-        "postgresql:// URL of a journal shared with standby coordinators (default: ZRUN_JOURNAL, or a file "
+        "postgresql:// URL of a journal shared with other coordinators (default: ZRUN_JOURNAL, or a file "
         "under --dir)."
     ),
 )
