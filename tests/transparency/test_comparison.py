@@ -4,16 +4,17 @@ import json
 from pathlib import Path
 
 import pytest
-from tests.transparency import differences, rules
+from tests.transparency import rules
 from tests.transparency.comparison import Fact, collect, compare
 from tests.transparency.differences import DIFFERENCES, Difference, Form
 from tests.transparency.sides import Side
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/reference/differences.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/concepts/changes.md"
 
 
-def test_the_page_is_current():
-    assert PAGE.read_text() == differences.page(), "see Generated documentation in docs/contributing.md"
+def test_the_manual_states_every_row():
+    page = PAGE.read_text()
+    assert [row.subject for row in DIFFERENCES if row.quote not in page] == []
 
 
 @pytest.mark.parametrize(

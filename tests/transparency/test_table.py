@@ -192,4 +192,4 @@ def test_case(sides, case):
 
 def test_every_rule_has_a_case():
     named = {row for case in CASES for row in case.differences}
-    assert [row.subject for row in DIFFERENCES if row.rules and not row.always and row not in named] == []
+    assert [row.subject for row in DIFFERENCES if not row.always and row not in named] == []

@@ -1,7 +1,8 @@
-"""The first layer inside a rank: counts steps, records collectives and reports errors. It changes nothing.
+"""The first layer inside a rank: counts steps, records collectives and reports errors.
 
-Every rank has this layer, and `--observe` loads no other. It writes what it sees to the rank's heartbeat block and
-event file, from which the agent and the coordinator detect crashes, hangs and slowness. Start with steps/training.py.
+Every rank has this layer, and `--observe` loads no other. It leaves the script's data, weights and checkpoints alone.
+It writes what it sees to the rank's heartbeat block and event file, from which the agent and the coordinator detect
+crashes, hangs and slowness. Start with steps/training.py.
 
     steps/              the Training, which owns the step number, and the sources that tell it of the steps
     pytorch/            the hooks on torch's loaders, losses, modes and saves

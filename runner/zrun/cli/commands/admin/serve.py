@@ -31,8 +31,7 @@ from zrun.core.run_dir import RunFolder
     "--journal",
     metavar="URL",
     help=(
-        "postgresql:// URL of a journal shared with other coordinators (default: ZRUN_JOURNAL, or a file "
-        "under --dir)."
+        "postgresql:// URL of a journal shared with other coordinators (default: ZRUN_JOURNAL, or a file under --dir)."
     ),
 )
 @click.option("--tls-cert", type=FILE, help="PEM file with the TLS certificate chain; reloaded on SIGHUP.")
