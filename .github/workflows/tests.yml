@@ -30,7 +30,8 @@ jobs:
           cache: pip
           cache-dependency-path: deploy/constraints.txt
       - run: ./tests/run --full
-      - name: An unedited Trainer script survives a kill, a hang, a reboot and a preemption
+      - name: Unedited Trainer and Lightning scripts survive a kill, a hang and a preemption
         run: |
-          python deploy/install.py --extras test,trainer --no-compile
-          .venv/bin/pytest 'tests/stories/test_stories.py::test_story[trainer-chain]'
+          python deploy/install.py --extras test,frameworks --no-compile
+          .venv/bin/pytest 'tests/stories/test_stories.py::test_story[trainer-chain]' \
+            'tests/stories/test_stories.py::test_story[lightning-chain]'

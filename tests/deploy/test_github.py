@@ -12,15 +12,16 @@ from zrun.cli.main import cli
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_the_workflow_runs_the_readmes_full_tests_and_a_trainer_story_without_a_cuda_build():
+def test_the_workflow_runs_the_readmes_full_tests_and_a_story_of_each_framework_without_a_cuda_build():
     job = YAML(typ="safe").load(ROOT / ".github/workflows/tests.yml")["jobs"]["tests"]
-    command, trainer = [step["run"] for step in job["steps"] if "run" in step]
+    command, frameworks = [step["run"] for step in job["steps"] if "run" in step]
     assert f"`{command}`" in (ROOT / "README.md").read_text()
-    (extras,) = re.findall(r"--extras (\S+)", trainer)
+    (extras,) = re.findall(r"--extras (\S+)", frameworks)
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     assert set(extras.split(",")) <= declared.keys()
-    (story,) = re.findall(r"'tests/(.*trainer.*)'", trainer)
-    assert story in tomllib.loads((ROOT / "tests/claims.toml").read_text()).values()
+    stories = re.findall(r"'tests/(.*?)'", frameworks)
+    assert [re.findall(r"\[(\w+)-", story) for story in stories] == [["trainer"], ["lightning"]]
+    assert set(stories) <= set(tomllib.loads((ROOT / "tests/claims.toml").read_text()).values())
     (variable,) = job["env"]
     assert f'"{variable}"' in (ROOT / "deploy/install.py").read_text()
 
