@@ -183,16 +183,15 @@ def test_a_full_disk_is_logged_once_and_the_rows_are_written_when_space_returns(
     done = Committed()
     blocker = sqlite3.connect(path)
     blocker.execute("PRAGMA max_page_count")
-    with store._engine.connect() as connection:  # the writer's own connection: no page may be added to the file
-        pages = connection.exec_driver_sql("PRAGMA page_count").scalar()
-        connection.exec_driver_sql(f"PRAGMA max_page_count = {pages}")
+    connection = store._connected()  # the writer's own connection: no page may be added to the file
+    [(pages,)] = connection.execute("PRAGMA page_count")
+    connection.execute(f"PRAGMA max_page_count = {pages}")
     journal.start(Listener(done, done.say))
     for _ in range(200):
         entry = journal.append("a-1234", 1.0, Command("stop", who="x" * 200))
     done.wait_for_trouble(1)
     assert "full" in str(done.trouble[0])
-    with store._engine.connect() as connection:
-        connection.exec_driver_sql("PRAGMA max_page_count = 100000")
+    connection.execute("PRAGMA max_page_count = 100000")
     done.wait_for(entry.n)
     assert done.trouble[1:] == [None]
     blocker.close()

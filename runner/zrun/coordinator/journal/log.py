@@ -15,9 +15,8 @@ from pathlib import Path
 from typing import Any, Final
 
 import msgspec
-import sqlalchemy as sa
 
-from zrun.coordinator.journal.store import JournalError, LeadLostError, SqliteStore, Store
+from zrun.coordinator.journal.store import EventRow, JournalError, LeadLostError, SqliteStore, Store
 from zrun.core.strings.formatting import current_timestamp
 from zrun.decisions.events import Event
 
@@ -106,9 +105,9 @@ class Journal:
     def saved_states(self, shape: str) -> list[StateRow]:
         """Load saved states. Call before `replay`, which skips the events that they cover. Raises JournalError."""
         try:
-            return [StateRow(row.job, row.n, row.shape, row.state) for row in self._store.saved_states(shape)]
-        except sa.exc.DBAPIError as error:
-            raise self._store.damaged(str(error.orig)) from error
+            return [StateRow(*row) for row in self._store.saved_states(shape)]
+        except self._store.errors as error:
+            raise self._store.damaged(_cause(error)) from error
 
     def save_state(self, saved_state: StateRow) -> None:
         """Queue a saved state behind all earlier events. Thread-safe."""
@@ -133,8 +132,8 @@ class Journal:
                     yield entry
             self.last_n, self._next = last, last + 1
             self.last_at = at if isinstance(at, float) else self.last_at
-        except (sa.exc.DBAPIError, ValueError) as error:
-            raise self._store.damaged(str(getattr(error, "orig", error))) from error
+        except (*self._store.errors, ValueError) as error:
+            raise self._store.damaged(_cause(error)) from error
 
     def start(self, listener: Listener) -> None:
         self._thread = threading.Thread(target=self._write, args=(listener,), name="journal-writer", daemon=True)
@@ -166,7 +165,7 @@ class Journal:
             self._thread.join()
         self._store.close()
 
-    def _decode(self, row: sa.Row[Any], on_damage: Callable[[DamagedRow], None] | None) -> Entry | None:
+    def _decode(self, row: EventRow, on_damage: Callable[[DamagedRow], None] | None) -> Entry | None:
         try:
             datetime.fromisoformat(row.wall)
             return Entry(row.n, row.job, float(row.at), row.wall, _decoder.decode(row.event))
@@ -204,10 +203,10 @@ class Journal:
         while True:
             try:
                 self._commit(rows, states)
-            except sa.exc.SQLAlchemyError as error:
+            except self._store.errors as error:
                 if not troubled:
                     troubled = True
-                    listener.trouble(str(getattr(error, "orig", error)))
+                    listener.trouble(_cause(error))
                 if self._closing.wait(RETRY_S):
                     return False
                 continue
@@ -223,6 +222,11 @@ class Journal:
             self._store.commit(rows, [asdict(one) for one in states]) if rows or states else self._store.beat()
         finally:
             self._committing_since = None
+
+
+def _cause(error: Exception) -> str:
+    """Return the database's own words, to which SQLAlchemy adds the statement and its values."""
+    return str(getattr(error, "orig", error))
 
 
 __all__ = ["DamagedRow", "Entry", "Journal", "JournalError", "Listener", "StateRow"]

@@ -15,14 +15,13 @@ import json
 import re
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
 
 import sqlalchemy as sa
-from sqlalchemy.dialects.postgresql import insert
 
-from zrun.coordinator.journal.store import JournalError, LeadLostError, Store, meta, prepare
+from zrun.coordinator.journal.store import TABLES, JournalError, LeadLostError, Store, prepare
 from zrun.core.errors import UsageError
 
 LOCK: Final = 0x7A72756E
@@ -49,7 +48,12 @@ _TERMINATE_HOLDER: Final = sa.text(
     "AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
 ).bindparams(lock=LOCK)
 """Ends a backend only if it holds the lock: a stored pid may belong to another client by now."""
-_LEADER_ROW: Final = sa.select(meta.c.value).where(meta.c.key == "leader")
+_LEADER_ROW: Final = "SELECT value FROM meta WHERE key = 'leader'"
+_PUBLISH: Final = sa.text(
+    "INSERT INTO meta (key, value) VALUES ('leader', :value) ON CONFLICT (key) DO UPDATE SET value = excluded.value"
+)
+_TYPES: Final = {"number": "BIGINT", "bytes": "BYTEA"}
+_ROWS_AT_ONCE: Final = 1000
 _NAME: Final = (sa.literal(LOCK, sa.Integer), sa.func.hashtext(sa.func.current_schema()))
 
 
@@ -66,10 +70,25 @@ class Leader:
     """Lets followers check that they have the same token."""
 
 
+class _TextConnection:
+    """Runs the SQL that all stores share. One that `streams` fetches a query's rows in parts."""
+
+    def __init__(self, connection: sa.Connection, *, streams: bool = False) -> None:
+        self._connection = connection
+        self._options = {"yield_per": _ROWS_AT_ONCE} if streams else {}
+
+    def execute(self, sql: str, values: Mapping[str, Any] | None = None) -> Iterable[Any]:
+        return self._connection.execute(sa.text(sql), values, execution_options=self._options)
+
+    def executemany(self, sql: str, rows: Sequence[Mapping[str, Any]]) -> None:
+        self._connection.execute(sa.text(sql), rows)
+
+
 class PostgresStore(Store):
     """Usable as a `Store` once `try_to_lead()` has returned True."""
 
-    shared, _insert = True, staticmethod(insert)
+    shared = True
+    errors = (sa.exc.SQLAlchemyError,)
 
     def __init__(self, url: str) -> None:
         self._url = _parsed(url)
@@ -98,7 +117,8 @@ class PostgresStore(Store):
                 return False
             if not _try_lock(connection, pid):
                 return False
-            prepare(connection, self._name)
+            present = filter(sa.inspect(connection).has_table, TABLES)
+            prepare(_TextConnection(connection), self._name, present, _TYPES)
             if _lock_row(connection) != found:
                 return False
             self._own = replace(self._own, pid=pid)
@@ -118,8 +138,9 @@ class PostgresStore(Store):
         self._serving = (address, proof)
 
     @contextlib.contextmanager
-    def _reading(self) -> Iterator[sa.Connection]:
-        yield (connection := self._leading())
+    def _reading(self) -> Iterator[_TextConnection]:
+        connection = self._leading()
+        yield _TextConnection(connection, streams=True)
         connection.rollback()
 
     def beat(self) -> None:
@@ -162,13 +183,13 @@ class PostgresStore(Store):
         return connection, 0
 
     @contextlib.contextmanager
-    def _writing(self) -> Iterator[sa.Connection]:
+    def _writing(self) -> Iterator[_TextConnection]:
         """A transaction that commits, with a heartbeat, only if this is the leader. Raises LeadLostError."""
         connection = self._leading()
         try:
             _configure(connection, _TRANSACTION, local=True)
             self._require_lead(_lock_row(connection))
-            yield connection
+            yield _TextConnection(connection)
             address, proof = self._serving
             own = replace(self._own, beat=self._own.beat + 1, address=address, proof=proof)
             _publish(connection, own)
@@ -226,18 +247,16 @@ def _disconnect(connection: sa.Connection) -> None:
 
 
 def _publish(connection: sa.Connection, leader: Leader) -> None:
-    value = json.dumps(asdict(leader))
-    statement = insert(meta).values(key="leader", value=value)
-    connection.execute(statement.on_conflict_do_update(index_elements=["key"], set_={"value": value}))
+    connection.execute(_PUBLISH, {"value": json.dumps(asdict(leader))})
 
 
 def _read(connection: sa.Connection) -> Leader:
-    exists = sa.inspect(connection).has_table(meta.name)
-    return _decode(connection.execute(_LEADER_ROW).scalar() if exists else None)
+    exists = sa.inspect(connection).has_table("meta")
+    return _decode(connection.execute(sa.text(_LEADER_ROW)).scalar() if exists else None)
 
 
 def _lock_row(connection: sa.Connection) -> Leader:
-    return _decode(connection.execute(_LEADER_ROW.with_for_update()).scalar())
+    return _decode(connection.execute(sa.text(f"{_LEADER_ROW} FOR UPDATE")).scalar())
 
 
 def _decode(value: str | None) -> Leader:

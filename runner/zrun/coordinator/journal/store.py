@@ -1,4 +1,7 @@
-"""The journal's tables, the SQL that all stores share, and its SQLite implementation."""
+"""The journal's tables, the SQL that all stores share, and its SQLite implementation.
+
+The SQL is plain text, because importing SQLAlchemy would delay every job. Only the PostgreSQL store uses that.
+"""
 
 import contextlib
 import fcntl
@@ -7,15 +10,11 @@ import sqlite3
 import sys
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, cast
-
-import sqlalchemy as sa
-from sqlalchemy import event as listen
-from sqlalchemy.dialects.sqlite import insert
+from typing import Any, Final, NamedTuple, Protocol
 
 from zrun.coordinator.journal.lease_file import LeaseFile
 from zrun.core.errors import ZrunError
@@ -24,30 +23,44 @@ from zrun.core.host.file_system import is_network
 from zrun.formats.logs.process_log import log_line
 
 FORMAT: Final = 1
-ROWS_AT_ONCE: Final = 1000
 LEASE_LOST: Final = 75
 """Exit code of a coordinator whose journal was taken over."""
 
-tables = sa.MetaData()
-events = sa.Table(
-    "events",
-    tables,
-    sa.Column("n", sa.BigInteger().with_variant(sa.Integer(), "sqlite"), primary_key=True, autoincrement=False),
-    sa.Column("job", sa.Text, nullable=True),
-    sa.Column("at", sa.Float, nullable=False),
-    sa.Column("wall", sa.Text, nullable=False),
-    sa.Column("event", sa.LargeBinary, nullable=False),
+TABLES: Final = {
+    "events": "n {number} PRIMARY KEY, job TEXT, at FLOAT NOT NULL, wall TEXT NOT NULL, event {bytes} NOT NULL",
+    "snapshots": "job TEXT NOT NULL PRIMARY KEY, n BIGINT NOT NULL, shape TEXT NOT NULL, state {bytes} NOT NULL",
+    "meta": "key TEXT NOT NULL PRIMARY KEY, value TEXT",
+}
+"""A snapshot is a job's state after event `n`, which replaces its earlier events in a replay. `shape` is its schema."""
+_SQLITE_TYPES: Final = {"number": "INTEGER", "bytes": "BLOB"}
+_UNCOVERED_EVENTS: Final = (
+    "SELECT events.n, events.job, at, wall, event FROM events LEFT JOIN snapshots ON snapshots.job = events.job "
+    "WHERE snapshots.n IS NULL OR events.n > snapshots.n ORDER BY events.n"
 )
-saved_states = sa.Table(
-    "snapshots",
-    tables,
-    sa.Column("job", sa.Text, primary_key=True),
-    sa.Column("n", sa.BigInteger, nullable=False),
-    sa.Column("shape", sa.Text, nullable=False),
-    sa.Column("state", sa.LargeBinary, nullable=False),
+_ADD_EVENT: Final = (
+    "INSERT INTO events (n, job, at, wall, event) VALUES (:n, :job, :at, :wall, :event) ON CONFLICT DO NOTHING"
 )
-"""A job's state after event `n`, replacing its earlier events in a replay. `shape` is the schema of `state`."""
-meta = sa.Table("meta", tables, sa.Column("key", sa.Text, primary_key=True), sa.Column("value", sa.Text))
+_SAVE_STATE: Final = (
+    "INSERT INTO snapshots (job, n, shape, state) VALUES (:job, :n, :shape, :state) "
+    "ON CONFLICT (job) DO UPDATE SET n = excluded.n, shape = excluded.shape, state = excluded.state"
+)
+
+
+class EventRow(NamedTuple):
+    """A row of `events`. In a damaged SQLite file, a value may have any type."""
+
+    n: int
+    job: str | None
+    at: float
+    wall: str
+    event: bytes
+
+
+class Connection(Protocol):
+    """The part of a sqlite3 connection that the shared SQL needs. Parameters are written `:name`."""
+
+    def execute(self, sql: str, values: Mapping[str, Any] = ..., /) -> Iterable[Any]: ...
+    def executemany(self, sql: str, rows: Sequence[Mapping[str, Any]], /) -> object: ...
 
 
 class JournalError(ZrunError):
@@ -59,46 +72,43 @@ class LeadLostError(JournalError):
 
 
 class Store(ABC):
-    """Used by one thread at a time. `commit` and `beat` raise SQLAlchemyError for retryable failures."""
+    """Used by one thread at a time."""
 
     shared: bool
     """Whether another coordinator may take over, in which case no action may precede its commit."""
-    _insert: Callable[..., Any]
-    """The database's own `insert`, which can handle conflicts."""
+    errors: tuple[type[Exception], ...]
+    """What a failed read or write raises. `commit` and `beat` may then be retried."""
 
-    def saved_states(self, shape: str) -> list[sa.Row[Any]]:
-        """Return the saved states with this schema and delete all others."""
+    def saved_states(self, shape: str) -> list[tuple[str, int, str, bytes]]:
+        """Return the saved states with this schema, each as (job, n, shape, state), and delete all others."""
         with self._writing() as connection:
-            connection.execute(saved_states.delete().where(saved_states.c.shape != shape))
-            return list(connection.execute(sa.select(saved_states)))
+            connection.execute("DELETE FROM snapshots WHERE shape != :shape", {"shape": shape})
+            return list(connection.execute("SELECT job, n, shape, state FROM snapshots"))
 
-    def rows(self) -> Iterator[sa.Row[Any]]:
+    def rows(self) -> Iterator[EventRow]:
         """Yield the events in order, except those covered by a saved state."""
-        uncovered = sa.or_(saved_states.c.n.is_(None), events.c.n > saved_states.c.n)
-        wanted = sa.select(events).outerjoin(saved_states, saved_states.c.job == events.c.job).where(uncovered)
         with self._reading() as connection:
-            yield from connection.execute(wanted.order_by(events.c.n).execution_options(yield_per=ROWS_AT_ONCE))
+            yield from map(EventRow._make, connection.execute(_UNCOVERED_EVENTS))
 
     def last(self) -> tuple[int, int, float]:
         """(number of the newest event, how many there are, its machine time)."""
         with self._reading() as connection:
-            count = connection.execute(sa.select(sa.func.count()).select_from(events)).scalar() or 0
-            last = connection.execute(sa.select(events.c.n, events.c.at).order_by(events.c.n.desc()).limit(1)).first()
-        return (last.n, count, last.at) if last is not None else (0, 0, 0.0)
+            [(count,)] = connection.execute("SELECT count(*) FROM events")
+            [(n, at)] = list(connection.execute("SELECT n, at FROM events ORDER BY n DESC LIMIT 1")) or [(0, 0.0)]
+        return n, count, at
 
     def commit(self, rows: Sequence[dict[str, Any]], states: Sequence[dict[str, Any]] = ()) -> None:
         with self._writing() as connection:
             # A failed commit may still have been applied, so retries must be idempotent.
             if rows:
-                connection.execute(self._insert(events).on_conflict_do_nothing(), rows)
-            for one in states:
-                statement = self._insert(saved_states).values(one)
-                connection.execute(statement.on_conflict_do_update(index_elements=["job"], set_=one))
+                connection.executemany(_ADD_EVENT, rows)
+            if states:
+                connection.executemany(_SAVE_STATE, states)
 
     @abstractmethod
-    def _reading(self) -> AbstractContextManager[sa.Connection]: ...
+    def _reading(self) -> AbstractContextManager[Connection]: ...
     @abstractmethod
-    def _writing(self) -> AbstractContextManager[sa.Connection]: ...
+    def _writing(self) -> AbstractContextManager[Connection]: ...
     @abstractmethod
     def beat(self) -> None: ...
     @abstractmethod
@@ -112,37 +122,61 @@ class SqliteStore(Store):
 
     An `exclusive` one admits no other reader, and in return maps no file: once a file system turns read-only, a write
     to the mapped index of the write-ahead log kills the process with SIGBUS.
+
+    With a lease, SQLite uses neither WAL's shared memory nor locks of its own, because a dead machine's lock would
+    block its successor. Instead, the lease is confirmed around every transaction, which stops a coordinator that was
+    frozen and replaced in the meantime.
     """
 
-    shared, _insert = False, staticmethod(insert)
+    shared = False
+    errors = (sqlite3.Error, OSError)  # the second if the server of the lease is unreachable
 
     def __init__(self, path: Path, *, exclusive: bool = False) -> None:
         self._path, self._exclusive = path, exclusive
+        self._connection: sqlite3.Connection | None = None
         self.restore_wanted = threading.Event()
         """Set it if the file was deleted. The next `commit` or `beat` then writes it again."""
         self._open()
 
     def _open(self) -> None:
         path = self._path
-        lease = _take_lease(path) if is_network(path.parent) else None
-        self._unlock: Callable[[], None] = lease.release if lease else _take_lock(path)
-        self._engine = _engine(path, lease, exclusive=self._exclusive or lease is not None)
+        self._lease = _take_lease(path) if is_network(path.parent) else None
+        self._unlock: Callable[[], None] = self._lease.release if self._lease else _take_lock(path)
         try:
-            with self._engine.begin() as connection:
-                prepare(connection, str(path))
-        except sa.exc.DBAPIError as error:
+            with self._transaction() as connection:
+                present = [name for (name,) in connection.execute("SELECT name FROM sqlite_master")]
+                prepare(connection, str(path), present, _SQLITE_TYPES)
+        except self.errors as error:
             self.close()
-            raise self.damaged(str(error.orig)) from error
+            raise self.damaged(str(error)) from error
         except BaseException:
             self.close()
             raise
 
-    def _reading(self) -> AbstractContextManager[sa.Connection]:
-        return self._engine.connect()
+    def _connected(self) -> sqlite3.Connection:
+        if self._connection is None:
+            self._connection = _connect(self._path, networked=self._lease is not None, exclusive=self._exclusive)
+        return self._connection
 
-    def _writing(self) -> AbstractContextManager[sa.Connection]:
+    @contextlib.contextmanager
+    def _transaction(self) -> Iterator[sqlite3.Connection]:
+        with self._connected() as connection:  # which commits, or else rolls back
+            self._confirm_lease()
+            connection.execute("BEGIN")
+            yield connection
+            self._confirm_lease()
+
+    def _confirm_lease(self) -> None:
+        if self._lease is not None:
+            self._lease.confirm()
+
+    def _reading(self) -> AbstractContextManager[sqlite3.Connection]:
+        self._confirm_lease()
+        return contextlib.nullcontext(self._connected())
+
+    def _writing(self) -> AbstractContextManager[sqlite3.Connection]:
         self.beat()
-        return self._engine.begin()
+        return self._transaction()
 
     def beat(self) -> None:
         """No follower watches this store, so there is only a deleted file to restore."""
@@ -161,8 +195,8 @@ class SqliteStore(Store):
         """The open connection can still read the deleted file."""
         os.close(os.open(copy, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600))
         target = sqlite3.connect(f"{copy.absolute().as_uri()}?vfs=unix-none", uri=True)
-        with contextlib.closing(target), contextlib.closing(self._engine.raw_connection()) as source:
-            cast("sqlite3.Connection", source.driver_connection).backup(target)
+        with contextlib.closing(target):
+            self._connected().backup(target)
 
     def damaged(self, what: str) -> JournalError:
         path = self._path
@@ -175,17 +209,23 @@ class SqliteStore(Store):
         )
 
     def close(self) -> None:
-        self._engine.dispose()
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()
         unlock, self._unlock = self._unlock, lambda: None
         unlock()
 
 
-def prepare(connection: sa.Connection, name: str) -> None:
-    """Create any missing tables. Raises JournalError if the journal has another format."""
-    tables.create_all(connection)
-    found = connection.execute(sa.select(meta.c.value).where(meta.c.key == "format")).scalar()
+def prepare(connection: Connection, name: str, present: Iterable[str], types: Mapping[str, str]) -> None:
+    """Create the tables that are not `present`. Raises JournalError if the journal has another format.
+
+    `types` are the database's words for the placeholders in TABLES.
+    """
+    for table in sorted(TABLES.keys() - present):
+        connection.execute(f"CREATE TABLE {table} ({TABLES[table].format_map(types)})")
+    [(found,)] = list(connection.execute("SELECT value FROM meta WHERE key = 'format'")) or [(None,)]
     if found is None:
-        connection.execute(meta.insert().values(key="format", value=str(FORMAT)))
+        connection.execute("INSERT INTO meta (key, value) VALUES ('format', :format)", {"format": str(FORMAT)})
     elif found != str(FORMAT):
         raise JournalError(
             f"{name} has journal format {found}; this zrun reads format {FORMAT}",
@@ -193,41 +233,19 @@ def prepare(connection: sa.Connection, name: str) -> None:
         )
 
 
-def _engine(path: Path, lease: LeaseFile | None, *, exclusive: bool) -> sa.Engine:
-    """With a lease (a network file system), SQLite uses neither WAL's shared memory nor locks of its own.
-
-    A dead machine's lock would block its successor. Instead, the lease is confirmed around every transaction, which
-    stops a coordinator that was frozen and replaced in the meantime.
-    """
-    url = sa.URL.create("sqlite", database=str(path))
-    networked = lease is not None
-    if lease is None:
-        engine = sa.create_engine(url, pool_size=1, max_overflow=0 if exclusive else 10)
-    else:
-        uri = f"{path.absolute().as_uri()}?vfs=unix-none"
-        connect = partial(sqlite3.connect, uri, uri=True, check_same_thread=False)
-        engine = sa.create_engine(url, creator=connect, pool_size=1, max_overflow=0)
-        for moment in ("begin", "commit"):
-            listen.listen(engine, moment, partial(_confirm, lease))
-
-    @listen.listens_for(engine, "connect")
-    def _durable(connection: Any, _record: object) -> None:
-        cursor = connection.cursor()
-        if exclusive:
-            cursor.execute("PRAGMA locking_mode=EXCLUSIVE")
-        cursor.execute(f"PRAGMA journal_mode={'DELETE' if networked else 'WAL'}")
-        cursor.execute("PRAGMA synchronous=FULL")
-        cursor.execute("PRAGMA busy_timeout=5000")
-        cursor.close()
-
-    return engine
-
-
-def _confirm(lease: LeaseFile, _connection: sa.Connection) -> None:
+def _connect(path: Path, *, networked: bool, exclusive: bool) -> sqlite3.Connection:
+    """Open a connection whose commits are durable. It waits 5 s for a lock."""
+    uri = path.absolute().as_uri() + ("?vfs=unix-none" if networked else "")
+    connection = sqlite3.connect(uri, uri=True, timeout=5.0, check_same_thread=False)
     try:
-        lease.confirm()
-    except OSError as error:  # the server is unreachable: retried like any failed write
-        raise sa.exc.OperationalError(None, None, error) from error
+        if exclusive or networked:
+            connection.execute("PRAGMA locking_mode=EXCLUSIVE")
+        connection.execute(f"PRAGMA journal_mode={'DELETE' if networked else 'WAL'}")
+        connection.execute("PRAGMA synchronous=FULL")
+    except sqlite3.Error:
+        connection.close()
+        raise
+    return connection
 
 
 def _take_lease(path: Path) -> LeaseFile:
