@@ -8,7 +8,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-import numpy as np
 from msgspec import structs
 
 from zrun.coordinator.cluster.cluster import Cluster
@@ -22,7 +21,6 @@ from zrun.decisions.hang.patience import patience_s
 from zrun.decisions.hang.timeout_conflicts import check_collective_timeout
 from zrun.decisions.job.state import LARGE_NODES, AttemptRecord
 from zrun.decisions.transitions import LEAVING, TRAINING
-from zrun.decisions.views.ranks import TABLE
 from zrun.wire.report import JobReport
 
 _ODD: Final = int(RowFlag.FAILED | RowFlag.ERROR_REPORT | RowFlag.FINISHED | RowFlag.GIL_HELD)
@@ -40,6 +38,10 @@ class RowSummary:
 
 def summarize_rows(blocks: Iterable[bytes]) -> RowSummary | None:
     """Summarize each node's packed rows. Returns None if any rank is in another phase, stopped or exiting."""
+    import numpy as np  # only large attempts need it
+
+    from zrun.decisions.views.rank_grid import TABLE
+
     joined = b"".join(blocks)
     if not joined or len(joined) % TABLE.itemsize:
         return None

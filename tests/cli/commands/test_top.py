@@ -11,7 +11,7 @@ from zrun.cli.main import main
 from zrun.cli.output.top import CELLS, render_screen
 from zrun.coordinator.api.responses import DashboardState
 from zrun.decisions.views.decoding import decode
-from zrun.decisions.views.ranks import Cell
+from zrun.decisions.views.rank_grid import Cell
 
 
 def told(cells: list[int], **now: Any) -> dict[str, Any]:

@@ -26,7 +26,8 @@ from zrun.core.ipc.rows import RankRow, RowFlag, pack_rows
 from zrun.decisions.events import AttemptStarted
 from zrun.decisions.views.dashboard import LiveReports, group_rank_exits, history_view, live_view, rank_rows
 from zrun.decisions.views.goodput import goodput, time_by_cause
-from zrun.decisions.views.ranks import MAX_UNHEALTHY, Cell, NodeRows, pace, ranks_view
+from zrun.decisions.views.rank_grid import MAX_UNHEALTHY, Cell, ranks_view
+from zrun.decisions.views.ranks import NodeRows, pace
 
 ALIVE = RowFlag.ALIVE | RowFlag.STEPPING
 

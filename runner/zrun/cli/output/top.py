@@ -36,7 +36,7 @@ CELLS: Final = (
     ("/", "bold red", "hung"),
     ("✕", "bold red", "failed"),
 )
-"""(symbol, style, label), indexed by a rank's state byte (decisions/views/ranks.py)."""
+"""(symbol, style, label), indexed by a rank's state byte (decisions/views/rank_grid.py)."""
 _AT_WORK: Final = range(1, 5)
 """The cells whose label says that a rank is doing something."""
 _OUTDATED_S: Final = 2.0

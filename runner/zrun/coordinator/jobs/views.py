@@ -14,7 +14,6 @@ from zrun.core.ipc.time_account import unpack_accounts
 from zrun.decisions.hang.timeouts import Limit
 from zrun.decisions.job.state import Job
 from zrun.decisions.views.cache import ViewCache
-from zrun.decisions.views.dashboard import history_view
 from zrun.decisions.views.ranks import NodeRows, motion
 from zrun.decisions.views.schema import (
     EffectiveLimit,
@@ -108,6 +107,8 @@ class JobViews:
         }
 
     def history(self) -> JobHistory:
+        from zrun.decisions.views.dashboard import history_view  # with NumPy, which only the dashboard needs
+
         return self._with_timestamps(history_view(self._job, submitted_unix=self._submitted))
 
     def verdict(self) -> JobVerdict:

@@ -1,7 +1,7 @@
 """Builds the dashboard's views of a job: its history (`story`) and live status (`now`).
 
 They hold the same information as the status object, but stay cheap at 10,000 ranks: ranks are encoded as bytes
-(ranks.py), and details that grow with the world size are fetched on demand.
+(rank_grid.py), and details that grow with the world size are fetched on demand.
 """
 
 import math
@@ -19,7 +19,8 @@ from zrun.decisions.views.goodput import goodput, time_by_cause
 from zrun.decisions.views.incidents import WallClock, hung_ranks, incident_summary, truncate_strings
 from zrun.decisions.views.losses import bad_losses_view
 from zrun.decisions.views.rank_exits import rank_exits_view
-from zrun.decisions.views.ranks import NodeRows, pace, ranks_view, select_rows
+from zrun.decisions.views.rank_grid import ranks_view
+from zrun.decisions.views.ranks import NodeRows, pace, select_rows
 from zrun.decisions.views.resuming import resume_point_view
 from zrun.decisions.views.schema import ExitGroup, ExitStatus, JobHistory, LiveStatus, PlacedRank, TruncatedIncident
 from zrun.decisions.views.standstill import ADVANCING, Standstill

@@ -1,0 +1,144 @@
+"""Encodes all ranks compactly for the dashboard: one byte of state and one of wait share each.
+
+Works directly on packed rows (core/ipc/rows.py). 10,000 ranks take 27 kB and about a millisecond.
+"""
+
+from base64 import b64encode
+from collections.abc import Collection, Sequence
+from enum import IntEnum
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from zrun.core.ipc.heartbeat import Phase
+from zrun.core.ipc.rows import ROW, RowFlag
+from zrun.decisions.views.ranks import LARGEST_WORLD, NodeRows, join_rows, rank_ranges
+from zrun.decisions.views.schema import RankGrid
+
+TABLE: Final = np.dtype(
+    [
+        ("rank", "<u4"),
+        ("pid", "<u4"),
+        ("step", "<u8"),
+        ("seq", "<u8"),
+        ("age", "<f4"),
+        ("phase_age", "<f4"),
+        ("step_s", "<f4"),
+        ("coll_age", "<f4"),
+        ("cpu", "<f4"),
+        ("epoch", "<u4"),
+        ("ordinal", "<u4"),
+        ("digest", "<u4"),
+        ("phase", "u1"),
+        ("state", "S1"),
+        ("flags", "<u2"),
+        ("op", "u1"),
+        ("share", "<u2"),
+        ("meeting", "u1"),
+    ]
+)
+"""core/ipc/rows.py's ROW."""
+assert TABLE.itemsize == ROW.size
+MAX_UNHEALTHY: Final = 50
+"""Unhealthy ranks that are also listed individually."""
+_U8 = NDArray[np.uint8]
+
+
+class Cell(IntEnum):
+    """A rank's state byte. The dashboard draws each value with its own shape and colour."""
+
+    ABSENT = 0
+    STARTING = 1
+    STEP = 2
+    EVAL = 3
+    SAVE = 4
+    OWN = 5
+    """In a custom phase, or not watched."""
+    FINISHED = 6
+    STOPPED = 7
+    """Stopped by a signal from outside."""
+    SILENT = 8
+    """The rank's node is unreachable."""
+    SUSPECT = 9
+    """Suspected of hanging."""
+    FAILED = 10
+
+
+UNHEALTHY: Final = Cell.STOPPED
+"""The lowest unhealthy state. Higher values are worse."""
+_BY_PHASE: Final = {
+    Phase.BOOT: Cell.STARTING,
+    Phase.SETUP: Cell.STARTING,
+    Phase.FIRST_STEP: Cell.STARTING,
+    Phase.STEP: Cell.STEP,
+    Phase.EVAL: Cell.EVAL,
+    Phase.SAVE: Cell.SAVE,
+    Phase.EXIT: Cell.FINISHED,
+    Phase.OWN: Cell.OWN,
+    Phase.DONE: Cell.FINISHED,
+}
+_CELLS: Final = np.array([_BY_PHASE.get(Phase(n), Cell.OWN) if n < len(Phase) else Cell.OWN for n in range(256)], "u1")
+
+
+def ranks_view(
+    blocks: Sequence[NodeRows], suspects: Collection[int], world: int, *, over: bool, blamed: list[int] | None = None
+) -> RankGrid:
+    """Encode at least `world` ranks.
+
+    A wait byte of 0 means unknown. `seats` run-length encodes the nodes as [first rank, ranks per node, nodes]. Once
+    `blamed` names the root cause, other failed ranks are shown as absent.
+    """
+    rows = _joined(blocks)
+    known = rows["rank"] < LARGEST_WORLD
+    rows = rows[known]
+    size = max(world, int(rows["rank"].max()) + 1 if len(rows) else 0)
+    cells, waits = np.zeros(size, "u1"), np.zeros(size, "u1")
+    here = _cells(rows, over=over)
+    silent = np.repeat([block.silent for block in blocks], [block.count for block in blocks])[known]
+    here[silent.astype(bool) & (here < Cell.FAILED)] = Cell.SILENT
+    cells[rows["rank"]] = here
+    waits[rows["rank"]] = np.where(rows["share"] == 0, 0, 1 + rows["share"].astype("u4") * 254 // 65535)
+    if blamed is not None:
+        cells[(cells == Cell.FAILED) & ~np.isin(np.arange(size), blamed)] = Cell.ABSENT
+    cells[[rank for rank in suspects if rank < size]] = Cell.SUSPECT
+    unhealthy = np.flatnonzero(cells >= UNHEALTHY)
+    worst = unhealthy[np.argsort(-cells[unhealthy].astype(int), kind="stable")][:MAX_UNHEALTHY]
+    return {
+        "count": size,
+        "states": _text(cells),
+        "waits": _text(waits),
+        "unwell_total": len(unhealthy),
+        "unwell": [{"rank": int(rank), "cell": int(cells[rank])} for rank in worst],
+        "seats": _runs(rank_ranges(blocks)),
+    }
+
+
+def _joined(blocks: Sequence[NodeRows]) -> NDArray[Any]:
+    return np.frombuffer(join_rows(blocks), TABLE)
+
+
+def _cells(rows: NDArray[Any], *, over: bool) -> _U8:
+    flags = rows["flags"]
+    cells: _U8 = _CELLS[rows["phase"]]
+    cells[(flags & RowFlag.UNSEEN) > 0] = Cell.OWN
+    cells[rows["state"] == b"T"] = Cell.STOPPED
+    cells[((flags & RowFlag.ALIVE) == 0) | over] = Cell.ABSENT
+    cells[(flags & RowFlag.FINISHED) > 0] = Cell.FINISHED
+    cells[(flags & RowFlag.FAILED) > 0] = Cell.FAILED
+    return cells
+
+
+def _text(values: _U8) -> str:
+    return b64encode(values.tobytes()).decode()
+
+
+def _runs(ranges: Sequence[tuple[int, int]]) -> list[list[int]]:
+    """[(0, 8), (8, 8), (16, 8), (24, 4)] -> [[0, 8, 3], [24, 4, 1]]"""
+    runs: list[list[int]] = []
+    for first, count in ranges:
+        if runs and runs[-1][1] == count and runs[-1][0] + count * runs[-1][2] == first:
+            runs[-1][2] += 1
+        else:
+            runs.append([first, count, 1])
+    return runs
