@@ -1,16 +1,19 @@
-"""Failover between coordinators, over an in-process transport."""
+"""Failover between coordinators, over a scripted transport, and the plain transport against a real socket."""
 
+import socket
 import sys
-from functools import partial
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+from urllib.parse import urlsplit
 
-import httpx2
 import pytest
 
 from zrun.client import http
+from zrun.client.transport import NotSentError, Response
 from zrun.core.errors import UnreachableError, ZrunError
 
 A, B, C = (f"http://127.0.0.1:{port}" for port in (1, 2, 3))
-REFUSED = httpx2.ConnectError("refused")
+REFUSED = NotSentError("refused")
 
 
 @pytest.fixture
@@ -20,16 +23,19 @@ def reply(monkeypatch):
     def install(*replies):
         ports = []
 
-        def handle(request):
+        def handle(address):
             outcome = replies[len(ports)]
-            ports.append(request.url.port)
+            ports.append(urlsplit(address).port)
             if isinstance(outcome, Exception):
                 raise outcome
             if outcome:
-                return httpx2.Response(503, headers={http.LEADER_HEADER: outcome})
-            return httpx2.Response(200, text="ok")
+                return Response(503, "", {http.LEADER_HEADER: outcome}, "")
+            return Response(200, "", {}, "ok")
 
-        monkeypatch.setattr(httpx2, "Client", partial(httpx2.Client, transport=httpx2.MockTransport(handle)))
+        def open_transport(address, _timeout_s):
+            return SimpleNamespace(request=lambda *_: handle(address), close=lambda: None)
+
+        monkeypatch.setattr(http, "open_transport", open_transport)
         return ports
 
     return install
@@ -60,7 +66,7 @@ def test_an_unreachable_leader_is_reported(reply):
 
 
 def test_a_request_that_may_have_been_processed_is_not_repeated(reply):
-    ports = reply(REFUSED, httpx2.ReadTimeout("slow"))
+    ports = reply(REFUSED, TimeoutError("slow"))
     with pytest.raises(UnreachableError):
         post(f"{A},{B}")
     assert ports == [1, 2]
@@ -97,3 +103,41 @@ def test_only_https_to_a_public_host_uses_a_proxy(monkeypatch, address, contacte
     with pytest.raises(UnreachableError):
         post(address)
     assert hosts == [contacted]
+
+
+@pytest.fixture
+def server():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(60)
+        yield listener
+
+
+def url(listener):
+    return f"http://127.0.0.1:{listener.getsockname()[1]}"
+
+
+def answer(connection):
+    request = connection.recv(4096)
+    connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 3\r\n\r\n[1]")
+    return request.partition(b"\r\n")[0].decode()
+
+
+def test_a_connection_is_reused_until_the_coordinator_closes_it(server):
+    with http.Client(url(server) + "/below", "", timeout_s=60) as client, ThreadPoolExecutor(1) as pool:
+        for _ in range(2):
+            calls = [pool.submit(client.call, "GET", "/a b", params={"x": True, "y": None, "z": "é&"}) for _ in "12"]
+            with server.accept()[0] as connection:
+                for call in calls:
+                    assert answer(connection) == "GET /below/a%20b?x=true&z=%C3%A9%26 HTTP/1.1"
+                    assert call.result() == [1]
+
+
+def test_a_silent_coordinator_is_a_timeout(server):
+    with http.Client(url(server), "", timeout_s=0.01) as client, pytest.raises(UnreachableError, match="timed out"):
+        client.call("GET", "/")
+
+
+def test_a_malformed_token_is_not_shown(server):
+    with http.Client(url(server), "secret\nword") as client, pytest.raises(UnreachableError) as caught:
+        client.call("GET", "/")
+    assert "secret" not in str(caught.value)

@@ -9,22 +9,18 @@ import pwd
 import time
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
-from ipaddress import ip_address
 from typing import Any, Final, Self
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
-import httpx2
-
-from zrun.client.address import parse_address
+from zrun.client.transport import NotSentError, Response, TransportError, open_transport
 from zrun.core.auth.leader import LEADER_HEADER, LeaderLocator
-from zrun.core.auth.tls import client_context
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, UsageError, ZrunError
 
 TAKEOVER_S: Final = 8.0
 """How long to wait for a follower coordinator to take over."""
 RETRY_DELAY_S: Final = 0.2
 
-_Outcome = httpx2.Response | httpx2.TransportError
+_Outcome = Response | NotSentError
 
 
 class Client:
@@ -42,19 +38,12 @@ class Client:
         self._connect()
 
     def _connect(self) -> None:
-        """Create an HTTP client for the address to try next."""
+        """Create a transport for the address to try next."""
         try:
             self.address = self._where.now(self._addresses).rstrip("/")
         except ValueError:
             self.address = ""
-        scheme, host = parse_address(self.address)
-        self._http = httpx2.Client(
-            base_url=self.address,
-            headers={"Authorization": f"Bearer {self.token}"} if self.token else {},
-            timeout=self._timeout_s,
-            verify=client_context() if scheme == "https" else False,  # loading certificates takes 20 ms
-            trust_env=scheme == "https" and not _is_private_host(host),  # a proxy could read a plain token
-        )
+        self._http = open_transport(self.address, self._timeout_s)
 
     def __enter__(self) -> Self:
         return self
@@ -77,23 +66,23 @@ class Client:
         headers: Mapping[str, str] | None = None,
     ) -> Any:
         """Send a request and return the decoded JSON, or the text of a non-JSON response."""
-        given = {key: value for key, value in (params or {}).items() if value is not None}
+        query = urlencode({key: _to_text(value) for key, value in (params or {}).items() if value is not None})
+        target = f"{path}?{query}" if query else path
         content = None if body is None else json.dumps(body)  # ASCII: environment values may not be valid UTF-8
-        kind = {} if body is None else {"content-type": "application/json"}
-        kind |= headers or {}
+        sent = {"Authorization": f"Bearer {self.token}"} if self.token else {}
+        sent |= {} if body is None else {"content-type": "application/json"}
+        sent |= headers or {}
         try:
-            answer = self._send_with_failover(
-                lambda: self._http.request(method, path, params=given, content=content, headers=kind)
-            )
-        except httpx2.TimeoutException as error:
+            answer = self._send_with_failover(lambda: self._http.request(method, target, sent, content))
+        except TimeoutError as error:
             raise UnreachableError(f"the request to the coordinator at {self.address} timed out") from error
-        except httpx2.TransportError as error:
+        except TransportError as error:
             raise UnreachableError(f"no coordinator answers at {self.address} ({error})") from error
-        if answer.is_success:
-            return answer.json() if "json" in answer.headers.get("content-type", "") else answer.text
+        if HTTPStatus.OK <= answer.status < HTTPStatus.MULTIPLE_CHOICES:
+            return json.loads(answer.text) if "json" in answer.headers.get("content-type", "") else answer.text
         raise self._to_exception(answer)
 
-    def _send_with_failover(self, request: Callable[[], httpx2.Response]) -> httpx2.Response:
+    def _send_with_failover(self, request: Callable[[], Response]) -> Response:
         """Send a request, failing over to the next address or to the leader that a standby names.
 
         Only requests that cannot have been processed are repeated. With several addresses, retries last for TAKEOVER_S.
@@ -128,9 +117,9 @@ class Client:
             raise outcomes[-1]
         return outcomes[-1]
 
-    def _to_exception(self, answer: httpx2.Response) -> ZrunError:
+    def _to_exception(self, answer: Response) -> ZrunError:
         text, hint = _parse_error(answer)
-        match answer.status_code:
+        match answer.status:
             case 403:
                 return NotAllowedError(text, hint)
             case 401 | 429:
@@ -178,19 +167,19 @@ class Client:
         return found
 
 
-def _try(request: Callable[[], httpx2.Response]) -> _Outcome:
+def _try(request: Callable[[], Response]) -> _Outcome:
     """Return the response, or the error if the request has not reached a coordinator."""
     try:
         return request()
-    except (httpx2.ConnectError, httpx2.ConnectTimeout) as error:
+    except NotSentError as error:
         return error
 
 
 def _leader_in(outcome: _Outcome) -> str:
     """Return the address to which a standby refers; "" for any other outcome."""
-    if isinstance(outcome, Exception) or outcome.status_code != HTTPStatus.SERVICE_UNAVAILABLE:
+    if isinstance(outcome, Exception) or outcome.status != HTTPStatus.SERVICE_UNAVAILABLE:
         return ""
-    return str(outcome.headers.get(LEADER_HEADER, ""))
+    return outcome.headers.get(LEADER_HEADER, "")
 
 
 def _user_name() -> str:
@@ -200,20 +189,16 @@ def _user_name() -> str:
         return f"user {os.getuid()}"
 
 
-def _is_private_host(host: str) -> bool:
-    """Whether the host is local or on a private network, where an HTTP proxy could not reach it."""
-    try:
-        return ip_address(host).is_private
-    except ValueError:
-        return host == "localhost"
+def _to_text(value: Any) -> str:
+    return json.dumps(value) if isinstance(value, bool) else str(value)
 
 
-def _parse_error(answer: httpx2.Response) -> tuple[str, str]:
+def _parse_error(answer: Response) -> tuple[str, str]:
     """Return the message and hint of an error response, which may come from a proxy."""
     try:
-        value = answer.json()
+        value = json.loads(answer.text)
     except ValueError:
         value = None
     if isinstance(value, dict) and "error" in value:
         return str(value["error"]), str(value.get("hint") or "")
-    return answer.text[:500] or answer.reason_phrase, ""
+    return answer.text[:500] or answer.reason, ""

@@ -12,6 +12,7 @@ from tests.simulation.loggers import make_log
 from zrun.cli.dashboard.catalog import RunCatalog
 from zrun.cli.dashboard.server import create_app
 from zrun.client.lookup import Target
+from zrun.client.transport import Response
 from zrun.coordinator.server.auth import GRANT
 from zrun.coordinator.server.hidden_secrets import hide_secrets
 from zrun.core.auth.tokens import Grant, Scope, derive
@@ -62,9 +63,13 @@ def test_a_coordinator_hides_them_from_viewers_and_browsers_but_not_from_program
 
 
 def test_the_read_only_server_hides_them_although_it_asks_with_the_admin_token(job, monkeypatch):
+    def request(method, target, headers, body):
+        answer = job.client.request(method, target, headers=headers, content=body)
+        return Response(answer.status_code, answer.reason_phrase, answer.headers, answer.text)
+
     def connect(_target):
         client = real(Target("toy-0001", "toy", None, HERE))
-        client._http = SimpleNamespace(request=job.client.request, close=lambda: None)
+        client._http = SimpleNamespace(request=request, close=lambda: None)
         return client
 
     real = Target.client
