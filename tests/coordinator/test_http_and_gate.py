@@ -79,8 +79,9 @@ class Site:
         self.changes = ChangeFeed()
         self.cluster.changed = self.changes.touch
         self.keys = Keys(TOKEN)
-        self.gated = Gateway(self.cluster, self.keys, "127.0.0.1", {"/login.js"})
-        self.app = create_api(self.gated, Commands(self.cluster, embedded=False), self.changes)
+        self.commands = Commands(self.cluster, embedded=False)
+        self.gated = Gateway(self.commands, self.keys, "127.0.0.1", {"/login.js"})
+        self.app = create_api(self.gated, self.commands, self.changes)
         self.gated.mount(self.app)
         self.client = TestClient(self.gated, base_url=HERE, raise_server_exceptions=False)
         self.bearer = {"Authorization": f"Bearer {TOKEN}"}
@@ -115,7 +116,7 @@ def line(n: int, **more: Any) -> dict[str, Any]:
 
 
 def test_agents_are_served_before_the_api_is_mounted_and_other_requests_wait_for_it(site):
-    gateway = Gateway(site.cluster, site.keys, "127.0.0.1")
+    gateway = Gateway(site.commands, site.keys, "127.0.0.1")
     with TestClient(site.gated, base_url=HERE) as client, ThreadPoolExecutor(1) as pool:
         early = TestClient(gateway, base_url=HERE)
         early.portal = client.portal  # one event loop, without a lifespan request

@@ -22,6 +22,7 @@ import uvloop
 from starlette.types import ASGIApp
 from structlog.typing import FilteringBoundLogger
 
+from zrun.coordinator.api.errors import error_response
 from zrun.coordinator.api.gateway import Gateway
 from zrun.coordinator.api.stream import ChangeFeed
 from zrun.coordinator.cluster.cluster import Cluster
@@ -186,7 +187,7 @@ class Coordinator:
 
     async def serve(self, routers: RouterFactories) -> int:
         listener = self.listener
-        gateway = Gateway(self.cluster, listener.keys, listener.host, self.config.open_paths, listener.aliases)
+        gateway = Gateway(self.commands, listener.keys, listener.host, self.config.open_paths, listener.aliases)
         server = listener.server(gateway)
         self._listen_to_signals(server)
         self.cluster.changed = self.changes.touch
@@ -201,7 +202,10 @@ class Coordinator:
             chores = [self._announce, self._close_when_over, self._restore_files] if embedded else [self._announce]
             tasks = [asyncio.create_task(chore(server, gateway)) for chore in chores]
             serving = asyncio.create_task(server.serve_until_stopped())
-            await self._mount_api(gateway, routers)
+            if embedded:
+                tasks.append(asyncio.create_task(self._mount_api_when_wanted(gateway, routers)))
+            else:
+                await self._mount_api(gateway, routers)
             await serving
             for task in tasks:
                 task.cancel()
@@ -212,6 +216,17 @@ class Coordinator:
         self.cluster.write_queue.finish()
         self.file_writer.drain(5.0)
         return self.code or self._final_exit_code()
+
+    async def _mount_api_when_wanted(self, gateway: Gateway, routers: RouterFactories) -> None:
+        """Most embedded jobs never need the full API. By the time one does, its packages may have been changed."""
+        await gateway.wanted.wait()
+        try:
+            await self._mount_api(gateway, routers)
+        except Exception as error:  # the job goes on without it
+            why = f"{type(error).__name__}: {error}"
+            self.log.exception("the API cannot be loaded", why=why)
+            hint = f"repair zrun's installation, then `kill -KILL {os.getpid()}` on its host; the job keeps running"
+            gateway.mount(error_response(500, f"the coordinator cannot load its API ({why})", hint))
 
     async def _mount_api(self, gateway: Gateway, routers: RouterFactories) -> None:
         """Import and build the HTTP routes in a thread. They take as long as the rest of the start-up."""
@@ -275,8 +290,8 @@ class Coordinator:
         self.log.warning("leadership lost", why=why)
         self._stop(server, LEAD_LOST)
 
-    async def _close_when_over(self, server: Server, gateway: Gateway) -> None:
-        await gateway.mounted.wait()  # the launching command must get to see the job
+    async def _close_when_over(self, server: Server, _gateway: Gateway) -> None:
+        await server.up.wait()  # the launching command must get to see the job
         job = await close_when_over(self.cluster, self.config.linger_s)
         self.log.info("exiting", job=job, why="the job has finished")
         self._stop(server, 0)

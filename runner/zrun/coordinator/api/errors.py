@@ -1,15 +1,16 @@
 """Maps exceptions to HTTP responses of the form `{"error": what happened, "hint": what to do}`."""
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from fastapi import FastAPI, Request
-from fastapi.exceptions import RequestValidationError
 from starlette.exceptions import HTTPException
-from starlette.requests import ClientDisconnect
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse
 
 from zrun.coordinator.commands import ConflictError
 from zrun.core.errors import NotAllowedError, NotFoundError, UsageError, ZrunError
+
+if TYPE_CHECKING:
+    from fastapi import FastAPI
 
 _STATUSES: Final = ((NotFoundError, 404), (ConflictError, 409), (UsageError, 422), (NotAllowedError, 403))
 
@@ -18,11 +19,17 @@ def error_response(status: int, error: str, hint: str = "") -> JSONResponse:
     return JSONResponse({"error": error, "hint": hint}, status)
 
 
-def install(app: FastAPI) -> None:
+def response_for(error: ZrunError) -> JSONResponse:
+    status = next((status for kind, status in _STATUSES if isinstance(error, kind)), 500)
+    return error_response(status, str(error), error.hint)
+
+
+def install(app: "FastAPI") -> None:
+    from fastapi.exceptions import RequestValidationError  # launch_routes.py uses this module without FastAPI
+
     @app.exception_handler(ZrunError)
     async def zrun_error(_request: Request, error: ZrunError) -> JSONResponse:
-        status = next((status for kind, status in _STATUSES if isinstance(error, kind)), 500)
-        return error_response(status, str(error), error.hint)
+        return response_for(error)
 
     @app.exception_handler(RequestValidationError)
     async def invalid_input(_request: Request, error: RequestValidationError) -> JSONResponse:

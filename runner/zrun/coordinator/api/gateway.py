@@ -1,7 +1,7 @@
 """The coordinator's outermost ASGI application: authenticates every request, then routes it.
 
-The agents' WebSocket does not need FastAPI, so it is served while FastAPI is still being imported and a job can launch
-meanwhile. All other requests wait for `mount`.
+The agents' WebSocket and a launch's own requests (launch_routes.py) do not need FastAPI. Any other request sets
+`wanted`, and waits for `mount`.
 """
 
 import asyncio
@@ -12,7 +12,8 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from zrun.coordinator.api.admission import Admission
 from zrun.coordinator.api.agents import AGENTS_PATH, agents_endpoint
-from zrun.coordinator.cluster.cluster import Cluster
+from zrun.coordinator.api.launch_routes import serve_launch
+from zrun.coordinator.commands import Commands
 from zrun.coordinator.server.auth import AuthMiddleware
 from zrun.coordinator.server.rate_limit import AuthRateLimiter
 from zrun.coordinator.server.tokens import Keys
@@ -47,13 +48,17 @@ class Gateway:
     """`open_paths` need no token. `host` and `aliases` are the names to accept in the Host header."""
 
     def __init__(
-        self, cluster: Cluster, keys: Keys, host: str, open_paths: Iterable[str] = (), aliases: Iterable[str] = ()
+        self, commands: Commands, keys: Keys, host: str, open_paths: Iterable[str] = (), aliases: Iterable[str] = ()
     ) -> None:
-        self.cluster, self.keys = cluster, keys
+        cluster = commands.cluster
+        self.cluster = cluster
+        self.keys = keys
         self.admission = Admission(cluster, keys)
         self.rate_limiter = AuthRateLimiter(cluster.log)
+        self.wanted = asyncio.Event()
         self.mounted = asyncio.Event()
         self._api: ASGIApp | None = None
+        self._launch_routes = serve_launch(commands, self._pass_to_api)
         self._agents = agents_endpoint(cluster, self.admission)
         self._auth = AuthMiddleware(self._route, keys, host, open_paths, wrong=self.rate_limiter, aliases=aliases)
         self._auth.accepts_agent_token = self.admission.accepts_agent_token
@@ -71,7 +76,11 @@ class Gateway:
     async def _route(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "websocket" and scope["path"] == AGENTS_PATH:
             await self._agents(scope, receive, send)
-            return
+        else:
+            await self._launch_routes(scope, receive, send)
+
+    async def _pass_to_api(self, scope: Scope, receive: Receive, send: Send) -> None:
+        self.wanted.set()
         await self.mounted.wait()
         assert self._api is not None
         await self._api(scope, receive, send)

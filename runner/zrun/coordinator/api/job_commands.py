@@ -2,15 +2,15 @@
 """POST routes that submit and control jobs. A command is acknowledged once it is journaled."""
 
 from datetime import UTC, datetime
-from signal import Signals
+from functools import partial
 from typing import Annotated, Any
-from urllib.parse import unquote
 
 from fastapi import APIRouter, Request
 from pydantic import AfterValidator, Field
 
 from zrun.coordinator.api.agents import request_stacks
 from zrun.coordinator.api.job_queries import job_finder
+from zrun.coordinator.api.launch_routes import CATCHABLE_SIGNALS, accept_command
 from zrun.coordinator.api.openapi import DocumentedRoute, RequestBody
 from zrun.coordinator.api.responses import CommandAccepted, JobAccepted, StacksRequested
 from zrun.coordinator.api.stacks import folder_of
@@ -29,7 +29,7 @@ class Submission(RequestBody):
 
 
 def _check_signal(name: str | None) -> str | None:
-    if name is not None and (f"SIG{name}" not in Signals.__members__ or name in {"KILL", "STOP"}):
+    if name is not None and name not in CATCHABLE_SIGNALS:
         raise ValueError("must name a signal that a process can catch, such as INT or USR1")
     return name
 
@@ -57,15 +57,12 @@ class ResumeBody(RequestBody):
 def job_commands_router(commands: Commands) -> APIRouter:
     router = APIRouter(prefix="/api/jobs", tags=["commands"], route_class=DocumentedRoute)
     found = job_finder(commands.cluster)
+    send_command = partial(accept_command, commands)
 
     @router.post("", status_code=201)
     async def submit(body: Submission) -> JobAccepted:
         record = await commands.submit(body.spec, body.run_dir, body.env, body.secrets, fresh=body.fresh)
         return {"job": record.id, "state": record.state.state, "reason": record.state.reason}
-
-    async def send_command(request: Request, record: JobRecord, what: str, **more: Any) -> CommandAccepted:
-        n = await commands.execute(record, what, _who(request), **more)
-        return {"job": record.id, "event": n, "state": record.state.state, "reason": record.state.reason}
 
     @router.post("/{job}/stop", status_code=202)
     async def stop(request: Request, record: JobRecord = found, body: StopBody | None = None) -> CommandAccepted:
@@ -104,12 +101,3 @@ def job_commands_router(commands: Commands) -> APIRouter:
 
 def _options(body: _SignalBody | None) -> dict[str, Any]:
     return {"signal": body.signal} if body and body.signal else {}
-
-
-def _who(request: Request) -> str:
-    """Return the name that the client gives, which is not verified, and its address unless that is this host."""
-    name = unquote(request.headers.get("Zrun-Requested-By", ""))[:64]
-    host = request.client.host if request.client else ""
-    if name and name.isprintable():
-        return name if host in {"", "127.0.0.1", "::1"} else f"{name} at {host}"
-    return f"a client at {host}" if host else "a client"

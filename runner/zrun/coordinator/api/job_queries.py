@@ -12,6 +12,7 @@ from fastapi import APIRouter, Depends, Query, Request
 from fastapi import Path as InPath
 
 from zrun.coordinator.api import stacks
+from zrun.coordinator.api.launch_routes import job_status
 from zrun.coordinator.api.openapi import DocumentedRoute
 from zrun.coordinator.api.responses import (
     BatchContents,
@@ -88,7 +89,7 @@ def job_queries_router(cluster: ClusterState) -> APIRouter:
 
         `secrets_missing` lists secrets lost in a coordinator restart; supply them on resume.
         """
-        return {**record.views.status(), "secrets_missing": record.missing_secrets}
+        return job_status(record)
 
     @router.get("/{job}/incidents")
     async def incidents(record: JobRecord = found) -> IncidentList:
