@@ -5,6 +5,7 @@ from pathlib import Path
 from unittest.mock import MagicMock
 
 import click
+from tests.docs import cli_page
 
 from zrun.cli.commands.running import torchrun_form
 from zrun.cli.main import cli
@@ -108,19 +109,20 @@ def test_source_paths_named_in_pages_exist():
     assert sorted(name for name in named if not (ROOT / name).exists()) == []
 
 
+def test_the_page_of_commands_is_the_generated_one():
+    assert reference("cli.md") == cli_page.format_page(), "python -m tests.docs.cli_page > docs/reference/cli.md"
+
+
 def test_every_command_is_documented_with_its_options():
-    rows = dict(re.findall(r"^\| `(zrun(?: [a-z]+)+)(.*)", reference("cli.md"), re.MULTILINE))
+    sections = dict(re.findall(r"^### (zrun [a-z ]+)\n(.*?)(?=^##)", reference("cli.md"), re.MULTILINE | re.DOTALL))
     commands = dict(leaf_commands(cli, "zrun"))
-    assert rows.keys() == commands.keys()
+    assert sections.keys() == commands.keys()
     for name, command in commands.items():
         shown = [option for option in command.params if not getattr(option, "hidden", False)]
         actual = {flag for option in shown for flag in option.opts if flag.startswith("--")}
         if name == "zrun run":  # it extends torchrun's parser instead of using click's
             actual = {f"--{option}" for option in {*torchrun_form.PARSER.names} - {*torchrun.PARSER.names, "help"}}
-        documented = set(re.findall(r"--[a-z][a-z-]*", rows[name]))
-        assert documented <= actual, name
-        if name != "zrun plan":  # its options are job fields, whose page is generated
-            assert actual - documented <= {"--json", "--coordinator"}, name
+        assert actual <= set(re.findall(r"--[a-z][a-z-]*", sections[name])), name
 
 
 def test_every_exit_code_is_documented():

@@ -12,7 +12,9 @@ _INTRODUCTION: Final = """\
 <!-- Generated from runner/zrun/core/hooks/table.py by `python -m zrun.doctor.hooks`. -->
 
 A *hook* is a place where zrun changes or observes a library inside a rank. A *feature* is a group of hooks with one
-job. `zrun doctor --hooks` lists both, and says what you lose without each feature.
+purpose. This page lists the [features](#features), and `zrun doctor --hooks` also lists each feature's hooks.
+
+## Turning hooks off
 
 ```sh
 zrun --set disable_hooks=log-flushing train.py                    # a feature
@@ -21,35 +23,43 @@ zrun --set disable_hooks=state train.py                           # a layer, and
 zrun --set disable_hooks=gpu train.py                             # all that call into the GPU's driver
 ```
 
-| Layer | Without it |
+`disable_hooks` applies inside the ranks. It does not reach the processes below a shell script that
+[look for a launcher](../concepts/changes.md#finding-the-launcher).
+
+| [Layer](../concepts/layers.md) | Without the layer and those after it |
 |---|---|
-| `watch` | The same as `disable_hooks=all` |
-| `restart` | Nothing protects or resumes the script's own checkpoints, or replaces a bad sample. |
+| `watch` | This is the same as `disable_hooks=all`. zrun still detects crashes, restarts the job and keeps its logs. |
+| `restart` | zrun does not protect or resume the script's own checkpoints, and replaces no bad sample. |
 | `state` | zrun keeps no state of its own, and does not name further models that Trainer's checkpoint lacks. |
 | `capture` | `--capture-loop` does nothing. |
 
+A rank's finder in `sys.meta_path`, its audit hook, its watcher thread, and its handlers for signals and forks cannot be
+turned off.
+
+## When a hook is off or fails
+
 | Case | Result |
 |---|---|
-| A required hook is missing or off | Its feature is off, and so are the features that need it. |
+| A required hook is missing or off | The hook's feature is off, and so are the features that need that feature. |
 | An optional hook is missing or off | Only that hook is left out. |
-| A hook is missing, or its target has other parameters | Each rank warns once, and trains on without it. |
-| A hook that only observes raises | The same. The observed call runs once, and keeps its result or exception. |
-| `disable_hooks=all` | zrun still detects crashes, restarts the job and keeps its logs. |
+| A hook's target is missing, or has other parameters | Each rank warns once, and trains on without the hook. |
+| An observing hook raises an error | The rank warns once, and drops the hook. The observed call is not affected. |
 
-Without the hook that reports it, an evaluation or a save looks like a slow step. While the rank shows work, the
-watchdog allows it the [collective timeout](watchdog.md).
+If the hook that reports an evaluation or a save is off, that evaluation or save looks like a slow step. The watchdog
+then allows it the [collective timeout](watchdog.md#collective-timeout), as long as the rank shows work.
 
-Hooks add no graph break and no recompilation to `torch.compile`. A call that becomes part of a graph, such as
-`model.eval()`, is not observed. Optimizer steps are, but several in one graph count as one.
+## torch.compile
 
-A rank also has a finder in `sys.meta_path`, one audit hook, a watcher thread, signal handlers and fork
-handlers. These cannot be turned off.
+Hooks add no graph break and no recompilation to `torch.compile`. zrun does not observe a call that becomes part of a
+graph, such as `model.eval()`. zrun does observe compiled optimizer steps, but counts several in one graph as one.
 
 ## Supported versions
 
-Every target is tested on both versions, and torch also on each minor version between them. Another version works as
-long as it has the targets. zrun restores the state of torch, transformers, lightning, accelerate and deepspeed, so an
-untested minor version of these gets one warning per job. `lightning` includes `pytorch_lightning` and Fabric.
+Every hook is tested on both versions in this table, and torch's hooks also on each minor version between them. Another
+version works as long as it has the hooks' targets. `lightning` includes `pytorch_lightning` and Fabric.
+
+zrun restores the state of torch, transformers, lightning, accelerate and deepspeed. A job therefore gets one warning if
+it uses an untested minor version of one of those libraries.
 
 | Library | Oldest | Newest tested |
 |---|---|---|"""
@@ -106,8 +116,13 @@ def listing(disabled: Collection[str]) -> Iterator[str]:
 
 def page() -> str:
     """Return the text of docs/reference/hooks.md."""
-    rows = [f"| {library} | {oldest} | {newest} |" for library, (oldest, newest) in SUPPORTED.items()]
-    return "\n".join([_INTRODUCTION, *rows])
+    lines = [_INTRODUCTION]
+    lines += (f"| {library} | {oldest} | {newest} |" for library, (oldest, newest) in SUPPORTED.items())
+    lines += ["", "## Features"]
+    for library, features in _by_library():
+        lines += ["", f"### {library}", "", "| Feature | Layer | Description |", "|---|---|---|"]
+        lines += (f"| `{one.name}` | `{one.layer.value}` | {_describe(one)} |" for one in features)
+    return "\n".join(lines)
 
 
 def _describe(feature: Feature) -> str:

@@ -13,6 +13,8 @@ _HEAD: Final = """\
 
 <!-- Generated from runner/zrun/spec/fields.py by `python -m zrun.spec.docs`. -->
 
+This page lists the fields of a [job file](job-files.md). `--set` sets the same fields on a command line.
+
 Only `name` and `run` are required:
 
 ```yaml
@@ -23,7 +25,7 @@ run: train.py --lr 1e-4
 `--set restart.max_restarts=3` overrides one field, and arguments after `--` are appended to `run`.
 `zrun check` validates a file, and `zrun schema` prints a schema for editors.
 
-The file is YAML 1.2 of up to 1 MiB. Duplicate or unknown fields, tabs, explicit tags and merge keys are rejected.
+The file is YAML 1.2 of up to 1 MiB. zrun rejects duplicate or unknown fields, tabs, explicit tags and merge keys.
 
 | Kind of value | Accepted spellings | Rejected as ambiguous |
 |---|---|---|
@@ -36,23 +38,26 @@ The file is YAML 1.2 of up to 1 MiB. Duplicate or unknown fields, tabs, explicit
 | Range | `2:4`, `2..4`, `2-4` | |
 | List | `[a, b]`, `a, b`, or a single item | |
 | `env`, `labels` | A block, or a list of `NAME=VALUE` | |
-| Block | Its `enabled`, `last` or `policy` alone: `watchdog: off`, `keep: 5`, `restart: never` | |
+| Block | The value of its field `enabled`, `last` or `policy` alone: `watchdog: off`, `keep: 5`, `restart: never` | |
 
 ## Variables
 
-`$NAME`, `${NAME}`, `${NAME:-default}` and a leading `~/` are expanded at launch, and the result is stored with the run.
-Values come from `-e`, then `env`, then your shell. `--env-file` is like `-e` for each line, and also supplies secrets.
+zrun expands `$NAME`, `${NAME}`, `${NAME:-default}` and a leading `~/` at the launch, and stores the result.
+zrun looks for a variable's value first in the option `-e`, then in the field `env`, and then in your shell.
+`--env-file` acts like one `-e` for each line of the file, and also supplies the values of secrets.
 
 | Case | Result |
 |---|---|
-| A secret, a list, a label, a pattern, or text in single quotes | Not expanded |
-| A double-quoted value in `env` | Expanded only if it refers to the job's own variables alone |
-| An unset variable | An error in `run`; left as written in `env` |
+| A secret, a list, a label, a pattern, or text in single quotes | zrun does not expand it. |
+| A double-quoted value in `env` | zrun expands it only if it refers to nothing but the job's own variables. |
+| A variable is not set | In `run`, that is an error. In `env`, the reference stays as it is written. |
 """
 
 _EFFECTS: Final = """\
-If you change one of these from its default and it has no effect on your script, zrun warns once, after the first step.
-A script without steps gets the warning at its end. All other fields apply to every script.
+The following fields have an effect only on some kinds of script. All other fields apply to every script.
+
+If you change such a field from its default and it has no effect on your script, zrun warns once, after the first step.
+A script without steps gets the warning at its end.
 """
 
 
@@ -72,7 +77,7 @@ def _sections(one: Field, path: str) -> list[str]:
         return []
     parts = [f"## `{path}`\n"]
     if path == "plan":
-        parts.append("The inputs of `zrun plan`, whose `--help` describes them. They do not affect training.\n")
+        parts.append("These fields are the [options of `zrun plan`](cli.md#zrun-plan), and do not affect training.\n")
     elif one.kind is BUDGETS:
         parts.append(_budgets())
     else:
@@ -104,7 +109,8 @@ def _budgets() -> str:
     defaults = ", ".join(f"`{one.name}: {_default(BUDGETS, one).strip('`')}`" for one in BUDGETS.fields)
     value = BUDGETS.fields[0].kind.expects
     return (
-        f"Each fault class has {value}, which refills when the job gets past its furthest step. "
+        f"The budget of a [fault class](faults.md#classes-and-budgets) is {value}. "
+        "A budget refills when the job gets past its furthest step. "
         f"The defaults are {defaults}.\n"
     )
 
@@ -115,7 +121,7 @@ def _effects_table() -> str:
         if effect is not ALWAYS:
             by_kinds.setdefault(effect.on, []).append(re.sub(r"^\S+", r"`\g<0>`", entry))
     rows = [f"| {', '.join(entries)} | {name_kinds(kinds)} |" for kinds, entries in by_kinds.items()]
-    return "\n".join(["| Fields | Need |", "|---|---|", *rows]) + "\n"
+    return "\n".join(["| Fields | Have an effect only with |", "|---|---|", *rows]) + "\n"
 
 
 def _default(block: Block, one: Field) -> str:

@@ -55,10 +55,15 @@ class Match(Block):
         super().__init__(
             job.Rule,
             (
-                Field("exit_code", unset(number("an exit code, 1 to 255", 1, 255)), "the rank's exit code"),
-                Field("signal", unset(SIGNAL), "the signal that killed the rank"),
-                Field("class", unset(FAULT), "the fault class", ("fault",)),
-                Field("regex", unset(REGEX), "a pattern to search for in the exception and the last log lines"),
+                Field("exit_code", unset(number("an exit code, 1 to 255", 1, 255)), "The rank's exit code."),
+                Field("signal", unset(SIGNAL), "The signal that killed the rank."),
+                Field(
+                    "class",
+                    unset(FAULT),
+                    "The incident's class (docs/reference/faults.md#classes-and-budgets).",
+                    ("fault",),
+                ),
+                Field("regex", unset(REGEX), "A pattern to search for in the exception and the last log lines."),
             ),
             "one of exit_code, signal, class, regex",
         )
@@ -80,34 +85,34 @@ class Match(Block):
 STANDBY: Final = Block(
     job.Standby,
     (
-        Field("enabled", BOOLEAN, "keep processes ready for a restart, with their imports done"),
-        Field("cuda", FALSE, "accepted only as `false`: standbys never initialize CUDA"),
-        Field("max_memory", SIZE, "keep no standbys if a rank's imports need more"),
-        Field("paced", BOOLEAN, "where all CPUs are busy, a standby's imports take only about 1 % of one"),
+        Field("enabled", BOOLEAN, "Keep a process ready for each rank's restart, with the script's imports done."),
+        Field("cuda", FALSE, "Only `false` is accepted, because a standby never initializes CUDA."),
+        Field("max_memory", SIZE, "Keep no standbys if one rank's imports need more memory than this."),
+        Field("paced", BOOLEAN, "While all CPUs are busy, limit a standby's imports to about 1 % of one CPU."),
     ),
 )
 
 RESOURCES: Final = Block(
     job.Resources,
     (
-        Field("gpus", unset(number("a number of GPUs", at_most=1024)), "GPUs required per node"),
+        Field("gpus", unset(number("a number of GPUs", at_most=1024)), "The number of GPUs that each node must have."),
         Field(
             "cpus",
             unset(number("a number of CPUs", at_most=65536)),
-            "CPUs per node to request from Slurm or Kubernetes",
+            "The number of CPUs per node to request from Slurm or Kubernetes.",
         ),
-        Field("memory", unset(SIZE), "memory required per node"),
-        Field("shm", unset(SIZE), "free /dev/shm required per node"),
-        Field("disk", unset(SIZE), "free disk space required in the run directory, on each node"),
+        Field("memory", unset(SIZE), "The memory that each node must have."),
+        Field("shm", unset(SIZE), "The free space that each node must have in /dev/shm."),
+        Field("disk", unset(SIZE), "The free space that each node must have in the run directory."),
     ),
 )
 
 SLURM: Final = Block(
     job.Slurm,
     (
-        Field("partition", unset(TEXT), "sbatch's --partition"),
-        Field("account", unset(TEXT), "sbatch's --account"),
-        Field("qos", unset(TEXT), "sbatch's --qos"),
+        Field("partition", unset(TEXT), "The value of sbatch's --partition."),
+        Field("account", unset(TEXT), "The value of sbatch's --account."),
+        Field("qos", unset(TEXT), "The value of sbatch's --qos."),
     ),
 )
 
@@ -117,26 +122,31 @@ PLACEMENT: Final = Block(
         Field(
             "hosts",
             ListOf(TEXT, "a list of node names"),
-            "use only these nodes, by the name of the agent or of the pod's host",
+            "Use only these nodes. A node's name is that of its agent, or on Kubernetes that of the pod's host.",
         ),
-        Field("exclude", ListOf(TEXT, "a list of node names"), "never use these nodes"),
-        Field("labels", LABELS, "use only nodes that have all of these labels (`zrun agent --label KEY=VALUE`)"),
+        Field("exclude", ListOf(TEXT, "a list of node names"), "Never use these nodes."),
+        Field("labels", LABELS, "Use only nodes that have all of these labels (`zrun agent --label KEY=VALUE`)."),
         Field(
             "spares",
             number("a number of nodes", at_most=1000),
-            "nodes reserved to replace lost ones; the start does not wait for them",
+            "The number of nodes to reserve as replacements for lost ones. The job starts without waiting for them.",
         ),
-        Field("interface", INTERFACE, "auto: gloo uses the network that all nodes share, and NCCL chooses"),
+        Field(
+            "interface",
+            INTERFACE,
+            "The network on which the ranks communicate. With `auto`, gloo uses the network that all nodes share, and "
+            "NCCL chooses by itself.",
+        ),
         Field(
             "gather",
             duration(above_zero=False),
-            "with nodes: MIN:MAX, how long the start waits for more nodes once MIN are ready",
+            "With `nodes: MIN:MAX`, how long the job waits for more nodes once MIN nodes are ready.",
         ),
         Field(
             "wait",
             LIMIT,
-            "how long a restart waits for missing nodes, before the job ends as PREEMPTED; auto: 5 min on Slurm, 30 "
-            "min on Kubernetes, and else no limit",
+            "How long a restart waits for missing nodes before the job ends as PREEMPTED. `auto` is 5 min on Slurm, "
+            "30 min on Kubernetes, and unlimited elsewhere.",
         ),
     ),
 )
@@ -144,50 +154,71 @@ PLACEMENT: Final = Block(
 WATCHDOG: Final = Block(
     job.Watchdog,
     (
-        Field("enabled", BOOLEAN, "monitor every rank for hangs"),
+        Field("enabled", BOOLEAN, "Watch every rank for hangs."),
         Field(
             "on_hang",
             choice("restart", "notify", "stop"),
-            "notify: only report a confirmed hang; stop: fail the job",
+            "What zrun does when a hang is proved or outlasts the patience. `notify` only reports the hang, and "
+            "`stop` fails the job.",
         ),
         Field(
             "patience",
             LIMIT,
-            "the wait before a hang that cannot be proved is ended; auto depends on what the rank does "
-            "(docs/reference/watchdog.md)",
+            "How long zrun waits before it ends a hang that it cannot prove. With `auto`, the wait depends on what "
+            "the rank is doing (docs/reference/watchdog.md#patience).",
         ),
         Field(
             "collective",
             LIMIT,
-            "timeout for a collective, unless its phase has a longer one; auto: the script's, or torch's default",
+            "How long a rank may wait in a collective, unless the current phase has a longer limit. `auto` is the "
+            "timeout of the script's process group, or else torch's default.",
         ),
-        Field("setup", LIMIT, "timeout for the start-up before the first step, and for the `setup` commands"),
-        Field("first_step", LIMIT, "timeout for the first step, which may include compilation"),
-        Field("step", LIMIT, "timeout for a step; auto: learned, and at least min_step"),
-        Field("min_step", duration(0.1), "lower bound for the learned step timeout"),
-        Field("eval", LIMIT, "timeout for an evaluation; auto: learned"),
-        Field("save", LIMIT, "timeout for saving a checkpoint"),
-        Field("exit", LIMIT, "how long a process may be idle after its script ends; auto: 10 min"),
-        Field("phases", PHASES, "timeouts for `run.phase(NAME)`; those of unlisted phases are learned"),
-        Field("node_check", or_word(duration(1.0), "off"), "timeout for each of the node check's two rounds"),
+        Field(
+            "setup", LIMIT, "The phase limit of the script's set-up, and the time limit of the job's `setup` commands."
+        ),
+        Field("first_step", LIMIT, "The phase limit of the first step, which may include compilation."),
+        Field("step", LIMIT, "The phase limit of a step. With `auto`, zrun learns the limit from the job's steps."),
+        Field("min_step", duration(0.1), "The lowest value that the learned limit of a step may have."),
+        Field(
+            "eval",
+            LIMIT,
+            "The phase limit of an evaluation. With `auto`, zrun learns the limit from the job's evaluations.",
+        ),
+        Field("save", LIMIT, "The phase limit for saving a checkpoint."),
+        Field(
+            "exit",
+            LIMIT,
+            "How long a rank may be idle after the script's last line before zrun kills it. `auto` is 10 min.",
+        ),
+        Field(
+            "phases",
+            PHASES,
+            "The limits of the phases that the script declares with `run.phase(NAME)`. zrun learns the limit of a "
+            "phase that is not listed.",
+        ),
+        Field("node_check", or_word(duration(1.0), "off"), "The time limit for each of the node check's two rounds."),
         Field(
             "node_check_at_start",
             BOOLEAN,
-            "run the node check before the first attempt on several nodes; it only reports",
+            "Run the node check before the first attempt of a job with several nodes. zrun only reports the result.",
         ),
         Field(
             "replace_straggler",
             or_word(duration(), "off"),
-            "replace a node that has been a straggler for this long, if another node is available",
+            "Replace a node that has been a straggler for this long, if another node is available.",
         ),
-        Field("log_pattern", STEP_REGEX, "reads the step from log lines, if zrun cannot detect the script's steps"),
+        Field(
+            "log_pattern",
+            STEP_REGEX,
+            "Read the step from the log lines that match this pattern, if zrun cannot see the script's steps.",
+        ),
     ),
 )
 
 BUDGETS: Final = Block(
     job.Budgets,
     tuple(
-        Field(name, BUDGET, f"restarts allowed for {name} faults; refills when the job gets past its furthest step")
+        Field(name, BUDGET, f"The restarts for {name} faults. They refill when the job gets past its furthest step.")
         for name in ("crash", "hang", "node", "preemption", "oom", "poison", "membership", "hardware")
     ),
 )
@@ -198,11 +229,15 @@ RULE: Final = Block(
         Field(
             "match",
             Match(),
-            "the failures that the rule applies to",
+            "The failures to which the rule applies.",
             ("exit_code", "signal", "fault", "regex"),
             required=True,
         ),
-        Field("do", choice("fail", "restart"), "fail at once, or restart whatever the fault's class"),
+        Field(
+            "do",
+            choice("fail", "restart"),
+            "`fail` fails the job at once. `restart` restarts the job, whatever the fault's class.",
+        ),
     ),
 )
 
@@ -212,45 +247,52 @@ RESTART: Final = Block(
         Field(
             "policy",
             choice("auto", "on-failure", "never"),
-            "auto: restart, unless the script has appended to data files and taken no optimizer step. The default is "
-            "on-failure if you set max_restarts, budgets, rules or args",
+            "`on-failure` restarts the job after a fault. `auto` does too, unless the script has appended to data "
+            "files and has taken no optimizer step. The default is `on-failure` if you set `max_restarts`, `budgets`, "
+            "`rules` or `args`.",
         ),
         Field(
             "max_restarts",
             number("a number of restarts", at_most=1_000_000),
-            "restarts for all fault classes that have a budget; refills when the job gets past its furthest step; "
-            "0: no automatic restart of any kind",
+            "The total number of restarts for all fault classes whose budget is limited. The total refills when the "
+            "job gets past its furthest step. With 0, zrun makes no restart of any kind.",
         ),
-        Field("budgets", BUDGETS, "restart limits per fault class"),
+        Field("budgets", BUDGETS, "The number of restarts for each fault class."),
         Field(
             "max_without_progress",
             number("a number of attempts", 1, 1_000_000),
-            "the job fails after this many consecutive attempts without a new step",
+            "zrun restarts this many attempts in a row that end without a new step. The next such attempt fails the "
+            "job.",
         ),
         Field(
             "outage_wait",
             duration(above_zero=False),
-            "how long to retry, without using a restart, while storage or a server is away; 0: count that as a crash",
+            "How long zrun keeps restarting, without using a budget, while storage or a server is away. With 0, an "
+            "outage counts as a crash.",
         ),
-        Field("lease", duration(0.5), "a node is lost after this long without a report or a collective"),
+        Field("lease", duration(0.5), "A node counts as lost after this long without a report or a collective."),
         Field(
             "fence",
             choice("confirm", "lease"),
-            "when a single-node job may leave an unreachable node; confirm: once the agent responds, or at `zrun "
-            "stop --now`; lease: when the lease expires, which stops its ranks even if only the coordinator is down",
+            "When a job with one node may leave that node while it is unreachable. With `confirm`, the job waits "
+            "until the agent responds, or until `zrun stop --now`. With `lease`, the job leaves when the lease "
+            "expires, so the node stops its ranks even if only the coordinator is down.",
         ),
         Field(
             "backoff",
             BACKOFFS,
-            "delay before a restart, doubling from MIN to MAX; unlisted classes use that of crash, except that an "
-            "outage's grows with its length, from 2s to 2m",
+            "The delay before a restart, which doubles from MIN to MAX while the job makes no progress. A class that "
+            "is not listed has the delay of `crash`, except for `outage`, whose delay grows with the outage from 2s "
+            "to 2m.",
         ),
         Field(
             "rules",
             ListOf(RULE, "a list of {match: {...}, do: ...}"),
-            "exceptions to the policy; the first match wins",
+            "Exceptions to the policy. The first rule that matches applies.",
         ),
-        Field("args", Arguments(), "arguments appended to `run` once an earlier attempt has saved something to resume"),
+        Field(
+            "args", Arguments(), "Arguments that zrun appends to `run` once an earlier attempt has saved a checkpoint."
+        ),
     ),
 )
 
@@ -260,18 +302,21 @@ DATA: Final = Block(
         Field(
             "quarantine_after",
             number("a number of attempts", at_most=1000),
-            "skip a batch, or without Session replace a sample, once it has made this many attempts fail; 0: never",
+            "Once a sample has made this many attempts fail, zrun replaces it. Under `Session`, zrun skips the whole "
+            "batch instead. With 0, zrun does neither.",
         ),
         Field(
             "max_quarantined",
             number("a number of batches or samples", at_most=1_000_000),
-            "the job fails if more would be skipped or replaced; 0: none",
+            "The job fails if zrun would have to replace or skip more samples or batches than this. With 0, zrun "
+            "replaces and skips none.",
         ),
         Field(
             "on_bad_loss",
             ON_BAD_LOSS,
-            "action when a step's loss is not finite or exceeds factor times the median of the last 100, or its "
-            "update makes weights NaN; skip: roll back and quarantine the batch; stop: fail the job",
+            "What zrun does when a step's loss is not finite, or the step's update makes weights NaN. `skip` rolls "
+            "back and leaves the batch out, and `stop` fails the job. With `factor`, a loss above that multiple of "
+            "the median of the last 100 losses is bad too.",
             ("on_bad_loss", "bad_loss_factor"),
         ),
     ),
@@ -283,54 +328,65 @@ KEEP: Final = Block(
         Field(
             "last",
             explicit(number("a number of checkpoints", 1, 1_000_000), job.Keep().last),
-            "how many to keep; unset: 3 with Session, and else 1 until the training ends",
+            "How many of the newest checkpoints to keep. The default is 3 with `Session`. Otherwise zrun keeps 1, and "
+            "deletes it when the job has succeeded.",
             ("last", "last_explicit"),
         ),
-        Field("every", or_word(STEPS, "off"), "permanently keep checkpoints at multiples of this step count"),
+        Field(
+            "every",
+            or_word(STEPS, "off"),
+            "Also keep, for good, each checkpoint whose step is a multiple of this number. Without `Session`, the "
+            "default applies only if you set `last`.",
+        ),
     ),
 )
 
 CHECKPOINT: Final = Block(
     job.Checkpoint,
     (
-        Field("dir", PLACE, "a relative path starts at the run directory"),
+        Field("dir", PLACE, "Where zrun writes its checkpoints. A relative path starts at the run directory."),
         Field(
             "every",
             CADENCE,
-            "the interval; unset: 500 steps with Session, and else 25 to 30 min; auto: with Session by save cost and "
-            "failure rate, and else as if unset",
+            "The interval between checkpoints. The default is 500 steps with `Session`, and 25 to 30 min otherwise. "
+            "With `auto`, a `Session` chooses the interval from the cost of a save and the failure rate, and any "
+            "other script gets the default.",
             ("every_steps", "every_s", "every_epochs", "every_auto", "every_explicit"),
         ),
-        Field("initial", BOOLEAN, "save the initial state too, so that an early restart has the same weights"),
+        Field(
+            "initial", BOOLEAN, "Also save the initial state, so that an early restart begins with the same weights."
+        ),
         Field(
             "memory_every",
             MEMORY_CADENCE,
-            "interval of in-memory snapshots, at least 5 s on several nodes; auto: "
-            "within 0.5 % of the training time; off: restart from disk only",
+            "The interval between snapshots, which is at least 5 s on several nodes. With `auto`, snapshots take up "
+            "to 0.5 % of the training time. With `off`, a restart resumes from disk.",
         ),
         Field(
             "memory_overlap",
             BOOLEAN,
-            "copy a GPU's snapshot during the next step; not yet run on a real GPU, so try `zrun doctor --gpu` first",
+            "Copy a GPU's snapshot during the next step. This has not run on a real GPU yet, so try `zrun doctor "
+            "--gpu` first.",
         ),
-        Field("keep", KEEP, "checkpoint retention policy"),
+        Field("keep", KEEP, "Which checkpoints to keep."),
         Field(
             "resume",
             RESUME,
-            "auto: resume from this run's newest valid checkpoint; never: start at step 0; a path or URL: resume "
-            "from there (Session only). never and a path apply until this launch has committed its own checkpoint",
+            "`auto` resumes from this run's newest intact state, and `never` starts over. A path or URL starts a "
+            "`Session` from the checkpoint there. For a `Session`, `never` and a path apply only until the job has "
+            "written its own checkpoint.",
         ),
         Field(
             "capture_loop",
             BOOLEAN,
-            "experimental: save and resume an unedited loop with its variables, or refuse it by name",
+            "Experimental. Save and resume an unedited plain loop with its variables (docs/reference/capture-loop.md).",
         ),
-        Field("strict", BOOLEAN, "fail the job when a resume risk is found"),
+        Field("strict", BOOLEAN, "Fail the job when zrun finds a resume risk."),
         Field(
             "transient",
             ATTRIBUTE_NAMES,
-            "attributes that carry nothing over a restart, and are neither restored nor reported: `name`, "
-            "`Class.name` or a path from `zrun describe`; `*` stands for any text",
+            "The attributes that zrun neither restores nor reports. Each entry is `name`, `Class.name` or a path from "
+            "`zrun describe`, in which `*` stands for any text.",
         ),
     ),
 )
@@ -341,9 +397,9 @@ PREEMPT: Final = Block(
         Field(
             "signals",
             ListOf(PREEMPT_SIGNAL, "a list of signals"),
-            "signals to `zrun launch` or an agent that make the job save and exit",
+            "The signals that preempt the job when they are sent to `zrun launch` or to an agent.",
         ),
-        Field("grace", duration(), "time allowed to save and exit"),
+        Field("grace", duration(), "The time that a preempted job has to save and exit."),
     ),
 )
 
@@ -354,13 +410,15 @@ NOTIFY: Final = Block(
         Field(
             "on",
             ListOf(choice(*_EVENTS), f"a list of {', '.join(_EVENTS)}"),
-            "events to report, once each; hang: confirmed, or suspected for 30 s; bad_loss: the loss is not finite, "
-            "which failed includes; slow: a wait for data, a straggler or a slowdown; growth: a leak will end the job",
+            "The events to report, once each. `hang` is a hang that is confirmed, or has been suspected for 30 s. "
+            "`bad_loss` is a loss that is not finite, and `failed` includes that event. `slow` is a wait for data, a "
+            "straggler or a slowdown. `growth` is a leak that will end the job.",
         ),
         Field(
             "url_secret",
             VARIABLE,
-            "your variable that holds the webhook's URL; it is a secret, and ranks do not get it",
+            "The variable in your environment that holds the webhook's URL. zrun treats the URL as a secret, and the "
+            "ranks do not get the variable.",
         ),
     ),
 )
@@ -368,11 +426,16 @@ NOTIFY: Final = Block(
 LOGS: Final = Block(
     job.Logs,
     (
-        Field("max_size", SIZE, "per attempt, divided among its ranks; beyond it, the middle of a log is dropped"),
+        Field(
+            "max_size",
+            SIZE,
+            "The most output to store for one attempt, divided among its ranks. Beyond that size, zrun drops the "
+            "middle of a rank's log.",
+        ),
         Field(
             "line_buffered",
             BOOLEAN,
-            "line-buffer programs other than Python too, by preloading coreutils' libstdbuf.so",
+            "Line-buffer the output of programs other than Python too, by preloading coreutils' libstdbuf.so.",
         ),
     ),
 )
@@ -390,100 +453,118 @@ _PROCESSES: Final = ScalarKind(
 JOB: Final = Block(
     job.JobSpec,
     (
-        Field("version", number("1", 1, 1), "job file format version"),
-        Field("name", JOB_NAME, "a launch resumes the last run of this name if that was interrupted or preempted"),
+        Field("version", number("1", 1, 1), "The version of the job file's format."),
+        Field(
+            "name",
+            JOB_NAME,
+            "The job's name. A launch resumes the last run of this name if that run was interrupted or preempted.",
+        ),
         Field(
             "nodes",
             NODES,
-            "with MIN:MAX, the job shrinks when a node is lost, and grows back at a checkpoint",
+            "The number of nodes. With MIN:MAX, the job shrinks when a node is lost, and grows back at a checkpoint.",
             ("nodes_min", "nodes_max"),
         ),
-        Field("nproc_per_node", _PROCESSES, "auto: one rank per GPU, also AMD's, or one if the node has none"),
+        Field(
+            "nproc_per_node",
+            _PROCESSES,
+            "The number of ranks on each node. `auto` is one rank per GPU, also for AMD's, or one rank on a node "
+            "without GPUs.",
+        ),
         Field(
             "run",
             RunLine(),
-            "what to run; a string is split by the shell's rules, without a shell, and a list is used as it is",
+            "What to run (docs/reference/job-files.md#the-run-field). zrun splits a string by the shell's rules, but "
+            "runs no shell. zrun uses a list as it is.",
         ),
-        Field("workdir", PATH, "the ranks' working directory, relative to the job file"),
+        Field("workdir", PATH, "The ranks' working directory, relative to the job file."),
         Field(
             "setup",
             Commands(),
-            "run by bash before a node's first attempt; the ranks get the variables and the Python environment that "
-            "they leave",
+            "Commands that bash runs before a node's first attempt. The ranks get the variables that the commands "
+            "set, and the Python that they activate.",
         ),
-        Field("env", ENV, "the ranks' variables; values stay text (3e-4, 010, no)"),
+        Field("env", ENV, "Variables for the ranks. The values stay text, even 3e-4, 010 and no."),
         Field(
             "secrets",
             ListOf(VARIABLE, "a list of variable names"),
-            "their values come from your environment, and are never stored",
+            "The variables whose values zrun takes from your environment and never stores "
+            "(docs/reference/security.md#secrets).",
         ),
         Field(
             "python",
             unset(PATH),
-            "the ranks' interpreter; a path containing / is relative to workdir; default: the "
-            "one that `setup` activates, else the one that runs zrun, or the one on PATH if pipx or `uv tool` "
-            "installed zrun",
+            "The ranks' interpreter. A path that contains / is relative to `workdir`. The default is the Python that "
+            "`setup` activates, or else the one that runs zrun. If pipx or `uv tool` has installed zrun, the Python "
+            "on PATH takes the place of zrun's.",
         ),
         Field(
             "launcher",
             choice("auto", "warm", "torchrun", "exec"),
-            "auto, warm: standbys for restarts; torchrun: torchrun for every attempt; exec: `run` is a program or "
-            "shell script, started once per rank",
+            "How zrun starts the ranks. `auto` and `warm` use standbys for a restart. `torchrun` uses torchrun for "
+            "every attempt. With `exec`, `run` is a program or a shell script, which zrun starts once per rank.",
         ),
         Field(
             "once_per_node",
             BOOLEAN,
-            "`run` is a tool, shell script or launcher: it runs once on each node, without torchrun's variables, and "
-            "zrun takes over where it starts ranks",
+            "`run` is a tool, a shell script or a launcher. zrun runs it once on each node, without torchrun's "
+            "variables, and takes over its launches.",
         ),
         Field(
             "numa_binding",
             choice("off", "node", "socket", "exclusive", "core-complex"),
-            "torchrun's --numa-binding, if your torch has it: bind each rank to CPUs near its GPU; disables standbys",
+            "Bind each rank to the CPUs near its GPU, with torchrun's --numa-binding if your torch has that option. A "
+            "job with this field gets no standbys.",
         ),
         Field(
             "seed",
             explicit(number("a whole number, 0 or more"), 0),
-            "sets ZRUN_SEED and seeds Python and NumPy (per rank), torch, and the sample order. Unset: 0 for "
-            "scripts that use zrun's API; other scripts get a seed per job and rank",
+            "The seed for Python, NumPy, torch and the order of the samples, which the ranks get as ZRUN_SEED. Python "
+            "and NumPy get a different seed on each rank. Without this field, a script that uses zrun's API gets 0, "
+            "and any other script gets a seed for each job and rank.",
             ("seed", "seed_explicit"),
         ),
         Field(
             "rng",
             choice("derived", "stream"),
-            "derived: RNG state is derived from (seed, rank, step); stream: the script's RNG state is saved and "
-            "restored",
+            "With `derived`, zrun seeds the random generators from the seed, the rank and the step. With `stream`, "
+            "zrun saves and restores the script's own generators.",
         ),
         Field(
             "observe",
             BOOLEAN,
-            "only report crashes and hangs: zrun kills, restarts, seeds and saves nothing, whatever other fields say",
+            "Only report faults. zrun then kills, restarts, seeds and saves nothing, whatever the other fields say "
+            "(docs/reference/observe.md).",
         ),
-        Field("disable_hooks", HOOK_NAMES, "features or single hooks not to install in the ranks"),
-        Field("standby", STANDBY, "processes that wait to become the next attempt's ranks"),
-        Field("resources", RESOURCES, "requirements checked on each node before the job starts"),
-        Field("placement", PLACEMENT, "node selection"),
-        Field("image", unset(TEXT), "container image on Kubernetes, and on Slurm with pyxis"),
-        Field("slurm", SLURM, "where Slurm runs and bills the job"),
-        Field("watchdog", WATCHDOG, "hang detection"),
-        Field("restart", RESTART, "restart policy"),
-        Field("data", DATA, "handling of batches and samples that make the job fail"),
-        Field("checkpoint", CHECKPOINT, "checkpoint location, frequency and retention"),
-        Field("preempt", PREEMPT, "preemption handling"),
+        Field(
+            "disable_hooks",
+            HOOK_NAMES,
+            "The layers, features or single hooks that zrun does not install in the ranks (docs/reference/hooks.md).",
+        ),
+        Field("standby", STANDBY, "The processes that wait to become the next attempt's ranks."),
+        Field("resources", RESOURCES, "The requirements that zrun checks on each node before the job starts."),
+        Field("placement", PLACEMENT, "The choice of nodes."),
+        Field("image", unset(TEXT), "The container image, on Kubernetes and on Slurm with pyxis."),
+        Field("slurm", SLURM, "Where Slurm runs and bills the job."),
+        Field("watchdog", WATCHDOG, "The detection of hangs."),
+        Field("restart", RESTART, "The restart policy."),
+        Field("data", DATA, "The handling of batches and samples that make the job fail."),
+        Field("checkpoint", CHECKPOINT, "Where and how often zrun saves, and what it keeps."),
+        Field("preempt", PREEMPT, "The handling of a preemption."),
         Field(
             "notify",
             ListOf(NOTIFY, "a list of {on: [...], url_secret: NAME}"),
-            "notifications in Slack's webhook format; messages.jsonl records their delivery",
+            "Notifications to send in Slack's webhook format (docs/reference/monitoring.md#notifications).",
         ),
-        Field("logs", LOGS, "capture of the ranks' output"),
+        Field("logs", LOGS, "The capture of the ranks' output."),
         Field(
             "max_duration",
             or_word(duration(), "off"),
-            "stop the job after this much wall time, measured from its first attempt; a resume starts it again",
+            "Stop the job this long after its first attempt began. A resume starts the time again.",
         ),
-        Field("stop_grace", duration(above_zero=False), "time allowed for a stopping job to save and exit"),
-        Field("plan", PLAN, "model, cluster and batch description for `zrun plan`; does not affect training"),
-        Field("labels", LABELS, "free-form labels for listing and filtering jobs"),
+        Field("stop_grace", duration(above_zero=False), "The time that a stopping job has to save and exit."),
+        Field("plan", PLAN, "The model, cluster and batch for `zrun plan`. These fields do not affect the training."),
+        Field("labels", LABELS, "Free-form labels, by which `zrun ls` can filter jobs."),
     ),
 )
 
