@@ -23,7 +23,7 @@ zrun --set disable_hooks=state train.py                           # a layer, and
 zrun --set disable_hooks=gpu train.py                             # all that call into the GPU's driver
 ```
 
-`disable_hooks` applies inside the ranks. It does not reach the processes below a shell script that
+`disable_hooks` applies inside the ranks, and does not reach the processes below a shell script that
 [look for a launcher](../concepts/changes.md#finding-the-launcher).
 
 | [Layer](../concepts/layers.md) | Without the layer and those after it |

@@ -842,7 +842,7 @@ _LIBRARIES: Final = (
     ),
 )
 
-_ESCAPES: Final = "the ranks that it starts are not watched"
+_ESCAPES: Final = "the launcher's ranks are not watched"
 _LIGHTNING_LAUNCHERS: Final = tuple(
     f"{package}.strategies.launchers.subprocess_script"
     for package in ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric")
