@@ -8,6 +8,7 @@ import torch
 from tests.state.test_many_ranks import Threads
 
 from zrun.core.errors import CheckpointError
+from zrun.restart.models import checksums as checksum_module
 from zrun.restart.models.checksums import checksums, find_packs, pack_checksums
 from zrun.state.components.replicas import Replicas
 from zrun.watch.objects.shards import Replication, Shard
@@ -124,3 +125,10 @@ def test_a_tensor_that_one_rank_cannot_read_fails_the_comparison_on_all():
             replicas.compare([replace(shard, local=shard.local.to_sparse()) if rank else shard], ())
 
     Ranks(2).each(act)
+
+
+def test_summing_in_blocks_gives_the_checksum_that_checkpoints_have_stored(monkeypatch):
+    tensor = torch.randn(1001, 4099)
+    in_blocks = checksums([tensor])
+    monkeypatch.setattr(checksum_module, "_sum_in_blocks", lambda matrix: (matrix.sum(0), matrix.sum(1)))
+    assert checksums([tensor]) == in_blocks

@@ -22,6 +22,8 @@ Pack = Sequence[torch.Tensor]
 
 _HASHED_WHOLE: Final = 16 << 10
 _WORD: Final = 8
+_BLOCK_BYTES: Final = 512 << 10
+"""For each thread. It fits the second-level cache of a core."""
 _PER_TRANSFER: Final = 128
 """Packs whose sums share one device-to-host transfer."""
 _PACK_BYTES: Final = 16 << 20
@@ -116,7 +118,19 @@ def _summary(tensor: torch.Tensor) -> torch.Tensor:
     width = math.isqrt(words) | 1  # odd, so that flipping the top bit of every word does not cancel
     size = words // width * width * _WORD
     matrix = data[:size].view(torch.int64).view(-1, width)
-    return torch.cat([matrix.sum(0).view(torch.uint8), matrix.sum(1).view(torch.uint8), data[size:]])
+    columns, rows = _sum_in_blocks(matrix) if matrix.is_cpu else (matrix.sum(0), matrix.sum(1))
+    return torch.cat([columns.view(torch.uint8), rows.view(torch.uint8), data[size:]])
+
+
+def _sum_in_blocks(matrix: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the column and row sums. A block stays in the CPU's cache for both, so memory is read only once."""
+    height = max(1, _BLOCK_BYTES * torch.get_num_threads() // matrix[0].nbytes)
+    columns = torch.zeros_like(matrix[0])
+    rows = []
+    for block in matrix.split(height):  # type: ignore[no-untyped-call]
+        rows.append(block.sum(1))
+        columns += block.sum(0)
+    return columns, torch.cat(rows)
 
 
 def _hash(summary: torch.Tensor) -> str:
