@@ -11,6 +11,7 @@ from argparse import Namespace
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import cache
 from types import FunctionType, SimpleNamespace
 from typing import Any, Final
 from zlib import crc32
@@ -84,24 +85,37 @@ def package_of(definition: Any) -> str:
     return str(getattr(definition, "__module__", None) or "builtins").partition(".")[0]
 
 
-class _Names:
-    """The names that a class uses: in the `script`, only in a `framework`, and in the script's load hooks.
+def _names_by_member(base: type) -> dict[str, set[str]]:
+    """Return the names that each member of one class uses, without those of its bases.
 
     A function counts only if it is defined on the same side as its class. So a framework's method does not become the
     script's by being wrapped, and a script's patch of a framework's class hides no attribute.
     """
+    is_frameworks = package_of(base) in FRAMEWORKS
+    found: dict[str, set[str]] = {}
+    for name, member in vars(base).items():
+        found[name] = set()
+        for function in functions_of(member):
+            if is_frameworks == (module_of(function).partition(".")[0] in FRAMEWORKS):
+                found[name] |= names_in(function)
+    return found
 
-    def __init__(self, kind: type, load_hooks: Collection[str]) -> None:
+
+class _Names:
+    """The names that a class uses: in the `script`, only in a `framework`, and in the script's load hooks."""
+
+    def __init__(
+        self, kind: type, load_hooks: Collection[str], by_member: Callable[[type], dict[str, set[str]]]
+    ) -> None:
         methods: dict[str, set[str]] = {}
         framework: set[str] = set()
         self.packages = set(map(package_of, kind.__mro__)) - FRAMEWORKS
         for base in kind.__mro__:
-            for name, member in vars(base).items():
-                own = package_of(base) in self.packages
-                names = methods.setdefault(name, set()) if own else framework
-                for function in functions_of(member):
-                    if own != (module_of(function).partition(".")[0] in FRAMEWORKS):
-                        names |= names_in(function)
+            if package_of(base) in self.packages:
+                for name, names in by_member(base).items():
+                    methods.setdefault(name, set()).update(names)
+            else:
+                framework.update(*by_member(base).values())
         self.script = set[str]().union(*methods.values())
         self.framework = framework - self.script
         self.inherited = framework
@@ -148,6 +162,7 @@ class Attributes:
         self._addresses: set[int] | None = None
         """The addresses of the known tensors, since the last `find`."""
         self._classes: dict[type, _Names] = {}
+        self._by_member = cache(_names_by_member)  # a model's classes share most of their bases
         roots = [self.names(owner) for owner in owners().values()]
         self._named = set[str]().union(*(one.script for one in roots))
         self._packages = set[str]().union(*(one.packages for one in roots))
@@ -156,7 +171,7 @@ class Attributes:
 
     def names(self, owner: Any) -> _Names:
         if (kind := type(owner)) not in self._classes:
-            self._classes[kind] = _Names(kind, self._load_hooks)
+            self._classes[kind] = _Names(kind, self._load_hooks, self._by_member)
         return self._classes[kind]
 
     def find(self, is_late: Callable[[str, Any], bool] = lambda _path, _value: False) -> "AttributeSurvey":
