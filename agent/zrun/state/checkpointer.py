@@ -182,7 +182,7 @@ class Checkpointer:
         gathered, self._gathered = self._gathered, {}
         snapshots = SnapshotRestorer(self._consensus, self._job, self._warn_on_rank_zero, gathered)
         if resume == "auto" and not self._fresh:
-            restored = snapshots.restore(self.directory, train_state, fingerprint | {"seed": self._seed})
+            restored = snapshots.restore(self.directory, train_state, fingerprint | {"seed": self._seed}, self._allowed)
             if restored is not None:
                 self._warn_if_missing()
                 return replace(restored, seconds=time.monotonic() - started)

@@ -104,7 +104,7 @@ def saved_weight(tmp_path, step):
 
 def test_a_step_that_was_restored_from_memory_is_not_copied_again(train, monkeypatch):
     train((7, "before"))
-    taken = record_calls(monkeypatch, Snapshots, "take", lambda _, state, _overlap: state.progress.step)
+    taken = record_calls(monkeypatch, Snapshots, "take", lambda _, state, *_more: state.progress.step)
     assert train((8, "before")) == (6, 7)
     assert taken == [7]
     assert train() == (7, 12)
@@ -144,7 +144,7 @@ def test_periodic_saves_write_from_the_snapshot(train, monkeypatch, tmp_path):
 @pytest.mark.parametrize(("every", "snapshots"), [("auto", [7]), ("1", [7, 8, 9, 10])])
 def test_snapshots_never_overwrite_what_a_slow_save_is_reading(train, monkeypatch, tmp_path, every, snapshots):
     monkeypatch.setattr("zrun.state.memory.cadence.MemoryCadence.due", lambda *_, **__: True)
-    taken = record_calls(monkeypatch, Snapshots, "take", lambda _, state, _overlap: state.progress.step)
+    taken = record_calls(monkeypatch, Snapshots, "take", lambda _, state, *_more: state.progress.step)
     released = hold_save(monkeypatch, 6)
     train(memory_every=every, save_every_steps=6, in_step=lambda step: step == 11 and released.set())
     assert [step for step in taken if 6 < step < 11] == snapshots
@@ -195,7 +195,7 @@ def test_an_exception_in_the_first_step_still_leaves_the_initial_checkpoint(trai
 
 def test_a_step_that_was_restored_from_disk_gets_no_snapshot(train, monkeypatch):
     train((7, "before"), save_every_steps=6, memory_every="off")
-    taken = record_calls(monkeypatch, Snapshots, "take", lambda _, state, _overlap: state.progress.step)
+    taken = record_calls(monkeypatch, Snapshots, "take", lambda _, state, *_more: state.progress.step)
     assert train((7, "after"))[0] == 6
     assert train((9, "before")) == (6, 8)
     assert taken == [7, 8]

@@ -4,6 +4,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
+from zrun.core.host import procfs
 from zrun.restart.models.module import ModuleIndex
 
 
@@ -25,8 +26,26 @@ def is_quantized(model: ModuleIndex) -> bool:
     return any(vars(module).get("hf_quantizer") is not None for module in model.modules.values())
 
 
+def may_be_rewritten(path: str) -> bool:
+    """Whether a restarted script may write this file again, with other weights.
+
+    That goes for any file that is newer than this process, except in the Hub's cache, which never changes a file.
+    """
+    hub_cache = _hub_cache()
+    try:
+        if hub_cache is not None and Path(path).is_relative_to(Path(hub_cache).resolve()):
+            return False
+        return Path(path).stat().st_ctime >= procfs.unix_start(procfs.read_start_time())
+    except OSError:
+        return True
+
+
+def _hub_cache() -> str | None:
+    return getattr(sys.modules.get("huggingface_hub.constants"), "HF_HUB_CACHE", None)
+
+
 def _files_of(name: str) -> list[Path]:
-    hub_cache = getattr(sys.modules.get("huggingface_hub.constants"), "HF_HUB_CACHE", None)
+    hub_cache = _hub_cache()
     try:
         if Path(name).is_dir():
             return list(Path(name).glob("*.safetensors"))

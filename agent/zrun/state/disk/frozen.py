@@ -1,4 +1,4 @@
-"""Decides which frozen shards a checkpoint omits, so that a save under LoRA costs only the trained state.
+"""Decides which frozen shards a checkpoint or a snapshot omits, so that under LoRA they cost only the trained state.
 
 A shard is omitted only if its checksum is still the one from the start of the training, and a resume can get it back:
 
@@ -12,6 +12,9 @@ A shard is omitted only if its checksum is still the one from the start of the t
 Everything else is saved as usual. The checkpoint has the content id of each omitted shard. A load keeps the value that
 the script has built if that has the same id, takes it from the store or the files if not, and otherwise is refused.
 
+A snapshot omits less, so that a restart depends on nothing that may pass: only what was read back whole from files that
+the script has not written itself.
+
 Of the ranks that hold a shard, one is its *owner*. It does the above, and tells the others what must not be omitted.
 
 `requires_grad=False` alone does not show that a restarted script builds the same tensor: it may be unseeded, or change
@@ -22,7 +25,7 @@ a stop the small checkpoint goes first, because waiting for the store could lose
 import atexit
 import threading
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -32,7 +35,7 @@ from zrun.core.errors import CheckpointError
 from zrun.core.ipc.snapshots import FrozenNote
 from zrun.core.storage.factory import get_storage
 from zrun.core.strings.formatting import format_size
-from zrun.state.components.base_models import find_model_files, is_quantized
+from zrun.state.components.base_models import find_model_files, is_quantized, may_be_rewritten
 from zrun.state.components.replicas import Replicas
 from zrun.state.components.train_state import TrainState
 from zrun.state.components.verified_state import CapturedState
@@ -64,9 +67,10 @@ COMPLETE: Final = SavePlan(omit_frozen=False)
 class FrozenTensors:
     """The frozen shards of one training on one rank. Call the methods on the training thread, in this order:
 
-        (constructor)       once the script has set up, before any restore
-        begin               before the first step
-        step_done, omitted  between steps
+        (constructor)                   once the script has set up, before any restore
+        begin                           before the first step
+        step_done, omitted              between steps
+        is_settled, omitted_in_memory   likewise
         close
 
     `store` is None if nothing may be stored. `writers` are the ranks that can reach it, if not all can. Errors never
@@ -99,6 +103,10 @@ class FrozenTensors:
         self._uncompared: set[str] = set()
         self._unfiled: set[str] = set()
         """The owned shards that the files lack. The comparing thread adds to it."""
+        self._read_back: set[str] = set()
+        """The owned shards that the comparing thread has found in the files."""
+        self._in_files: set[str] | None = None
+        """What a snapshot may omit, of all this rank's shards. None until every rank has ended its comparison."""
         self._changed: set[FrozenShard] = set()
         self._writer: FrozenWriter | None = None
         self._comparing = BackgroundTask("zrun-base-model")
@@ -177,6 +185,32 @@ class FrozenTensors:
 
         written = {index: state.shards[index] for index in state.replicas.writes}
         chosen = {index: one for index, one in written.items() if one.key in self._began and one.key not in needed}
+        return self._unchanged(chosen)
+
+    def is_settled(self) -> bool:
+        """Return whether the ranks know what a snapshot may omit. Collective until they do."""
+        if self._in_files is not None:
+            return True
+        if self._consensus.on_any_rank(self._comparing.busy):
+            return False
+        self._in_files = set()
+        if not self._consensus.on_any_rank(any(map(may_be_rewritten, self.files.paths))):
+            needed = self._owned.keys() - self._read_back
+            told = self._consensus.distinct(sorted(needed & self._replicated))
+            self._in_files = self._began.keys() - needed - {key for keys, _ in told for key in keys}
+        return True
+
+    def omitted_in_memory(self, shards: Mapping[int, Shard]) -> dict[int, str]:
+        """Return the content ids of those `shards` that a snapshot need not hold. There are none until `is_settled`."""
+        if self._in_files is None:
+            return {}
+        chosen = {index: shard for index, shard in shards.items() if shard.key in self._in_files}
+        omitted = self._unchanged(chosen)
+        self._in_files -= {shard.key for index, shard in chosen.items() if index not in omitted}
+        return omitted
+
+    def _unchanged(self, chosen: Mapping[int, Shard]) -> dict[int, str]:
+        """Return the content ids of the shards that are as the training began with them."""
         try:
             now = _describe(chosen.values())
         except (CheckpointError, MemoryError, RuntimeError):
@@ -270,8 +304,7 @@ class FrozenTensors:
                 is_equal = self.files.read(self._owned[key]) is not None
             except (MemoryError, RuntimeError):
                 is_equal = False
-            if not is_equal:
-                self._unfiled.add(key)
+            (self._read_back if is_equal else self._unfiled).add(key)
             self._uncompared.discard(key)
 
     def _open_store(self) -> None:

@@ -239,33 +239,9 @@ class Restorer:
         if reason is not None and not errnos:
             self._mark(path, manifest, reason, damaged=damaged)
         if reason is None and manifest.omitted is not None:
-            self._check_frozen(path, manifest, sorted(set(lacking)))
+            sources = describe_sources(path, manifest)
+            check_frozen(self._consensus, self._allowed, self._warn, Incomplete(str(path), manifest, sources), lacking)
         return reason, errnos
-
-    def _check_frozen(self, path: StoragePath, manifest: Manifest, lacking: list[str]) -> None:
-        """Raise FrozenMissingError on every rank if any lacks omitted tensors, unless that is allowed.
-
-        An older checkpoint would be no better, and training on from it would make this one invalid.
-        """
-        seen = self._consensus.distinct(format_list([name.removeprefix("model/") for name in lacking], 3))
-        names = next((names for names, _ in seen if names), None)
-        if names is None:
-            return
-        mismatch = "differ from the saved ones"
-        if manifest.world_size != self._consensus.world_size:
-            mismatch += f", or are not sharded as by the {manifest.world_size} ranks that saved"
-        text = f"the frozen weights that the script has built {mismatch} ({names})"
-        if _FROZEN in self._allowed:
-            self._warn(f"{path.name}: {text} (allowed)")
-            return
-        sources = describe_sources(path, manifest)
-        raise FrozenMissingError(
-            f"{path} does not fit this job: {text}. It has only their checksums, and {sources}",
-            hint="give the script the same base model and seed as before, "
-            f"or keep the new weights with --allow-changed {_FROZEN}",
-            code=ErrorCode.CHECKPOINT_MISMATCH,
-            changed_keys=[_FROZEN],
-        )
 
     def _mark(self, path: StoragePath, manifest: Manifest, reason: str, *, damaged: bool) -> None:
         """Mark a damaged checkpoint, so that retention does not count it and no attempt loads it again."""
@@ -315,6 +291,41 @@ def describe_missing(directory: StoragePath, committed: int | None, job: str) ->
         return ""
     found = "which now has none: were they deleted?" if there else "which is empty now: is it mounted?"
     return f"checkpoints up to step {committed} were saved in {directory}, {found}"
+
+
+class Incomplete(NamedTuple):
+    """A checkpoint or snapshot that omits frozen tensors. `name` and `sources` are for messages."""
+
+    name: str
+    manifest: Manifest
+    sources: str
+
+
+def check_frozen(
+    consensus: Consensus, allowed: Collection[str], warn: Callable[[str], None], saved: Incomplete, lacking: list[str]
+) -> None:
+    """Raise FrozenMissingError on every rank if any lacks omitted tensors, unless that is allowed.
+
+    An older state would be no better, and training on from it would make this one invalid.
+    """
+    seen = consensus.distinct(format_list([name.removeprefix("model/") for name in sorted(set(lacking))], 3))
+    names = next((names for names, _ in seen if names), None)
+    if names is None:
+        return
+    mismatch = "differ from the saved ones"
+    if saved.manifest.world_size != consensus.world_size:
+        mismatch += f", or are not sharded as by the {saved.manifest.world_size} ranks that saved"
+    text = f"the frozen weights that the script has built {mismatch} ({names})"
+    if _FROZEN in allowed:
+        warn(f"{saved.name.rpartition('/')[2]}: {text} (allowed)")
+        return
+    raise FrozenMissingError(
+        f"{saved.name} does not fit this job: {text}. It has only their checksums, and {saved.sources}",
+        hint="give the script the same base model and seed as before, "
+        f"or keep the new weights with --allow-changed {_FROZEN}",
+        code=ErrorCode.CHECKPOINT_MISMATCH,
+        changed_keys=[_FROZEN],
+    )
 
 
 def finish_restore(source: CheckpointReader, train_state: TrainState, warn: Callable[[str], None]) -> Progress:

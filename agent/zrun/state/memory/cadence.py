@@ -119,6 +119,12 @@ class MemoryCadence:
         self.priced = True
         self._slots_s = 2 * rank_bytes * max(1 / _RANK_BYTES_PER_S, node_ranks / _NODE_BYTES_PER_S)
 
+    def shrunk(self) -> None:
+        """The slots will be smaller than they were priced. If they are not bought yet, have them priced again."""
+        if self._slots_s:
+            self.priced = False
+            self._slots_s = 0.0
+
     def allows(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
         """Whether the account allows a snapshot of `step`. If not, schedule the next try."""
         if self._every != "auto":
@@ -155,7 +161,7 @@ class MemoryCadence:
         return False
 
     def postponed(self, step: int) -> None:
-        """No slot was free at `step`. Retry at doubling intervals, because each try synchronizes the device."""
+        """No snapshot was possible at `step`. Retry at doubling intervals, because each try synchronizes the device."""
         self.next_at, self._delay = step + self._delay, min(2 * self._delay, _LONGEST)
 
     def taken(self, step: int, measured: Measurements) -> None:

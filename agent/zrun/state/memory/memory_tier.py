@@ -12,6 +12,9 @@ Each rank has two slots. A snapshot goes through these states:
 With `auto` as the interval, a checkpoint of the same step borrows the snapshot and makes no copy of its own. A snapshot
 that needs a lent slot is postponed. If that lasts long, later checkpoints make their own copy.
 
+Under LoRA, a snapshot omits the base model once that has been compared with its files (disk/frozen.py). With `auto`,
+the first one waits for this comparison, because a complete one would use up the budget of minutes.
+
 Invariants:
     A slot is overwritten only if a newer snapshot is confirmed, and no save is reading it. So from the first confirmed
     snapshot on, a fault at any moment leaves one that is complete on every rank.
@@ -34,6 +37,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import cache
 from typing import Final
 
 import torch
@@ -46,6 +50,7 @@ from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
 from zrun.state.components.verified_state import CapturedState, HostCopy
+from zrun.state.disk.frozen import FrozenTensors
 from zrun.state.memory.cadence import Measurements, MemoryCadence, Occasion
 from zrun.state.memory.exchange import SnapshotExchange
 from zrun.state.memory.fault_responder import FaultResponder
@@ -64,6 +69,8 @@ from zrun.watch.rank.context import RankContext
 
 _MAX_POSTPONED_S: Final = 30.0
 """Once a save has delayed a snapshot for this long, later saves make their own copy if there is memory for it."""
+_MAX_COMPARING_S: Final = 300.0
+"""For this much training time, snapshots wait for the comparison of a base model with its files."""
 _ALLOCATING_S: Final = 0.005
 """A snapshot whose slot took longer to prepare has allocated it, so its cost is not typical."""
 
@@ -83,7 +90,10 @@ class NoMemoryTier:
 
 
 class MemoryTier:
-    """`files`: those of the ranks on this node. `in_memory`: the step `resumed` was restored from them."""
+    """`files`: those of the ranks on this node. `in_memory`: the step `resumed` was restored from them.
+
+    `frozen` is given on all ranks or on none, and says what snapshots may omit.
+    """
 
     def __init__(
         self,
@@ -95,10 +105,14 @@ class MemoryTier:
         *,
         files: Mapping[int, SnapshotPaths],
         in_memory: bool,
+        frozen: FrozenTensors | None,
     ) -> None:
         self._context = context
         self._train_state = train_state
         self._checkpoints = checkpoints
+        self._frozen = frozen
+        self._unsettled = frozen
+        """`frozen`, until the ranks know what to omit."""
         node = this_node(origin.world_size)
         own = files[origin.rank]
         threads = copy_threads(checkpoints.cores)
@@ -252,16 +266,33 @@ class MemoryTier:
             self._inherited = None
             self._responder.track(lambda fault_copy: fault_copy.step_done(progress, lambda: progress.cursor))
         unverified = measured.fallback and step >= self._verify_at
-        if not (self._cadence.allows(step, measured, occasion) or unverified):
+        waits = self._awaits_comparison(measured, occasion)
+        if waits:
+            self._cadence.postponed(step)
+            is_wanted = measured.fallback and not self._cadence.priced  # the first capture also checks the tracking
+        else:
+            is_wanted = self._cadence.allows(step, measured, occasion)
+        if not (is_wanted or unverified):
             return
         if unverified:
             self._verify_at = math.inf
         self._copying = True
         try:
             with in_phase(self._context, Phase.SAVE), self._context.own_work(), self._exchange.pause():
-                self._capture(progress, measured, occasion)
+                self._capture(progress, measured, occasion, may_copy=not waits)
         finally:
             self._copying = False
+
+    def _awaits_comparison(self, measured: Measurements, occasion: Occasion) -> bool:
+        """Return whether to do without this snapshot, because a later one can omit the base model. Collective."""
+        if self._unsettled is None:
+            return False
+        if self._unsettled.is_settled():
+            self._unsettled = None
+            self._cadence.shrunk()
+            return False
+        is_optional = occasion is not Occasion.NEEDED and self._context.settings.memory_every == "auto"
+        return is_optional and measured.trained_s < _MAX_COMPARING_S
 
     def _postpone(self, step: int, node_bytes: float) -> None:
         self._cadence.postponed(step)
@@ -272,7 +303,7 @@ class MemoryTier:
                 reason = f"the save of step {self._checkpoints.in_flight} is slow, and still uses that memory"
                 self._warn_once(reason, kind="delay")
 
-    def _capture(self, progress: Progress, measured: Measurements, occasion: Occasion) -> None:
+    def _capture(self, progress: Progress, measured: Measurements, occasion: Occasion, *, may_copy: bool) -> None:
         cadence = self._cadence
         checkpoints = self._checkpoints
         if measured.cost_s is not None:
@@ -285,19 +316,23 @@ class MemoryTier:
             if checkpoints.consensus.rank == 0:
                 self._warn_once(str(error))
             return
+        omitted = cache(lambda: self._find_omitted(state))  # it reads the whole base model
         if not cadence.priced:  # only a capture shows how replicas share their state
-            size = self._guard.wrap(self._snapshots.size_of)(state) or 0
+            size = self._guard.wrap(lambda: self._snapshots.size_of(state, omitted()))() or 0
             cadence.price(*checkpoints.consensus.largest([size, self._node_ranks]))
-        if cadence.allows(progress.step, measured, occasion):
+        if may_copy and cadence.allows(progress.step, measured, occasion):
             cadence.taken(progress.step, measured)
             if self._lends:  # later saves write from a snapshot, so the initial save's copy would stay unused
                 checkpoints.release_buffers()
-            self._guard.wrap(self._copy)(state)
+            self._guard.wrap(lambda: self._copy(state, omitted()))()
         self._responder.track(lambda fault_copy: fault_copy.verify(state))
 
-    def _copy(self, state: CapturedState) -> None:
+    def _find_omitted(self, state: CapturedState) -> dict[int, str]:
+        return self._frozen.omitted_in_memory(self._snapshots.held(state)) if self._frozen is not None else {}
+
+    def _copy(self, state: CapturedState, omitted: Mapping[int, str]) -> None:
         try:
-            snapshot = self._snapshots.take(state, self._overlap.prepare(self._device))
+            snapshot = self._snapshots.take(state, self._overlap.prepare(self._device), omitted)
         except (CheckpointError, OSError, MemoryError) as error:
             self._warn_once(str(error))
         else:
@@ -321,6 +356,7 @@ def open_memory_tier(
     resumed: int,
     *,
     in_memory: bool,
+    frozen: FrozenTensors | None,
 ) -> MemoryTier | NoMemoryTier:
     """Call it on every rank, after the restore. Collective."""
     if context.heartbeat is None or context.settings.memory_every == "off":
@@ -329,4 +365,6 @@ def open_memory_tier(
     files = {rank: paths for rank, paths in find_local_files().items() if rank in ranks}
     if not all(checkpoints.consensus.numbers(int(origin.rank in files))):
         return NoMemoryTier()
-    return MemoryTier(context, train_state, checkpoints, origin, resumed, files=files, in_memory=in_memory)
+    return MemoryTier(
+        context, train_state, checkpoints, origin, resumed, files=files, in_memory=in_memory, frozen=frozen
+    )

@@ -3,6 +3,8 @@
 The checkpoints that zrun keeps as a cache under a framework omit them, unless the user has asked for the save. Those of
 a Session, and of a job that sets `checkpoint.dir` or `checkpoint.keep`, belong to the user, who may copy them. They are
 complete, except at a stop that may not leave the time. That save omits what the base model's files have.
+
+A snapshot may become a checkpoint, so it omits frozen tensors only where the checkpoints are a cache.
 """
 
 import time
@@ -12,7 +14,7 @@ from typing import Final
 from zrun.core.ipc.snapshots import FrozenNote
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.train_state import TrainState
-from zrun.state.disk.frozen import COMPLETE, SavePlan
+from zrun.state.disk.frozen import COMPLETE, FrozenTensors, SavePlan
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
@@ -78,10 +80,15 @@ class FrozenSaves:
         omits, left_s = consensus.broadcast_from_rank_zero([omits, left_s])
         return SavePlan(omits, None if left_s is None else time.time() + left_s)
 
+    @property
+    def for_snapshots(self) -> FrozenTensors | None:
+        """The frozen tensors, if snapshots may omit some."""
+        return self._checkpoints.frozen if self._is_cache else None
+
     def note(self) -> FrozenNote | None:
         """Return what a snapshot needs to omit frozen tensors, if the job fails and it is written to disk."""
-        frozen = self._checkpoints.frozen
-        return frozen.note() if frozen is not None and self._is_cache else None
+        frozen = self.for_snapshots
+        return frozen.note() if frozen is not None else None
 
     def end(self) -> None:
         self._checkpoints.untrack_frozen()

@@ -269,8 +269,9 @@ class CheckpointManager:
             finite_loss=recorder_of(context).finite_loss,
             frozen=self.frozen.note,
         )
+        frozen = self.frozen.for_snapshots
         return open_memory_tier(
-            context, self._train_state, self._checkpoints, origin, resumed, in_memory=self._in_memory
+            context, self._train_state, self._checkpoints, origin, resumed, in_memory=self._in_memory, frozen=frozen
         )
 
     def _report_divergence(self, diverged: list[Divergence]) -> None:
@@ -404,7 +405,7 @@ class CheckpointManager:
         if self._rank == 0:
             self._context.note(RankEventKind.SAVE_REQUESTED, step=step, batch=progress.batch, waited_s=waited_s)
         plan = self.frozen.plan(step)
-        # A snapshot would copy the frozen tensors, and the save would wait for their digests.
+        # A snapshot may copy frozen tensors that this save omits, and the save would wait for their digests.
         state, copy = reusable() if reusable is not None and not plan.omit_frozen else (None, None)
         try:
             checkpoints.request(self._train_state, progress, self._fingerprint, state, copy, hold_s=hold_s, plan=plan)

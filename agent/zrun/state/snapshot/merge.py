@@ -7,6 +7,7 @@ A remote file is named `FILE@NODE` and is read through that node's agent.
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
@@ -20,6 +21,7 @@ from zrun.state.parts import Parts
 from zrun.state.snapshot import page as snapshot_page
 from zrun.state.snapshot.index import AssembledSnapshot, RankSnapshot, SnapshotIndex, SnapshotKey, bare_manifest
 from zrun.state.snapshot.open_files import SnapshotFiles, read_header, read_whole
+from zrun.state.tensors.frozen_sources import ModelFiles
 from zrun.state.tensors.planner import FEW_WRITERS
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.watch.objects.shards import Shard
@@ -164,6 +166,14 @@ class SnapshotReader(CheckpointReader):
         super().__init__(Path("memory"), snapshot.manifest, rank, world_size)
         self._snapshot = snapshot
         self._snapshot_files = self._open.enter_context(SnapshotFiles(snapshot.files))
+
+    @cached_property
+    def model_files(self) -> ModelFiles:
+        old = self._rank % self.manifest.world_size
+        snapshot = self._snapshot
+        part = snapshot.part(old) if isinstance(snapshot, GatheredSnapshot) else snapshot.by_rank[old]
+        note = part.header.get("frozen")
+        return ModelFiles(note["files"] if note else ())
 
     def _hold(self) -> None:
         """No lock is needed: the shim keeps the files open."""

@@ -1,8 +1,9 @@
 """Decides which frozen shards are omitted when a snapshot is written to disk, after the ranks have gone.
 
-The ranks only name the candidates. Each one's content id is computed from the snapshot's own bytes, and the shard is
-omitted only if that content can be had now: from the store, or from the base model's files. A rank's comparison with
-those files counts as long as they have not changed. Otherwise the writer compares.
+What the snapshot omits stays omitted. For the rest, the ranks only name the candidates. Each one's content id is
+computed from the snapshot's own bytes, and the shard is omitted only if that content can be had now: from the store, or
+from the base model's files. A rank's comparison with those files counts as long as they have not changed. Otherwise the
+writer compares.
 """
 
 from collections.abc import Sequence

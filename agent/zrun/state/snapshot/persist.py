@@ -12,6 +12,7 @@ also needs no rendezvous and no shared directory.
 """
 
 import json
+import math
 import platform
 import sys
 import time
@@ -45,6 +46,7 @@ from zrun.formats.checkpoint.manifest import (
     per_rank_name,
 )
 from zrun.formats.checkpoint.safetensors import Entry, encode_header, sort_entries
+from zrun.restart.models.byte_view import dtype_of
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.write_errors import explain_error
 from zrun.state.snapshot.index import SnapshotKey, StoredShard
@@ -110,7 +112,7 @@ def _write(snapshot: GatheredSnapshot, directory: StoragePath, name: str) -> tup
     by_rank = {rank: _mark_omitted(snapshot, stored, omission) for rank, stored in _stored_shards(snapshot).items()}
     shards = [shard for stored in by_rank.values() for _, shard in stored]
     needed = sum(shard.end - shard.start for shard in shards if not _is_omitted(shard))
-    omitted_bytes = sum(shard.end - shard.start for shard in shards if _is_omitted(shard))
+    omitted_bytes = sum(_whole_bytes(shard) for shard in shards if _is_omitted(shard))
     unfinished = commit.begin(directory, key.step, key.attempt, needed, print)
     store = get_storage(unfinished)
     try:
@@ -149,6 +151,11 @@ def _mark_omitted(snapshot: GatheredSnapshot, stored: _Stored, omission: Omissio
 
 def _is_omitted(shard: StoredShard) -> bool:
     return shard.digest.startswith(OMITTED)
+
+
+def _whole_bytes(shard: StoredShard) -> int:
+    """The size of a shard's content, also if the snapshot has omitted it."""
+    return math.prod(shard.local) * dtype_of(shard.dtype, shard.name).itemsize
 
 
 def _listings(catalog: Catalog) -> Iterator[tuple[str, int, bool]]:

@@ -2,10 +2,10 @@
 
 Ranks read their own node's memory, or that of all nodes if a node was lost or ranks have moved. A snapshot is used only
 if it is at least as new as the newest checkpoint and no later attempt resumed from an earlier step. On any problem the
-job falls back to the checkpoints on disk.
+job falls back to the checkpoints on disk, unless the base model was replaced, which they would not fit either.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
 
 from zrun.core.errors import CheckpointError, StoreError
@@ -14,11 +14,12 @@ from zrun.formats.checkpoint.manifest import claims, newest_complete, overtaken_
 from zrun.state.components.compatibility import find_differences
 from zrun.state.components.progress import Progress, RestoreResult
 from zrun.state.components.train_state import TrainState
-from zrun.state.disk.restore import finish_restore, read_progress
+from zrun.state.disk.restore import Incomplete, check_frozen, finish_restore, read_progress
 from zrun.state.snapshot import index, merge
 from zrun.state.snapshot.files import find_local_files, this_node
 from zrun.state.snapshot.index import AssembledSnapshot, SnapshotIndex, SnapshotKey
 from zrun.state.snapshot.merge import GatheredSnapshot, SnapshotReader
+from zrun.state.tensors.reader import describe_places
 from zrun.watch.rank.consensus import Consensus
 
 _MAX_ASSEMBLED: Final = 6
@@ -43,11 +44,18 @@ class SnapshotRestorer:
         """Whether a load has begun to change the training state. The same on every rank."""
 
     def restore(
-        self, directory: StoragePath, train_state: TrainState, fingerprint: dict[str, Any]
+        self,
+        directory: StoragePath,
+        train_state: TrainState,
+        fingerprint: dict[str, Any],
+        allowed: Collection[str] = (),
     ) -> RestoreResult | None:
-        """Load the newest usable snapshot. Return None if the caller must fall back to disk."""
+        """Load the newest usable snapshot. Return None if the caller must fall back to disk.
+
+        Raises FrozenMissingError on every rank if omitted tensors cannot be found, unless that change is `allowed`.
+        """
         for key, here, snapshot in self._candidates(directory):
-            reason = self._try(snapshot, train_state, fingerprint)
+            reason = self._try(snapshot, train_state, fingerprint, allowed)
             if reason is None and not isinstance(snapshot, str):
                 with self._source(snapshot) as source:
                     progress = finish_restore(source, train_state, self._warn)
@@ -137,7 +145,9 @@ class SnapshotRestorer:
             self._gathered[key] = found
         return found
 
-    def _try(self, snapshot: Snapshot | str, train_state: TrainState, fingerprint: dict[str, Any]) -> str | None:
+    def _try(
+        self, snapshot: Snapshot | str, train_state: TrainState, fingerprint: dict[str, Any], allowed: Collection[str]
+    ) -> str | None:
         """Load a snapshot. Return None, or the same failure reason on every rank."""
         failure = _defect(snapshot)
         try:
@@ -149,12 +159,19 @@ class SnapshotRestorer:
         if (reason := self._agree(failure)) is not None or isinstance(snapshot, str):
             return reason
         self.overwritten = True
+        lacking: list[str] = []
+        sources = ""
         try:
             with self._source(snapshot) as source:
+                source.lacking = lacking
                 train_state.load(source)
+                sources = describe_places(source.model_files.paths)
         except Exception as error:  # the other ranks are waiting, and all can fall back to disk
             failure = str(error) or type(error).__name__
-        return self._agree(failure)
+        if (reason := self._agree(failure)) is None:
+            saved = Incomplete(f"the snapshot of step {snapshot.key.step}", snapshot.manifest, sources)
+            check_frozen(self._consensus, allowed, self._warn, saved, lacking)
+        return reason
 
     def _source(self, snapshot: Snapshot) -> SnapshotReader:
         return SnapshotReader(snapshot, self._consensus.rank, self._consensus.world_size)

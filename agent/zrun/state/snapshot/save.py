@@ -4,11 +4,12 @@ Two slots alternate. The older one is overwritten only after every rank has seal
 survives a fault at any moment. Ranks on one node split the shards that they were verified to share.
 
 A rank holds every shard that it would write to a checkpoint, so a snapshot can be lent to the save of the same step.
+The exception is a snapshot that omits frozen shards. Each has an empty span in the slot, and its content id as digest.
 """
 
 import threading
 import time
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -27,6 +28,7 @@ from zrun.state.snapshot.slot import CopyOrigin, Slot
 from zrun.state.tensors.families import describe_shard
 from zrun.state.tensors.side_copy import SideCopy, SideStream
 from zrun.state.tensors.staging import Spread
+from zrun.watch.objects.shards import Shard
 
 _SEALED_INLINE: Final = 1 << 20
 """Up to this size, computing the digests is cheaper than starting a thread."""
@@ -43,6 +45,7 @@ class Snapshot:
     """Time spent allocating and pinning, which later snapshots do not repeat."""
     indices: list[int]
     """The captured shards that this rank holds, in the slot's order."""
+    omits: bool = False
     contended_s: float = 0.0
     """CPU time that sealing took in the background, if training runs on the CPU or the rank has no core to spare."""
     overlapped_s: float = 0.0
@@ -91,33 +94,49 @@ class Snapshots:
         self._lent: Slot | None = None
         self._in_use: Callable[[], bool] | None = None
 
-    def size_of(self, state: CapturedState) -> int:
-        """The bytes of this rank's share."""
-        return self._share_of(state).bytes
+    def held(self, state: CapturedState) -> dict[int, Shard]:
+        """This rank's share, by index into the captured shards."""
+        return {index: state.shards[index] for index in self._share_of(state).indices}
+
+    def size_of(self, state: CapturedState, omitted: Iterable[int] = ()) -> int:
+        """The bytes of this rank's share, without the `omitted` shards."""
+        return self._share_of(state).bytes - sum(state.shards[index].bytes for index in omitted)
 
     def _share_of(self, state: CapturedState) -> _Share:
         if self._share is None or self._share.replicas is not state.replicas:
             self._share = _find_share(state, self._origin.rank, self._neighbours)
         return self._share
 
-    def take(self, state: CapturedState, overlap: Overlap | None = None) -> Snapshot:
-        """Copy this rank's share. Large snapshots are sealed in the background. Raises CheckpointError or OSError."""
+    def take(
+        self, state: CapturedState, overlap: Overlap | None = None, omitted: Mapping[int, str] | None = None
+    ) -> Snapshot:
+        """Copy this rank's share. Large snapshots are sealed in the background. Raises CheckpointError or OSError.
+
+        `omitted` has the content ids of the held shards that are only listed, by index into the captured ones.
+        """
+        omitted = omitted or {}
         self.wait()
         self.pending = None
         share = self._share_of(state)
         own = [state.shards[index] for index in share.indices]
         header = cast("SlotHeader", {**self._origin.header(state.progress, state.values, ()), **share.described})
-        slot, tensors = self._slots[0], [shard.local for shard in own]
+        content_ids = {at: omitted[index] for at, index in enumerate(share.indices) if index in omitted}
+        copied = {at: shard for at, shard in enumerate(own) if at not in content_ids}
+        nothing = torch.empty(0, device="cpu")
+        tensors = [shard.local if at in copied else nothing for at, shard in enumerate(own)]
+        slot = self._slots[0]
         started = time.perf_counter()
         slot.reserve(tensors)
-        snapshot = Snapshot(state.progress.step, share.bytes, time.perf_counter() - started, share.indices)
-        frozen = {index: shard.local for index, shard in enumerate(own) if shard.name in state.frozen}
+        setup_s = time.perf_counter() - started
+        snapshot = Snapshot(state.progress.step, self.size_of(state, omitted), setup_s, share.indices, bool(omitted))
+        frozen = {at: shard.local for at, shard in copied.items() if shard.name in state.frozen}
         later = {
             at
-            for at, one in enumerate(own)
+            for at, one in copied.items()
             if overlap and overlap.waits(one.name) and overlap.stream.accepts(one.local)
         }
         left = slot.fill(tensors, self._threads, _fingerprints(frozen), later)
+        slot.omit(content_ids)
         self._side, contended = None, self._threads == 1 or all(tensor.is_cpu for tensor in tensors)
         if overlap and left:
 
@@ -139,9 +158,9 @@ class Snapshots:
         return snapshot
 
     def lend(self, step: int, in_use: Callable[[], bool]) -> HostCopy | None:
-        """Lend the pending snapshot if it is of `step`. Its slot must not be overwritten while `in_use` is true."""
+        """Lend the pending snapshot if it is of `step` and complete. Its slot must stay while `in_use` is true."""
         snapshot, slot = self.pending, self._slots[0]
-        if snapshot is None or snapshot.step != step:
+        if snapshot is None or snapshot.step != step or snapshot.omits:
             return None
         if self._side is not None and not self._side.wait():  # before training continues, so that it is not torn
             return None

@@ -124,6 +124,10 @@ class Slot:
         self._fingerprints = dict(fingerprints or {})
         return {index: pair for index, pair in pairs.items() if index in later}
 
+    def omit(self, content_ids: Mapping[int, str]) -> None:
+        """After `fill`: the empty tensors at these indices stand for frozen ones, whose ids become their digests."""
+        self.digests |= content_ids
+
     def distrust(self) -> None:
         """Have the next `fill` copy every tensor."""
         self._fingerprints = {}

@@ -5,9 +5,10 @@ provided that names and shapes match.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from functools import cached_property, partial
+from pathlib import Path
 from types import TracebackType
 from typing import Any, Final
 
@@ -62,7 +63,6 @@ class CheckpointReader:
         self._indexes: dict[int, tuple[str, FileIndex]] = {}
         self._open = ExitStack()
         self._stored = StoredShards(store_of(folder) if manifest.omitted else None, rank)
-        self._model_files = ModelFiles(manifest.omitted.model_files if manifest.omitted else ())
         self.lacking: list[str] | None = None
         """If set, `fill` leaves an omitted tensor that it cannot find as it is, and adds its name here."""
         self._place: OpenFolder | None = None
@@ -71,6 +71,11 @@ class CheckpointReader:
         hidden = {RANKS, HOLDERS, *(key for key, ranks in holders.items() if rank not in ranks)}
         shared = {key: value for key, value in manifest.values.items() if key not in hidden}
         self.values: dict[str, Any] = shared | dict(own.get(str(rank), {}) if self.same_world else {})
+
+    @cached_property
+    def model_files(self) -> ModelFiles:
+        """Where omitted tensors may be."""
+        return ModelFiles(self.manifest.omitted.model_files if self.manifest.omitted else ())
 
     def __enter__(self) -> Self:
         """Protect the checkpoint from deletion while it is read. Raises OSError."""
@@ -110,7 +115,7 @@ class CheckpointReader:
         """Whether `whole` can be expected to find all of a tensor. Reads no more than a few elements."""
         entry = self._entry(name)
         shards = [_frozen(chunk, entry) for chunk in entry.chunks if chunk.is_omitted]
-        return all(self._stored.locate(shard) is not None or self._model_files.may_have(shard) for shard in shards)
+        return all(self._stored.locate(shard) is not None or self.model_files.may_have(shard) for shard in shards)
 
     def fill(self, shard: Shard) -> None:
         """Write the saved values into `shard.local`. Raises CheckpointError or OSError; the shard is then undefined."""
@@ -191,7 +196,7 @@ class CheckpointReader:
             return
         content = self._stored.read(frozen)
         if content is None:
-            content = self._model_files.read(frozen)
+            content = self.model_files.read(frozen)
         if content is not None:
             _copy_overlap(chunk, frozen.dtype, shard, overlap, content)
         elif self.lacking is not None:
@@ -236,8 +241,11 @@ class CheckpointReader:
 
 def describe_sources(folder: StoragePath, manifest: Manifest) -> str:
     """Say where the tensors that a checkpoint omits are looked for."""
-    files = manifest.omitted.model_files if manifest.omitted else []
-    places = [*sorted({file.rpartition("/")[0] for file in files}), store_of(folder)]
+    return describe_places(manifest.omitted.model_files if manifest.omitted else [], store_of(folder))
+
+
+def describe_places(model_files: Iterable[str], store: Path | None = None) -> str:
+    places = [*sorted({file.rpartition("/")[0] for file in model_files}), store]
     return f"zrun has looked in {' and '.join(str(place) for place in places if place is not None)}"
 
 
