@@ -36,13 +36,11 @@ def note(step: int, rank: int) -> None:
 
 
 def train(model: torch.nn.Module, opt: Any, x: torch.Tensor, options: argparse.Namespace) -> float:
-    end, busy_until = time.perf_counter() + options.pause, time.thread_time() + options.busy
+    end = time.perf_counter() + options.pause
     loss: torch.Tensor = model(x).square().mean()
     opt.zero_grad()
     loss.backward()  # type: ignore[no-untyped-call]  # torch leaves it untyped
     opt.step()
-    while time.thread_time() < busy_until:
-        pass
     while time.perf_counter() < end:
         time.sleep(max(0.0, min(0.001, end - time.perf_counter())))
     return float(loss.item())
@@ -125,7 +123,6 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, default=80)
     parser.add_argument("--pause", type=float, default=0.05)
-    parser.add_argument("--busy", type=float, default=0.0, help="the CPU seconds that a step uses at least")
     parser.add_argument("--session", action="store_true")
     parser.add_argument("--torchft", action="store_true")
     parser.add_argument("--fault", choices=["raise", "sleep", "stop"], default="")

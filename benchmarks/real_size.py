@@ -31,7 +31,6 @@ long training was paused between steps, which varies far less from run to run.
 import argparse
 import json
 import os
-import random
 import shutil
 import signal
 import subprocess
@@ -41,19 +40,17 @@ import threading
 import time
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from datetime import datetime
-from itertools import pairwise
 from pathlib import Path
-from statistics import mean, median, median_low
-from typing import Any, Final
+from statistics import mean, median
+from typing import Final
 
+from benchmarks.kills import TIMEOUT_S, Kill, MarkedJob, draw_kills, split_time
 from benchmarks.peers import PEERS, Start, commands
 from benchmarks.recover import wait
 
 from zrun.core.host.ports import free_port
 
 SCRIPT: Final = Path(__file__).resolve().with_name("gpt.py")
-TIMEOUT_S: Final = 600.0
 SETTLING_STEPS: Final = 3
 
 
@@ -78,26 +75,6 @@ SIZES: Final = {
     "gpt2": Size(12, 768, 50_257),
     "4gb": Size(22, 1024, 50_257),
 }
-
-
-@dataclass(frozen=True)
-class Kill:
-    """It comes this many whole `steps` after a checkpoint, and a `fraction` of the next."""
-
-    steps: int
-    fraction: float
-
-
-def draw_kills(count: int, every: int, seed: int) -> list[Kill]:
-    """One kill in each of `count` equal parts of the interval, and of a step.
-
-    The later half mirrors the earlier one, so that the baseline repeats its average number of steps with any seed.
-    """
-    rng = random.Random(seed)
-    steps = [int((part + rng.random()) * every / count) for part in range((count + 1) // 2)]
-    steps += [every - 1 - one for one in reversed(steps[: count // 2])]
-    fractions = [(part + rng.random()) / count for part in rng.sample(range(count), count)]
-    return list(map(Kill, steps, fractions))
 
 
 @dataclass(frozen=True)
@@ -142,11 +119,11 @@ def memcpy_seconds(size: int) -> float:
     return min(times) * size / len(source)
 
 
-class Trial:
+class Trial(MarkedJob):
     """One job of gpt.py in a directory of its own."""
 
     def __init__(self, launcher: str, options: argparse.Namespace) -> None:
-        self.folder = Path(tempfile.mkdtemp(prefix="zrun-bench-"))
+        super().__init__(Path(tempfile.mkdtemp(prefix="zrun-bench-")), victim=1)
         self.launcher = launcher
         self._env = env = os.environ | {
             "BENCH_FOLDER": str(self.folder),
@@ -159,12 +136,7 @@ class Trial:
         self._idle = self._peak = used_memory()
         self._closed = threading.Event()
         threading.Thread(target=self._watch_memory, daemon=True).start()
-        self.began = time.time()
-        with (self.folder / "out").open("w") as out:
-            self.processes = [
-                subprocess.Popen(command, cwd=self.folder, env=env | more, stdout=out, stderr=out)
-                for more, command in self._commands(options)
-            ]
+        self.start(self._commands(options), env)
 
     def _commands(self, options: argparse.Namespace) -> list[Start]:
         settings = asdict(SIZES[options.size]) | {"strategy": options.strategy, "every": options.every, "steps": 10**6}
@@ -191,34 +163,6 @@ class Trial:
     def memory_gib(self) -> float:
         return (self._peak - self._idle) / 2**30
 
-    def marks(self, name: str, after: float = 0.0) -> list[dict[str, Any]]:
-        path = self.folder / "marks.jsonl"
-        found = map(json.loads, path.read_text().split("\n")[:-1]) if path.exists() else ()
-        return [mark for mark in found if mark["mark"] == name and mark["t"] > after]
-
-    def times(self, name: str) -> list[float]:
-        return [mark["t"] for mark in self.marks(name) if mark["rank"] == 1]
-
-    def output(self) -> list[str]:
-        return (self.folder / "out").read_text(errors="replace").splitlines()
-
-    def step_s(self) -> float:
-        """The median time from the start of a step to that of the next, without a process's first step."""
-        begins = [mark for mark in self.marks("begin") if mark["rank"] == 1]
-        return median_low(b["t"] - a["t"] for a, b in pairwise(begins) if a["pid"] == b["pid"])
-
-    def reach(self, step: int, name: str = "step", *, newest: bool = False) -> dict[str, Any]:
-        """Wait until rank 1 has a mark of `step` or a later one. Return the first such mark, or the `newest`."""
-
-        def look() -> dict[str, Any] | None:
-            time.sleep(0.02)  # leave the cores to the job
-            if self.processes[-1].poll() is not None:
-                raise TimeoutError("the launcher has ended")
-            found = [mark for mark in self.marks(name) if mark["rank"] == 1 and mark["step"] >= step]
-            return found[-1 if newest else 0] if found else None
-
-        return wait(look, TIMEOUT_S)
-
     def await_standbys(self, first: int) -> None:
         """Pause the attempt that began with step `first` until its standbys are ready, which is slow on busy cores."""
         self.reach(first + 1, "begin")  # standbys start once every rank has left the body of its first step
@@ -226,12 +170,6 @@ class Trial:
         (self.folder / "pause").touch()
         wait(lambda: time.sleep(0.1) or self.logged("runs/bench-*/agent.log", '"ready": [0, 1]', since), TIMEOUT_S)
         (self.folder / "pause").unlink()
-
-    def logged(self, pattern: str, text: str, after: float) -> float | None:
-        """The time of the first of zrun's log records after `after` that contains `text`."""
-        lines = (line for log in self.folder.glob(pattern) for line in log.read_text().splitlines() if text in line)
-        times = (datetime.fromisoformat(json.loads(line)["ts"]).timestamp() for line in lines)
-        return min((at for at in times if at > after), default=None)
 
     def close(self, keep: bool) -> None:
         self._closed.set()
@@ -241,12 +179,7 @@ class Trial:
         else:
             for process in self.processes:
                 process.send_signal(signal.SIGINT)
-        for process in self.processes:
-            try:
-                process.wait(60)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
+        self.wait_for_exit()
         if keep:
             print(f"kept {self.folder}")
         else:
@@ -292,14 +225,9 @@ def recover(trial: Trial, options: argparse.Namespace, kill: Kill) -> Recovery:
     if trial.launcher == "zrun":
         trial.await_standbys(first)
         earliest = max(earliest, first + options.warm_up, trial.reach(1, newest=True)["step"] + 2)
-    begun = trial.reach(earliest + (kill.steps + 1 - earliest) % (options.every or 1), "begin")
-    time.sleep(max(0.0, begun["t"] + kill.fraction * trial.step_s() - time.time()))
-    killed = time.time()
-    os.kill(begun["pid"], signal.SIGKILL)
-    time.sleep(0.05)  # a mark may be in flight
-    done = max(mark["step"] for mark in trial.marks("step") if mark["pid"] == begun["pid"])
-    new = trial.reach(done + 1)
-    repeated = [mark["t"] for mark in trial.marks("step") if mark["pid"] == new["pid"] and mark["step"] <= done]
+    killed, completed = trial.kill_during(earliest + (kill.steps + 1 - earliest) % (options.every or 1), kill.fraction)
+    done = completed[-1]["step"]
+    new, repeated = trial.first_new_step(done)
     script, built, restored = (
         max(mark["t"] for mark in trial.marks(name, killed)) for name in ("script", "built", "restored")
     )
@@ -312,11 +240,7 @@ def recover(trial: Trial, options: argparse.Namespace, kill: Kill) -> Recovery:
         "repeat": max(repeated, default=restored),
         "step": new["t"],
     }
-    parts, before = {}, killed
-    for name, at in points.items():
-        if at is not None:
-            parts[name], before = max(0.0, at - before), max(at, before)
-    return Recovery(done, done - first + 1, new["t"] - killed, len(repeated), parts)
+    return Recovery(done, done - first + 1, new["t"] - killed, len(repeated), split_time(killed, points))
 
 
 def summarize(outcomes: dict[str, list[Outcome]], kills: list[Kill]) -> None:

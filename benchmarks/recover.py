@@ -6,9 +6,8 @@ Both run neutral.py (DDP, gloo, 2 ranks, 50 ms steps). Prints the seconds from t
 step after it and to the first new step (median [min..max], ratio to torchrun), and the repeated steps.
 
 `kill`, `raise`, `stop` (SIGSTOP), `sleep` (before an all_reduce, patience 2 s) and `agent` (killed) are injected once
-standbys are ready; `cold` is a kill before that. torchrun never stops a stalled rank. Only `paced` leaves the standbys'
-pacing on: its ranks compute for 10 of each step's 60 ms, and one is killed 20 s after the command, whether or not the
-standbys are ready.
+standbys are ready; `cold` is a kill before that. torchrun never stops a stalled rank. The standbys import at full speed
+here. lora_recovery.py measures default settings.
 
 `--peers` adds TorchFT, NVRx and DLRover, as installed by peers.py. `--imports` adds imports to the script, for example
 transformers.models.gpt2.modeling_gpt2.
@@ -39,9 +38,8 @@ from benchmarks.peers import PEERS, Start, commands  # noqa: E402  # found by th
 
 NEUTRAL: Final = HERE / "neutral.py"
 AFTER: Final = 30
-FAULTS: Final = ("kill", "cold", "paced", "raise", "stop", "sleep", "agent")
-PACED_AFTER_S: Final = 20.0
-BY_OTHERS: Final = ("kill", "paced", "raise")
+FAULTS: Final = ("kill", "cold", "raise", "stop", "sleep", "agent")
+BY_OTHERS: Final = ("kill", "raise")
 """Faults that other launchers recover from with their default settings."""
 UNDER_WAY_S: Final = 0.12
 """A step in progress at the time of the fault finishes within this time."""
@@ -84,13 +82,12 @@ class Trial:
         if launcher != "torchft":  # which needs that store; else torchrun's own gloo restarts hang in one of three runs
             env["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
         inside = ["--fault", fault] if fault in ("raise", "stop", "sleep") else []
-        inside += ["--pause", "0.06", "--busy", "0.01"] if fault == "paced" else []
         options = [str(NEUTRAL), "--steps", "2000", *inside, *(["--imports", *imports] if imports else [])]
         if launcher == "zrun":
             (self.folder / "job.yaml").write_text(
                 "name: bench\nnproc_per_node: 2\ncheckpoint: {every: 20 steps}\nwatchdog: {patience: 2s}\n"
                 "restart: {backoff: {crash: 0s..1s, hang: 0s..1s, node: 0s..1s}}\n"
-                f"standby: {{paced: {str(fault == 'paced').lower()}}}\n"
+                "standby: {paced: false}\n"
                 f"run: {' '.join([options[0], '--session', *options[1:]])}\n"
             )
             wanted: list[Start] = [({}, [sys.executable, "-m", "zrun.cli.main", "launch", "job.yaml"])]
@@ -125,7 +122,7 @@ class Trial:
 
     def strike(self) -> float:
         """Unix time of the fault."""
-        if self.fault in ("cold", "kill", "paced"):
+        if self.fault in ("cold", "kill"):
             struck = time.time()
             os.kill(self.at(AFTER, 1)["pid"], signal.SIGKILL)
             return struck
@@ -195,9 +192,7 @@ def run(launcher: str, fault: str, peers: Path | None, imports: Sequence[str] = 
     try:
         start_s = float(wait(lambda: steps(trial.folder))[0]["t"]) - trial.began
         witness = trial.at(AFTER, 0)["pid"]
-        if launcher == "zrun" and fault == "paced":
-            time.sleep(max(0.0, trial.began + PACED_AFTER_S - time.time()))
-        elif launcher == "zrun" and fault != "cold":
+        if launcher == "zrun" and fault != "cold":
             wait(trial.standbys_ready)
         struck = trial.strike()
         restart, back, again = trial.back(witness, struck)
