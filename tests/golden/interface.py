@@ -2,16 +2,22 @@
 
 import inspect
 import pkgutil
+import re
+from pathlib import Path
 from unittest.mock import MagicMock
 
 import click
 
+from zrun.cli.commands.running import torchrun_form
 from zrun.cli.commands.table import ALIASES, COMMANDS
 from zrun.cli.main import cli
 from zrun.coordinator.api.app import create_api
-from zrun.core import errors
+from zrun.core import env, errors
+from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import FailureKind
+from zrun.core.hooks import table
 from zrun.core.states import FaultClass, JobState
+from zrun.restart.verify.results import Risk
 from zrun.spec.fields import paths
 from zrun.wire.order import End, Lease
 from zrun.wire.report import Doing
@@ -21,6 +27,7 @@ PACKAGES = ("zrun.worker", "zrun.client", "zrun.integrations.hf", "zrun.integrat
 LAZY_CLASSES = ("zrun.integrations.lightning:ZrunCallback",)
 _GENERATED = frozenset({"__delattr__", "__eq__", "__hash__", "__repr__", "__setattr__"})
 """The methods of any dataclass."""
+_VARIABLES_PAGE = Path(__file__).parents[2] / "docs/reference/environment.md"
 
 
 def facts():
@@ -35,7 +42,38 @@ def facts():
             found.update(f"{cls.__module__}:{name} is a {base.__name__}" for base in cls.__mro__[1:-2])
     for enum in (errors.Exit, JobState, FaultClass, FailureKind, Doing, End, Lease):
         found.update(f"{enum.__name__}.{member.name} = {member.value}" for member in enum)
+    found.update(f"zrun run --{name}" for name in torchrun_form.PARSER.names)  # it does not use click's parser
+    found.update(f"job.yaml disable_hooks {name}" for name in (*table.names(), *table.RETIRED))
+    found.update(f"code {code.value}" for code in (*ErrorCode, *Risk))
+    documented = re.findall(r"ZRUN_\w+", _VARIABLES_PAGE.read_text())
+    found.update(f"variable {name}" for name in documented if name in vars(env).values())
     return found
+
+
+def response_keys():
+    """Return a fact for each JSON key of each route's answer, by its path. The names of the models may change."""
+    schema = _openapi()
+    return {
+        f"{method.upper()} {path} {status} {key}"
+        for path, operations in schema["paths"].items()
+        for method, operation in operations.items()
+        for status, response in operation["responses"].items()
+        for content in response.get("content", {}).values()
+        for key in _keys(content.get("schema", {}), schema["components"]["schemas"], "")
+    }
+
+
+def _keys(model, models, above):
+    if "$ref" in model:
+        model = models[model["$ref"].rpartition("/")[2]]
+    for choice in model.get("anyOf", ()):
+        yield from _keys(choice, models, above)
+    for name, member in model.get("properties", {}).items():
+        yield f"{above}.{name}"
+        yield from _keys(member, models, f"{above}.{name}")
+    for member in (model.get("items"), model.get("additionalProperties")):
+        if isinstance(member, dict):
+            yield from _keys(member, models, f"{above}[]")
 
 
 def _exported(path):
@@ -86,8 +124,12 @@ def _command(name, command):
         yield from _command(f"{name} {subname}", subcommand)
 
 
+def _openapi():
+    return create_api(MagicMock(), MagicMock(), MagicMock()).openapi()
+
+
 def _routes():
-    schema = create_api(MagicMock(), MagicMock(), MagicMock()).openapi()
+    schema = _openapi()
     for path, operations in schema["paths"].items():
         for method, operation in operations.items():
             route, parameters = f"{method.upper()} {path}", operation.get("parameters", [])

@@ -8,9 +8,11 @@ import tempfile
 from importlib.metadata import version
 from pathlib import Path
 
-from tests.golden import commands, formats, histories, interface, runs
+from tests.golden import answers, commands, entry_points, failures, formats, histories, interface, runs
 
 from zrun.decisions.job.machine import JobMachine
+
+PARTS = ("interface", "formats", "histories", *runs.RUNS, *commands.COMMANDS, *failures.JOBS, "answers")
 
 
 def record_histories(target):
@@ -33,18 +35,28 @@ def release_name():
     return f"{name}-{commit}"
 
 
+def as_lines(facts):
+    return "".join(f"{fact}\n" for fact in sorted(facts))
+
+
 def main(parts):
     target = Path(__file__).with_name(release_name())
     target.mkdir(exist_ok=True)
-    for part in parts or ["interface", "formats", "histories", *runs.RUNS, *commands.COMMANDS]:
+    for part in parts or PARTS:
         if part == "interface":
-            (target / "interface.txt").write_text("".join(f"{fact}\n" for fact in sorted(interface.facts())))
+            (target / "interface.txt").write_text(as_lines(interface.facts()))
+            (target / "response-keys.txt.xz").write_bytes(lzma.compress(as_lines(interface.response_keys()).encode()))
+            (target / "entry-points.txt").write_text(as_lines(entry_points.of_commit("HEAD")))
         elif part == "formats":
             (target / "formats.jsonl").write_text("".join(f"{json.dumps(sample)}\n" for sample in formats.record()))
         elif part == "histories":
             record_histories(target)
+        elif part == "answers":
+            answers.record(target)
         elif part in commands.COMMANDS:
             commands.record(part, target / f"command-{part}.tar.xz")
+        elif part in failures.JOBS:
+            failures.record(part, target / f"failed-{part}.tar.xz")
         else:
             runs.record(part, target / f"run-{part}.tar.xz")
 

@@ -4,6 +4,7 @@ Checkpoints are stored byte for byte. In the other files, placeholders replace t
 """
 
 import os
+import re
 import shutil
 import sqlite3
 import subprocess
@@ -34,22 +35,38 @@ RUNS = {
 PYTHON = "/GOLDEN_PYTHON"
 _ARCHIVED = {"checkpoints", "journal.db", "job.yaml", "spec.json", "verdict.json", "learned.json", "series.json"}
 _LEDGERS = "node-*/saved-work.jsonl"
-_RECORDS = (_LEDGERS, "audit/steps-of-attempt-*", "command.json", "launch-*", "audit/sources-*.json")
+_RECORDS = (
+    _LEDGERS,
+    "audit/steps-of-attempt-*/*",
+    "audit/result-*",
+    "audit/sources-*.json",
+    "command.json",
+    "launch-*",
+)
+_TEXTS = ("**/*.json", "**/*.jsonl", "**/*.txt", "audit/result-*", "job.yaml")
+_NETWORKS = re.compile(r'"networks": \{[^}]*\}')
+NAME_THE_NODE = "import socket\nsocket.gethostname = lambda: 'golden-node'\n"
 
 
 def record(name, archive):
     run = RUNS[name]
     with tempfile.TemporaryDirectory() as temporary:
         root = Path(temporary)
-        (root / "sitecustomize.py").write_text("import socket\nsocket.gethostname = lambda: 'golden-node'\n")
+        (root / "sitecustomize.py").write_text(NAME_THE_NODE)
         folder = root / "preempted"
         assert _launch(run, folder, preempt="1") == 105
         _record_reference(run, root / "reference", folder)
         for run_dir in folder.glob("runs/*"):
             drop_logs(run_dir)
-        _substitute(folder, {value: name for name, value in _placeholders(folder).items()})
-        with tarfile.open(archive, "w:xz") as tar:
-            tar.add(folder, ".", filter=without_owner)
+        pack(folder, archive)
+
+
+def pack(folder, archive):
+    """Archive a job's folder, which is inside a temporary one. Only its own path and the interpreter's come back."""
+    replacements = {value: name for name, value in _placeholders(folder).items()}
+    _substitute(folder, replacements | {str(folder.parent): "/GOLDEN_TEMP"} | _installation())
+    with tarfile.open(archive, "w:xz") as tar:
+        tar.add(folder, ".", filter=without_owner)
 
 
 def unpack(archive, folder):
@@ -104,6 +121,12 @@ def _placeholders(folder):
     return {"/GOLDEN_WORKDIR": str(folder), PYTHON: sys.executable}
 
 
+def _installation():
+    """Return placeholders for the folders that tracebacks name."""
+    packages = Path(msgspec.__file__).resolve().parents[1]
+    return {str(packages): "/GOLDEN_PACKAGES", str(Path(__file__).parents[2]): "/GOLDEN_SOURCE"}
+
+
 def _substitute(folder, replacements):
     (run,) = folder.glob("runs/golden-*")
     substitute_in_run(run, replacements)
@@ -119,8 +142,9 @@ def substitute_in_run(run, replacements):
             value = value.replace(old, new)
         return value
 
-    for path in [*run.glob("*.json"), *run.glob("audit/*.json"), *run.glob(_LEDGERS), run / "job.yaml"]:
-        path.write_text(convert(path.read_text()))
+    for path in {path for pattern in _TEXTS for path in run.glob(pattern)}:
+        if not path.is_relative_to(run / "checkpoints"):
+            path.write_text(_NETWORKS.sub('"networks": {}', convert(path.read_text())))
     with closing(sqlite3.connect(run / "journal.db", isolation_level=None)) as journal:
         journal.create_function(
             "convert", 1, lambda blob: msgspec.msgpack.encode(convert(msgspec.msgpack.decode(blob)))

@@ -1,0 +1,21 @@
+"""The commands give every JSON key and exit code that an earlier release gave, and show all of a job that it stored."""
+
+from pathlib import Path
+
+import pytest
+from tests.golden import answers
+from tests.golden.test_old_journals import without_new_fields
+
+RELEASES = sorted(path.parent for path in Path(__file__).parent.glob(f"*/{answers.FILE}"))
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+def test_each_command_answers_as_the_release_did(release):
+    today = answers.collect(release)
+    for command, then in answers.read(release).items():
+        now = today[command]
+        assert now["status"] == then["status"], command
+        assert sorted(set(then["keys"]) - set(now["keys"])) == [], command
+        if "values" in then:
+            assert without_new_fields(now["values"], then["values"]) == then["values"], command
