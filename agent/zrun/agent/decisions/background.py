@@ -17,6 +17,10 @@ TRIES: Final = 8
 """Sets of standbys tried between two launches. Each failure may exclude one more package from preloading."""
 UNSEEN_S: Final = 60.0
 """A script without visible steps is assumed to be training after this long."""
+BUILD_S: Final = 60.0
+"""The time that an attempt must have left for the build, which ends with it. That takes about 30 s of CPU time."""
+PACE_S: Final = 10.0
+"""How long steps are counted before their pace predicts the attempt's end."""
 
 
 def drive_standbys(state: NodeState) -> None:
@@ -93,13 +97,26 @@ def reset_after_launch(state: NodeState) -> None:
 
 
 def drive_recorder(state: NodeState) -> None:
-    """Request the build at most once per attempt, after the first step so that it cannot delay startup."""
+    """Request the build at most once per attempt, and only if the attempt is likely to outlast it."""
     record = state.record
     workers = list(record.workers.values())
-    if record.recorder_requested or state.doing != Doing.RUNNING or not workers or not state.host_memory.compiler_fits:
+    beats = [worker.heartbeat for worker in workers if worker.heartbeat is not None]
+    if record.recorder_requested or state.doing != Doing.RUNNING or not beats or len(beats) < len(workers):
         return
-    if not all(worker.heartbeat is not None and worker.heartbeat.completed > 0 for worker in workers):
+    if not any(Flag.RECORDER in worker.flags and Flag.BUILT_RECORDER not in worker.flags for worker in workers):
         return
-    if any(Flag.RECORDER in worker.flags and Flag.BUILT_RECORDER not in worker.flags for worker in workers):
+    completed = min(beat.completed for beat in beats)
+    if completed <= 0:
+        return
+    since, first = record.first_progress = record.first_progress or (state.now, completed)
+    steps_left = max(beat.total_steps for beat in beats) - completed
+    if state.host_memory.compiler_fits and _outlasts_build(state.now - since, completed - first, steps_left):
         record.recorder_requested = True
         state.out.append(BuildRecorder("the ranks are using the slower Python recorder"))
+
+
+def _outlasts_build(trained_s: float, steps: int, steps_left: int) -> bool:
+    """`steps_left` is negative if the job's length is unknown. It is then expected to last as long again."""
+    if steps_left < 0:
+        return trained_s >= BUILD_S
+    return trained_s >= PACE_S and steps > 0 and steps_left * trained_s / steps >= BUILD_S

@@ -11,11 +11,19 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.events import RankEvent, RankEventKind
 from zrun.core.ipc.first_steps import FIELDS
 from zrun.core.ipc.heartbeat import Flag, StopKind
-from zrun.decisions.job.recovery.appends import MAX_FILES
 from zrun.decisions.stop_step import StopProposal
 from zrun.wire.metrics import BadLoss, HealthySave, LossCourse, is_news, parse_bad_loss, with_course
 from zrun.wire.order import Ending, JobOrder, LaunchPlan
-from zrun.wire.report import CheckpointInfo, CommonAnswer, Doing, MemoryCopy, Persisted, Protection, ScriptSave
+from zrun.wire.report import (
+    MAX_FILES,
+    CheckpointInfo,
+    CommonAnswer,
+    Doing,
+    MemoryCopy,
+    Persisted,
+    Protection,
+    ScriptSave,
+)
 from zrun.wire.risks import ResumeRisk, parse_risk, should_add
 
 MAX_CHECKPOINTS: Final = 8
@@ -68,6 +76,8 @@ class AttemptRecord:
     linger_dump_done: bool = False
     ask: StopProposal | None = None
     recorder_requested: bool = False
+    first_progress: tuple[float, int] | None = None
+    """When all ranks were first seen with a completed step, and that step."""
     sequence: int = 0
     saving: bool = False
     common: CommonAnswer | None = None
