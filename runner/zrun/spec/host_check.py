@@ -1,7 +1,9 @@
 """Checks that a job's working directory, script, interpreter and secrets exist on this machine."""
 
+import importlib.util
 import os
 import re
+import runpy
 import selectors
 import shutil
 import subprocess
@@ -137,6 +139,8 @@ def _check_python(spec: JobSpec, span: Span, caller: Mapping[str, str], problems
             span, f"python: no program {quoted(python)} in your PATH", suggestion="create the environment first"
         )
         return
+    if _is_this_python(python) and not any(name.startswith("PYTHON") for name in spec.env) and _has_supported_torch():
+        return  # starting a probe would only delay the launch
     answer = _probe_python(python, spec.workdir, {**caller, **spec.env})
     if isinstance(answer, str):
         if spec.python is not None:  # our own interpreter evidently runs
@@ -147,6 +151,24 @@ def _check_python(spec: JobSpec, span: Span, caller: Mapping[str, str], problems
         torch = "unknown"  # the setup commands may install or upgrade it, and zrun's own may not be the ranks'
     if problem := _describe_problem(version, torch):
         raise SpecError(f"{python}: {problem}")
+
+
+def _is_this_python(python: str) -> bool:
+    """A virtual environment's Python is a link to another, so the folders must match too."""
+    path = Path(python)
+    return path.parent == Path(sys.executable).parent and path.samefile(sys.executable)
+
+
+def _has_supported_torch() -> bool:
+    """Whether this process could import a torch that ranks can use. It reads the version as the probe does."""
+    try:
+        found = importlib.util.find_spec("torch")
+        if found is None or found.origin is None:
+            return False
+        version = runpy.run_path(str(Path(found.origin).with_name("version.py")))["__version__"]
+    except Exception:  # the probe decides then
+        return False
+    return not support.older(version, support.MIN_TORCH)
 
 
 def _describe_problem(version: str, torch: str) -> str:
