@@ -7,7 +7,7 @@ import pytest
 
 from zrun.capture.refusal import refuse_value
 from zrun.spec.field_types.values import ATTRIBUTE_NAMES
-from zrun.spec.syntax.nodes import parse
+from zrun.spec.syntax.parser import parse
 from zrun.spec.syntax.problem import Problems, Source
 from zrun.state.audit import exemptions
 

@@ -7,10 +7,11 @@ import asyncio
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
-from tenacity import AsyncRetrying, RetryCallState, retry_if_result, stop_after_delay
+if TYPE_CHECKING:
+    from tenacity import RetryCallState
 
 TRY_S: Final = 10.0
 """Total time limit for one request."""
@@ -62,6 +63,7 @@ async def deliver(url: str, body: dict[str, Any], *, first_pause_s: float = 1.0)
     if scheme is None:
         return DeliveryResult(delivered=False, error="the secret is not an http(s) URL")
     import httpx2  # lazy: adds 50 ms to startup
+    from tenacity import AsyncRetrying, retry_if_result, stop_after_delay
 
     verify = await asyncio.to_thread(httpx2.create_ssl_context) if scheme == "https" else False
     content = json.dumps(body).encode()  # ASCII-escaped: rank output may not be valid UTF-8
@@ -104,13 +106,13 @@ async def _post(client: Any, url: str, content: bytes) -> DeliveryResult:
         return DeliveryResult(delivered=False, error=f"invalid URL ({type(error).__name__})")
 
 
-def _pause_s(state: RetryCallState, first_s: float) -> float:
+def _pause_s(state: "RetryCallState", first_s: float) -> float:
     """Back off exponentially, or longer if Retry-After asks for it."""
     backoff_s = first_s * 2.0 ** min(state.attempt_number - 1, 10)
     return min(LONGEST_PAUSE_S, max(_last_result(state).wait_s, backoff_s))
 
 
-def _last_result(state: RetryCallState) -> DeliveryResult:
+def _last_result(state: "RetryCallState") -> DeliveryResult:
     assert state.outcome is not None  # tenacity waits and gives up only after a completed try
     result: DeliveryResult = state.outcome.result()
     return result

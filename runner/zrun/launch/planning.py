@@ -1,4 +1,4 @@
-"""Gathers the inputs of zrun.plan for `zrun plan` and `zrun launch`: settings, past runs, links and memory."""
+"""Gathers the inputs of zrun.plan for `zrun plan` and `zrun launch`: a job's settings and earlier runs."""
 
 import math
 from collections.abc import Iterator, Mapping
@@ -8,30 +8,19 @@ from typing import Any, Final
 from msgspec.structs import replace
 from typing_extensions import TypedDict
 
-from zrun.agent.host import gpus
-from zrun.client import registry
 from zrun.client.lookup import read_json
 from zrun.client.stored import read_verdict
 from zrun.core import env
-from zrun.core.host.memory import free_memory
 from zrun.core.interpreters import RANK_PATH, default_python
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import StoragePath as CheckpointPlace
 from zrun.core.storage.path import parse_location
 from zrun.decisions.views.decoding import decode
 from zrun.launch import runs
-from zrun.plan import benchmarks, table
-from zrun.plan.inputs import resolve_inputs
-from zrun.plan.model_size import ModelContext, ModelSize
-from zrun.plan.past_runs import read_run_history
-from zrun.plan.result import build_plan
+from zrun.plan.model_size import ModelContext
 from zrun.spec.job import JobSpec, Plan
 
 _MAX_RUNS: Final = 20
-
-
-def links_file() -> Path:
-    return registry.state_folder() / "links.json"
 
 
 def get_plan_inputs(spec: JobSpec) -> Plan:
@@ -118,44 +107,3 @@ def every_s(spec: JobSpec, place: ModelContext) -> float | None:
 def rank_env(given: Mapping[str, str]) -> dict[str, str]:
     """Add only the rank-side packages to PYTHONPATH, for an interpreter without zrun installed."""
     return {**given, "PYTHONPATH": ":".join(one for one in (given.get("PYTHONPATH", ""), str(RANK_PATH)) if one)}
-
-
-def with_saved_links(inputs: Plan, origins: dict[str, str], cluster: str = "") -> Plan:
-    """Fill in unspecified link speeds from saved measurements. `cluster` is a coordinator's address."""
-    for one in (
-        benchmarks.load_measurement(links_file(), cluster) if cluster else None,
-        benchmarks.load_measurement(links_file()),
-    ):
-        if one is not None:
-            return with_links(inputs, one, origins)
-    return inputs
-
-
-def with_links(inputs: Plan, one: benchmarks.Measurement, origins: dict[str, str]) -> Plan:
-    if inputs.intra is None and one.intra:
-        origins["intra"] = f"{table.format_gb(one.intra)} GB/s, {one.origin}"
-        inputs = replace(inputs, intra=one.intra, latency_intra_s=inputs.latency_intra_s or one.latency_intra_s)
-        origins["latency_intra"] = f"{(inputs.latency_intra_s or 0) * 1e6:.0f} us per hop"
-    if inputs.inter is None and one.inter:
-        origins["inter"] = f"{table.format_gb(one.inter)} GB/s per node, {one.origin}"
-        inputs = replace(inputs, inter=one.inter, latency_inter_s=inputs.latency_inter_s or one.latency_inter_s)
-        origins["latency_inter"] = f"{(inputs.latency_inter_s or 0) * 1e6:.0f} us per hop"
-    return inputs
-
-
-def compute_plan(inputs: Plan, size: ModelSize, every_s: float | None, origins: dict[str, str]) -> dict[str, Any]:
-    """Compute the plan as JSON, using statistics from this user's past runs."""
-    verdicts = (RunFolder(entry.folder).verdict for entry in registry.known())
-    found = build_plan(
-        resolve_inputs(inputs, size.model, size.wraps, size.counted, read_run_history(verdicts), every_s)
-    )
-    found["origins"] |= origins
-    return found
-
-
-def get_local_memory(ranks: int) -> tuple[int, str]:
-    """Return (bytes per rank, description): the smallest GPU's memory, or a share of the free host memory."""
-    lines = gpus.query("--query-gpu=memory.total", "--format=csv,noheader,nounits")
-    if sizes := [int(line) << 20 for line in lines if line.strip().isdecimal()]:
-        return min(sizes), "of this machine's GPUs"
-    return free_memory() // ranks, "free on this machine, per rank"

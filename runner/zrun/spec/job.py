@@ -319,6 +319,12 @@ class JobSpec(_Data, frozen=True):
         return self.once_per_node or self.nproc_per_node in (1, "auto")
 
     @property
+    def is_typed_command(self) -> bool:
+        """Whether rank 0 is a command with zrun in front of it, or a stage of one, and no launcher's or job file's."""
+        torchrun = self.torchrun
+        return self.once_per_node and torchrun is not None and (torchrun.is_stage or not torchrun.taken_over)
+
+    @property
     def wants_standbys(self) -> bool:
         return self.standby.enabled and self.launcher in ("auto", "warm") and self.numa_binding == "off"
 

@@ -25,7 +25,8 @@ from zrun.spec.overrides import apply_overrides, variables
 from zrun.spec.resolve import apply_translation, expand_variables, list_secrets, translate_run
 from zrun.spec.secret_values import describe_exposed, hide_secrets
 from zrun.spec.spelling import normalize
-from zrun.spec.syntax.nodes import BadYaml, MappingNode, Scalar, SequenceNode, parse
+from zrun.spec.syntax.nodes import MappingNode, Scalar, SequenceNode
+from zrun.spec.syntax.parser import BadYaml, parse
 from zrun.spec.syntax.problem import Problem, Problems, Source, Span, shorten
 
 MAX_BYTES: Final = 1 << 20

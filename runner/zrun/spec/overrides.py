@@ -6,7 +6,8 @@ from zrun.spec.field_types.block import Block
 from zrun.spec.field_types.kinds import MapOf, describe_node, find_word
 from zrun.spec.field_types.values import check_env_name
 from zrun.spec.spelling import normalize
-from zrun.spec.syntax.nodes import BadYaml, MappingNode, Node, Scalar, parse
+from zrun.spec.syntax.nodes import MappingNode, Node, Scalar
+from zrun.spec.syntax.parser import BadYaml, parse
 from zrun.spec.syntax.problem import Problems, Source, Span, Wrong, quoted
 
 

@@ -4,7 +4,7 @@ A report carries the node's full state, never a delta, so lost, late or duplicat
 """
 
 from enum import StrEnum
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -15,6 +15,9 @@ from zrun.wire.node_check import CheckOutcome
 from zrun.wire.profile import Profiled
 from zrun.wire.risks import ResumeRisk
 from zrun.wire.usage import NodeUsage
+
+MAX_FILES: Final = 100
+"""The longest list of a script's files that a report carries."""
 
 
 class Doing(StrEnum):

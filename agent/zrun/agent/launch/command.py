@@ -11,7 +11,6 @@ from typing import Final
 from zrun.core import env
 from zrun.core.ipc.command_folder import CommandContext
 from zrun.core.run_dir import RunFolder
-from zrun.decisions.root_cause.own_exit import is_typed_command
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.wire.order import LaunchPlan
 
@@ -68,7 +67,7 @@ def describe_command(spec: JobSpec, plan: LaunchPlan, folder: RunFolder, job: st
     told = {
         "context": context.to_json(),
         "is_program": spec.once_per_node or (context.is_job_file and not is_script),
-        "is_typed": is_typed_command(spec),
+        "is_typed": spec.is_typed_command,
         "variables": users if spec.once_per_node else None,
         "seeding": [name for name in ("PYTHONHASHSEED",) if spec.once_per_node and name not in given],
     }

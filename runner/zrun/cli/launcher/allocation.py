@@ -13,7 +13,7 @@ from zrun.core.errors import Exit, UsageError
 from zrun.core.resume_advice import repeat_command
 from zrun.core.run_dir import RunFolder
 from zrun.decisions.views.decoding import last_incident
-from zrun.launch.supervisor import slurm_job, ssh
+from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import LOOPBACK, Backend, command, find_local_address, read
 from zrun.render.slurm import AGENTS
 from zrun.spec.job import JobSpec
@@ -102,6 +102,8 @@ def select_backend(on: str, agents: str | None, spec: JobSpec) -> Backend:
     if on == "slurm":
         return Backend(_first_node(), command(agents) if agents else tuple(shlex.split(AGENTS)), term_stops=True)
     if on == "ssh":
+        from zrun.launch.supervisor import ssh
+
         hosts = [host for host in dict.fromkeys(spec.placement.hosts) if host not in spec.placement.exclude]
         if hosts and len(hosts) < spec.nodes_min:  # one agent per host, and no others will join
             text = f"placement.hosts lists only {len(hosts)} of the {spec.nodes_min} nodes required"

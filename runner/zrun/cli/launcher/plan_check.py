@@ -8,14 +8,12 @@ from typing import Final
 
 import msgspec
 
-from zrun.agent.host import vitals
 from zrun.cli.output import console
 from zrun.client.lookup import read_json
 from zrun.core.errors import ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.launch import planning
-from zrun.plan.launch_check import check_launch, find_row
 from zrun.plan.model_size import resolve_model_size
 from zrun.spec.job import JobSpec, Plan
 
@@ -47,13 +45,17 @@ def _compute_warnings(spec: JobSpec, inputs: Plan, folder: RunFolder, *, here: b
         return []  # a resumed run, whose warnings were already shown
     place = replace(planning.build_context(spec, folder.root.parent), within_s=_MODEL_WITHIN_S)
     size = resolve_model_size(inputs, place)
+
+    from zrun.launch import local_plan  # only now, because most launches do not know their model
+    from zrun.plan.launch_check import check_launch, find_row
+
     origins: dict[str, str] = {}
     if here:
         inputs = _with_local_defaults(spec, inputs, origins)
     if inputs.world is None:
         return []
     every_s = planning.every_s(spec, place)
-    found = planning.compute_plan(planning.with_saved_links(inputs, origins), size, every_s, origins)
+    found = local_plan.compute_plan(local_plan.with_saved_links(inputs, origins), size, every_s, origins)
     atomic_files.write_json(folder.plan, {**found, "asked": asked})
     earlier = planning.earlier_run(place)
     used = find_row(found, inputs.strategy or earlier["strategy"], earlier["shard_group"])
@@ -62,6 +64,9 @@ def _compute_warnings(spec: JobSpec, inputs: Plan, folder: RunFolder, *, here: b
 
 def _with_local_defaults(spec: JobSpec, inputs: Plan, origins: dict[str, str]) -> Plan:
     """Fill in the rank count as the agent will determine it, and the memory per rank."""
+    from zrun.agent.host import vitals
+    from zrun.launch import local_plan
+
     gpus = vitals.gpu_count()
     ranks = inputs.ranks_per_node or (vitals.cores() if spec.nproc_per_node == "cpu" else gpus or 1)
     inputs = msgspec.structs.replace(
@@ -71,6 +76,6 @@ def _with_local_defaults(spec: JobSpec, inputs: Plan, origins: dict[str, str]) -
         optimizer=inputs.optimizer or (None if gpus else "loop"),  # torch defaults to foreach only on GPUs
     )
     if inputs.memory_bytes is None:
-        memory, origins["memory"] = planning.get_local_memory(ranks)
+        memory, origins["memory"] = local_plan.get_local_memory(ranks)
         inputs = msgspec.structs.replace(inputs, memory_bytes=memory)
     return inputs

@@ -40,10 +40,9 @@ from zrun.decisions.events import (
     Waits,
 )
 from zrun.decisions.hang.wait_graph import describe_mismatch
-from zrun.decisions.job.recovery.appends import MAX_FILES
 from zrun.wire.findings import Finding, is_new_finding
 from zrun.wire.metrics import BadLoss, is_news, with_course
-from zrun.wire.report import Doing, JobReport
+from zrun.wire.report import MAX_FILES, Doing, JobReport
 from zrun.wire.risks import ResumeRisk, should_add
 
 VERIFY_EVERY_S: Final = 10.0

@@ -1,12 +1,16 @@
 """How long a suspect that is not provably hung may stand still before the attempt is ended. Pure."""
 
-from typing import Final
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
 
 from zrun.core.states import FaultClass
-from zrun.decisions.events import Suspected
 from zrun.decisions.hang.collective_timeout import DEFAULT_S
-from zrun.decisions.job.state import Job
 from zrun.decisions.policy import Policy
+
+if TYPE_CHECKING:  # the agent imports only a constant from here
+    from zrun.decisions.events import Suspected
+    from zrun.decisions.job.state import Job
 
 PATIENCE_S: Final = 30.0
 """The minimum with `patience: auto`."""

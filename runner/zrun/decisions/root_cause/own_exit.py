@@ -8,15 +8,10 @@ from zrun.decisions.root_cause.verdict import Verdict
 from zrun.spec.job import JobSpec
 
 
-def is_typed_command(spec: JobSpec) -> bool:
-    """Whether rank 0 is a command with zrun in front of it, or a stage of one, and no launcher's or job file's."""
-    return spec.once_per_node and spec.torchrun is not None and (spec.torchrun.is_stage or not spec.torchrun.taken_over)
-
-
 def attribute_to_exit(verdict: Verdict, spec: JobSpec) -> Verdict:
     """Return the verdict as an exit, if the command has ended with a status and without an exception or a signal."""
     failure = verdict.failure
-    if not is_typed_command(spec) or failure is None or failure.kind is not FailureKind.EXITED or not failure.exit_code:
+    if not spec.is_typed_command or failure is None or failure.kind is not FailureKind.EXITED or not failure.exit_code:
         return verdict
     if failure.rank > 0:  # one that the command has added
         return verdict

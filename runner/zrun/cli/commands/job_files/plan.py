@@ -23,7 +23,7 @@ from zrun.core import env
 from zrun.core.errors import SpecError, UsageError, ZrunError
 from zrun.core.states import FINAL, JobState
 from zrun.decisions.views.decoding import decode_status
-from zrun.launch import planning, runs
+from zrun.launch import local_plan, planning, runs
 from zrun.plan import benchmarks, table
 from zrun.plan.benchmarks import BENCHMARK_ARGS, Measurement, parse_measurement
 from zrun.plan.model_size import ModelContext, resolve_model_size
@@ -140,11 +140,11 @@ def plan(
     if spec is not None:
         inputs = planning.with_earlier_run(inputs, place, origins)
     if measure:
-        inputs = planning.with_links(inputs, _measure_links(inputs, spec, runs_dir, place, address), origins)
+        inputs = local_plan.with_links(inputs, _measure_links(inputs, spec, runs_dir, place, address), origins)
     else:
-        inputs = planning.with_saved_links(inputs, origins, address)
+        inputs = local_plan.with_saved_links(inputs, origins, address)
     every_s = planning.every_s(spec, place) if spec else None
-    found = planning.compute_plan(inputs, resolve_model_size(inputs, place), every_s, origins)
+    found = local_plan.compute_plan(inputs, resolve_model_size(inputs, place), every_s, origins)
     found["measured_wraps"] = _measure_wraps(inputs, place) if measure_wrap else None
     if as_json:
         console.put_json(found)
@@ -190,8 +190,8 @@ def _measure_links(
         one = benchmarks.measure(ranks, place.python, place.workdir, planning.rank_env(place.env))
         if inputs.world and inputs.ranks_per_node and inputs.world > inputs.ranks_per_node:
             console.say("zrun: to measure links between nodes, run `zrun plan FILE --measure --coordinator URL`")
-    benchmarks.save_measurement(planning.links_file(), one)
-    console.say(f"zrun: measurements saved to {planning.links_file()}")
+    benchmarks.save_measurement(local_plan.links_file(), one)
+    console.say(f"zrun: measurements saved to {local_plan.links_file()}")
     return one
 
 

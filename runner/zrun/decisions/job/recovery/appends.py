@@ -3,12 +3,10 @@
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import PurePath
-from typing import Final
 
 from zrun.core.strings.formatting import format_list
 from zrun.decisions.job.state import Job
-
-MAX_FILES: Final = 100
+from zrun.wire.report import MAX_FILES
 
 
 def record_appended(job: Job, attempt: int, node: str, paths: Sequence[str]) -> None:

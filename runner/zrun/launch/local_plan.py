@@ -1,0 +1,65 @@
+"""Computes a plan with what this machine knows: its links, its memory and its user's past runs.
+
+A launch imports this only if the model's size is known.
+"""
+
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from zrun.agent.host import gpus
+from zrun.client import registry
+from zrun.core.host.memory import free_memory
+from zrun.core.run_dir import RunFolder
+from zrun.plan import benchmarks, table
+from zrun.plan.inputs import resolve_inputs
+from zrun.plan.model_size import ModelSize
+from zrun.plan.past_runs import read_run_history
+from zrun.plan.result import build_plan
+from zrun.spec.job import Plan
+
+
+def links_file() -> Path:
+    return registry.state_folder() / "links.json"
+
+
+def with_saved_links(inputs: Plan, origins: dict[str, str], cluster: str = "") -> Plan:
+    """Fill in unspecified link speeds from saved measurements. `cluster` is a coordinator's address."""
+    for one in (
+        benchmarks.load_measurement(links_file(), cluster) if cluster else None,
+        benchmarks.load_measurement(links_file()),
+    ):
+        if one is not None:
+            return with_links(inputs, one, origins)
+    return inputs
+
+
+def with_links(inputs: Plan, one: benchmarks.Measurement, origins: dict[str, str]) -> Plan:
+    if inputs.intra is None and one.intra:
+        origins["intra"] = f"{table.format_gb(one.intra)} GB/s, {one.origin}"
+        inputs = replace(inputs, intra=one.intra, latency_intra_s=inputs.latency_intra_s or one.latency_intra_s)
+        origins["latency_intra"] = f"{(inputs.latency_intra_s or 0) * 1e6:.0f} us per hop"
+    if inputs.inter is None and one.inter:
+        origins["inter"] = f"{table.format_gb(one.inter)} GB/s per node, {one.origin}"
+        inputs = replace(inputs, inter=one.inter, latency_inter_s=inputs.latency_inter_s or one.latency_inter_s)
+        origins["latency_inter"] = f"{(inputs.latency_inter_s or 0) * 1e6:.0f} us per hop"
+    return inputs
+
+
+def compute_plan(inputs: Plan, size: ModelSize, every_s: float | None, origins: dict[str, str]) -> dict[str, Any]:
+    """Compute the plan as JSON, using statistics from this user's past runs."""
+    verdicts = (RunFolder(entry.folder).verdict for entry in registry.known())
+    found = build_plan(
+        resolve_inputs(inputs, size.model, size.wraps, size.counted, read_run_history(verdicts), every_s)
+    )
+    found["origins"] |= origins
+    return found
+
+
+def get_local_memory(ranks: int) -> tuple[int, str]:
+    """Return (bytes per rank, description): the smallest GPU's memory, or a share of the free host memory."""
+    lines = gpus.query("--query-gpu=memory.total", "--format=csv,noheader,nounits")
+    if sizes := [int(line) << 20 for line in lines if line.strip().isdecimal()]:
+        return min(sizes), "of this machine's GPUs"
+    return free_memory() // ranks, "free on this machine, per rank"
