@@ -63,7 +63,11 @@ class Folder(Job):
         return self.output()
 
     def reaches(self, stage, count=1):
-        self.until(f"stage {stage}", lambda: self.stages.count(stage) >= count, 120)
+        def is_settled():
+            return self.stages.count(stage) >= count or all(one.poll() is not None for one in self.launches)
+
+        self.until(f"stage {stage}", is_settled, 120)
+        assert self.stages.count(stage) >= count, self.output()
 
     def take_stages(self):
         stages = self.stages

@@ -8,13 +8,13 @@ import pytest
 
 from zrun.client.lookup import Target
 from zrun.core.run_dir import RunFolder
-from zrun.launch.supervisor import crash_loop, ssh_agents
+from zrun.launch.supervisor import crash_loop, ssh_agents, supervision
 from zrun.launch.supervisor import main as supervisor_main
 
 
 @pytest.fixture
 def parent(tmp_path, monkeypatch):
-    monkeypatch.setattr(supervisor_main, "SHM", tmp_path)
+    monkeypatch.setattr(supervision, "SHM", tmp_path)
     return supervisor_main.Supervisor(RunFolder(tmp_path), lambda port: [], list)
 
 

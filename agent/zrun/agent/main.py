@@ -36,12 +36,14 @@ from zrun.agent.net.referral import Referral
 from zrun.agent.node_command import NodeCommand
 from zrun.agent.notices import NoticeReader
 from zrun.agent.replication import SnapshotReplicator
-from zrun.agent.shim.client import KeepaliveThread
+from zrun.agent.shim.client import GuestShim, KeepaliveThread, ShimStarter
 from zrun.agent.shim.messages import Endpoint, LeaseState
 from zrun.core import env
 from zrun.core.errors import Exit
 from zrun.core.ids import new_incarnation_id
 from zrun.core.interpreters import default_python
+from zrun.core.ipc.guest_server import Guest, GuestServer
+from zrun.core.ipc.shim_start import start_shim
 from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.redact import Redactor
@@ -75,6 +77,7 @@ COORDINATOR_WAIT_S: Final = 10.0
 DUPLICATE_SIGNAL_S: Final = 5.0
 """A second SIGTERM within this time is a duplicate: a scheduler signals every process, and parents forward it."""
 _LIVENESS_S: Final = 2.0
+_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP)
 
 
 class LivenessFile:
@@ -118,6 +121,7 @@ class AgentConfig:
     """Ranks inherit this agent's environment instead of the submitter's: a scheduler prepared it for this node."""
     refer: tuple[str, int] | None = None
     """Where to refer joining nodes to the coordinator between attempts."""
+    starter: ShimStarter = start_shim
 
     def address(self) -> str:
         """Return the coordinator's address. Raises OSError or ValueError while it is unknown."""
@@ -157,6 +161,7 @@ class Agent:
         self._order_serial = 0
         self._gpus = vitals.gpu_count()
         self._labels = config.labels
+        self._starter = config.starter
         self._networks: dict[str, str] = {}
         self._keepalives = KeepaliveThread()
         own = Credential(config.token_path, self.node)
@@ -192,7 +197,8 @@ class Agent:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def run(self) -> Exit:
-        self._listen_to_signals()
+        if self._watches_stdin:
+            asyncio.get_running_loop().add_reader(0, self._on_stdin)
         self._log.info("agent started", gpus=self._gpus)
         link = asyncio.create_task(self._client.run())
         hardware = asyncio.create_task(self._hardware.run())
@@ -217,7 +223,7 @@ class Agent:
         now = time.monotonic()
         self._alive.tick(now, connected=self._client.connected)
         if self._leaving_at is not None and now >= self._leaving_at and self._exit_reason is None:
-            self._end("the node's shutdown grace period expired")
+            self.end("the node's shutdown grace period expired")
         for name, job in list(self._jobs.items()):
             job.poll()
             self._notices.poll(job)
@@ -236,7 +242,7 @@ class Agent:
         idle = all(job.idle for job in self._jobs.values())
         self._idle_since = (self._idle_since or now) if idle else None
         if idle and self._exit_reason is None and now - self._heard_at > self._patience_s:
-            self._end(f"the first node has not answered for {self._patience_s:g} s")
+            self.end(f"the first node has not answered for {self._patience_s:g} s")
 
     def _refer_joining_nodes(self) -> None:
         """Hold the store's port only while no attempt is ordered or alive. Call before an order is applied."""
@@ -277,7 +283,7 @@ class Agent:
         abandoned = self._reachability.abandoned and self._command is None  # a node's command sets its own patience
         if abandoned and self._exit_reason is None and all(job.idle for job in self._jobs.values()):
             self._exit = Exit.UNREACHABLE
-            self._end("the coordinator and the other nodes were unreachable for too long")
+            self.end("the coordinator and the other nodes were unreachable for too long")
 
     def _share_leases(self) -> None:
         """Give each shim what it needs to renew the lease if this process stalls."""
@@ -307,15 +313,11 @@ class Agent:
 
     # -- signals -------------------------------------------------------------------------------------------------
 
-    def _listen_to_signals(self) -> None:
-        loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._on_term)
-        loop.add_signal_handler(signal.SIGUSR1, self._on_warning, "USR1")
-        loop.add_signal_handler(signal.SIGUSR2, self._on_warning, "USR2")
-        loop.add_signal_handler(signal.SIGHUP, self._on_warning, "HUP")
-        if self._watches_stdin:
-            loop.add_reader(0, self._on_stdin)
+    def on_signal(self, number: signal.Signals) -> None:
+        if number in (signal.SIGTERM, signal.SIGINT):
+            self._on_term()
+        else:
+            self._on_warning(number.name.removeprefix("SIG"))
 
     def _on_stdin(self) -> None:
         """Detect end of file on stdin, which means that the launcher has disconnected."""
@@ -331,7 +333,7 @@ class Agent:
         before, self._term_at = self._term_at, time.monotonic()
         if self._leaving_at is not None:
             if self._term_at - before > DUPLICATE_SIGNAL_S:
-                self._end("received a second termination signal")
+                self.end("received a second termination signal")
             return
         grace_s = max((job.spec.preempt.grace_s for job in self._jobs.values()), default=DEFAULT_GRACE_S)
         self._leaving_why = self._notices.newest(time.time())
@@ -351,7 +353,8 @@ class Agent:
             if name in job.spec.preempt.signals:
                 job.feed(e.PreemptRequested())
 
-    def _end(self, why: str) -> None:
+    def end(self, why: str) -> None:
+        """Kill the jobs' processes, and return from `run`."""
         self._exit_reason = why
         self._idle_since = None
         for job in self._jobs.values():
@@ -383,7 +386,7 @@ class Agent:
             case Goodbye(why):
                 self._log.error("the coordinator refused this agent", why=why)
                 self._exit = Exit.NOT_ALLOWED
-                self._end(why)
+                self.end(why)
             case Welcome(credential):
                 self._store_credential(credential)
             case TellSecrets(job):
@@ -391,7 +394,7 @@ class Agent:
             case Leave(why, exit_code):
                 if self._command is not None and exit_code is not None:
                     self._command.write_exit_code(exit_code)
-                self._end(why or "the coordinator released this node")
+                self.end(why or "the coordinator released this node")
 
     def _send_profile(self, job: str, profile: Profile) -> None:
         self._replies.append(Profiled(job, profile))
@@ -455,7 +458,7 @@ class Agent:
 
     def _apply_job_config(self, config: JobConfig) -> None:
         if self._command is not None and not self._command.is_for(config):
-            self._end(f"the first node was replaced, and now runs {config.job}")  # the node's command joins again
+            self.end(f"the first node was replaced, and now runs {config.job}")  # the node's command joins again
             return
         config = config.merge_binary() if self._command is None else self._command.apply(config.merge_binary())
         if self._own_env is not None:
@@ -477,6 +480,7 @@ class Agent:
                 self._keepalives,
                 self._client.changed,
                 self._log,
+                self._starter,
             )
         except (msgspec.ValidationError, OSError) as error:
             self._log.error("cannot accept job", job=config.job, error=str(error))
@@ -540,10 +544,10 @@ def _plain(value: Any) -> Any:
     return value if isinstance(value, str | int | float | list | tuple | dict | None) else str(value)
 
 
-def create_logger(log_redactor: LogRedactor) -> FilteringBoundLogger:
-    """Create a logger that writes redacted JSON lines to stderr."""
+def create_logger(log_redactor: LogRedactor, output: BackgroundLogger | None = None) -> FilteringBoundLogger:
+    """Create a logger that writes redacted JSON lines, by default to stderr."""
     log: FilteringBoundLogger = structlog.wrap_logger(
-        BackgroundLogger(sys.stderr),
+        output or BackgroundLogger(sys.stderr),
         processors=[
             structlog.processors.format_exc_info,
             log_redactor,
@@ -556,9 +560,47 @@ def create_logger(log_redactor: LogRedactor) -> FilteringBoundLogger:
 
 def run_agent(config: AgentConfig) -> int:
     """Run the agent until it shuts down and return the process's exit code."""
-    return int(asyncio.run(_run(config)))
+    return int(asyncio.run(AgentProcess(config).run()))
 
 
-async def _run(config: AgentConfig) -> Exit:
-    log_redactor = LogRedactor()
-    return await Agent(config, create_logger(log_redactor), log_redactor).run()
+class AgentProcess:
+    """Runs the node's agent, and one more for each launch of its job's command. All of them get the signals.
+
+    A launch's agent has that launch's run directory, coordinator and log, as if it were a process of its own.
+    """
+
+    def __init__(self, config: AgentConfig) -> None:
+        self._config = config
+        self._agents: set[Agent] = set()
+
+    async def run(self) -> Exit:
+        config = self._config
+        log_redactor = LogRedactor()
+        agent = Agent(config, create_logger(log_redactor), log_redactor)
+        self._agents.add(agent)
+        for number in _SIGNALS:
+            asyncio.get_running_loop().add_signal_handler(number, self._on_signal, number)
+        if config.run_dir is None or not config.alone():
+            return await agent.run()
+        async with GuestServer(RunFolder(config.run_dir), "agent", self._serve):
+            return await agent.run()
+
+    def _on_signal(self, number: signal.Signals) -> None:
+        for agent in self._agents:
+            agent.on_signal(number)
+
+    async def _serve(self, guest: Guest) -> int:
+        starter = partial(GuestShim, guest.connection)
+        config = AgentConfig(run_dir=guest.folder.root, node=self._config.node, starter=starter)
+        log_redactor = LogRedactor()
+        output = BackgroundLogger(guest.log)
+        try:
+            agent = Agent(config, create_logger(log_redactor, output), log_redactor)
+            guest.on_dismissal(partial(agent.end, "its launch has ended"))
+            self._agents.add(agent)
+            try:
+                return await agent.run()
+            finally:
+                self._agents.discard(agent)
+        finally:
+            await asyncio.to_thread(output.close)

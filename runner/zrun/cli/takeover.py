@@ -161,16 +161,11 @@ def _inherit(spec: JobSpec, fields: dict[str, Any], launch: Launch) -> JobSpec:
 
 
 def _run(request: Request, folder: CommandFolder, context: CommandContext) -> int:
-    spec = request.spec
-    ranks = "1 rank" if spec.nproc_per_node == 1 else f"{spec.nproc_per_node} ranks"
-    typed = [word for word in spec.run if word not in RANK_ARGUMENTS]
-    shown = console.one_line(shlex.join(typed), 100)
-    if spec.torchrun is not None and spec.torchrun.is_stage:
-        console.say(f"zrun: running {shown} as a job, because it imports Lightning")
-    else:
-        console.say(f"zrun: taking over the launch of {shown}, with {ranks} here")
     with torchrun_form.claim_node(request) as node:
-        part = CommandPart(spec, folder, context, _node_id(request, node), console.say)
+        part = CommandPart(request.spec, folder, context, _node_id(request, node), console.say)
+        part.activity = _describe(request.spec)
+        if not part.is_first:  # the first node says so in the line with which it starts the job
+            console.say(f"zrun: {part.activity}")
         if part.is_first and part.pass_over():
             return Exit.DONE
         code = torchrun_form.start(replace(request, spec=part.spec), part.command(), node, part)
@@ -180,6 +175,15 @@ def _run(request: Request, folder: CommandFolder, context: CommandContext) -> in
     if is_own_status:  # it may equal one of zrun's exit codes, which would end the command
         raise SystemExit(code)
     return code
+
+
+def _describe(spec: JobSpec) -> str:
+    typed = [word for word in spec.run if word not in RANK_ARGUMENTS]
+    shown = console.one_line(shlex.join(typed), 100)
+    if spec.torchrun is not None and spec.torchrun.is_stage:
+        return f"running {shown} as a job, because it imports Lightning"
+    ranks = "1 rank" if spec.nproc_per_node == 1 else f"{spec.nproc_per_node} ranks"
+    return f"taking over the launch of {shown}, with {ranks} here"
 
 
 def _node_id(request: Request, node: rendezvous.Node | None) -> str:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from zrun.client import registry
-from zrun.client.stored import read_coordinator, read_spec, read_state, read_supervisor
+from zrun.client.stored import read_coordinator, read_launches, read_spec, read_state, read_supervisor
 from zrun.core import env
 from zrun.core.errors import NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.host import locks
@@ -179,6 +179,12 @@ def is_supervised(folder: RunFolder) -> bool:
     return False
 
 
+def running_launch(folder: RunFolder) -> RunFolder | None:
+    """Return the newest launch that is running below a job's command."""
+    launches = (RunFolder(folder.root.parent / job) for job in reversed(read_launches(folder)))
+    return next(filter(is_supervised, launches), None)
+
+
 def coordinator_responds(folder: RunFolder) -> bool:
     """Whether the run's embedded coordinator responds. It can outlive the supervisor."""
     address = read_address(folder)
@@ -207,6 +213,13 @@ def find(job: str | None, coordinator: str | None = None) -> Target:
         runs = [(entry.job, entry.name, entry.dir, entry.coordinator) for entry in registry.known()]
     chosen = choose(job, [run[:2] for run in runs])
     return locate(*next(run for run in runs if run[0] == chosen))
+
+
+def find_training(job: str | None, coordinator: str | None = None) -> Target:
+    """Like `find`, but a command's job stands for its launch while that is running."""
+    target = find(job, coordinator)
+    launch = running_launch(target.folder) if target.folder is not None else None
+    return target if launch is None else Target(launch.job, read_spec(launch)["name"], launch)
 
 
 def locate(job: str, name: str, run_dir: str, coordinator: str) -> Target:

@@ -5,6 +5,7 @@ from typing import Annotated
 from typing_extensions import TypedDict
 
 from zrun.core.errors import UsageError
+from zrun.core.host.procfs import read_or_empty
 from zrun.core.host.trust import why_foreign
 from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
@@ -105,6 +106,11 @@ def read_spec(folder: RunFolder | None) -> StoredSpec:
 
 def read_supervisor(folder: RunFolder) -> SupervisorState:
     return decode(SupervisorState, read_json(folder.supervisor_state))
+
+
+def read_launches(folder: RunFolder) -> list[str]:
+    """Return the ids of the launches below a job's command, oldest first."""
+    return read_or_empty(folder.launches).split()
 
 
 def read_coordinator(folder: RunFolder) -> CoordinatorAddress:

@@ -1,7 +1,7 @@
 """The coordinator process: opens and replays the journal, then serves agents and clients.
 
 SIGINT and SIGTERM exit with STOPPED_BY_SIGNAL while jobs keep running; SIGTERM first lets stopping jobs save.
-SIGHUP reloads the token and certificate.
+SIGHUP reloads the token and certificate. An embedded one also serves the launches of its job's command.
 """
 
 import asyncio
@@ -14,13 +14,14 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 import uvloop
 from starlette.types import ASGIApp
-from structlog.typing import FilteringBoundLogger
+from structlog.typing import FilteringBoundLogger, Processor
 
 from zrun.coordinator.api.errors import error_response
 from zrun.coordinator.api.gateway import Gateway
@@ -44,6 +45,7 @@ from zrun.core.garbage import long_lived_objects
 from zrun.core.host import deleted_files
 from zrun.core.host.atomic_files import write_json
 from zrun.core.host.private_files import make_folder
+from zrun.core.ipc.guest_server import Guest, GuestServer
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, OVER_UNWRITTEN
 from zrun.decisions.job.commands import GUARD_S
@@ -93,6 +95,8 @@ class CoordinatorConfig:
     """Paths that need no token: the login page's own files."""
     aliases: tuple[str, ...] = ()
     """Further names to accept in the Host header."""
+    is_guest: bool = False
+    """It ends before its process does, so its objects must stay collectable."""
 
     @property
     def home(self) -> Path:
@@ -143,7 +147,40 @@ def _lead_once(
         # took half of the time.
         gc.freeze()
         gc.set_threshold(50_000, 20, 100)
-        return runner.run(coordinator.serve(routers))
+        return runner.run(_serve_process(coordinator, routers))
+
+
+async def _serve_process(coordinator: "Coordinator", routers: RouterFactories) -> int:
+    coordinator.listen_to_signals()
+    if coordinator.config.embedded is None:
+        return await coordinator.serve(routers)
+    async with GuestServer(RunFolder(coordinator.home), "coordinator", partial(_serve_guest, coordinator, routers)):
+        return await coordinator.serve(routers)
+
+
+async def _serve_guest(host: "Coordinator", routers: RouterFactories, guest: Guest) -> int:
+    """Run a coordinator with the launch's own journal, token, port and log. The host's address shows its job too."""
+    config = CoordinatorConfig(
+        embedded=guest.folder.root, port=guest.port, open_paths=host.config.open_paths, is_guest=True
+    )
+    opened = contextlib.ExitStack()
+
+    def open_coordinator() -> Coordinator:
+        output = opened.enter_context(contextlib.closing(BackgroundLogger(guest.log)))
+        log = _wrap_logger(output)
+        listener = Listener(config.host, config.port, guest.folder.token, None, log, plain_http=False)
+        opened.callback(listener.close)
+        return Coordinator(config, listener, None, log, opened)
+
+    try:
+        coordinator = await asyncio.to_thread(open_coordinator)  # the run directory may be slow
+        guest.on_dismissal(partial(coordinator.on_signal, signal.SIGTERM))
+        host.gateway.launches[guest.folder.job] = coordinator.gateway
+        host.changes.interrupt()  # an open page then finds the launch
+        return await coordinator.serve(routers)
+    finally:
+        host.gateway.launches.pop(guest.folder.job, None)
+        await asyncio.to_thread(opened.close)
 
 
 class Coordinator:
@@ -184,12 +221,12 @@ class Coordinator:
         self.cluster.clock.restart(self.journal.last_at)
         self.commands = Commands(self.cluster, embedded=config.embedded is not None)
         self.changes = ChangeFeed()
+        self.gateway = Gateway(self.commands, listener.keys, listener.host, config.open_paths, listener.aliases)
+        self._server = listener.server(self.gateway)
 
     async def serve(self, routers: RouterFactories) -> int:
-        listener = self.listener
-        gateway = Gateway(self.commands, listener.keys, listener.host, self.config.open_paths, listener.aliases)
-        server = listener.server(gateway)
-        self._listen_to_signals(server)
+        gateway = self.gateway
+        server = self._server
         self.cluster.changed = self.changes.touch
         self.cluster.on_forgotten.append(self.changes.forget)
         embedded = RunFolder(self.home) if self.config.embedded else None
@@ -206,15 +243,17 @@ class Coordinator:
                 tasks.append(asyncio.create_task(self._mount_api_when_wanted(gateway, routers)))
             else:
                 await self._mount_api(gateway, routers)
-            await serving
-            for task in tasks:
-                task.cancel()
+            try:
+                await serving
+            finally:
+                for task in tasks:
+                    task.cancel()
             for link in list(self.cluster.links.values()):
                 link.close("the coordinator is shutting down")
         for record in self.cluster.jobs.values():
             record.series.save(self.cluster.clock.now(), over=True)
         self.cluster.write_queue.finish()
-        self.file_writer.drain(5.0)
+        await asyncio.to_thread(self.file_writer.drain, 5.0)
         return self.code or self._final_exit_code()
 
     async def _mount_api_when_wanted(self, gateway: Gateway, routers: RouterFactories) -> None:
@@ -239,7 +278,7 @@ class Coordinator:
         interval_s = sys.getswitchinterval()
         sys.setswitchinterval(_IMPORT_SWITCH_INTERVAL_S)
         try:
-            with long_lived_objects():
+            with contextlib.nullcontext() if self.config.is_guest else long_lived_objects():
                 gateway.mount(await asyncio.to_thread(build))
         finally:
             sys.setswitchinterval(interval_s)
@@ -296,14 +335,15 @@ class Coordinator:
         self.log.info("exiting", job=job, why="the job has finished")
         self._stop(server, 0)
 
-    def _listen_to_signals(self, server: Server) -> None:
+    def listen_to_signals(self) -> None:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(number, self._on_signal, server, number)
+            loop.add_signal_handler(number, self.on_signal, number)
         self.listener.install_signal_handlers(loop)
         loop.set_exception_handler(self._on_loop_error)
 
-    def _on_signal(self, server: Server, number: signal.Signals) -> None:
+    def on_signal(self, number: signal.Signals) -> None:
+        server = self._server
         if number == signal.SIGTERM and self.config.outlasts_term:
             self.log.info("SIGTERM ignored", why="waiting for the job to stop first")
             return
@@ -331,14 +371,14 @@ class Coordinator:
 
 def create_logger() -> FilteringBoundLogger:
     """Create the JSON-lines logger on stderr (see `formats.logs.process_log`) and route library errors to it."""
-    log: FilteringBoundLogger = structlog.wrap_logger(
-        BackgroundLogger(sys.stderr),
-        processors=[
-            structlog.processors.format_exc_info,
-            Renderer("coordinator"),
-        ],
-    )
+    log = _wrap_logger(BackgroundLogger(sys.stderr))
     logging.basicConfig(handlers=[_LibraryLogHandler(log)])
+    return log
+
+
+def _wrap_logger(output: BackgroundLogger) -> FilteringBoundLogger:
+    processors: list[Processor] = [structlog.processors.format_exc_info, Renderer("coordinator")]
+    log: FilteringBoundLogger = structlog.wrap_logger(output, processors=processors)
     return log
 
 

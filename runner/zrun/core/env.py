@@ -4,6 +4,7 @@ import os
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, Final
 
 # Public: training scripts may rely on these.
@@ -175,9 +176,22 @@ WORLD_SIZES: Final = (
 """The variables in which launchers give the world size."""
 
 
+_VIEWED: Final[ContextVar[Mapping[str, str] | None]] = ContextVar("variables", default=None)
+
+
+@contextmanager
+def viewed_as(variables: Mapping[str, str]) -> Iterator[None]:
+    """Have `get`, `select` and `snapshot` return these variables, in the block and in the tasks that it creates."""
+    token = _VIEWED.set(variables)
+    try:
+        yield
+    finally:
+        _VIEWED.reset(token)
+
+
 def get(name: str, default: str = "") -> str:
     """The value of a variable of this process, or `default`."""
-    return os.environ.get(name, default)
+    return (_VIEWED.get() or os.environ).get(name, default)
 
 
 def put(name: str, value: str) -> None:
@@ -207,12 +221,13 @@ def replace_all(environment: Mapping[str, str]) -> None:
 
 def snapshot() -> dict[str, str]:
     """A copy of this process's environment."""
-    return dict(os.environ)
+    return dict(_VIEWED.get() or os.environ)
 
 
 def select(names: Iterable[str]) -> dict[str, str]:
     """Return those of the named variables that are set."""
-    return {name: os.environ[name] for name in names if name in os.environ}
+    variables = _VIEWED.get() or os.environ
+    return {name: variables[name] for name in names if name in variables}
 
 
 @contextmanager

@@ -115,6 +115,11 @@ class RunFolder:
         return self.root / "supervisor.log"
 
     @property
+    def launches(self) -> Path:
+        """The ids of the launches that the job's command has made since it was last given, one to a line."""
+        return self.root / "launches"
+
+    @property
     def checkpoints(self) -> Path:
         return self.root / "checkpoints"
 

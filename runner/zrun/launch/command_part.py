@@ -1,17 +1,20 @@
 """A launch as a part of the command above it: its name, and whether it resumes, starts over or is passed over."""
 
 import math
+import os
 import re
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
-from zrun.client.stored import read_spec
+from zrun.client.stored import read_launches, read_spec
 from zrun.core import env
+from zrun.core.host.private_files import open_append
 from zrun.core.ids import to_job_name
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder
 from zrun.core.run_dir import RunFolder
@@ -34,6 +37,9 @@ from zrun.launch.same_command import Command, mark_twins
 from zrun.launch.supervisor import slurm_job
 from zrun.spec.job import JobSpec
 
+_ONLY_ONCE: Final = ("fresh", "step", "skip-batches")
+"""These options go back. If zrun restarts the command, they would undo the work of its earlier attempt."""
+
 
 class CommandPart(RunObserver):
     """One launch on one node. It counts as its command's next one, finds its earlier runs, and keeps its record.
@@ -55,6 +61,7 @@ class CommandPart(RunObserver):
         self._variables = env.snapshot()
         self._number = len(folder.note("launches"))
         self.is_first = node == FIRST_NODE
+        self.host = RunFolder(Path(context.runs, context.job)) if context.job else None
         invocation = launch_command.describe(spec, context, folder.started_at())
         is_temporary = invocation.own_words[0].is_written and not invocation.own_words[0].is_place
         self._script = _name_script("launch" if is_temporary else spec.name, context)
@@ -75,6 +82,10 @@ class CommandPart(RunObserver):
             old_command=launch_command.old_digest(spec, context),
         )
         self._last = self._find_last() if self.is_first else None
+        if self._was_begun_by_this_command():
+            options = {name: value for name, value in context.options.items() if name not in _ONLY_ONCE}
+            self._context = replace(context, options=options)
+            self._command = replace(self._command, fresh=False)
         self._asked = self._find_asked() if self.is_first else None
         self.spec = self._place(self._command.spec, position)
 
@@ -101,6 +112,9 @@ class CommandPart(RunObserver):
             mark_twins(old)  # format 1 told them apart by their positions
         own = self._command.own_runs()
         return next((run for run in own if not run.edited), own[0] if own else None)
+
+    def _was_begun_by_this_command(self) -> bool:
+        return self._last is not None and self.host is not None and self._last.job in read_launches(self.host)
 
     def _find_asked(self) -> RunFolder | None:
         """Return the run that `--resume` gives to this launch, if any."""
@@ -234,6 +248,9 @@ class CommandPart(RunObserver):
 
     def uses(self, folder: RunFolder) -> None:
         super().uses(folder)
+        if self.host is not None:
+            with suppress(OSError), os.fdopen(open_append(self.host.launches), "a") as launches:
+                launches.write(f"{folder.job}\n")
         if (earlier := self._earlier(folder)) is not None:
             if self._command_folder.notes("trained"):
                 self._say("zrun: warning: this launch resumes, although an earlier one has run again; see --fresh")

@@ -10,6 +10,10 @@ from zrun.core.states import JobState
 
 class RunObserver:
     folder: RunFolder | None = None
+    host: RunFolder | None = None
+    """The job that runs the command above this launch, if there is one."""
+    activity = ""
+    """What the launch does for that command, as in "taking over the launch of train.py"."""
 
     def uses(self, folder: RunFolder) -> None:
         """Called once the run is chosen, before its ranks start."""

@@ -21,8 +21,7 @@ from zrun.formats.checkpoint.manifest import Manifest
 from zrun.launch import runs
 from zrun.launch.choice import RunChoice
 from zrun.launch.past_runs import choose_for_job_file
-from zrun.launch.supervisor import main as supervisor_main
-from zrun.launch.supervisor import start
+from zrun.launch.supervisor import start, supervision
 from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.spec.job import Checkpoint
 
@@ -40,7 +39,7 @@ def job_file(tmp_path: Path) -> Path:
 
 @contextmanager
 def lock(folder: RunFolder) -> Iterator[None]:
-    handle = supervisor_main.hold_lock(folder)
+    handle = supervision.hold_lock(folder)
     try:
         yield
     finally:
@@ -304,10 +303,10 @@ def test_resume_allows_a_changed_key_and_says_so_in_the_job(make_run: MakeRun, s
     assert main(["resume", "gpt2", "--allow-changed", "lr", "--allow-changed", "data"]) == 0
     spec = lookup.read_json(folder.spec_json)
     assert spec == {"name": "gpt2", "run": ["train.py"], "allow_changed": ["lr", "data"]}
-    assert lookup.read_json(supervisor_main.resume_path(folder)) == {"spec": spec} | (
+    assert lookup.read_json(supervision.resume_path(folder)) == {"spec": spec} | (
         {"relaunched": True} if state == "RUNNING" else {}
     )
-    supervisor_main.resume_path(folder).unlink()
+    supervision.resume_path(folder).unlink()
     assert main(["resume", "gpt2"]) == 0
     assert lookup.read_json(folder.spec_json) == spec
 
@@ -327,7 +326,7 @@ def test_resume_gives_up_the_old_nodes_only_if_slurm_ended_them(
     monkeypatch.setenv("SLURM_RESTART_COUNT", restarts)
     monkeypatch.setattr("zrun.launch.supervisor.slurm_job.describe", lambda _: {"JobState": old_state})
     assert main(["resume", "gpt2"]) == 0
-    request = lookup.read_json(supervisor_main.resume_path(folder))
+    request = lookup.read_json(supervision.resume_path(folder))
     assert request == {"relaunched": True} | ({"fenced": "Slurm"} if fenced else {})
     assert folder.slurm_job.read_text() == f"{job} {restarts} 3\n"
 
@@ -338,7 +337,7 @@ def test_a_changed_job_is_sent_to_the_coordinator_of_any_resumed_run(
     job_file: Path, make_run: MakeRun, state: str
 ) -> None:
     folder = make_run("gpt2-0000aa", state=state)
-    asked = supervisor_main.resume_path(folder)
+    asked = supervision.resume_path(folder)
     assert main(["launch", str(job_file), "--allow-changed", "lr"]) == 0
     told = lookup.read_json(asked)["spec"]
     assert (told["run"], told["allow_changed"]) == (["train.py", "--lr", "1"], ["lr"])
@@ -371,7 +370,7 @@ def test_a_coordinator_that_cannot_start_is_shown_with_the_end_of_its_log(make_r
     ended = subprocess.Popen([sys.executable, "-c", ""])
     ended.wait()
     with pytest.raises(ZrunError, match=r"(?s)died 5 times in a row.*no sqlalchemy"):
-        start.wait_for_coordinator(lookup.Target(folder.job, "gpt2", folder), ended)
+        start.wait_for_coordinator(lookup.Target(folder.job, "gpt2", folder), ended, print)
 
 
 def test_a_job_is_handed_to_a_coordinator_without_launchers_variables_and_secrets_apart(

@@ -17,8 +17,8 @@ from zrun.core.host import syscalls
 from zrun.core.host.procfs import read_start_time
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import OVER_UNWRITTEN
-from zrun.launch.supervisor import main as supervisor_main
 from zrun.launch.supervisor import start as supervisor_start
+from zrun.launch.supervisor import supervision
 
 FAKE = Path(__file__).with_name("fake_program.py")
 PROGRAM = """
@@ -177,7 +177,7 @@ def test_term_after_the_end_shortens_the_lingering(supervised: Supervised) -> No
 def test_a_program_that_cannot_start_ends_it_with_the_reason_on_disk(supervised: Supervised) -> None:
     supervised.start([{"exit": 3, "says": "no such module"}], [LIVES])
     assert supervised.end() == 1
-    assert len(supervised.starts("coordinator")) == supervisor_main.NEVER_CAME_UP
+    assert len(supervised.starts("coordinator")) == supervision.NEVER_CAME_UP
     facts = lookup.read_json(supervised.folder.supervisor_state)
     assert facts["failed"] == "the coordinator died 5 times in a row, last with code 3"
     assert "no such module" in supervised.text("coordinator.log")
@@ -218,11 +218,11 @@ def test_the_supervisor_ignores_sigint_and_sighup(supervised: Supervised) -> Non
 
 
 def test_a_run_has_only_one_supervisor(supervised: Supervised, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(supervisor_main, "LOCK_S", 0.1)
-    handle = supervisor_main.hold_lock(supervised.folder)
+    monkeypatch.setattr(supervision, "LOCK_S", 0.1)
+    handle = supervision.hold_lock(supervised.folder)
     assert lookup.is_supervised(supervised.folder)
     with pytest.raises(BlockingIOError):
-        supervisor_main.hold_lock(supervised.folder)
+        supervision.hold_lock(supervised.folder)
     assert supervised.folder.supervisor_lock.read_text() == f"{os.getpid()}\n"
     os.close(handle)
     assert not lookup.is_supervised(supervised.folder)

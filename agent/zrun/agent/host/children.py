@@ -8,6 +8,8 @@ from asyncio.subprocess import DEVNULL, PIPE, STDOUT, Process
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Final
 
+from zrun.core.env import snapshot
+
 _REAP_S: Final = 2.0
 _MAX_LINE_BYTES: Final = 1 << 20
 
@@ -17,6 +19,7 @@ async def child_process(
     argv: Sequence[str], env: Mapping[str, str] | None = None, cwd: str | None = None, *, stdin: int = DEVNULL
 ) -> AsyncIterator[Process]:
     """Start a process with its stderr merged into stdout, and kill its process group on exit. Raises OSError."""
+    env = snapshot() if env is None else env
     child = await asyncio.create_subprocess_exec(
         *argv, env=env, cwd=cwd, stdin=stdin, stdout=PIPE, stderr=STDOUT, start_new_session=True, limit=_MAX_LINE_BYTES
     )

@@ -31,10 +31,11 @@ from zrun.agent.launch import torchrun
 from zrun.agent.monitor import stacks as monitor_stacks
 from zrun.agent.monitor.stack_activity import saving_ranks
 from zrun.agent.reporting import build_job_report, total_steps, urgent_fields
-from zrun.agent.shim.client import KeepaliveThread
+from zrun.agent.shim.client import KeepaliveThread, ShimStarter
 from zrun.core.hooks.patches import is_disabled
 from zrun.core.hooks.table import FEATURES
 from zrun.core.host.storage_thread import StorageStalledError
+from zrun.core.ipc.shim_start import start_shim
 from zrun.core.storage.path import parse_location
 from zrun.decisions.hang.patience import NCCL_TIMEOUT_S
 from zrun.decisions.hang.timeouts import EXIT_S
@@ -66,13 +67,14 @@ class JobRunner(Job):
         beats: KeepaliveThread,
         changed: Callable[[], None],
         log: FilteringBoundLogger,
+        starter: ShimStarter = start_shim,
     ) -> None:
         super().__init__(config, node, boot, log)
         self.released = False
         self._hardware, self._changed = hardware, changed
         self._launcher = Launcher(self, gpus, hardware)
         self._writer = SnapshotWriter(self)
-        self._link = ShimLink(self, self._launcher, self._writer, beats)
+        self._link = ShimLink(self, self._launcher, self._writer, beats, starter)
         self.machine = NodeMachine(config.job, node, self._limits(), has_gpus=hardware.gpus is not None)
         self._events: deque[e.NodeEvent] = deque()
         self._feeding = False

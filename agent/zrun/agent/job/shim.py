@@ -15,7 +15,7 @@ from zrun.agent.job.launch import Launcher
 from zrun.agent.job.snapshot_writer import SnapshotWriter
 from zrun.agent.launch.torchrun import address_in_use, describe_error, users_code
 from zrun.agent.monitor.stacks import fatal_stack
-from zrun.agent.shim.client import KeepaliveThread, ShimClient
+from zrun.agent.shim.client import KeepaliveThread, ShimClient, ShimStarter
 from zrun.agent.shim.lease import MAX_PAUSE_S
 from zrun.agent.shim.messages import RankExit, ShimMessage, SpawnFailed, StandbyMessage
 from zrun.core.diagnosis.failure import FailureKind
@@ -39,7 +39,10 @@ class ShimLink:
     `close`, the launch and the standbys are lost with it, and the state machine decides whether to start another.
     """
 
-    def __init__(self, job: Job, launcher: Launcher, writer: SnapshotWriter, keepalives: KeepaliveThread) -> None:
+    def __init__(
+        self, job: Job, launcher: Launcher, writer: SnapshotWriter, keepalives: KeepaliveThread, starter: ShimStarter
+    ) -> None:
+        self._starter = starter
         self._writer = writer
         self._job, self._launcher, self._keepalives = job, launcher, keepalives
         self._log_file, self._log_start = job.storage.node_dir / "keeper.log", 0
@@ -55,7 +58,7 @@ class ShimLink:
         job = self._job
         try:
             log = await job.on_storage(open_log)
-            shim = job.shim = ShimClient(self._keepalives, self._on_message)
+            shim = job.shim = ShimClient(self._keepalives, self._on_message, starter=self._starter)
             await shim.start(job.config.job, job.boot, job.storage.lock, log)
         except OSError as error:
             job.shim = None

@@ -8,13 +8,15 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 from zrun.agent.shim.lease import MAX_PAUSE_S
 from zrun.agent.shim.messages import LeaseState, ShimMessage, ShimRequest, SpawnRequest
 from zrun.core.host.clock import StallTolerantClock
-from zrun.core.interpreters import own_command
+from zrun.core.ipc import guests
+from zrun.core.ipc.shim_start import start_shim
 
 BEAT_S: Final = 0.5
 LOOP_STUCK_S: Final = 30.0
@@ -25,6 +27,37 @@ WATCH_S: Final = 0.25
 BACKGROUND_ID: Final = 0
 """The spawn id of background processes, whose exit is ignored."""
 HANG_UP_S: Final = 2.0
+
+
+class ShimProcess(Protocol):
+    @property
+    def pid(self) -> int | None: ...
+
+    def kill(self) -> None: ...
+
+    def wait(self, timeout: float) -> object:
+        """Reap the process. Raises subprocess.TimeoutExpired."""
+
+
+ShimStarter = Callable[[Sequence[str], int, int, int], ShimProcess]
+"""Has the arguments of `start_shim`."""
+
+
+class GuestShim:
+    """A shim that a launch's takeover process starts, kills and reaps on the agent's behalf. Raises OSError."""
+
+    pid = None
+
+    def __init__(self, takeover: socket.socket, arguments: Sequence[str], control: int, beats: int, log: int) -> None:
+        self._takeover = takeover
+        guests.send(takeover, {"do": guests.START_SHIM, "arguments": list(arguments)}, [control, beats, log])
+
+    def kill(self) -> None:
+        with suppress(OSError):  # the takeover process has gone, so the command is ending
+            guests.send(self._takeover, {"do": guests.KILL_SHIM})
+
+    def wait(self, timeout: float) -> None:
+        """The process is not the agent's child."""
 
 
 class KeepaliveThread:
@@ -73,15 +106,21 @@ class ShimClient:
     """The connection to one shim. The callback gets each message, and a final "lost" when the shim is gone."""
 
     def __init__(
-        self, beats: KeepaliveThread, on_message: Callable[[ShimMessage], None], extra_args: Sequence[str] = ()
+        self,
+        beats: KeepaliveThread,
+        on_message: Callable[[ShimMessage], None],
+        extra_args: Sequence[str] = (),
+        starter: ShimStarter = start_shim,
     ) -> None:
         """`extra_args` holds extra command-line arguments for the shim."""
         self._keepalives, self._extra_args = beats, extra_args
         self._on_message = on_message
+        self._starter = starter
         self._writer: asyncio.StreamWriter | None = None
         self._reading: asyncio.Task[None] | None = None
         self._beat_fd = -1
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: ShimProcess | None = None
+        self.pid: int | None = None
         self._watching: asyncio.Task[None] | None = None
         self._clock = StallTolerantClock(time.monotonic())
         self._last_message_at = 0.0
@@ -89,10 +128,6 @@ class ShimClient:
         self._lease_s = MAX_PAUSE_S
         self.spawned = 0
         """The id of the latest spawn. Messages about earlier ones are stale."""
-
-    @property
-    def pid(self) -> int | None:
-        return self._process.pid if self._process else None
 
     async def start(self, job: str, boot: str, lock: Path, log: int) -> None:
         """Start the shim and connect to it. Takes over `log`, the descriptor for its output. Raises OSError."""
@@ -105,18 +140,18 @@ class ShimClient:
         ours, theirs = socket.socketpair()
         beat_read, self._beat_fd = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(self._beat_fd, False)
-        argv = [*own_command("zrun.agent.shim.main"), "--job", job, "--boot", boot, "--lock", str(lock)]
-        argv += self._extra_args
-        with theirs, os.fdopen(log, "ab") as output:
-            self._process = subprocess.Popen(
-                [*argv, "--control", str(theirs.fileno()), "--beats", str(beat_read)],
-                pass_fds=(theirs.fileno(), beat_read),
-                start_new_session=True,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-            )
-        os.close(beat_read)
+        arguments = ["--job", job, "--boot", boot, "--lock", str(lock), *self._extra_args]
+        try:
+            self._process = self._starter(arguments, theirs.fileno(), beat_read, log)
+        except OSError:
+            ours.close()
+            os.close(self._beat_fd)
+            raise
+        finally:
+            theirs.close()
+            os.close(beat_read)
+            os.close(log)
+        self.pid = self._process.pid
         self._keepalives.add(self._beat_fd)
         return ours
 
@@ -201,7 +236,10 @@ class ShimClient:
         try:
             while line := await reader.readline():
                 self._last_message_at = self._clock.time
-                self._on_message(message := json.loads(line))
+                message = json.loads(line)
+                if message["said"] == "hello":
+                    self.pid = message["pid"]
+                self._on_message(message)
                 if message["said"] == "ending" and message["stood_s"]:
                     self.lease(self._lease_s)  # requests from now on take the kill into account
         except (OSError, ValueError):

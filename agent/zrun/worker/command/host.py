@@ -4,7 +4,7 @@ The command runs as any rank's script does. If it never reaches a launcher, that
 job only holds the command: it looks for no hangs, restarts nothing, passes signals on, and outlives the launches' jobs.
 
 Starting the command again once that is known would repeat its side effects, and a process cannot become a rank halfway.
-The cost is a second coordinator and agent.
+This job's coordinator and agent also serve the launches (core/ipc/guests.py).
 """
 
 import json

@@ -101,9 +101,16 @@ function refilter() {
   }, SERIES_EVERY_MS);
 }
 
+/** The coordinator of a tool lists only the launch that is running, so the page moves on to that. */
+async function followOnlyJob() {
+  const { job } = route.value;
+  const { value } = await get("/api/jobs?limit=1");
+  if (value?.total === 1 && route.value.job === job && value.jobs[0].job !== job) location.replace(address(value.jobs[0].job));
+}
+
 function receive(event, data) {
   if (event === "link") {
-    if (data === "live" && link.value === "lost" && !route.value.job) loadJobs();
+    if (data === "live" && link.value === "lost") route.value.job ? followOnlyJob() : loadJobs();
     link.value = data;
     lostAt.value = data === "lost" ? lostAt.value ?? Date.now() : null;
   } else if (event === "line") {

@@ -8,15 +8,28 @@ from typing import Any
 import click
 
 from zrun.cli.options import coordinator_option, job_argument, json_option
-from zrun.client.lookup import find
+from zrun.client.lookup import find, find_training
 
 
 def job_command(function: Callable[..., int]) -> click.Command:
-    """Make a command that passes the Target of JOB and --coordinator first. A parameter `as_json` gets --json."""
+    """Make a command that passes the Target of JOB and --coordinator first. A parameter `as_json` gets --json.
 
+    The id of a tool's job stands for the launch that is running below it. With --json it does not, because a program
+    that polls would take the end of that launch for the end of the tool.
+    """
+    return _make_command(function, follows_launch=True)
+
+
+def whole_job_command(function: Callable[..., int]) -> click.Command:
+    """Like `job_command`, but the id of a tool's job always means the whole command."""
+    return _make_command(function, follows_launch=False)
+
+
+def _make_command(function: Callable[..., int], *, follows_launch: bool) -> click.Command:
     @functools.wraps(function)
     def with_target(job: str | None, coordinator: str | None, **options: Any) -> int:
-        return function(find(job, coordinator), **options)
+        look_up = find_training if follows_launch and not options.get("as_json") else find
+        return function(look_up(job, coordinator), **options)
 
     command = click.command()(job_argument(with_target))
     coordinator_option(command)

@@ -6,7 +6,6 @@ The job does not depend on the viewer: killing it is equivalent to closing the t
 import os
 import re
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -21,10 +20,10 @@ from zrun.cli.output.rank_output import LocalRanks, RankLines
 from zrun.cli.output.resume_notice import ResumeNotice
 from zrun.cli.output.slowness import finding_lines
 from zrun.cli.output.tunnel import tunnel_advice
-from zrun.cli.output.verdict import describe_lost_work, format_verdict, own_status, risk_lines
+from zrun.cli.output.verdict import describe_lost_work, format_ending, own_status, risk_lines
 from zrun.client.job import final_code
-from zrun.client.lookup import Target, is_supervised
-from zrun.client.stored import read_spec, read_supervisor
+from zrun.client.lookup import Target, is_supervised, running_launch
+from zrun.client.stored import read_launches, read_spec, read_supervisor
 from zrun.core.errors import Exit, NotAllowedError, NotFoundError, UsageError, ZrunError
 from zrun.core.host.deleted_files import is_missing
 from zrun.core.host.syscalls import send
@@ -37,8 +36,9 @@ from zrun.launch import command_record, stop_requests
 from zrun.launch.node_access import JoinWatch
 from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.supervisor import pid1, slurm_job
-from zrun.launch.supervisor.main import living_children
-from zrun.launch.supervisor.start import explain_failure, wait_for_coordinator, wait_for_end
+from zrun.launch.supervisor.guest import GuestSupervisor
+from zrun.launch.supervisor.start import StartedSupervisor, explain_failure, wait_for_coordinator, wait_for_end
+from zrun.launch.supervisor.supervision import living_children
 
 if TYPE_CHECKING:  # imported later, while the coordinator starts
     from zrun.client.http import Client
@@ -72,7 +72,9 @@ class Viewer:
     term_stops: bool = False
     """On SIGTERM, ask Slurm whether the job was cancelled or preempted."""
     as_json: bool = False
-    start: "Callable[[], subprocess.Popen[bytes]] | None" = None
+    heading: str = ""
+    """What starts, to be printed in one line with the dashboard's address."""
+    start: Callable[[], StartedSupervisor] | None = None
     """Starts the supervisor, if needed. Called after the signal handlers are installed."""
     detach: bool = False
     """Return as soon as the coordinator responds."""
@@ -87,7 +89,7 @@ class Viewer:
     gives_way: Callable[[], bool] | None = None
     """Whether a new run is about to take this one's place, and say why. The verdict is not shown then."""
 
-    _supervisor: "subprocess.Popen[bytes] | None" = None
+    _supervisor: StartedSupervisor | None = None
     _client: "Client | None" = None
     _pending_request: stop_requests.Request | None = None
     _saves: bool = False
@@ -103,6 +105,7 @@ class Viewer:
     """The newest attempt whose resume has been shown, or came before this viewer."""
     _shown_causes: set[tuple[Any, ...]] = field(default_factory=set)
     _requested_by: str = "zrun"
+    _has_asked: bool = False
     _quiet_until: float = 0.0
     _display: Display = field(default_factory=Display)
     _resume_notice: ResumeNotice = field(default_factory=ResumeNotice)
@@ -126,18 +129,25 @@ class Viewer:
                     self._supervisor = self.start()
                     if self.streams is not None:
                         self.streams.outlive_until(self._supervisor.pid)
-                    wait_for_coordinator(self.target, self._supervisor)
+                    wait_for_coordinator(self.target, self._supervisor, self._announce)
                     self._quiet_until = time.monotonic() + QUIET_S
-                with self.target.client() as client:
-                    readers = f"{client.address} (`zrun dashboard {self.target.job}` logs you in)"
-                    self._print_message(f"dashboard: {client.page if sys.stderr.isatty() else readers}")
-                    for line in tunnel_advice(client.address):
-                        self._print_message(line)
+                else:
+                    self._announce()
                 if self.detach and self._may_detach():
                     return self._detach()
                 return self._follow(signals)
             finally:
                 self._display.progress.clear()
+
+    def _announce(self) -> None:
+        """Print the first line. A guest is shown on the dashboard of its command, which has been named already."""
+        parts = [self.heading] if self.heading else []
+        if not isinstance(self._supervisor, GuestSupervisor):
+            address = self._get_client().address
+            readers = f"{address} (`zrun dashboard {self.target.job}` logs you in)"
+            parts.append(f"dashboard: {self._get_client().page if sys.stderr.isatty() else readers}")
+            parts += tunnel_advice(address)
+        self._print_message("; ".join(parts))
 
     def _skip_past(self, past: StatusView) -> None:
         """Note as shown what happened before this command."""
@@ -235,7 +245,9 @@ class Viewer:
 
     def _request(self, request: stop_requests.Request, message: str) -> None:
         self._pending_request = request
-        self._print_message(message.format(stop_requests.describe(request, saves=self._saves)))
+        self._has_asked = True
+        if self.target.folder is None or not running_launch(self.target.folder):  # which gets the signal too
+            self._print_message(message.format(stop_requests.describe(request, saves=self._saves)))
 
     def _send_request(self) -> None:
         """Send the pending request. It is retried at each poll until the coordinator accepts it."""
@@ -312,6 +324,8 @@ class Viewer:
         incident = last_incident(status)
         if incident["class"] == FaultClass.EXIT and incident["attempt"] == status["attempt"]:
             pass  # nothing is being recovered, and the verdict follows
+        elif state == JobState.STOPPING and self._is_stop_known(status):
+            pass
         elif state in _ROUTINE and reason.startswith("suspected: "):
             self._show_suspicion(status, incident, reason)
         elif state not in FINAL and not joining and not (routine and not self._last_state[1].startswith("suspected")):
@@ -327,6 +341,13 @@ class Viewer:
             self._debugger.update(status)
         if self.streams is None and not self._at_prompt():
             self._display.progress.update(status, now)
+
+    def _is_stop_known(self, status: StatusView) -> bool:
+        """Whether this viewer has asked for the stop, or a launch below the job's command has announced it."""
+        if self._has_asked and status["reason"].endswith(f"requested by {self._requested_by}"):
+            return True
+        folder = self.target.folder
+        return folder is not None and not status["step"] and bool(read_launches(folder))
 
     def _at_prompt(self) -> bool:
         return self._debugger is not None and self._debugger.active
@@ -421,7 +442,10 @@ class Viewer:
         if self.as_json:
             console.put_json(written)
         if folder is not None and self.owner:
-            release_supervisor(self.target)
+            if self._supervisor is not None and self._supervisor.poll() is None:
+                self._supervisor.terminate()
+            else:
+                release_supervisor(self.target)
             wait_for_end(folder)
             if self._supervisor is not None:
                 self._supervisor.poll()
@@ -432,7 +456,7 @@ class Viewer:
         folder = self.target.folder
         torchrun = read_spec(folder)["torchrun"]
         command = torchrun["options"].get(TYPED, "") if torchrun else ""
-        lines = format_verdict(verdict, str(folder.root) if folder else f"zrun logs {self.target.job}", command)
+        lines = format_ending(verdict, str(folder.root) if folder else f"zrun logs {self.target.job}", command)
         node_fault = verdict["incident"] and last_incident(verdict)["code"] == FaultClass.NODE
         if node_fault and (error := self.target.crash_loop()):
             lines.insert(1, f"  cause     {console.one_line(error)}")  # a crashed agent cannot report its own error

@@ -65,6 +65,16 @@ def format_verdict(status: JobVerdict, run_dir: str, command: str = "") -> list[
     return [*cause[: max(1, LONGEST - len(rest))], *rest]  # the cause is longest, so it gives way
 
 
+def format_ending(status: JobVerdict, run_dir: str, command: str = "") -> list[str]:
+    """Format the verdict for the console that has followed the job. One line tells of an uneventful success."""
+    lines = format_verdict(status, run_dir, command)
+    is_uneventful = len(status["attempts"]) == 1 and not (_format_warnings(status) or _format_findings(status))
+    has_faults = any(not incident["suspicion"] for incident in status["incidents"])
+    if status["state"] != JobState.SUCCEEDED or not is_uneventful or has_faults:
+        return lines
+    return _wrapped(f"{status['job']} {status['state']}: ", status["reason"])
+
+
 def own_status(status: JobVerdict) -> int:
     """Return the status with which a command has chosen to end, or 0."""
     fatal = _find_fatal_incident(status)

@@ -13,6 +13,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from zrun.coordinator.api.admission import Admission
 from zrun.coordinator.api.agents import AGENTS_PATH, agents_endpoint
 from zrun.coordinator.api.launch_routes import serve_launch
+from zrun.coordinator.api.launches import choose_launch
 from zrun.coordinator.commands import Commands
 from zrun.coordinator.server.auth import AuthMiddleware
 from zrun.coordinator.server.rate_limit import AuthRateLimiter
@@ -57,10 +58,12 @@ class Gateway:
         self.rate_limiter = AuthRateLimiter(cluster.log)
         self.wanted = asyncio.Event()
         self.mounted = asyncio.Event()
+        self.launches: dict[str, Gateway] = {}
+        """The gateways of the launches that this process serves for the job's command, by their ids."""
         self._api: ASGIApp | None = None
         self._launch_routes = serve_launch(commands, self._pass_to_api)
         self._agents = agents_endpoint(cluster, self.admission)
-        self._auth = AuthMiddleware(self._route, keys, host, open_paths, wrong=self.rate_limiter, aliases=aliases)
+        self._auth = AuthMiddleware(self.route, keys, host, open_paths, wrong=self.rate_limiter, aliases=aliases)
         self._auth.accepts_agent_token = self.admission.accepts_agent_token
         self.locked_out = LockedOut()
         self._auth.on_reject = self.locked_out.note
@@ -73,9 +76,12 @@ class Gateway:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         await self._auth(scope, receive, send)
 
-    async def _route(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def route(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Serve a request that has been authenticated."""
         if scope["type"] == "websocket" and scope["path"] == AGENTS_PATH:
             await self._agents(scope, receive, send)
+        elif launch := choose_launch(scope, list(self.launches)):
+            await self.launches[launch].route(scope, receive, send)
         else:
             await self._launch_routes(scope, receive, send)
 

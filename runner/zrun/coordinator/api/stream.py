@@ -18,6 +18,7 @@ class ChangeFeed:
         self._version = 0
         self._readers: set[asyncio.Event] = set()
         self._over = False
+        self._interruptions = 0
 
     def touch(self, job: str) -> None:
         self._version += 1
@@ -35,6 +36,12 @@ class ChangeFeed:
         for reader in self._readers:
             reader.set()
 
+    def interrupt(self) -> None:
+        """End the present streams, so that their clients connect again."""
+        self._interruptions += 1
+        for reader in self._readers:
+            reader.set()
+
     async def changed(
         self, after: int = 0, allowed: Callable[[], bool] = lambda: True
     ) -> AsyncIterator[list[tuple[int, str]]]:
@@ -43,8 +50,9 @@ class ChangeFeed:
             after = 0  # a version from before the coordinator restarted
         wake = asyncio.Event()
         self._readers.add(wake)
+        interruptions = self._interruptions
         try:
-            while not self._over:
+            while not self._over and interruptions == self._interruptions:
                 wake.clear()
                 changed = sorted((version, job) for job, version in self._versions.items() if version > after)
                 if changed and not allowed():

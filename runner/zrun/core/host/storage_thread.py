@@ -1,11 +1,13 @@
 """Keeps calls on shared storage off an event loop, because a hard NFS mount can block them for minutes."""
 
+import contextvars
 import errno
 import queue
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
+from functools import partial
 from typing import Any, Final, TypeVar
 
 STALL_S: Final = 2.0
@@ -46,12 +48,12 @@ class StorageThread:
         return self._newest is None or self._newest.done()
 
     def start(self, work: Callable[[], _T]) -> "Future[_T]":
-        """Queue `work` without waiting. Raises StorageStalledError if too much is queued."""
+        """Queue `work`, with the caller's context variables. Raises StorageStalledError if too much is queued."""
         if self._waiting.qsize() >= MAX_WAITING:
             raise StorageStalledError
         future: Future[_T] = Future()
         self._newest = future
-        self._waiting.put((work, future))
+        self._waiting.put((partial(contextvars.copy_context().run, work), future))
         return future
 
     def post(self, work: Callable[[], _T]) -> "Future[_T]":

@@ -63,6 +63,12 @@ def address(name: str) -> str:
     return f"\0{name}"
 
 
+def peer_pid(connection: socket.socket) -> int:
+    """Return the process at the other end, or 0 if it is outside this PID namespace."""
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    return int(_CREDENTIALS.unpack(credentials)[0])
+
+
 def is_same_user(connection: socket.socket) -> bool:
     """Abstract sockets have no permissions, so both sides check the other's user."""
     credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)

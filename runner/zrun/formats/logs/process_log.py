@@ -65,6 +65,12 @@ class BackgroundLogger(BestEffortLogger):
         with suppress(OSError):  # the queue is full
             self._storage.post(partial(BestEffortLogger.msg, self, message))
 
+    def close(self) -> None:
+        """Wait for the queued lines, and end the thread."""
+        atexit.unregister(self._storage.finish)
+        self._storage.finish()
+        self._storage.close()
+
     log = debug = info = warn = warning = msg
     fatal = failure = err = error = critical = exception = msg
 

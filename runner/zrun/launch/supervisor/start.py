@@ -2,8 +2,10 @@
 
 import subprocess
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 from urllib.parse import urlsplit
 
 from zrun.client.lookup import Target, is_supervised, read_address, read_json
@@ -17,13 +19,25 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.formats.logs.process_log import format_for_display, read_tail
 from zrun.launch.supervisor import backend, slurm_job
-from zrun.launch.supervisor.main import living_children, log_path, resume_path
+from zrun.launch.supervisor.guest import GuestSupervisor
 from zrun.launch.supervisor.process import open_log, terminate_with_parent
+from zrun.launch.supervisor.supervision import living_children, log_path, resume_path
 
 STARTS_WITHIN_S: Final = 90.0
 ENDS_WITHIN_S: Final = 40.0
 LOCK_STAYS_S: Final = 150.0
 """A network file server may take this long to release the lock of a machine that has failed."""
+
+
+class StartedSupervisor(Protocol):
+    """A process, or the thread that supervises a guest."""
+
+    @property
+    def pid(self) -> int: ...
+
+    def poll(self) -> int | None: ...
+
+    def terminate(self) -> None: ...
 
 
 def request_resume(folder: RunFolder, options: dict[str, object]) -> None:
@@ -36,16 +50,21 @@ def request_resume(folder: RunFolder, options: dict[str, object]) -> None:
     atomic_files.write_json(resume_path(folder), options)
 
 
-def start_supervisor(folder: RunFolder) -> "subprocess.Popen[bytes]":
+def start_supervisor(folder: RunFolder, host: RunFolder | None = None) -> StartedSupervisor:
     """Start the supervisor in a new session, unaffected by Ctrl-C or a closed terminal.
 
     For one task of a multi-node srun, it preempts the job if the task dies. Slurm may not find it, or would kill it.
+    A launch on one node is served by the processes of `host` instead, the job that runs its command, if they can.
     """
-    tied = backend.read(folder).port and slurm_job.step()
+    way = backend.read(folder)
+    tied = way.port and slurm_job.step()
     old = read_address(folder)
     port = urlsplit(old).port or 0 if old else 0
     folder.coordinator.unlink(missing_ok=True)
     offer = Offer.from_env()
+    may_be_guest = way == backend.Backend() and offer is None
+    if host is not None and may_be_guest and (guest := GuestSupervisor.start(folder, host, port)):
+        return guest
     with open_log(folder.supervisor_log) as log:
         return subprocess.Popen(
             [*own_command("zrun.launch.supervisor.main"), str(folder.root), str(port)],
@@ -59,24 +78,36 @@ def start_supervisor(folder: RunFolder) -> "subprocess.Popen[bytes]":
         )
 
 
-def wait_for_coordinator(target: Target, supervisor: "subprocess.Popen[bytes]") -> None:
-    """Wait until the coordinator serves the job. Raises ZrunError with the log's tail if it cannot start."""
+def wait_for_coordinator(target: Target, supervisor: StartedSupervisor, listening: Callable[[], None]) -> None:
+    """Wait until the coordinator serves the job. Raises ZrunError with the log's tail if it cannot start.
+
+    `listening` is called once its address is known, which is before the ranks start.
+    """
     folder = target.folder
     assert folder is not None
     deadline = time.monotonic() + STARTS_WITHIN_S
-    while time.monotonic() < deadline:
-        if supervisor.poll() is not None:
-            raise ZrunError(explain_failure(folder), f"see {folder.root}/*.log")
-        if read_address(folder):
-            try:
-                with target.client(timeout_s=2.0) as client:
-                    client.status(target.job)
-            except (UnreachableError, NotFoundError, NotAllowedError):
-                pass  # not serving yet, or another program still has the address
-            else:
-                return
-        time.sleep(0.05)
-    raise ZrunError(f"the coordinator did not answer within {STARTS_WITHIN_S:.0f} s", explain_failure(folder))
+
+    def wait_until(is_done: Callable[[], object]) -> None:
+        while not is_done():
+            if supervisor.poll() is not None:
+                raise ZrunError(explain_failure(folder), f"see {folder.root}/*.log")
+            if time.monotonic() >= deadline:
+                why = f"the coordinator did not answer within {STARTS_WITHIN_S:.0f} s"
+                raise ZrunError(why, explain_failure(folder))
+            time.sleep(0.02)
+
+    wait_until(partial(read_address, folder))
+    listening()
+    wait_until(partial(_serves, target))
+
+
+def _serves(target: Target) -> bool:
+    try:
+        with target.client(timeout_s=2.0) as client:
+            client.status(target.job)
+    except (UnreachableError, NotFoundError, NotAllowedError):
+        return False  # not serving yet, or another program still has the address
+    return True
 
 
 def wait_for_end(folder: RunFolder) -> bool:

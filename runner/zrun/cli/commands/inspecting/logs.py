@@ -7,7 +7,7 @@ from typing import Final
 
 import click
 
-from zrun.cli.commands.job_command import job_command
+from zrun.cli.commands.job_command import whole_job_command
 from zrun.cli.options import parse_numbers, parse_since
 from zrun.cli.output import console
 from zrun.client.logs import read_logs
@@ -20,7 +20,7 @@ from zrun.formats.logs.merge import Filter
 LEVELS: Final = tuple(files.LEVELS)
 
 
-@job_command
+@whole_job_command
 @click.option("-f", "--follow", is_flag=True, help="Stream new lines until the job, or --attempt N, finishes.")
 @click.option("--rank", metavar="R[,R]", help="Show only these ranks, for example 0,2 or 0-7.")
 @click.option("--node", metavar="N", help="Show only the ranks on this node.")

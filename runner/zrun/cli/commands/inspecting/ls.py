@@ -16,7 +16,7 @@ from zrun.cli.options import coordinator_option, json_option, parse_duration, pa
 from zrun.cli.output import console
 from zrun.client import registry
 from zrun.client.disk_use import add_disk_use
-from zrun.client.lookup import INTERRUPTED, as_shown, connect, locate
+from zrun.client.lookup import INTERRUPTED, as_shown, connect, locate, running_launch
 from zrun.client.stored import read_spec
 from zrun.core import env
 from zrun.core.errors import UsageError, ZrunError
@@ -100,7 +100,7 @@ def _parse_states(text: str) -> set[str]:
 
 def _list_local(oldest: float) -> Iterator[dict[str, Any]]:
     for entry in registry.known():
-        if entry.started >= oldest:
+        if entry.started >= oldest and not running_launch(RunFolder(entry.folder)):  # which is listed in its place
             try:
                 found = locate(entry.job, entry.name, entry.dir, entry.coordinator).status()
             except ZrunError as error:

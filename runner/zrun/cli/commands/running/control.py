@@ -2,7 +2,7 @@
 
 import click
 
-from zrun.cli.commands.job_command import job_command
+from zrun.cli.commands.job_command import job_command, whole_job_command
 from zrun.cli.options import parse_duration
 from zrun.cli.output import console
 from zrun.client.job import Job
@@ -12,7 +12,7 @@ from zrun.core.states import FINAL
 from zrun.launch.stop_requests import can_save
 
 
-@job_command
+@whole_job_command
 @click.option("--now", is_flag=True, help="Stop immediately, without saving a checkpoint.")
 def stop(target: Target, now: bool, as_json: bool) -> int:
     """Save a checkpoint at the next safe point of all ranks, then stop JOB.

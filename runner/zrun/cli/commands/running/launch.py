@@ -4,7 +4,6 @@ Run selection is in launch/choice.py, and the terminal output is in launcher/fol
 """
 
 import signal
-import subprocess
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -49,7 +48,7 @@ from zrun.launch.streams.layout import Layout
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import Backend
 from zrun.launch.supervisor.backend import write as write_backend
-from zrun.launch.supervisor.start import request_resume, start_supervisor, wait_for_end
+from zrun.launch.supervisor.start import StartedSupervisor, request_resume, start_supervisor, wait_for_end
 from zrun.render.target import RenderRequest
 from zrun.spec.host_check import with_active_python
 from zrun.spec.job import JobSpec, keep_seeding, spec_to_dict
@@ -261,7 +260,7 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             request_resume(folder, {"fresh": True})  # a new run's first coordinator also reads this
         registry.register(folder.job, spec.name, folder.root)
         wanted.observer.uses(folder)
-        console.say(f"zrun: {folder.job}: {_describe_start(spec, wanted, choice)} in {folder.root}")
+        start = f"{folder.job}: {_describe_start(spec, wanted, choice)} in {folder.root}"
         if spec.observe:
             console.say("zrun: observing only: crashes and hangs are reported, and no rank is killed or restarted")
         if spec.nodes_min > 1 and backend == Backend():
@@ -276,6 +275,7 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
         viewer = Viewer(
             Target(folder.job, spec.name, folder),
             owner=True,
+            heading=", ".join(filter(None, [start, wanted.observer.activity])),
             ranks=wanted.ranks,
             streams=Passthrough(wanted.layout) if wanted.layout is not None else None,
             join_watch=join_watch,
@@ -286,7 +286,7 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             as_json=wanted.as_json,
             detach=wanted.detach,
             continued=choice.folder is not None,
-            start=make_starter(folder, stack.pop_all().close),
+            start=make_starter(folder, stack.pop_all().close, wanted.observer.host),
         )
     code = viewer.run()
     if read_state(folder) == "SUCCEEDED":
@@ -317,7 +317,7 @@ def _describe_start(spec: JobSpec, wanted: LaunchOptions, choice: RunChoice) -> 
     if choice.folder is not None:
         return "resuming" if runs.find_saved_work(choice.folder) is SavedWork.CERTAIN else "a new attempt"
     if spec.may_launch and not wanted.fresh and has_unfinished_launch(wanted.runs, spec.name):
-        return "running the command, whose launches are jobs of their own,"
+        return "running the command again"
     return "a new run"
 
 
@@ -335,21 +335,24 @@ def prepare_resume(folder: RunFolder, spec: dict[str, Any], rollback: dict[str, 
     if not wait_for_end(folder):
         raise UsageError(f"the previous supervisor of {folder.job} is still running", f"see {folder.supervisor_log}")
     folder.unasked.unlink(missing_ok=True)
+    folder.launches.unlink(missing_ok=True)
     changed = spec != read_json(folder.spec_json)
     interrupted = read_state(folder) not in FINAL
     options = {"spec": changed and spec, "fenced": fenced, "relaunched": interrupted}
     request_resume(folder, {name: value for name, value in options.items() if value} | rollback)
 
 
-def make_starter(folder: RunFolder, begun: Callable[[], None]) -> "Callable[[], subprocess.Popen[bytes]]":
+def make_starter(
+    folder: RunFolder, begun: Callable[[], None], host: RunFolder | None = None
+) -> Callable[[], StartedSupervisor]:
     """Return a function that starts the supervisor.
 
     `begun` is called once the supervisor holds its lock, at which point other launches see the run as live.
     """
 
-    def start() -> "subprocess.Popen[bytes]":
+    def start() -> StartedSupervisor:
         try:
-            supervisor = start_supervisor(folder)
+            supervisor = start_supervisor(folder, host)
             deadline = time.monotonic() + _LOCK_TIMEOUT_S
             while not is_supervised(folder) and supervisor.poll() is None and time.monotonic() < deadline:
                 time.sleep(0.02)

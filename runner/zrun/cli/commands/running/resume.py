@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import click
 
-from zrun.cli.commands.job_command import job_command
+from zrun.cli.commands.job_command import whole_job_command
 from zrun.cli.commands.running.launch import make_starter, prepare_resume, resolve_signals
 from zrun.cli.launcher import inherited
 from zrun.cli.launcher.allocation import restore_backend
@@ -39,7 +39,7 @@ from zrun.spec.syntax.env_file import read_env_files
 _MOST_NAMED: Final = 5
 
 
-@job_command
+@whole_job_command
 @click.option("-d", "--detach", is_flag=True, help="Run in the background and print the job id.")
 @allow_changed_option
 @click.option("--step", type=click.IntRange(min=0), help="Go back to the checkpoint of this step.")

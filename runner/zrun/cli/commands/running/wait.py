@@ -2,7 +2,7 @@
 
 import click
 
-from zrun.cli.commands.job_command import job_command
+from zrun.cli.commands.job_command import whole_job_command
 from zrun.cli.options import parse_duration
 from zrun.cli.output import console
 from zrun.client.job import Job, WaitTimeoutError, final_code
@@ -10,7 +10,7 @@ from zrun.client.lookup import Target
 from zrun.decisions.views.decoding import decode_status
 
 
-@job_command
+@whole_job_command
 @click.option("--timeout", metavar="T", help="Exit with 101 after this duration, such as 90s or 2h.")
 def wait(target: Target, timeout: str | None, as_json: bool) -> int:
     """Wait for JOB to finish.

@@ -1,0 +1,118 @@
+"""The side of a coordinator or an agent in the protocol of guests.py."""
+
+import asyncio
+import os
+import socket
+import traceback
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Self, TextIO
+
+from zrun.core import env
+from zrun.core.ipc import console, guests
+from zrun.core.run_dir import RunFolder
+
+_CRASHED: Final = 1
+
+
+@dataclass(eq=False, slots=True)
+class Guest:
+    """A launch that is being served. It is dismissed when its takeover process or the server wants that to end."""
+
+    folder: RunFolder
+    port: int
+    log: TextIO
+    connection: socket.socket
+    _is_dismissed: bool = False
+    _end: Callable[[], object] | None = None
+
+    def on_dismissal(self, end: Callable[[], object]) -> None:
+        self._end = end
+        if self._is_dismissed:
+            end()
+
+    def dismiss(self) -> None:
+        if not self._is_dismissed and self._end is not None:
+            self._end()
+        self._is_dismissed = True
+
+
+class GuestServer:
+    """Runs `serve` in a task of its own for each guest that connects during the block.
+
+    Within that task, `zrun.core.env` shows the launcher's variables. An exception ends only that task, and its takeover
+    process then connects again. At the end of the block, all guests are dismissed and awaited.
+    """
+
+    def __init__(self, command: RunFolder, program: str, serve: Callable[[Guest], Awaitable[int]]) -> None:
+        self._address = guests.address(command, program)
+        self._serve = serve
+        self._listener = socket.socket(socket.AF_UNIX)
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._guests: set[Guest] = set()
+        self._is_closing = False
+
+    async def __aenter__(self) -> Self:
+        with suppress(OSError):  # each launch then starts processes of its own
+            self._listener.bind(self._address)
+            self._listener.listen()
+            self._listener.setblocking(False)
+            asyncio.get_running_loop().add_reader(self._listener.fileno(), self._accept)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._is_closing = True
+        asyncio.get_running_loop().remove_reader(self._listener.fileno())
+        self._listener.close()
+        for guest in self._guests:
+            guest.dismiss()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _accept(self) -> None:
+        with suppress(OSError):  # the caller has gone
+            connection, _ = self._listener.accept()
+            task = asyncio.create_task(self._receive(connection))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    async def _receive(self, connection: socket.socket) -> None:
+        with connection, suppress(OSError):  # the takeover process has gone
+            if not console.is_same_user(connection):
+                return
+            connection.settimeout(guests.TIMEOUT_S)
+            message, (log,) = await asyncio.to_thread(guests.receive, connection)
+            offer = guests.Offer(**message)
+            stream = os.fdopen(log, "a", encoding="utf-8", errors="backslashreplace")
+            try:
+                guest = Guest(RunFolder(Path(offer.run_dir)), offer.port, stream, connection)
+                with env.viewed_as(offer.variables):
+                    code = None if self._is_closing else await self._host(guest)
+            finally:
+                await asyncio.to_thread(_close, stream)
+            guests.send(connection, {"do": guests.EXIT, "code": code})
+
+    async def _host(self, guest: Guest) -> int:
+        loop = asyncio.get_running_loop()
+        descriptor = guest.connection.fileno()
+
+        def hung_up() -> None:
+            loop.remove_reader(descriptor)
+            guest.dismiss()
+
+        loop.add_reader(descriptor, hung_up)
+        self._guests.add(guest)
+        try:
+            return await self._serve(guest)
+        except Exception:  # the command and its other launches go on
+            await asyncio.to_thread(guest.log.write, traceback.format_exc())
+            return _CRASHED
+        finally:
+            self._guests.discard(guest)
+            loop.remove_reader(descriptor)
+
+
+def _close(stream: TextIO) -> None:
+    with suppress(OSError):  # a full disk
+        stream.close()

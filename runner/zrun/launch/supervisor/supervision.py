@@ -1,0 +1,270 @@
+"""Keeps a run's coordinator and agent running until the job is final, whether they are processes or services."""
+
+import contextlib
+import fcntl
+import os
+import signal
+import socket
+import time
+from abc import ABC, abstractmethod
+from pathlib import Path
+from typing import Final, Generic, TypeVar
+from urllib.parse import urlsplit
+
+from zrun.client.stored import read_coordinator, read_state, read_supervisor
+from zrun.core.host import atomic_files, deleted_files, locks, private_files
+from zrun.core.host.procfs import ProcessStat, read_start_time, read_stat
+from zrun.core.run_dir import RunFolder
+from zrun.core.states import FINAL, OVER_UNWRITTEN
+from zrun.launch.supervisor import backend, crash_loop
+from zrun.launch.supervisor.process import Child, children_of
+from zrun.launch.supervisor.time_limit import TimeLimitWatch
+
+SHORT_S: Final = 5.0
+"""An exit within this time of the start counts as a failed start."""
+NEVER_CAME_UP: Final = 5
+"""Give up after this many failed starts of a program that never came up."""
+FLAPPING: Final = crash_loop.LIMIT
+"""The same limit for a program that did come up. Not applied to the coordinator while ranks are running."""
+AGENT_LEAVES_S: Final = 10.0
+LOCK_S: Final = 3.0
+SHM: Final = Path("/dev/shm")  # noqa: S108 - the standard tmpfs mount
+
+C = TypeVar("C", bound=Child)
+
+
+class LaunchFiles:
+    """Keeps the files that a launch wrote, and writes them again if the run directory is deleted.
+
+    The coordinator restores its own files once the token is back, so the token is written last.
+    """
+
+    def __init__(self, folder: RunFolder) -> None:
+        self._folder = folder
+        self._contents: dict[Path, bytes] = {}
+        paths = (folder.gitignore, folder.job_yaml, folder.spec_json, folder.plan, folder.slurm_job)
+        for path in (*paths, backend.backend_path(folder), folder.token):
+            with contextlib.suppress(OSError):  # not every launch writes them all
+                self._contents[path] = path.read_bytes()
+
+    def restore(self) -> None:
+        """Raises OSError, also if the whole project was deleted, which must stay deleted."""
+        self._folder.root.parent.parent.stat()
+        private_files.make_folder(self._folder.root)
+        for path, data in self._contents.items():
+            if not path.exists():
+                atomic_files.write_bytes(path, data)
+
+
+def living_children(folder: RunFolder) -> dict[str, ProcessStat]:
+    """The coordinator and the agent that the last supervisor started, if they still run on this machine."""
+    last = read_supervisor(folder)
+    if last["host"] != socket.gethostname():
+        return {}
+    found = {}
+    for name, child in (("coordinator", last["coordinator"]), ("agent", last["agent"])):
+        if (stat := read_stat(child["pid"])) and stat.alive and stat.started == child["started"]:
+            found[name] = stat
+    return found
+
+
+def resume_path(folder: RunFolder) -> Path:
+    """Return the resume request file, which the next coordinator journals as a `resume` command and removes."""
+    return folder.root / "resume.json"
+
+
+def log_path(folder: RunFolder, program: str) -> Path:
+    return folder.root / f"{program}.log"
+
+
+def hold_lock(folder: RunFolder) -> int:
+    """Lock supervisor.lock and return the descriptor. Raises BlockingIOError if another supervisor is running."""
+    handle = os.open(folder.supervisor_lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    locks.lock_within(handle, fcntl.LOCK_EX, folder.root, LOCK_S)  # a command may be probing the lock
+    os.ftruncate(handle, 0)
+    os.write(handle, f"{os.getpid()}\n".encode())
+    return handle
+
+
+class Supervision(ABC, Generic[C]):
+    """Each turn collects the children's exits, starts those that are due, and waits.
+
+    A child is started again with a growing delay. The supervision ends when the job is final and the coordinator has
+    exited, or when a child cannot be kept running. Meanwhile it restores a deleted run directory, and has the job save
+    before Slurm's time limit. A subclass says how children start and end.
+    """
+
+    def __init__(self, folder: RunFolder, coordinator: C, agent: C, port: int) -> None:
+        self.folder = folder
+        self.coordinator = coordinator
+        self.agent = agent
+        self.children = (coordinator, agent)
+        self.port = port
+        self.locks: list[int] = []
+        self.ends_coordinator = signal.SIGTERM
+        self.came_up: set[str] = set()
+        self.hurry = False
+        """The viewer has the verdict, so the coordinator need not wait for it."""
+        self.failed = ""
+        self.failed_program = ""
+        self.crash_loop = ""
+        self._files = LaunchFiles(folder)
+        self._deletion = deleted_files.DeletionWatch(folder.root)
+        self._restored = False
+        self._time_limit = TimeLimitWatch(folder, self.log)
+        self._woken, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+
+    @abstractmethod
+    def log(self, text: str) -> None:
+        """Append a line to supervisor.log."""
+
+    @abstractmethod
+    def start_child(self, child: C) -> None:
+        """Set the child's `pid`, or its `not_before` for another try. Raises OSError."""
+
+    @abstractmethod
+    def collect_exits(self, now: float) -> None:
+        """Call `_died` for each child that has ended."""
+
+    @abstractmethod
+    def wait(self, until: float) -> None:
+        """Wait for an event, at most until that monotonic time."""
+
+    @abstractmethod
+    def end(self) -> None:
+        """End the children, and whatever they have left."""
+
+    def supervise(self) -> int:
+        """Return 0 when the job is final, or 1 if a program cannot be kept running."""
+        while True:
+            now = time.monotonic()
+            self._restore_folder(now)
+            self.collect_exits(now)
+            if self._over(now):
+                break
+            self._start_due(now)
+            if now >= self._time_limit.due:
+                self._time_limit.look()
+            starts = [child.not_before for child in self.children if not child.pid]
+            self.wait(min(*starts, self._deletion.due_at, self._time_limit.due))
+        if self.failed:
+            self.log(self.failed)
+        self.end()
+        self._write_state()
+        return 1 if self.failed else 0
+
+    def _final(self) -> bool:
+        """Whether the job is final and no resume is pending.
+
+        On a full disk, the coordinator's exit code replaces verdict.json.
+        """
+        over = self.coordinator.last_exit == OVER_UNWRITTEN or read_state(self.folder) in FINAL
+        return over and not resume_path(self.folder).exists()
+
+    def _died(self, child: C, code: int | None, now: float) -> None:
+        if child is self.coordinator:
+            self._learn_port(child)
+        elif now - child.born >= SHORT_S or code == 0:
+            self.came_up.add(child.name)
+        child.died(code, short_s=SHORT_S, now=now)
+        if child is self.agent and code in (0, crash_loop.GAVE_UP):
+            child.not_before = now + AGENT_LEAVES_S  # a deliberate exit; the job is probably about to be final
+        self.log(f"{child.name} ended with {'an unknown code' if code is None else code}")
+        limit = FLAPPING if child.name in self.came_up else NEVER_CAME_UP
+        if not self.failed and not self._final():
+            looping = child.restarts.streak >= NEVER_CAME_UP or code == crash_loop.GAVE_UP
+            cause = crash_loop.last_message(child.log) or f"exit code {code}"
+            self.crash_loop = f"the {child.name} keeps crashing: {cause}" if looping else ""
+        training = child is self.coordinator and self._may_be_training()
+        if child.restarts.streak >= limit and not training and not self._final():
+            self.failed_program = child.name
+            self.failed = f"the {child.name} died {child.restarts.streak} times in a row, last with code {code}"
+        self._write_state()
+
+    def _may_be_training(self) -> bool:
+        """A local attempt has a folder in shared memory while it runs. Ranks behind srun or ssh cannot be seen."""
+        if not self.agent.pid:
+            return False
+        way = backend.read(self.folder)
+        if way.agents or way.hosts:
+            return bool(children_of(self.agent.pid))
+        return any(SHM.glob(f"zrun-{self.folder.job}-*"))
+
+    def _learn_port(self, child: C) -> None:
+        """Remember the coordinator's port for its restart. After three failed starts, allow any port."""
+        found = read_coordinator(self.folder)
+        if found["pid"] == child.pid:
+            self.came_up.add(child.name)
+            self.port = urlsplit(found["address"]).port or 0
+        elif child.restarts.streak >= 3:
+            self.port = 0
+
+    def _restore_folder(self, now: float) -> None:
+        """Create the run directory again after the script has cleared its parent."""
+        if not self._deletion.is_deleted(self.folder.token, now):
+            return
+        try:
+            self._files.restore()
+            if deleted_files.is_missing(self.folder.supervisor_lock):
+                self.locks.append(hold_lock(self.folder))
+        except OSError:
+            return  # tried again at the next check
+        self._restored = True
+        self._deletion.restore_own_log()
+        self._write_state()
+
+    def _history_is_lost(self) -> bool:
+        """Without its journal, a new coordinator would run the job again from the start."""
+        deleted = self._restored or deleted_files.is_missing(self.folder.root)
+        return deleted and not self.coordinator.pid and deleted_files.is_missing(self.folder.journal)
+
+    def _over(self, now: float) -> bool:
+        if self._history_is_lost() and not self._final():
+            self.failed = "the run directory was deleted, and the coordinator ended before it could restore its journal"
+        if self.agent.last_exit == crash_loop.GAVE_UP and now >= self.agent.not_before and not self._final():
+            self.failed_program = self.agent.name
+            self.failed = f"the agent crashed {crash_loop.LIMIT} times in a row"
+        if self.failed:
+            return True
+        if self.hurry and not self.agent.pid:  # the viewer already has the verdict
+            self.coordinator.signal(self.ends_coordinator)
+        return not self.coordinator.pid and self.coordinator.deaths > 0 and self._final()
+
+    def _start_due(self, now: float) -> None:
+        for child in self.children:
+            if child.pid or now < child.not_before or deleted_files.is_missing(self.folder.root):
+                continue
+            try:
+                self.start_child(child)
+            except OSError as error:
+                if not self._may_be_training():
+                    raise
+                self.log(f"cannot start the {child.name} yet: {error}")
+                child.not_before = now + SHORT_S
+            if child.pid:
+                self.log(f"{child.name} is process {child.pid}")
+                self._write_state()
+
+    def _write_state(self) -> None:
+        programs = {
+            c.name: {
+                "pid": c.pid,
+                "started": read_start_time(c.pid) if c.pid else 0,
+                "deaths": c.deaths,
+                "short_lives": c.restarts.streak,
+                "last_exit": c.last_exit,
+            }
+            for c in self.children
+        }
+        own = {"pid": os.getpid(), "started": read_start_time(os.getpid()), "host": socket.gethostname()}
+        facts = {
+            **own,
+            **programs,
+            "failed": self.failed,
+            "failed_program": self.failed_program,
+            "crash_loop": self.crash_loop,
+        }
+        try:
+            atomic_files.write_json(self.folder.supervisor_state, facts)
+        except OSError as error:  # a full disk must not end the supervision
+            self.log(f"cannot write {self.folder.supervisor_state}: {error}")
