@@ -18,7 +18,8 @@ MAX_JOBS: Final = 1000
 def rebuild(cluster: Cluster, journal: Journal) -> None:
     """Restore the state as of the last journaled event. Raises JournalError."""
     try:
-        saved_states = [(one.n, decode_state(one.state)) for one in journal.saved_states(schema_hash())]
+        rows = journal.saved_states(schema_hash()) if journal.has_saved_states() else []  # the hash takes 30 ms
+        saved_states = [(one.n, decode_state(one.state)) for one in rows]
     except (msgspec.MsgspecError, ValueError, TypeError) as error:
         cluster.log.warning("a job's saved state is damaged; replaying the whole journal", why=str(error))
         journal.discard_saved_states()

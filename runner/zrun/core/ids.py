@@ -1,7 +1,7 @@
 """Job names and ids."""
 
+import os
 import re
-import secrets
 import unicodedata
 import zlib
 from typing import Final, NewType
@@ -42,9 +42,9 @@ def to_job_name(text: str) -> str:
 
 def new_job_id(name: str) -> JobId:
     """`gpt2` -> `gpt2-7f3a91`: unique enough for one runs folder, short enough to type."""
-    return JobId(f"{dns_label(name)}-{secrets.token_hex(3)}")
+    return JobId(f"{dns_label(name)}-{os.urandom(3).hex()}")
 
 
 def new_incarnation_id() -> str:
     """Return an incarnation id for an agent process, by which it recognizes messages meant for a predecessor."""
-    return secrets.token_hex(6)
+    return os.urandom(6).hex()  # importing `secrets` would load OpenSSL into the shim

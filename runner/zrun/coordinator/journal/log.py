@@ -102,6 +102,13 @@ class Journal:
         since = self._committing_since
         return since is not None and time.monotonic() - since >= STALL_S
 
+    def has_saved_states(self) -> bool:
+        """Whether there is one of any schema. Raises JournalError."""
+        try:
+            return self._store.has_saved_states()
+        except self._store.errors as error:
+            raise self._store.damaged(_cause(error)) from error
+
     def saved_states(self, shape: str) -> list[StateRow]:
         """Load saved states. Call before `replay`, which skips the events that they cover. Raises JournalError."""
         try:

@@ -79,6 +79,10 @@ class Store(ABC):
     errors: tuple[type[Exception], ...]
     """What a failed read or write raises. `commit` and `beat` may then be retried."""
 
+    def has_saved_states(self) -> bool:
+        with self._reading() as connection:
+            return bool(list(connection.execute("SELECT n FROM snapshots LIMIT 1")))
+
     def saved_states(self, shape: str) -> list[tuple[str, int, str, bytes]]:
         """Return the saved states with this schema, each as (job, n, shape, state), and delete all others."""
         with self._writing() as connection:

@@ -4,7 +4,6 @@ import contextlib
 import errno
 import json
 import os
-import secrets
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,7 +13,7 @@ _NO_LINKS: Final = {errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK}
 
 def write_bytes(path: Path, data: bytes, *, mode: int = 0o600) -> None:
     """Replace a file atomically and durably. Raises OSError, and then leaves no temporary file."""
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}.tmp")
+    temporary = path.with_name(f".{path.name}.{os.urandom(4).hex()}.tmp")
     _write_new(temporary, data, mode)
     try:
         temporary.replace(path)
@@ -42,7 +41,7 @@ def create_exclusive(path: Path, data: bytes, *, mode: int = 0o600) -> None:
     """
     if os.path.lexists(path):  # check before writing, since the disk may be full
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(path))
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}.tmp")
+    temporary = path.with_name(f".{path.name}.{os.urandom(4).hex()}.tmp")
     try:
         _write_new(temporary, data, mode)
         try:

@@ -5,7 +5,9 @@ failures. Replay runs them again, so do not change them: classify new messages i
 """
 
 import re
+from collections.abc import Callable
 from enum import IntEnum
+from functools import cached_property
 from typing import Final
 
 from zrun.core.diagnosis.device_errors import DEVICE_CODES, NCCL2_ABORTED
@@ -28,11 +30,18 @@ class Weight(IntEnum):
     """zrun ended this rank."""
 
 
-def _compile(*patterns: str) -> re.Pattern[str]:
-    return re.compile("|".join(patterns), re.IGNORECASE)
+class _AnyOf:
+    """Patterns that are compiled at their first use. Compiling them all would delay every job's start."""
+
+    def __init__(self, *patterns: str) -> None:
+        self._patterns = patterns
+
+    @cached_property
+    def search(self) -> Callable[[str], re.Match[str] | None]:
+        return re.compile("|".join(self._patterns), re.IGNORECASE).search
 
 
-_TIMEOUT: Final = _compile(
+_TIMEOUT: Final = _AnyOf(
     r"application timeout caused pair closure",
     r"timed out waiting \d+ ?ms for (recv|send)",
     r"watchdog caught collective operation timeout",
@@ -43,7 +52,7 @@ _TIMEOUT: Final = _compile(
     f"{NCCL2_ABORTED}timeout",
 )
 """Timeouts while waiting for a peer, which may still be alive."""
-_PEER_LOST: Final = _compile(
+_PEER_LOST: Final = _AnyOf(
     r"connection closed by (remote )?peer",
     r"connection reset by (remote )?peer",
     r"connection refused",
@@ -82,18 +91,18 @@ _PYTHON_TYPES: Final = {
     "TimeoutError",
 }
 """Raised for a lost peer, but also by a script that talks to a server of its own."""
-_LOADER_ENDED: Final = _compile(r"dataloader worker .{0,60}killed by signal: (terminated|hangup|interrupt)")
-_TERMINATE: Final = _compile(
+_LOADER_ENDED: Final = _AnyOf(r"dataloader worker .{0,60}killed by signal: (terminated|hangup|interrupt)")
+_TERMINATE: Final = _AnyOf(
     r"terminate called", r"fatal python error: aborted", r"processgroupnccl.{0,80}taking the entire process down"
 )
-_OOM: Final = _compile(
+_OOM: Final = _AnyOf(
     r"out of memory",
     r"can(')?t allocate memory|cannot allocate memory",
     r"std::bad_alloc",
     r"hip out of memory",
     r"unable to allocate \d[\d.]* ?[kmgt]i?b",
 )
-_DISK: Final = _compile(
+_DISK: Final = _AnyOf(
     r"no space left",
     r"disk (is )?full",
     r"\benospc\b",
@@ -101,10 +110,10 @@ _DISK: Final = _compile(
     r"\bedquot\b",
     r"\[errno (28|122|27)\]|file too large",
 )
-_DISK_DISGUISED: Final = _compile(
+_DISK_DISGUISED: Final = _AnyOf(
     r"unexpected pos \d+ vs \d+", r"pytorchstreamwriter failed writing", r"basic_ios::clear: iostream error"
 )
-_WRITES: Final = _compile(
+_WRITES: Final = _AnyOf(
     r"inline_container|streamwriter|\bwrit(e|ing)\b|\bflush|\bdump(s|ing)?\b",
     r"^(OSError|IOError)\b|sqlite3\.",
     r"checkpoint|\bsav(e|ing)\b",
@@ -220,7 +229,7 @@ def _weigh_message(failure: Failure) -> Weight:
     return Weight.CAUSE
 
 
-def _matches_network_error(failure: Failure, pattern: re.Pattern[str]) -> bool:
+def _matches_network_error(failure: Failure, pattern: _AnyOf) -> bool:
     """Match a network error pattern, but only in torch's exceptions or in output of unknown origin."""
     text = text_of(failure)
     if "DataLoader worker" in text or lost_loader_worker(failure):
