@@ -234,6 +234,20 @@ def test_a_script_without_steps_counts_as_started_after_5_s_of_life(world: Any) 
     assert AttemptStarted(1, 4, 3, "/c/step-000003") in late, "its imports took long; now it steps"
 
 
+@pytest.mark.parametrize("steps", [True, False])
+def test_a_resume_after_a_slow_set_up_gets_time_for_its_checks(world: Any, steps: bool) -> None:
+    one = world()
+    one.say()
+    setting_up = {"rows": block(0, flags=RowFlag(0), phase=Phase.SETUP)}
+    restored = {"resumed_step": 3, "resumed_tier": "memory", "restored_at": -0.1}  # reports are sent at 0
+    one.say(**setting_up)
+    one.say(**setting_up, **restored)
+    assert one.pass_time(ALIVE_S + 2, report=setting_up | restored) == []
+    later = {"rows": block(4)} if steps else setting_up | {"restored_at": -ALIVE_S}
+    events = one.say(**restored | later, resume_verified=True)
+    assert [event.verified for event in events if isinstance(event, AttemptStarted)] == [True]
+
+
 def test_a_late_doubled_or_strange_report_changes_nothing(world: Any) -> None:
     one = world()
     one.say()

@@ -396,6 +396,9 @@ def _started(
             return None
         if now - summary.running_since.setdefault(assignment.attempt, now) < ALIVE_S:
             return None
+        _, since_restore_s = _start_timings(job, table, assignment, now)
+        if since_restore_s is not None and since_restore_s < ALIVE_S:
+            return None  # a step is likely to follow, and the checks of the resume come with it
     restore_s, first_step_s = _start_timings(job, table, assignment, now) if stepping else (None, None)
     checks = [report.resume_verified for report in reports if report.resume_verified is not None]
     return AttemptStarted(
