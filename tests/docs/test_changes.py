@@ -27,7 +27,7 @@ ONLY_OBSERVE = """
 """
 """The features that leave the script's results, files and processes alone."""
 PARTS_OF = {
-    "Session": "session-loader stream-workers accumulation fault-copy device-steps pipeline-resume "
+    "Session": "session-loader stream-workers accumulation device-steps pipeline-resume "
     "optimizer-audit scheduler-audit input-audit",
     "ZrunCallback": "trainer-callback lightning-callback batch-seeding",
     "--capture-loop": "loop-capture loop-passes",
