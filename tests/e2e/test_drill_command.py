@@ -80,3 +80,22 @@ def test_an_average_that_a_resume_loses_is_found_in_the_file_that_the_script_sav
     assert done.returncode == 1, f"{done.stderr}\n{done.stdout}"
     assert "restored state equal · saved files different" in done.stdout
     assert "the tensors in average.pt (weight)" in done.stdout
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_the_processes_that_a_tool_shares_with_its_launch_are_drilled(make_job) -> None:
+    job = make_job("loop.py")
+    (job.folder / "loop.py").write_text(
+        LOOP.replace("optimizer.step()", "optimizer.step(); __import__('time').sleep(0.1)")
+    )
+    (job.folder / "tool.py").write_text(
+        "import subprocess\nsubprocess.check_call(['torchrun', '--standalone', 'loop.py'])"
+    )
+    (job.folder / "output").mkdir()
+    faults = ["--fault", "coordinator-kill:step=3", "--fault", "node-loss:step=22"]
+    done = job.zrun("drill", "--json", "--steps", "40", *faults, "python", "tool.py", timeout=580)
+    assert done.returncode == 0, f"{done.stderr}\n{done.stdout}"
+    found = json.loads(done.stdout)
+    assert (found["resume"], found["equal"]["steps"]) == ("exact", 40)
+    assert found["faults"][1]["resumed_from"]["step"] >= 20

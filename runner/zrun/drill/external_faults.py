@@ -64,7 +64,8 @@ class ExternalInjector:
     def _kill_program(self, program: str, traced: RunTrace) -> dict[str, Any] | None:
         run = find_run(self._runs, traced.job)
         pid = int((read_json(run.root / SUPERVISOR_FACTS).get(program) or {}).get("pid") or 0) if run else 0
-        return {"pid": pid} if run is not None and pid and _kill_if_owned(pid, str(run.root)) else None
+        # The processes that serve a tool's launch were started for the tool's own run, which is beside it.
+        return {"pid": pid} if pid and _kill_if_owned(pid, f"{self._runs}/") else None
 
     def _preempt(self) -> dict[str, Any] | None:
         if self.launch is None or self.launch.poll() is not None:

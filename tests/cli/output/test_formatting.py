@@ -178,6 +178,25 @@ def test_without_an_exception_the_last_lines_are_shown() -> None:
     assert "last line a" in text
 
 
+def test_zruns_own_message_is_not_quoted_as_the_ranks_last_line() -> None:
+    killed = INCIDENT | {"exception": None, "signal": "SIGSEGV", "last_lines": ["loss 0.5", "zrun: resuming"]}
+    lines = verdict.format_verdict(decode_status({"job": "j", "state": "FAILED", "incidents": [killed]}), "/runs/j")
+    assert "  last line loss 0.5" in lines
+    assert "resuming" not in "".join(lines)
+
+
+def test_the_console_ends_an_uneventful_success_with_one_line() -> None:
+    status = {"job": "j", "state": "SUCCEEDED", "reason": "done", "attempts": [{"attempt": 1}]}
+    assert verdict.format_ending(decode_status(status), "/runs/j") == ["j SUCCEEDED: done"]
+    for news in (
+        {"attempts": [{"attempt": 1}, {"attempt": 2}]},
+        {"appended_twice": ["/out/log"]},
+        {"state": "STOPPED"},
+    ):
+        eventful = decode_status(status | news)
+        assert verdict.format_ending(eventful, "/runs/j") == verdict.format_verdict(eventful, "/runs/j")
+
+
 def test_a_job_that_was_stopped_or_got_through_does_not_blame_an_old_incident() -> None:
     got_further = [{"attempt": 2, "completed_step": 60}, {"attempt": 3, "completed_step": 61}]
     for state in ("STOPPED", "SUCCEEDED"):

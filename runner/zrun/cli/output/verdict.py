@@ -280,7 +280,8 @@ def _format_aftermath(incident: IncidentSummary) -> list[str]:
         lines.append(_row("followed", format_ranks(incident["followed"])))
     has_traceback = incident["exception"] and incident["frames"]  # the last lines repeat it
     if not has_traceback and incident["class"] != FaultClass.OOM:  # the kernel's kill leaves no words
-        lines += _rows("last line", incident["last_lines"][-_LAST_LINES:])
+        printed = [line for line in incident["last_lines"] if not line.startswith("zrun: ")]
+        lines += _rows("last line", printed[-_LAST_LINES:])
     return lines
 
 

@@ -82,6 +82,8 @@ class GuestSupervisor(Supervision[Service]):
     def _run_and_release(self) -> None:
         try:
             self._code = self.supervise()
+        except OSError as error:  # the viewer shows the end of this log
+            self.log(f"the supervision has ended: {error}")
         finally:
             self._release()
 

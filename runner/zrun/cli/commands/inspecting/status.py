@@ -129,7 +129,9 @@ def _resume_point(found: StatusView) -> list[str]:
 
 
 def _newest_checkpoint(found: StatusView) -> list[str]:
-    newest = max(found["checkpoints"], key=lambda one: one["step"], default=None)
+    """The line above it names the snapshot, if a restart would use one."""
+    on_disk = (one for one in found["checkpoints"] if one["tier"] != "memory")
+    newest = max(on_disk, key=lambda one: one["step"], default=None)
     own = found["script_checkpoint"]
     text = ""
     if own and (newest is None or own["step"] > newest["step"]):
@@ -137,7 +139,7 @@ def _newest_checkpoint(found: StatusView) -> list[str]:
         if own["use"] == "ignored":
             text += ", but the last restart read no checkpoint"
     elif newest:
-        text = f"step {newest['step']} ({'in memory' if newest['tier'] == 'memory' else 'on disk'})"
+        text = f"step {newest['step']} (on disk)"
     # Until the ranks have resumed, nobody reports the step of the snapshots.
     held = any(node["held_memory"]["snapshots"] for node in found["nodes"])
     if held and found["state"] in {JobState.RECOVERING, JobState.STARTING, JobState.SETUP}:

@@ -31,6 +31,7 @@ from zrun.launch.same_command import Command
 from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.supervisor.process import become_subreaper, reap
 from zrun.spec.job import JobSpec
+from zrun.spec.launchers.translate import LAUNCHERS
 from zrun.spec.secret_values import hide_secrets
 
 _ENDING_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
@@ -80,7 +81,8 @@ def _host(spec: JobSpec, runs_dir: Path) -> int:
             processes.end_command(ending_signal)
             processes.close_launches(folder, ended)
             said = []
-            if child.returncode != 0:  # otherwise it has run to its end, and has left a launch behind
+            has_rest = Path(spec.run[0]).name not in LAUNCHERS
+            if has_rest and child.returncode != 0:  # with 0, it has run to its end and has left a launch behind
                 said.append("the rest of the command was not run")
             if ended == Exit.PREEMPTED and not _has_advised(folder):
                 said.append("run the same command again to continue")
