@@ -65,6 +65,7 @@ OWN_LINES = _row(
         "stderr|screen",
         _COLOUR + rb"\S+-[0-9a-f]{6}( SUCCEEDED| STOPPED| PREEMPTED| FAILED)?: .*\n(" + _COLOUR + rb"  .*\n)+",
     ),
+    rules.added_text("stderr|screen", _COLOUR + rb"\S+-[0-9a-f]{6} SUCCEEDED: .*\n"),
     rules.added_text("stderr|screen", _COLOUR + rb"zrun: .*\n(" + _COLOUR + rb"  hint: .*\n)?"),
     always=True,
 )
