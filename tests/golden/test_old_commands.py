@@ -9,12 +9,18 @@ from tests.golden.scripts.unedited import PREEMPTED_AT
 from tests.golden.test_old_runs import ROUNDING
 
 HERE = Path(__file__).parent
+IN_CI = {"0.4.0": {"loop", "stages"}, "0.5.0": {"loop"}}
 pytestmark = [pytest.mark.system("root", "unshare"), pytest.mark.cold, pytest.mark.extended]
 
 
 def each_archive(name):
-    archives = sorted(HERE.glob(f"*/command-{name}.tar.xz"))
-    return pytest.mark.parametrize("archive", archives, ids=lambda path: path.parent.name)
+    cases = [
+        pytest.param(
+            path, id=path.parent.name, marks=() if name in IN_CI.get(path.parent.name, ()) else pytest.mark.long
+        )
+        for path in sorted(HERE.glob(f"*/command-{name}.tar.xz"))
+    ]
+    return pytest.mark.parametrize("archive", cases)
 
 
 def resume(name, archive, top):

@@ -67,6 +67,7 @@ def test_an_unedited_script_resumes_from_zruns_state(make_job, archive: Path):  
     expected = read(job, "expected-history.json")
     assert history["losses"] == pytest.approx(expected["losses"], abs=1e-4)  # transformers 4 logs four decimals
     assert history["tensor"] == pytest.approx(expected["tensor"], abs=ROUNDING)
+    assert history.get("state") == expected.get("state")  # since 0.5.0
     if archive.parent.name != SAVED_ONLY_TENSOR_ATTRIBUTES:
         assert history["counter"] == expected["counter"]
         assert history["object"] == pytest.approx(expected["object"], abs=1e-3)  # it has a sum over all steps

@@ -1,8 +1,9 @@
 """A tiny job that does not import zrun: `unedited.py trainer|lightning`.
 
 It has every kind of state that zrun stores for a framework: a frozen layer, dropout, a shuffled loader with random
-augmentation, logged losses, and a callback that keeps a counter, a tensor and an object. It is preempted inside its
-second epoch. At its end it writes weights.json and history.json.
+augmentation, logged losses, a counter on the trainer's state, and a callback that keeps a counter, a tensor and an
+object. Under Lightning, the sampler has state too. The job is preempted inside its second epoch. At its end it writes
+weights.json and history.json.
 """
 
 import json
@@ -14,7 +15,7 @@ from pathlib import Path
 
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, Sampler
 
 BATCH = 4
 STEPS_PER_EPOCH = 12
@@ -32,6 +33,20 @@ class Samples(Dataset):
 
     def __getitem__(self, index):
         return {"inputs": self.inputs[index] + 0.1 * torch.randn(4), "labels": self.labels[index]}
+
+
+class Reshuffled(Sampler):
+    """Each epoch shuffles the order of the one before."""
+
+    def __init__(self, length):
+        self.order = list(range(length))
+
+    def __len__(self):
+        return len(self.order)
+
+    def __iter__(self):
+        self.order = [self.order[index] for index in torch.randperm(len(self.order))]
+        return iter(self.order)
 
 
 class Model(nn.Module):
@@ -63,9 +78,10 @@ class Watcher:
         self.average = torch.zeros(2)
         self.meter = Meter()
 
-    def watch(self, model, step):
+    def watch(self, model, step, state):
         bias = model.head.bias.detach()
         self.steps += 1
+        state.samples = getattr(state, "samples", 0) + BATCH
         self.average = 0.9 * self.average + 0.1 * bias
         self.meter.add(bias.sum().item())
         if os.environ.get("PREEMPT") and step >= PREEMPTED_AT:
@@ -79,7 +95,7 @@ def train_with_trainer(model, data):
 
     class Watching(Watcher, TrainerCallback):
         def on_step_end(self, args, state, control, **kwargs):
-            self.watch(model, state.global_step)
+            self.watch(model, state.global_step, state)
 
     args = TrainingArguments(
         "out",
@@ -93,7 +109,7 @@ def train_with_trainer(model, data):
     watcher = Watching()
     trainer = Trainer(model=model, args=args, train_dataset=data, callbacks=[watcher])
     trainer.train()
-    return watcher, [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
+    return watcher, trainer.state, [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
 
 
 def train_with_lightning(model, data):
@@ -115,7 +131,7 @@ def train_with_lightning(model, data):
 
     class Watching(Watcher, pl.Callback):
         def on_train_batch_end(self, trainer, *_):
-            self.watch(model, trainer.global_step)
+            self.watch(model, trainer.global_step, trainer.state)
 
         def on_train_epoch_end(self, trainer, _):
             losses.append(trainer.callback_metrics["loss"].item())
@@ -125,20 +141,25 @@ def train_with_lightning(model, data):
     trainer = pl.Trainer(
         default_root_dir="out", max_epochs=EPOCHS, accelerator="cpu", logger=False, callbacks=[watcher]
     )
-    trainer.fit(Module(), DataLoader(data, batch_size=BATCH, shuffle=True, num_workers=2))
-    return watcher, losses[-2:]  # of the interrupted epoch and the last; a resumed script sees no earlier one
+    trainer.fit(Module(), DataLoader(data, batch_size=BATCH, sampler=Reshuffled(len(data)), num_workers=2))
+    return (
+        watcher,
+        trainer.state,
+        losses[-2:],
+    )  # of the interrupted epoch and the last; a resumed script sees no earlier one
 
 
 def main(framework):
     torch.manual_seed(0)
     model = Model()
     train = train_with_trainer if framework == "trainer" else train_with_lightning
-    watcher, losses = train(model, Samples())
+    watcher, state, losses = train(model, Samples())
     weights = torch.cat([one.flatten() for one in model.parameters()])
     history = {
         "losses": losses,
         "tensor": watcher.average.tolist(),
         "counter": watcher.steps,
+        "state": state.samples,
         "object": [watcher.meter.total, *watcher.meter.recent],
     }
     Path("weights.json").write_text(json.dumps(weights.tolist()))

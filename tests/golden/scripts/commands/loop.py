@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 import torch
+from unedited import Reshuffled
 
 PREEMPTED_AT = 14
 
@@ -14,7 +15,7 @@ torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(4, 6), torch.nn.Dropout(0.2), torch.nn.Linear(6, 1))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
-loader = torch.utils.data.DataLoader(torch.rand(48, 4), batch_size=4, shuffle=True)
+loader = torch.utils.data.DataLoader(torch.rand(48, 4), batch_size=4, sampler=Reshuffled(48))
 losses = []
 for _ in range(3):
     for batch in loader:
