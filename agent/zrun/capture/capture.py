@@ -126,7 +126,7 @@ class Capture:
         self.passes.install(of_loaders)
         self.rank.step_listeners.append(self._step_counted)
         self._training.update_listeners.append(self._before_update)
-        self.rank.pollers.append(self._poll)
+        self.rank.step_pollers.append(self._poll)
         gc.callbacks.append(self._collecting)
 
     @property

@@ -74,8 +74,8 @@ class LoggedValues:
         loss = result.get(LOSS) if isinstance(result, Mapping) else result
         if isinstance(loss, torch.Tensor) and is_readable(loss) and self.observers.training.in_training_thread():
             self._sees_steps = True
-            self._losses.add(self._step(global_step) + 1, {LOSS: loss.detach()})
-            self._flush(wait=False)
+            self._losses.submit(self._step(global_step) + 1, {LOSS: loss.detach()})
+            self._logs.flush(wait=False)
 
     def _step(self, global_step: int) -> int:
         """zrun's count goes on through several trainings, but is 0 until a resumed one has made a step."""

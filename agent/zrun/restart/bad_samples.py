@@ -21,7 +21,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps import reads
 from zrun.watch.steps.missing_optimizer import has_optimizer
 from zrun.watch.steps.reads import PassRecord, ReadListener
-from zrun.watch.steps.training import training_of
+from zrun.watch.steps.training import StepSource, training_of
 
 
 class BadSamples:
@@ -39,7 +39,9 @@ class BadSamples:
             self._quarantined.setdefault(sample.source, {})[sample.index] = sample
 
     def _is_active(self) -> bool:
-        return not (self._rank.child or self._training.uses_session)
+        if self._training.source is StepSource.SESSION:
+            self.guard.disabled = True  # it stays the source, so later reads need not ask
+        return not (self._rank.child or self.guard.disabled)
 
     def create_loader(self, loader: Any, /, *_: Any, **__: Any) -> Observation:
         _result, error = yield

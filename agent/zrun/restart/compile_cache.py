@@ -37,7 +37,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     bundle = Bundle(Path(run, "compile-cache", name), guard)
     patches.observe("compile_fx", lambda *_, **__: bundle.before_compile(), guard)
     if str(rank.rank) == local_rank:
-        rank.pollers.append(guard.wrap(bundle.save_if_changed))
+        rank.step_pollers.append(guard.wrap(bundle.save_if_changed))
 
 
 class Bundle:

@@ -97,4 +97,4 @@ def install(patches: Patches, rank: RankContext) -> None:
     _installed[:] = [logs]
     patches.replace("open", functools.partial(_Open, rank, logs))
     os.register_at_fork(before=logs.lock.acquire, after_in_parent=logs.lock.release, after_in_child=logs.lock.release)
-    rank.pollers.append(logs.poll)
+    rank.step_pollers.append(logs.poll)

@@ -50,12 +50,12 @@ def install(patches: Patches, rank: RankContext) -> None:
 @contextmanager
 def _watchdog_paused(heartbeat: HeartbeatWriter) -> Iterator[Callable[[], None]]:
     """Yields a function that pauses again, since a command such as `model.eval()` enters another phase."""
-    previous = heartbeat.phase()
+    previous = heartbeat.phase
 
     def pause() -> None:
         nonlocal previous
-        if heartbeat.phase() != (Phase.OWN, DEBUGGER_PHASE):
-            previous = heartbeat.phase()
+        if heartbeat.phase != (Phase.OWN, DEBUGGER_PHASE):
+            previous = heartbeat.phase
             heartbeat.enter_phase(Phase.OWN, DEBUGGER_PHASE)
 
     pause()

@@ -15,7 +15,7 @@ class Guard:
     """Turns the first error of one component into a warning and marks the component as disabled.
 
     `wrap` skips the function once the guard is disabled. A `with` block always runs, so check `disabled` first.
-    Never guard a call into the script's own code.
+    Never guard a call into the script's own code. Code that runs in every step should prefer `wrap`, which is cheaper.
 
     Args:
         name: The component, as named in the warning.
@@ -55,10 +55,12 @@ class Guard:
 
         @functools.wraps(function)
         def guarded(*args: _P.args, **kwargs: _P.kwargs) -> _T | None:
-            if not self.disabled:
-                with self:
-                    return function(*args, **kwargs)
-            return None
+            try:
+                return None if self.disabled else function(*args, **kwargs)
+            except Exception as error:
+                if not self.absorbs(error):
+                    raise
+                return None
 
         return guarded
 

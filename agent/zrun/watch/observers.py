@@ -85,6 +85,9 @@ class Observers:
 
     def call_guarded(self, observer: Callable[..., object], /, *args: Any, **kwargs: Any) -> None:
         """Call `observer` under the guard."""
-        if not self.guard.disabled:
-            with self.guard:
+        try:
+            if not self.guard.disabled:
                 observer(*args, **kwargs)
+        except Exception as error:
+            if not self.guard.absorbs(error):
+                raise

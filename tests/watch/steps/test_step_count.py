@@ -62,6 +62,23 @@ def test_an_optimizers_steps_are_the_steps_and_the_first_one_ends_the_setup(rank
         assert (rank.done, rank.read().step, rank.read().phase) == (done, done + 1, Phase.STEP)
 
 
+def test_train_is_unhooked_under_a_framework_and_still_ends_a_later_evaluation(rank: Rank, install: Any) -> None:
+    unhooked = nn.Module.train
+    install(rank.rank, "eval-mode")
+    model = nn.Linear(4, 1)
+    rank.framework.on_train_begin(0, None)
+    model.train()
+    assert nn.Module.train is unhooked
+    rank.framework.on_train_end()
+
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    optimizer.step()
+    model.eval()
+    assert rank.read().phase is Phase.EVAL
+    model.train()
+    assert rank.read().phase is Phase.STEP
+
+
 def test_of_two_optimizers_the_one_that_steps_more_often_counts(rank: Rank) -> None:
     critic, generator = sgd(), sgd()
     for _ in range(4):

@@ -1,6 +1,7 @@
 """The order of things at the end of a step, with savers that only record their calls."""
 
 import time
+from itertools import pairwise
 
 import pytest
 
@@ -96,6 +97,33 @@ def test_a_stop_is_reported_after_the_first_save_and_obeyed_after_the_last(loop)
         loop.training.remove_saver(saver)
     assert program.snapshots == [1, 2]
     assert loop.stops_at_step, "the agent would end the rank during its cleanup"
+
+
+def run_timed(loop, monkeypatch, steps, step_s):
+    """Return the steps after which a poller and a step poller were called."""
+    polled, step_polled = [], []
+    loop.rank.pollers.append(lambda _: polled.append(loop.training.step + 1))
+    loop.rank.step_pollers.append(lambda _: step_polled.append(loop.training.step + 1))
+    monkeypatch.setattr(time, "monotonic", lambda: 1000 + loop.training.step * step_s)
+    loop.run(*range(1, steps + 1))
+    return polled, step_polled
+
+
+def test_pollers_run_after_each_early_step_and_later_twice_a_second(loop, monkeypatch):
+    polled, step_polled = run_timed(loop, monkeypatch, 400, 0.125)
+    assert set(polled) >= set(range(1, 21))
+    assert {later - earlier for earlier, later in pairwise(polled[-40:])} == {4}
+    assert set(step_polled) == set(range(1, 401))
+
+
+def test_a_request_is_served_at_its_step_although_no_poller_is_due(loop, monkeypatch):
+    Recording(loop, "state")
+    polled, _ = run_timed(loop, monkeypatch, 400, 0.001)
+    step = polled[-1] + 14 + 2
+    loop.ask(StopKind.SAVE, step)
+    loop.run(*range(401, step + 2))
+    assert step not in polled
+    assert loop.log == [f"state saves {step}"]
 
 
 def test_a_postponed_request_is_noted_once_and_served_by_all_savers_at_one_later_step(loop):

@@ -257,7 +257,7 @@ def _get_batch_samples(original: _Original, trainer: Any, /, *args: Any, **kwarg
 def _on_step_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: Any) -> Any:
     if (loop := _loop_of(handler)) is not None:
         loop.batches_read()
-    _report(_step_began, *args, **kwargs)
+    _report(_batches_read, *args, **kwargs)
     return original(handler, *args, **kwargs)
 
 
@@ -344,6 +344,10 @@ def _train_began(steps: FrameworkSteps, _args: Any, state: Any, *_: Any, **__: A
 
 def _step_began(steps: FrameworkSteps, _args: Any, state: Any, *_: Any, **__: Any) -> None:
     steps.on_step_begin(state.global_step + 1)
+
+
+def _batches_read(steps: FrameworkSteps, _args: Any, state: Any, *_: Any, **__: Any) -> None:
+    steps.on_batches_read(state.global_step + 1)
 
 
 def _step_ended(steps: FrameworkSteps, _args: Any, state: Any, *_: Any, **__: Any) -> None:

@@ -29,13 +29,16 @@ class EveryEpochs:
     """Saves after every `every` epochs, or never if it is None. `completed` returns their number so far."""
 
     def __init__(self, every: int | None, completed: Callable[[], int]) -> None:
-        self._count_intervals: Callable[[], int] = lambda: completed() // every if every else 0
-        self._intervals = self._count_intervals()
+        self._every = every
+        self._completed = completed
+        self._intervals = completed() // every if every else 0
 
     def due(self) -> bool:
         """Return whether to save. Call once at the end of each step."""
+        if not self._every:
+            return False
         before = self._intervals
-        self._intervals = self._count_intervals()
+        self._intervals = self._completed() // self._every
         return self._intervals > before
 
 

@@ -16,6 +16,8 @@ class ExtraSaver(Saver):
     That one's save counts, so a failure here is only a warning.
     """
 
+    acts_unasked = False
+
     def __init__(self, rank: RankContext, make_adapter: Callable[[], SaveAdapter], *, after: Saver) -> None:
         self.step: int | None = None
         """The framework's number of the completed step, or None if it has saved that step anyway."""

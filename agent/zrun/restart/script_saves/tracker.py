@@ -234,13 +234,15 @@ class Tracker:
 
     def before_update(self, _optimizer: object) -> None:
         """A rank that has completed another step has finished its save, and so have those that it trains with."""
-        self.set_up_passed()
+        if not self.output.is_over:
+            self.set_up_passed()
         if self.resumption.needs_updates and self.active:
             with self.guard, self.paused():
                 self.resumption.before_update()
-        if self._saved_after:
-            self._state_folder = None
-            self.open_save.training_continues()
+        if not self._saved_after:
+            return
+        self._state_folder = None
+        self.open_save.training_continues()
         for step in [step for step in tuple(self._saved_after) if step < self._training.step]:
             self._saved_after.discard(step)
             if self.active:

@@ -207,7 +207,8 @@ class TrainState:
         return self._engines
 
     def engine_accumulating(self) -> bool:
-        return any(adapter.accumulating() for adapter in self._engines.adapters.values())
+        adapters = self._engines.adapters.values()
+        return bool(adapters) and any(adapter.accumulating() for adapter in adapters)
 
     def obstacles(self) -> list[str]:
         """Return the reasons, known before the first step, why a resume cannot be exact."""

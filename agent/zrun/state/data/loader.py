@@ -313,11 +313,11 @@ class Loader:
             span = batches.span(after)
             if self._epochs is not None and span.epoch >= self._epochs:
                 return None
-            indices = self._planned.get(after) or batches.indices(after)
+            indices = self._planned.get(after) or batches.indices_in(span)
             if self._sampler is not None:
                 self._planned[after] = indices
             name = batches.named(span.epoch, after, indices)
-            if not name.is_in(self._quarantined):
+            if not (self._quarantined and name.is_in(self._quarantined)):
                 break
             skipped.append(name)
         share = cut(len(indices), *self._place, self.micro_batch)

@@ -291,8 +291,12 @@ def generator_state(generator: Any) -> Any:
 
 
 def _own_states(places: _Places) -> dict[str, Any]:
-    states = ((path, generator_state(vars(owner).get(name))) for path, (owner, name) in places.items())
-    return {path: state for path, state in states if state is not None}
+    states = {}
+    for path, (owner, name) in places.items():
+        generator = vars(owner).get(name)
+        if generator is not None and (state := generator_state(generator)) is not None:
+            states[path] = state
+    return states
 
 
 def _set_own_states(places: _Places, states: dict[str, Any]) -> None:

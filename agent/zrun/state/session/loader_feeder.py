@@ -112,9 +112,8 @@ class LoaderFeeder(Feeder):
 
     def _write_data_file(self) -> None:
         """Write the run's `data.json` for `zrun batches`, at the start and after each epoch of a stream."""
-        run = env.get(env.RUN_DIR)
         ended = self.loader.epochs_ended
-        if self._rank != 0 or not run or ended == self._ended:
+        if self._rank != 0 or ended == self._ended or not (run := env.get(env.RUN_DIR)):
             return
         self._ended = ended
         try:

@@ -234,8 +234,9 @@ class Loop:
 
     def report(self, metrics: dict[str, Any]) -> None:
         if self.context.heartbeat is not None or self._losses.active:
-            self._reports.add(self.step, metrics)
-            self._reports.flush(wait=self.stage is not Stage.LOOPING)
+            self._reports.submit(self.step, metrics)
+            if self.stage is not Stage.LOOPING:
+                self._reports.flush(wait=True)
 
     def _publish_metrics(self, step: int, values: dict[str, Any]) -> None:
         self._audit.reported(step, values)

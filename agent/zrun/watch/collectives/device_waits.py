@@ -45,7 +45,7 @@ _WAIT_EVENT: Final = "cuda.Stream.wait_event"
 def install(patches: Patches, rank: RankContext) -> None:
     # With a single hardware queue, a timed event keeps communication and computation from overlapping.
     if env.get("CUDA_DEVICE_MAX_CONNECTIONS") != "1":
-        rank.step_listeners.append(dynamo.hidden(DeviceWaits(patches, rank).step_done))
+        rank.step_listeners.append(DeviceWaits(patches, rank).step_done)
 
 
 class DeviceWaits:
@@ -70,10 +70,12 @@ class DeviceWaits:
         self._used = self._depth = 0
         self._cost_s = 0.0
         self._shares: deque[float] = deque(maxlen=_SAMPLES)
+        self._run_hidden = dynamo.hidden(self._run)
 
+    @dynamo.skipped
     def step_done(self, step: int) -> None:
         if step >= self._next_at:
-            self._run(partial(self._advance, step))
+            self._run_hidden(partial(self._advance, step))
 
     def _run(self, action: Callable[[], None]) -> None:
         if self._guard.disabled or self._rank.child:

@@ -44,7 +44,7 @@ def _install_native(rank: RankContext) -> MarkerSource | None:
         rank.warn(f"the native recorder cannot be used: {type(error).__name__}: {error}")
         return None
     if recorder is not None:
-        rank.pollers.append(recorder.poll)
+        rank.step_pollers.append(recorder.poll)
         rank.raise_flag(Flag.BUILT_RECORDER)
     return recorder
 
@@ -57,5 +57,5 @@ def _install_python(patches: Patches, rank: RankContext) -> MarkerSource | None:
     except Exception as error:  # it relies on torch internals, which any version may change
         rank.warn(f"collectives are not recorded: {type(error).__name__}: {error}")
         return None
-    rank.pollers.append(recorder.poll)
+    rank.step_pollers.append(recorder.poll)
     return recorder.markers

@@ -74,12 +74,11 @@ class BackwardLoss:
 
     def backward(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Wrap `torch.autograd.backward`."""
-        roots = args[0] if args else kwargs.get("tensors")
-        return self._run_backward(original, args, kwargs, lambda _: roots)
+        return self._run_backward(original, args, kwargs, of_engine=False)
 
     def engine_backward(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Wrap DeepSpeed's `backward`. It returns the loss divided for accumulation, but without the loss scale."""
-        return self._run_backward(original, args, kwargs, self._as_unscaled)
+        return self._run_backward(original, args, kwargs, of_engine=True)
 
     def scale(self, original: Callable[..., Any], scaler: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Wrap a method that returns a loss times the loss scale."""
@@ -112,9 +111,7 @@ class BackwardLoss:
 
     # Collecting the scalars
 
-    def _run_backward(
-        self, original: Callable[..., Any], args: Any, kwargs: Any, find_roots: Callable[[Any], Any]
-    ) -> Any:
+    def _run_backward(self, original: Callable[..., Any], args: Any, kwargs: Any, *, of_engine: bool) -> Any:
         if self._in_backward:  # activation checkpointing, or the pass within an engine's
             return original(*args, **kwargs)
         self._in_backward = True
@@ -122,18 +119,25 @@ class BackwardLoss:
             result = original(*args, **kwargs)
         finally:
             self._in_backward = False
-        self._guarded(lambda: self._add(find_roots(result)))
+        if self._training.source is not StepSource.OPTIMIZERS:  # the other sources report the loss themselves
+            return result
+        if of_engine:
+            self._guarded(self._remember_unscaled, result, result)
+            self._guarded(self._add, result)
+        else:
+            self._guarded(self._add, args[0] if args else kwargs.get("tensors"))
         return result
 
     def _guarded(self, action: Callable[..., object], *args: Any) -> None:
         if self._guard.disabled or self._rank.child:
             return
-        with self._guard:
-            try:
-                action(*args)
-            except RuntimeError as error:
-                if device_error_code(str(error)) is None:  # otherwise the script's next device call raises it
-                    raise
+        try:
+            action(*args)
+        except Exception as error:
+            # The script's next device call raises a device error again.
+            is_of_device = isinstance(error, RuntimeError) and device_error_code(str(error)) is not None
+            if not (is_of_device or self._guard.absorbs(error)):
+                raise
 
     def _is_plain_training(self) -> bool:
         if self._training.source is not StepSource.OPTIMIZERS or not self._training.in_training_thread():
@@ -148,17 +152,14 @@ class BackwardLoss:
         elif isinstance(scaled, torch.Tensor) and _is_loss(loss) and self._is_plain_training():
             self._unscaled.append((weakref.ref(scaled), loss.detach()))
 
-    def _as_unscaled(self, loss: Any) -> Any:
-        self._remember_unscaled(loss, loss)
-        return loss
-
     def _add(self, roots: Any) -> None:
         if not self._is_plain_training():
             return
         self.passes += 1
         if not self._training.step:
             missing_optimizer.check(self._rank, self.passes)
-        self._end_later_update()
+        if self._open_at is not None:
+            self._end_later_update()
         calls = self._steps.calls
         in_closure = self._update_began_at == calls and not self._uses_scaler()  # a scaler allows no closure
         if in_closure and self._open_at is not None:  # L-BFGS computes the same loss again
@@ -167,7 +168,7 @@ class BackwardLoss:
             if _is_loss(root):
                 scalars = self._describe(root)
                 self.latest = scalars[BACKWARD_LOSS].detach() if BACKWARD_LOSS in scalars else None
-                self._submit(0, scalars)
+                self._reports.submit(0, scalars)
                 self._open_at = calls
 
     def _describe(self, root: torch.Tensor) -> dict[str, torch.Tensor]:
@@ -189,14 +190,7 @@ class BackwardLoss:
         self._update_began_at = None
         self._unscaled.clear()
         self.latest = None
-        self._submit(step, {})
-
-    def _submit(self, step: int, scalars: dict[str, torch.Tensor]) -> None:
-        if not self._reports.is_pending and all(scalar.is_cpu for scalar in scalars.values()):
-            self._deliver(step, {name: scalar.item() for name, scalar in scalars.items()})
-            return
-        self._reports.add(step, scalars)
-        self._reports.flush(wait=False)
+        self._reports.submit(step, {})
 
     def _flush(self) -> None:
         if is_capturing():

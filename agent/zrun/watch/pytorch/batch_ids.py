@@ -45,6 +45,8 @@ class NamedBatch(NamedTuple):
     """A batch's id, and the samples from which that is derived."""
 
     id: BatchId
+    name: str
+    """The id as text."""
     samples: str
     """The indices, as a list in JSON."""
 
@@ -91,6 +93,7 @@ class BatchNamer:
         self._rank = observers.rank
         self._training = observers.training
         self._optimizers = observers.optimizers
+        self._guard = observers.guard
         self._indices: Any = None
         """The indices from which `_reading` was named."""
         self._reading: NamedBatch | None = None
@@ -108,16 +111,22 @@ class BatchNamer:
     def _wait_for(self, batches: Any, indices: Any) -> None:
         samples = None if indices is None else describe_indices(indices)
         kind = type(batches._dataset).__name__  # noqa: SLF001
-        batch = None if samples is None else NamedBatch(BatchId.of_content(f"{kind}{samples}"), samples)
+        batch = None
+        if samples is not None:
+            batch_id = BatchId.of_content(f"{kind}{samples}")
+            batch = NamedBatch(batch_id, str(batch_id), samples)
         self._indices = indices
         self._reading = batch
         if batch is not None and self._rank.batch_record is not None:
-            self._rank.batch_record.write(str(batch.id), samples=batch.samples)
+            self._rank.batch_record.write(batch.name, samples=batch.samples)
         self._rank.show_batch(batch.id if batch is not None else None)
 
     def read(self, batches: Any, record: PassRecord) -> Observation:
         """Show the batch that the rank waits for, and afterwards the one that the script has received."""
-        if self._rank.names_batches or not record.in_training_thread:
+        if self._rank.names_batches:
+            self._guard.disabled = True  # a Session names them from now on
+            return
+        if not record.in_training_thread:
             return
         self._indices = None
         self._reading = None
@@ -160,12 +169,12 @@ class BatchNamer:
 
     def _use(self, batch: NamedBatch, reader: ReadAhead, *, training: bool) -> None:
         rank = self._rank
-        parts = () if self._used is None else (str(self._used), str(batch.id))
+        parts = () if self._used is None else (str(self._used), batch.name)
         self._used = BatchId.of_content("+".join(parts)) if parts else batch.id
         self._parts += 1
         if training and rank.batch_record is not None and rank.heartbeat is not None:
             step = max(rank.heartbeat.completed(), self._training.step) + 1  # they differ in a resume's first step
-            rank.batch_record.write(str(self._used), parts=parts, step=step, of=reader.name)
+            rank.batch_record.write(str(self._used) if parts else batch.name, parts=parts, step=step, of=reader.name)
 
 
 def _known_lead() -> int | None:

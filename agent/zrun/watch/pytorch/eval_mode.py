@@ -4,24 +4,29 @@ That is a module with more than half of some optimizer's parameters, which exclu
 Optimizer steps and framework events take precedence. No evaluation starts after training, because no `model.train()`
 would end it.
 
-`Module.train` stays wrapped for the whole run. Wrapping it only during an evaluation would save a microsecond per
-layer, but recompile code that calls it.
+Wrapping `Module.train` only during an evaluation would recompile code that calls it, so it stays wrapped. The exception
+is a framework's training: it declares its evaluations, and Trainer calls `train` on every layer in every step.
 """
 
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
+from zrun.watch.guard import Guard
 from zrun.watch.observers import Observers
 from zrun.watch.rank.context import RankContext
-from zrun.watch.steps.optimizers import OptimizerSteps
+from zrun.watch.steps.optimizers import OptimizerSteps, optimizer_steps_of
+from zrun.watch.steps.training import StepSource, training_of
+
+_TRAIN: Final = "Module.train"
 
 
 def install(patches: Patches, rank: RankContext) -> None:
     observers = Observers(patches, rank)
     observers.observe("Module.eval", after=partial(on_eval, observers))
-    observers.attach("Module.train", partial(_on_train, observers))
+    if patches.uses(_TRAIN):
+        rank.part(_TrainHook).install(patches, observers.guard)
 
 
 def on_eval(observers: Observers, model: Any) -> None:
@@ -29,15 +34,43 @@ def on_eval(observers: Observers, model: Any) -> None:
     rank = observers.rank
     steps = observers.optimizers
     if observers.training.in_training_thread() and rank.phase()[0] is Phase.STEP and _is_trained(steps, model):
+        rank.part(_TrainHook).attach()
         rank.enter_phase(Phase.EVAL)
         steps.evaluating = True
 
 
-def _on_train(observers: Observers, model: Any, mode: bool = True, *_: Any, **__: Any) -> None:
-    steps = observers.optimizers
-    # `evaluating` is checked first, because `train` is called for each layer.
-    if steps.evaluating and mode and observers.training.in_training_thread() and _is_trained(steps, model):
-        steps.end_evaluation()
+class _TrainHook:
+    """Observes `Module.train`, except from a framework's first step until `on_eval` next begins an evaluation."""
+
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+        self._training = training_of(rank)
+        self._steps = optimizer_steps_of(rank)
+        self._installed: tuple[Patches, Guard] | None = None
+        self._is_attached = False
+
+    def install(self, patches: Patches, guard: Guard) -> None:
+        own = Patches(patches.feature, patches.module)
+        patches.on_remove(own.remove)
+        self._installed = (own, guard)
+        self._is_attached = False
+        self.attach()
+
+    def attach(self) -> None:
+        if self._installed is not None and not self._is_attached:
+            own, guard = self._installed
+            own.observe(_TRAIN, self._on_train, guard)
+            self._is_attached = True
+
+    def _on_train(self, model: Any, mode: bool = True, *_: Any, **__: Any) -> None:
+        steps = self._steps
+        if steps.evaluating:
+            if mode and self._training.in_training_thread() and _is_trained(steps, model):
+                steps.end_evaluation()
+        elif self._training.source is StepSource.FRAMEWORK and self._rank.phase()[0] is Phase.FIRST_STEP:
+            assert self._installed is not None
+            self._installed[0].remove()
+            self._is_attached = False
 
 
 def _is_trained(steps: OptimizerSteps, model: Any) -> bool:

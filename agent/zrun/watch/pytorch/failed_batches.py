@@ -13,7 +13,6 @@ from typing import Any, Final
 import torch
 from torch.utils.data import DataLoader
 
-from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.watch.errors import samples
 from zrun.watch.guard import Guard
@@ -74,9 +73,8 @@ class FailedBatch:
         return failing
 
 
-def _postpone_search(batches: Any, record: PassRecord) -> Observation:
-    _, error = yield
-    if error is None or isinstance(error, StopIteration) or record.is_stream:
+def _postpone_search(batches: Any, record: PassRecord, error: BaseException) -> None:
+    if isinstance(error, StopIteration) or record.is_stream:
         return
     indices = samples.batch_of(error)
     options = {}
@@ -97,4 +95,4 @@ def _postpone_search(batches: Any, record: PassRecord) -> Observation:
 def install(patches: Patches, rank: RankContext) -> None:
     samples.install(patches)
     if not rank.settings.observe:
-        reads.listen(patches, rank, ReadListener(Guard(patches.feature.name, rank.warn), observe=_postpone_search))
+        reads.listen(patches, rank, ReadListener(Guard(patches.feature.name, rank.warn), failed=_postpone_search))

@@ -79,7 +79,7 @@ class LoaderRoles:
         """The datasets inside any Subset, in the order of their first loaders."""
         self._loaders: weakref.WeakSet[Any] = weakref.WeakSet()
         self._trained: dict[str, _Trained] = {}
-        self._round: weakref.WeakKeyDictionary[Any, PassEvidence | None] = weakref.WeakKeyDictionary()
+        self._round: dict[weakref.ref[Any], PassEvidence | None] = {}
         """The passes of the current round, by iterator. None stands for an exhausted one, or an IterableDataset."""
         self._work_before_round = 0
         self._nodes_at_last_read = 0
@@ -124,6 +124,8 @@ class LoaderRoles:
         self._work_before_round = work
         passes = list(self._round.values())
         self._round.clear()
+        if len(passes) == 1 and passes[0] is not None and passes[0].is_trained_on:
+            return
         loops = {None if one is None else one.loop for one in passes}
         is_one_loader = len(passes) == 1 or (len(loops) == 1 and None not in loops)
         has_forward = _autograd_nodes() != self._nodes_at_last_read
@@ -153,11 +155,14 @@ class LoaderRoles:
             current.reads += 1
         if not record.in_training_thread or record.is_evaluation:
             return
-        self._round[batches] = current
+        self._round[weakref.ref(batches, self._leave_round)] = current
         self._nodes_at_last_read = _autograd_nodes()
         self._evaluations_at_last_read = self._steps.evaluations
         if current is not None and not current.is_trained_on:
             current.loop = _reading_loop()
+
+    def _leave_round(self, iterator: weakref.ref[Any]) -> None:
+        self._round.pop(iterator, None)
 
     def role_of(self, record: PassRecord, current: PassEvidence) -> LoaderRole:
         """Return what the batches that the pass reads now are for."""

@@ -11,6 +11,7 @@ from zrun.watch.observers import Observers
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps import reads
 from zrun.watch.steps.reads import PassRecord, ReadListener
+from zrun.watch.steps.training import StepSource
 from zrun.watch.timing.reads import ReadTimer
 
 
@@ -44,7 +45,7 @@ def _read(observers: Observers, batches: Any, record: PassRecord) -> Observation
         _warn_if_restarted(rank, batches)
     if rank.has_loader or not record.in_training_thread:
         return
-    if not observers.training.uses_session:
+    if observers.training.source is StepSource.OPTIMIZERS:
         observers.optimizers.on_batch_read(is_exhausted=_is_exhausted(batches))
     rank.raise_flag(Flag.IN_LOADER)
     yield

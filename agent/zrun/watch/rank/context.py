@@ -57,10 +57,13 @@ class RankContext:
     data_position_unknown: bool = False
     """A Session without a Loader has resumed after step 0, so the script must restore the data position."""
     pollers: list[Callable[[bool], None]] = field(default_factory=list)
-    """Periodic checks. Their argument `at_boundary` is True at the end of each step and phase, and False when the
-    watcher thread calls them, every 50 ms."""
+    """Periodic checks. Their argument `at_boundary` is False when the watcher thread calls them, every 50 ms. It is
+    True at the end of each phase, and at the end of a step if they are due. That goes by this rank's clock."""
+    step_pollers: list[Callable[[bool], None]] = field(default_factory=list)
+    """Like `pollers`, for the few that need the end of every step."""
     step_listeners: list[Callable[[int], None]] = field(default_factory=list)
-    """Called on the training thread with each completed step. What they raise reaches the script."""
+    """Called on the training thread with each completed step. What they raise reaches the script. One may remove
+    itself."""
     script_caller: CodeType | None = None
     """The code of the function that calls the script, where the user's stack ends."""
     reported_error: int = 0
@@ -96,6 +99,7 @@ class RankContext:
     command: CommandFolder | None = None
     """Set if zrun takes over the launches that the script makes."""
     _shown: BatchId | None = None
+    _shown_name: str = ""
     _marked: tuple[int, str] = (0, "")
     """The step and the batch of the last marker in the output."""
     _risks: set[tuple[str, str]] = field(default_factory=set)
@@ -189,7 +193,7 @@ class RankContext:
             self.heartbeat.enter_phase(phase, name)
 
     def phase(self) -> tuple[Phase, str]:
-        return self.heartbeat.phase() if self.heartbeat is not None else (Phase.SETUP, "")
+        return self.heartbeat.phase if self.heartbeat is not None else (Phase.SETUP, "")
 
     def progressed(self) -> None:
         if self.heartbeat is not None:
@@ -220,8 +224,10 @@ class RankContext:
         """Attribute the following output and failures to a batch that was observed, or to none."""
         if batch != self._shown and self.heartbeat is not None:
             self._shown = batch
-            self.heartbeat.begin_step(self.heartbeat.step(), batch or BatchId(0, 0, 0))
-            self.mark_step(max(0, self.heartbeat.step() - self.ahead), None, time.time())
+            self._shown_name = "" if batch is None else str(batch)
+            step = self.heartbeat.step()
+            self.heartbeat.begin_step(step, batch or BatchId(0, 0, 0))
+            self.mark_step(max(0, step - self.ahead), None, time.time())
 
     def announce_step(self, step: int) -> None:
         """Show `step` as the next one in the heartbeat. Its output marker is written when it really starts."""
@@ -233,8 +239,8 @@ class RankContext:
         """Write a marker that attributes the following output to `step`."""
         if not self.spools:
             return
-        batch = batch or (None if self.names_batches else self._shown)
-        marked = (step, str(batch) if batch else "")
+        shown = "" if self.names_batches else self._shown_name
+        marked = (step, shown if batch is None else str(batch))
         if marked != self._marked:
             self._marked = marked
             marker = encode_mark(*marked, at)
@@ -244,17 +250,22 @@ class RankContext:
                 if stream.identity != done and stream.mark(marker):
                     done = stream.identity
 
-    def poll(self, *, at_boundary: bool) -> None:
-        """Call the pollers. One that fails is removed, with a warning."""
-        for poller in tuple(self.pollers):
+    def poll(self, *, at_boundary: bool, due: bool = True) -> None:
+        """Call the step pollers, and the others if they are `due`. One that fails is removed, with a warning."""
+        for poller in (*self.step_pollers, *(self.pollers if due else ())):
             try:
                 poller(at_boundary)
             except Exception:
                 # A guard for each call would cost more than most pollers do.
                 with Guard(f"monitor {getattr(poller, '__qualname__', type(poller).__name__)}", self.warn):
                     raise
-                with contextlib.suppress(ValueError):  # it has failed in the other thread too
-                    self.pollers.remove(poller)
+                self.remove_poller(poller)
+
+    def remove_poller(self, poller: Callable[[bool], None]) -> None:
+        """Stop calling a poller of either kind, unless that has happened already."""
+        for pollers in (self.pollers, self.step_pollers):
+            with contextlib.suppress(ValueError):
+                pollers.remove(poller)
 
     def stop_request(self) -> StopRequest | None:
         return self.heartbeat.stop_request() if self.heartbeat is not None else None
@@ -271,6 +282,7 @@ class RankContext:
         self.trace = self.faults = self.first_steps = self.device_steps = None
         self.batch_record = None
         self.pollers.clear()
+        self.step_pollers.clear()
         self.step_listeners.clear()
 
 

@@ -4,6 +4,7 @@ Reports are appended to a file on the node's own storage, from which the agent c
 latest values also go to the heartbeat, for the status. This module must not import torch.
 """
 
+import functools
 import json
 import math
 import os
@@ -45,6 +46,9 @@ class BoundedMetrics:
             values = {name: value for name, value in values.items() if name in fitting}
         self._values = values
         return values
+
+
+_encodable_name: Final = functools.lru_cache(maxsize=1024)(encodable)
 
 
 def _size(values: dict[str, Any]) -> int:
@@ -121,7 +125,7 @@ class MetricRecorder:
 
     def _encode(self, at: float, step: int, values: Mapping[str, Any]) -> bytes:
         self._count += 1
-        stored = {encodable(str(name)): to_value(value) for name, value in values.items()}
+        stored = {_encodable_name(str(name)): to_value(value) for name, value in values.items()}
         return Record(round(at, 3), self.rank.attempt, self.rank.rank, step, self._count, stored).to_line()
 
     def _open(self, notes: RankEventWriter) -> int:

@@ -31,16 +31,16 @@ class Reports:
 
     def add(self, step: int, metrics: Mapping[str, Any]) -> None:
         """Take the values as they are now. Copies from a device are enqueued on its current stream."""
-        values: dict[str, Any] = {}
-        devices: set[torch.device] = set()
-        for name, value in metrics.items():
-            scalar = _device_scalar(value)
-            if scalar is None:
-                values[name] = value.item() if hasattr(value, "item") else value
-            else:
-                values[name] = scalar.to("cpu", non_blocking=True)  # into pinned memory
-                devices.add(scalar.device)
-        self._pending.append(_Report(step, values, [record_event(device) for device in devices]))
+        self._pending.append(_Report(step, *_take(metrics)))
+
+    def submit(self, step: int, metrics: Mapping[str, Any]) -> None:
+        """Add a report, and deliver all that are ready."""
+        values, copied = _take(metrics)
+        if copied or self._pending:
+            self._pending.append(_Report(step, values, copied))
+            self.flush(wait=False)
+        else:
+            self._deliver(step, values)
 
     def flush(self, *, wait: bool) -> None:
         """Deliver the reports that are ready, or with `wait` all of them."""
@@ -51,6 +51,20 @@ class Reports:
                     event.synchronize()
             numbers = {name: value.item() for name, value in report.values.items() if isinstance(value, torch.Tensor)}
             self._deliver(report.step, report.values | numbers)
+
+
+def _take(metrics: Mapping[str, Any]) -> tuple[dict[str, Any], list[torch.Event]]:
+    """Return the values for the host, and the events after which those from a device are there."""
+    values: dict[str, Any] = {}
+    devices: set[torch.device] = set()
+    for name, value in metrics.items():
+        scalar = _device_scalar(value) if isinstance(value, torch.Tensor) and not value.is_cpu else None
+        if scalar is None:
+            values[name] = value.item() if hasattr(value, "item") else value
+        else:
+            values[name] = scalar.to("cpu", non_blocking=True)  # into pinned memory
+            devices.add(scalar.device)
+    return values, list(map(record_event, devices))
 
 
 def is_readable(tensor: torch.Tensor) -> bool:

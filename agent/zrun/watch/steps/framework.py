@@ -53,17 +53,22 @@ class FrameworkSteps:
             self._begun = step
             self._training.begin_step(step + self._offset, began_at=time.monotonic())
 
+    def on_batches_read(self, step: int) -> None:
+        """Begin `step`, unless the read of its batches has just done that."""
+        if self._is_source and step == self._begun:
+            self._rank.progressed()
+        else:
+            self.on_step_begin(step)
+
     def completes(self, step: int) -> bool:
         """Return whether `on_step_end(step)` would count a step."""
         return self._is_source and step + self._offset > self._training.step
 
     def on_step_end(self, step: int) -> None:
         """Record that `step` steps are complete. The number stays the same while gradients accumulate."""
-        if not self._is_source:
-            return
         if self.completes(step):
             self._training.count_step(step + self._offset)
-        else:
+        elif self._is_source:
             self._rank.progressed()
 
     def on_safe_point(self, step: int, *, last: bool = False) -> None:

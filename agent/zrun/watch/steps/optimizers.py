@@ -74,7 +74,7 @@ class OptimizerSteps:
         heartbeat = self._rank.heartbeat
         if at_boundary or heartbeat is None or self._rank.over or self.guard.disabled or not self.training_ended():
             return
-        phase, _ = heartbeat.phase()
+        phase, _ = heartbeat.phase
         if phase is Phase.STEP or (self.evaluating and phase is Phase.EVAL):  # no train() will end it
             self.evaluating = False
             heartbeat.enter_phase(Phase.OWN, AFTER_TRAINING)
@@ -85,7 +85,7 @@ class OptimizerSteps:
         After a read that `is_exhausted`, the epoch ends, or else a loader that reads ahead hands out its last batch.
         The next step then begins only with its update.
         """
-        if not self._is_source or self._rank.phase()[0] in _NOT_TRAINING:
+        if self._training.source is not StepSource.OPTIMIZERS or self._rank.phase()[0] in _NOT_TRAINING:
             return
         self._batch_read = True
         if self._rank.ahead and not is_exhausted:
@@ -95,9 +95,10 @@ class OptimizerSteps:
         """Note that `optimizer.step()` has been called."""
         if self.ignore_steps:
             return
-        self._unwind(optimizer)  # if its last step raised, its end was never seen
+        if self._inside:
+            self._unwind(optimizer)  # if its last step raised, its end was never seen
         if not self._inside:
-            self._empty = self._is_empty(optimizer)
+            self._empty = not self._training.step and self._is_empty(optimizer)
             if not self._empty:
                 self._training.before_update(optimizer)
             if self._rank.ahead and optimizer in self._round:
@@ -117,12 +118,14 @@ class OptimizerSteps:
         if self._empty:
             self._empty = False
             return
-        if self._training.uses_session:
+        source = self._training.source
+        if source is StepSource.SESSION:
             self._round.add(optimizer)  # to know which model is in training
         else:
             self._rank.progressed()
-        self.end_evaluation()
-        if self._is_source:
+        if self.evaluating:
+            self.end_evaluation()
+        if source is StepSource.OPTIMIZERS:
             self._count(optimizer)
 
     def _is_empty(self, optimizer: Any) -> bool:
@@ -130,7 +133,7 @@ class OptimizerSteps:
 
         A warm-up starts at a rate of 0 too, but has gradients.
         """
-        if self._training.step or not self._is_source or optimizer in self._tried:
+        if not self._is_source or optimizer in self._tried:
             return False
         self._tried.add(optimizer)
         with contextlib.suppress(Exception):  # an unusual optimizer or tensor
@@ -173,7 +176,7 @@ class OptimizerSteps:
 
     def may_complete_step(self, optimizer: Any) -> bool:
         """Return False for an update that follows the one with which this source has counted the step, as in a GAN."""
-        return not (self._is_source and self._round) or optimizer in self._round
+        return optimizer in self._round or not (self._is_source and self._round)
 
     def _count(self, optimizer: Any) -> None:
         """Count a step when an optimizer repeats: each live optimizer steps once per round."""

@@ -90,13 +90,15 @@ class ReadListener:
     """Runs around a read, as in `Patches.observe`."""
     serve: Callable[[Callable[[Any], Any], Any], Any] | None = None
     """Takes the place of a read and of its observers, as in `Patches.around`. It guards itself."""
+    failed: Callable[[Any, PassRecord, BaseException], None] | None = None
+    """Called with the exception of a read, before the observers get it."""
 
 
 class Reads:
     """Calls the listeners. There is one per process, because it patches a class of torch.
 
     Each feature declares in the hook table which of the two methods it needs, so `disable_hooks` applies to it as to
-    any other. The loops over the observers use `try` in the place of `with guard`, which costs two calls.
+    any other. The loops over the listeners use `try` in the place of `with guard`, which costs two calls.
     """
 
     def __init__(self) -> None:
@@ -109,6 +111,7 @@ class Reads:
         self._requesting: list[tuple[Guard, Callable[..., Any]]] = []
         self._observing: list[tuple[Guard, Callable[..., Observation]]] = []
         self._serving: list[Callable[..., Any]] = []
+        self._failing: list[tuple[Guard, Callable[..., None]]] = []
 
     def listen(self, patches: Patches, rank: RankContext, listener: ReadListener) -> None:
         """Call `listener` until the feature's `patches` are removed."""
@@ -132,6 +135,7 @@ class Reads:
         self._requesting = [(one.guard, one.request) for one in reversed(requesters) if one.request]
         self._observing = [(one.guard, one.observe) for one in readers if one.observe]
         self._serving = [one.serve for one in reversed(readers) if one.serve]
+        self._failing = [(one.guard, one.failed) for one in reversed(readers) if one.failed]
 
     def _attach(self, target: str, wrapper: Callable[..., Any]) -> list[ReadListener]:
         """Return the listeners that use a method, in order. Wrap it if there are any, and otherwise unwrap it."""
@@ -155,10 +159,14 @@ class Reads:
         """Decide what the pass is read for. After an error, nothing counts as training data."""
         record.in_training_thread = False
         record.is_evaluation = True
-        if self._training is not None and not self._guard.disabled:
-            with self._guard:
-                record.is_evaluation = not torch.is_grad_enabled() or self._training.rank.phase()[0] is Phase.EVAL
-                record.in_training_thread = self._training.in_training_thread()
+        if self._training is None or self._guard.disabled:
+            return
+        try:
+            record.is_evaluation = not torch.is_grad_enabled() or self._training.rank.phase()[0] is Phase.EVAL
+            record.in_training_thread = self._training.in_training_thread()
+        except Exception as failure:
+            if not self._guard.absorbs(failure):
+                raise
 
     def _request(self, original: Callable[[Any], Any], batches: Any) -> Any:
         record = self._records.get(batches)
@@ -169,9 +177,12 @@ class Reads:
             return original(batches)
         record.skip = 0
         for guard, prepare in self._preparing:
-            if not guard.disabled:
-                with guard:
+            try:
+                if not guard.disabled:
                     prepare(batches, record)
+            except Exception as failure:
+                if not guard.absorbs(failure):
+                    raise
         if record.is_empty:
             raise StopIteration
         for _ in range(record.skip):
@@ -180,9 +191,12 @@ class Reads:
         if not record.is_stream and _READ in self._wrappers:  # only a read takes them out again
             record.note_request(batches, indices)
         for guard, request in self._requesting:
-            if not guard.disabled:
-                with guard:
+            try:
+                if not guard.disabled:
                     indices = request(batches, record, indices)
+            except Exception as failure:
+                if not guard.absorbs(failure):
+                    raise
         return indices
 
     def _read(self, original: Callable[[Any], Any], batches: Any) -> Any:
@@ -215,25 +229,29 @@ class Reads:
             raise
         finally:
             try:
-                _end_read(batches, record, running, outcome)
+                self._end_read(batches, record, running, outcome)
             finally:
                 del outcome  # the exception's traceback refers to this frame
 
-
-def _end_read(batches: Any, record: PassRecord, running: list[tuple[Guard, Observation]], outcome: _Outcome) -> None:
-    """Find which batch the workers have delivered, and finish the observations."""
-    outstanding = getattr(batches, "_task_info", ())
-    for number in list(record.in_workers):
-        if number not in outstanding:
-            record.indices = record.in_workers.pop(number)
-    for guard, observation in reversed(running):
-        try:
-            observation.send(outcome)
-        except StopIteration:
-            pass
-        except Exception as failure:
-            if not guard.absorbs(failure):
-                raise
+    def _end_read(
+        self, batches: Any, record: PassRecord, running: list[tuple[Guard, Observation]], outcome: _Outcome
+    ) -> None:
+        """Find which batch the workers have delivered, and finish the observations."""
+        outstanding = getattr(batches, "_task_info", ())
+        for number in list(record.in_workers):
+            if number not in outstanding:
+                record.indices = record.in_workers.pop(number)
+        if outcome[1] is not None:
+            for guard, failed in self._failing:
+                guard.wrap(failed)(batches, record, outcome[1])
+        for guard, observation in reversed(running):
+            try:
+                observation.send(outcome)
+            except StopIteration:
+                pass
+            except Exception as failure:
+                if not guard.absorbs(failure):
+                    raise
 
 
 listen: Final = Reads().listen

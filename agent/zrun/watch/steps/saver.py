@@ -24,6 +24,8 @@ class Saver:
     """Surrounds each call. If it swallows an error, it must also remove the saver from the Training."""
     saves_state = False
     """It saves zrun's own state, and not the program's checkpoint."""
+    acts_unasked = True
+    """If False, it is called only for a request."""
 
     def begin_step(self) -> None:
         """The state is about to change."""

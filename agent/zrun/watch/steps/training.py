@@ -23,13 +23,14 @@ After its save for a stop, a saver may ask for more steps, and gets them until h
 
 Invariant: all ranks make the same collective calls in the same order. So every decision at a safe point follows from
 the step number or from values that the ranks have exchanged, and never from one rank's clock or memory alone.
+The clock only decides whether a step runs the rank's pollers, which make no collective calls.
 
 This module must not import torch.
 """
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from enum import Enum
 from typing import Any, Final
 
@@ -47,6 +48,9 @@ AFTER_TRAINING: Final = "after training"
 """The phase after a framework has left its loop or all optimizers were freed. It may last long."""
 _OUTSIDE_STEPS: Final = frozenset({Phase.BOOT, Phase.SETUP, Phase.FIRST_STEP, Phase.OWN})
 """Phases that a completed step ends. One that is completed within an evaluation or a save is part of it."""
+_POLL_S: Final = 0.5
+_POLLS_PER_AGE: Final = 30
+"""The pollers are due after this part of a training's age, up to `_POLL_S`: several wait for its first steps."""
 
 
 class StepSource(Enum):
@@ -67,6 +71,7 @@ class Training:
         """The number of completed steps. It continues across the trainings of a script, unless a Session begins."""
         self.stops = StopHandler(rank)
         self.savers: list[Saver] = []
+        """One that fails may remove itself, and others. So each loop over them checks that a saver is still there."""
         self.protection = ProtectionReporter(rank)
         self.stop_step: int | None = None
         """The step that was last reported as saved for a stop, or as not saved. A saver may delay the stop itself."""
@@ -92,6 +97,8 @@ class Training:
         self._is_saving = False
         self._began_at: float | None = None
         """When the current step began, if that is known."""
+        self._first_step_at: float | None = None
+        self._poll_at = 0.0
         self._thread = threading.get_ident()
         self._main_thread = threading.main_thread().ident
 
@@ -146,6 +153,8 @@ class Training:
         self.continue_after(done)
         self._thread = threading.get_ident()
         self._began_at = None
+        self._first_step_at = None
+        self._poll_at = 0.0
         self.rank.ahead = False
         self.rank.enter_phase(Phase.FIRST_STEP)
 
@@ -161,9 +170,10 @@ class Training:
             self._began_at = began_at
         if not self.savers:
             return
-        for saver in self._each_saver():
-            with saver.guard:
-                saver.begin_step()
+        for saver in tuple(self.savers):
+            if saver.acts_unasked and saver in self.savers:
+                with saver.guard:
+                    saver.begin_step()
         self.stops.on_step_start(step)
 
     def before_update(self, optimizer: Any) -> None:
@@ -187,7 +197,11 @@ class Training:
             rank.enter_phase(Phase.STEP)
         if rank.device_steps is not None:
             rank.device_steps.end_step(step)
-        rank.poll(at_boundary=True)
+        is_due = now >= self._poll_at
+        if is_due:
+            self._first_step_at = self._first_step_at or now
+            self._poll_at = now + min(_POLL_S, (now - self._first_step_at) / _POLLS_PER_AGE)
+        rank.poll(at_boundary=True, due=is_due)
 
         self.step = step
         if rank.heartbeat is not None:
@@ -197,7 +211,7 @@ class Training:
             if rank.trace is not None:
                 batch = rank.heartbeat.batch() if rank.names_batches else None
                 rank.trace.record_step(step, batch, session=self.uses_session)
-        for listener in rank.step_listeners:
+        for listener in tuple(rank.step_listeners):
             listener(step)
         if self.protection.is_due:
             self.protection.report(self.savers, self.source.value)
@@ -218,15 +232,18 @@ class Training:
         self._ended_step = self.step
 
         # Snapshots come first. A request and a save wait for the other ranks, which may be dead by now.
-        for saver in self._each_saver():
-            with saver.guard:
-                saver.snapshot(last=last)
+        for saver in tuple(self.savers):
+            if saver.acts_unasked and saver in self.savers:
+                with saver.guard:
+                    saver.snapshot(last=last)
         if self.has_stopped or sigterm.handed_over(self.rank):
             return
 
         request = StopKind.NONE if last else self.pending_request()
         has_handler = False
-        for saver in self._each_saver():
+        for saver in tuple(self.savers):
+            if saver not in self.savers or (request is StopKind.NONE and not saver.acts_unasked):
+                continue
             with saver.guard:
                 if not self._save(saver, request, last=last):
                     return
@@ -278,18 +295,13 @@ class Training:
         self._asked_until = self.step
         asked = self.stops.on_steps_end(first, self.step)
         if asked is StopKind.SAVE:
-            for saver in self._each_saver():
-                with saver.guard:
-                    saver.save_requested()
+            for saver in tuple(self.savers):
+                if saver in self.savers:
+                    with saver.guard:
+                        saver.save_requested()
         if asked is not StopKind.NONE and self._request is not StopKind.STOP:
             self._request = asked
         return self._request
-
-    def _each_saver(self) -> Iterator[Saver]:
-        """Yield the savers in order. One that fails may remove itself, and others, meanwhile."""
-        for saver in tuple(self.savers):
-            if saver in self.savers:
-                yield saver
 
     # After the last step
 

@@ -27,8 +27,7 @@ def install(patches: Patches, rank: RankContext) -> None:
         rank.heartbeat.time.sees |= SEES_WAITS
         if not env.get(env.COMMAND):  # a command may add ranks
             return
-    waits = HostWaits(patches, rank, rank.heartbeat)
-    rank.step_listeners.append(dynamo.hidden(Guard("measuring the waits for other ranks", rank.warn).wrap(waits.look)))
+    rank.step_listeners.append(HostWaits(patches, rank, rank.heartbeat).listener)
 
 
 class HostWaits:
@@ -41,10 +40,12 @@ class HostWaits:
         self._time = heartbeat.time
         self._thread = 0
         self._waited_until = 0.0
+        self.listener = dynamo.hidden(Guard("measuring the waits for other ranks", rank.warn).wrap(self._look))
 
-    def look(self, _step: int) -> None:
-        if self._thread or self._rank.world_size == 1 or not self._heartbeat.collective_entered_at():
+    def _look(self, _step: int) -> None:
+        if self._rank.world_size == 1 or not self._heartbeat.collective_entered_at():
             return
+        self._rank.step_listeners.remove(self.listener)
         self._time.sees &= ~SEES_WAITS  # it was set if this rank began alone
         self._thread = threading.get_ident()
         if recorder.collective_device() is None:

@@ -104,7 +104,7 @@ def _after_step(optimizer: object, *_: object) -> None:
 @dynamo.hidden
 def notify(side: str, optimizer: object, *, closure_follows: bool = False) -> None:
     """Call the listeners of one side."""
-    if any(take(side, optimizer) for take in _diversion):
+    if _diversion and any(take(side, optimizer) for take in _diversion):
         return
     late = _listeners[_AFTER_CLOSURE] if side == BEFORE_STEP and not closure_follows else ()
     for listener in (*_listeners[side], *late):

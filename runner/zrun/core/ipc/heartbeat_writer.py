@@ -57,6 +57,8 @@ class HeartbeatWriter:
         self._flags: set[int] = set()
         self._put_flags()  # clear any flags from before an exec
         self.time = TimeKeeper(self._map, self.rank)
+        self.phase = self._read_phase()
+        """The current phase, and its own name or ""."""
         self._progress = 0
         self._coll_seq = 0
         self._group_seqs: dict[int, int] = {}
@@ -158,11 +160,11 @@ class HeartbeatWriter:
         self._map[d.PHASE_NAME : d.PHASE_NAME + d.PHASE_NAME_LEN] = raw
         d.F64.pack_into(self._map, d.PHASE_AT, time.monotonic())
         d.U8.pack_into(self._map, d.PHASE, phase)
+        self.phase = self._read_phase()
         self.time.enter_phase(phase)
         self.progressed()
 
-    def phase(self) -> tuple[d.Phase, str]:
-        """(current phase, its own name or "")."""
+    def _read_phase(self) -> tuple[d.Phase, str]:
         phase = _PHASES[self._map[d.PHASE]]
         if not self._map[d.PHASE_NAME]:
             return phase, ""

@@ -58,10 +58,10 @@ class BatchIndex:
 
     def indices(self, ordinal: int) -> list[int]:
         """Return the sample indices of a global batch, or for a stream their positions in the epoch."""
-        span = self.span(ordinal)
-        return self._of(span)
+        return self.indices_in(self.span(ordinal))
 
-    def _of(self, span: Span) -> list[int]:
+    def indices_in(self, span: Span) -> list[int]:
+        """Like `indices`, for a batch whose span is known."""
         if self._epochs is None:
             return list(range(span.start, span.start + span.size))
         return self._epochs.samples(span.epoch, span.start, span.size)
@@ -71,7 +71,7 @@ class BatchIndex:
         span = self.span(ordinal)
         if self.facts.kind == "stream":
             span = Span(span.epoch, span.start, self.facts.global_batch)
-        return self.named(span.epoch, ordinal, self._of(span))
+        return self.named(span.epoch, ordinal, self.indices_in(span))
 
     def named(self, epoch: int, ordinal: int, indices: Iterable[int]) -> BatchId:
         return BatchId(epoch, ordinal, batch_digest(self.facts.fingerprint, self.facts.seed, indices))
