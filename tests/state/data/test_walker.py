@@ -1,6 +1,7 @@
 """The walk over a script's objects, and the searches of the data layer that use it."""
 
 import gc
+import logging
 import random
 import weakref
 from collections import deque
@@ -87,6 +88,12 @@ def test_generators_keep_the_order_by_which_releases_have_seeded_and_saved_them(
     a, b, c, d, e = (random.Random() for _ in range(5))
     dataset = SimpleNamespace(deep=[[e]], listed=[b], call=partial(print, c), own=a, closure=lambda: d, twice=a)
     assert find_generators(dataset) == [a, b, c, d, e]
+
+
+def test_the_search_for_generators_does_not_follow_a_logger_to_all_others(monkeypatch):
+    monkeypatch.setattr(logging.getLogger(), "dice", random.Random(), raising=False)
+    collator = SimpleNamespace(logger=logging.getLogger("collator"), dice=random.Random())
+    assert find_generators(collator) == [collator.dice]
 
 
 def test_all_parts_of_a_long_list_have_their_generators_found():

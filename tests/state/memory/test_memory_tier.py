@@ -83,6 +83,11 @@ def test_a_second_fault_in_the_first_step_does_not_lose_the_resumed_step(train):
     assert train() == (6, 12)
 
 
+def test_a_finished_training_leaves_no_poller_of_its_snapshots(train):
+    train()
+    assert not [poller for poller in current_rank().pollers if ".memory." in poller.__module__]
+
+
 def record_calls(monkeypatch, owner, name, describe):
     calls, original = [], getattr(owner, name)
     monkeypatch.setattr(owner, name, lambda *given: (calls.append(describe(*given)), original(*given))[1])

@@ -49,6 +49,16 @@ def test_all_costs_of_the_first_five_minutes_stay_below_one_percent(step_s, cost
         assert len(taken) * cost_s + 0.4 <= 300 * share
 
 
+def test_after_trainings_that_spent_the_opening_balance_a_short_one_gets_only_its_last_snapshot():
+    occasions = {10: Occasion.FRAMEWORK_SAVE, 24: Occasion.NEEDED}
+    assert schedule(MemoryCadence("auto"), range(25), repeat(0.01), occasions=occasions, earlier_s=0.6) == [24]
+    assert schedule(MemoryCadence("auto"), range(25), repeat(0.01), occasions=occasions, earlier_s=0.1)[0] == 1
+
+
+def test_a_longer_one_gets_its_first_snapshot_after_five_seconds():
+    assert schedule(MemoryCadence("auto"), range(100), repeat(0.01), earlier_s=0.6)[0] == pytest.approx(50, abs=1)
+
+
 def test_slow_pinning_is_paid_off_before_the_next_snapshot():
     taken = schedule(MemoryCadence("auto"), range(1200), repeat(0.01), step_s=1, setups=[3, 3])
     assert taken[:3] == pytest.approx([1, (3 - 0.5) / 0.005, (6 - 0.5) / 0.005], rel=0.01)

@@ -18,7 +18,7 @@ def test_allocating_copying_sealing_and_the_lost_lead_are_each_charged_once(monk
 
     monkeypatch.setattr(snapshot_exchange, "time", SimpleNamespace(perf_counter=lambda: now[0]))
     monkeypatch.setattr(snapshot_exchange, "synchronize", lambda _: spend(lead_s))
-    exchange = snapshot_exchange.SnapshotExchange(Consensus(0, 1), 1, 0)
+    exchange = snapshot_exchange.SnapshotExchange(Consensus(0, 1), 1, 0, snapshot_exchange.Spending(None))
     snapshots = SimpleNamespace(sealing=False, pending=None, lent=lambda: (False, False))
 
     def meet(step, *, accumulating=False):

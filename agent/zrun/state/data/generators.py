@@ -3,6 +3,7 @@
 They must be seeded per sample, because a restart cannot reproduce the state that they have reached.
 """
 
+import logging
 import random
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -36,6 +37,8 @@ class _GeneratorSearch(Walker):
         return items_of(found.value, self.max_items) if _is_collection(found.value) else None
 
     def members(self, found: Found) -> Mapping[str, Any] | None:
+        if isinstance(found.value, logging.Logger):  # it leads to all loggers of the process, and their handlers
+            return None
         return None if _is_collection(found.value) else members_of(found.value)
 
 

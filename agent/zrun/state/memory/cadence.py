@@ -12,6 +12,8 @@ _BUDGET_AS_FALLBACK: Final = 0.002
 """The share while the copy at a fault, which covers many faults, has its own cost at every step."""
 _OPENING_S: Final = 0.5
 """The balance at the start, which buys a small state its early snapshots."""
+_LATER_WAIT_S: Final = 5.0
+"""Once earlier trainings of the process have spent that much, a new one gets it only after this long."""
 _EARLY_PACE: Final = 0.1
 _EARLY_LOSS: Final = 0.25
 """While the balance lasts, the interval is at most this share of the steps done, as far as `_EARLY_PACE` allows."""
@@ -66,6 +68,8 @@ class Measurements:
     """The time since the first step began, and all that snapshots have taken of it."""
     steps_left: float = 0
     """0 if the training's length is unknown."""
+    earlier_s: float = 0.0
+    """What snapshots have taken of the process's earlier trainings."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +91,9 @@ class MemoryCadence:
     A snapshot is taken only while the account is not in debt, so a cost that was higher than expected is made up for
     before the next one. The first also waits until the balance covers the estimated price of both slots. So a short
     job with a large state allocates and pins nothing.
+
+    Each training has its own account. A script with many short ones would spend the opening balance again and again, so
+    later ones begin with only the snapshots that are needed.
 
     If the training's length is known, the slots are bought with a loan against the budget of the remaining time. A long
     job so gets its first snapshot within minutes, and still spends no more than its share in all.
@@ -129,6 +136,11 @@ class MemoryCadence:
         """Whether the account allows a snapshot of `step`. If not, schedule the next try."""
         if self._every != "auto":
             return True
+        wait_s = _LATER_WAIT_S - measured.trained_s if measured.earlier_s >= _OPENING_S else 0.0
+        if wait_s > 0 and occasion is not Occasion.NEEDED:
+            steps = min(math.ceil(wait_s / measured.step_s), step - self._resumed)
+            self.next_at = max(self.next_at, step + max(1, steps))
+            return False
         if self._slots_s:
             return self._buy_slots(step, measured)
         needed_s = -occasion.value

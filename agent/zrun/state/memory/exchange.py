@@ -21,6 +21,13 @@ class Readiness(NamedTuple):
     measured: Measurements
 
 
+class Spending:
+    """What snapshots have cost all trainings of a rank's process."""
+
+    def __init__(self, _context: object) -> None:
+        self.total_s = 0.0
+
+
 class SnapshotExchange:
     """Times this rank's steps, and all that snapshots cost it. `node_ranks` is the number of ranks on its node.
 
@@ -29,7 +36,9 @@ class SnapshotExchange:
     which all are ready, the slowest rank's costs since the last such meeting are added to the total.
     """
 
-    def __init__(self, consensus: Consensus, node_ranks: int, resumed: int) -> None:
+    def __init__(self, consensus: Consensus, node_ranks: int, resumed: int, spending: Spending) -> None:
+        self._spending = spending
+        self._earlier_s = spending.total_s
         self._consensus = consensus
         self._node_ranks = node_ranks
         self._began = self._last_time = self._continued = time.perf_counter()
@@ -89,6 +98,7 @@ class SnapshotExchange:
             "trained_s": started - self._began,
             "steps_left": max(0, last_step - step),
             "spent_s": spent_s,
+            "earlier_s": self._earlier_s,
             "copy_s": spent_s - new.setup_s if new is not None else 0.0,
             "overlapped_s": previous.overlapped_s if previous is not None else 0.0,
             "torn": previous is not None and previous.torn,
@@ -104,6 +114,7 @@ class SnapshotExchange:
             self._spent_s += worst["spent_s"]
             self._cost_s = worst["copy_s"] - worst["exchange_s"] if worst["copy_s"] else self._cost_s
             self._paused_s, self._charged, self._last_step, self._last_time = 0.0, previous, step, self._continued
+        self._spending.total_s = self._earlier_s + self._spent_s
         return Readiness(
             not worst["not_ready"],
             bool(worst["lent_newer" if worst["unsealed"] else "lent_older"]),
@@ -117,5 +128,6 @@ class SnapshotExchange:
                 worst["trained_s"],
                 self._spent_s,
                 worst["steps_left"],
+                worst["earlier_s"],
             ),
         )

@@ -21,11 +21,19 @@ _TRACKING_WINDOW: Final = 20
 """The number of steps over which that share is measured."""
 
 
+class _Verdict:
+    """Why this rank's process tracks no more trainings, if that is so."""
+
+    def __init__(self, _context: RankContext) -> None:
+        self.too_costly = ""
+
+
 class FaultResponder:
     """After a fault, the agent waits for each surviving rank to answer before it ends them. A rank answers once.
 
     The training thread tracks the state for `fault_copy` after every step, until that fails or costs too much. Tracking
-    never starts again. The watcher thread makes the copy and answers; it never touches an accelerator.
+    never starts again, and after too high a cost not even for a later training. The watcher thread makes the copy and
+    answers; it never touches an accelerator.
 
     `slot` is where the copy goes. `busy` returns whether a snapshot is being taken, which is worth waiting for.
     """
@@ -42,6 +50,9 @@ class FaultResponder:
         self._answered = False
         self._costs: list[float] = []
         self._window_start = time.perf_counter()
+        self._verdict = context.part(_Verdict)
+        if self._verdict.too_costly:
+            self.stop_tracking(self._verdict.too_costly)
 
     @property
     def tracking(self) -> bool:
@@ -70,7 +81,8 @@ class FaultResponder:
             self._costs = []
             self._window_start = now
             if share > _TRACKING_BUDGET:
-                self.stop_tracking(f"tracking the state takes {share:.1%} of a step")
+                self._verdict.too_costly = f"tracking the state takes {share:.1%} of a step"
+                self.stop_tracking(self._verdict.too_costly)
 
     def stop_tracking(self, reason: str) -> None:
         fault_copy = self._fault_copy
@@ -100,6 +112,8 @@ class FaultResponder:
         with self._guard:
             self._answer(can_wait=False)
         self.stop_tracking("the Session is over")
+        if self._answered:
+            self._context.remove_poller(self.poll)
 
     def _answer(self, *, can_wait: bool) -> None:
         """Tell the agent that this rank may be ended, unless waiting would still preserve more."""

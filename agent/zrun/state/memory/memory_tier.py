@@ -52,7 +52,7 @@ from zrun.state.components.train_state import TrainState
 from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk.frozen import FrozenTensors
 from zrun.state.memory.cadence import Measurements, MemoryCadence, Occasion
-from zrun.state.memory.exchange import SnapshotExchange
+from zrun.state.memory.exchange import SnapshotExchange, Spending
 from zrun.state.memory.fault_responder import FaultResponder
 from zrun.state.memory.overlap import SnapshotOverlap
 from zrun.state.snapshot.fault_copy import WARMUP_STEPS, FaultCopy
@@ -83,6 +83,8 @@ class NoMemoryTier:
 
     def is_due(self, _step: int) -> bool:
         return False
+
+    needs_step = is_due
 
     def step_done(self, *_: object, **__: object) -> None: ...
 
@@ -118,7 +120,7 @@ class MemoryTier:
         threads = copy_threads(checkpoints.cores)
         self._node_ranks = len(node.ranks)
         self._cadence = MemoryCadence(context.settings.memory_every, resumed, node.nodes)
-        self._exchange = SnapshotExchange(checkpoints.consensus, self._node_ranks, resumed)
+        self._exchange = SnapshotExchange(checkpoints.consensus, self._node_ranks, resumed, context.part(Spending))
         self._snapshots = Snapshots({rank: one.snapshots for rank, one in files.items()}, origin, threads, resumed)
         self._guard = Guard("taking snapshots in memory", context.warn)
         self._overlap = SnapshotOverlap(train_state, context.warn, wanted=context.settings.memory_overlap)
@@ -158,14 +160,19 @@ class MemoryTier:
         if not accumulating and self._responder.tracking and self._inherited is None:
             with self._context.own_work():
                 self._responder.track_step(lambda fault_copy: fault_copy.step_done(progress, cursor))
-        self._overlap.step_done(due=self._cadence.due(progress.step))
-        if self._cadence.due(progress.step):
+        is_due = self._cadence.due(progress.step)
+        self._overlap.step_done(due=is_due)
+        if is_due:
             self._snapshot(replace(progress, cursor=cursor()), Occasion.PERIODIC, accumulating=accumulating)
 
     def is_due(self, step: int) -> bool:
         """Return whether `step_done` would try a snapshot. A loop that asks this may skip that call if it would not."""
         self._exchange.step_done()
         return self._cadence.due(step)
+
+    def needs_step(self, step: int) -> bool:
+        """Return whether `step_done` has anything to do. If not, the caller may skip it."""
+        return self._responder.tracking or self.is_due(step) or self._overlap.is_on
 
     def snapshot_now(self, progress: Progress, *, accumulating: bool, last: bool) -> None:
         """Take a snapshot after a framework's save or `last` step, unless that cannot be afforded. Collective."""
@@ -215,6 +222,7 @@ class MemoryTier:
             self._snapshots.release()
         self._overlap.close()
         self._responder.close(copy=False)
+        self._context.remove_poller(self._watch_budget)
 
     def _watch_budget(self, at_boundary: bool) -> None:
         """A poller. Unpinning can block, so the slots are freed on a thread of their own."""

@@ -43,6 +43,10 @@ class SnapshotOverlap:
         """The ends of a snapshot's step and of the next two."""
         self._costs_s: deque[float] = deque(maxlen=_SAMPLES)
 
+    @property
+    def is_on(self) -> bool:
+        return self._stream is not None
+
     def prepare(self, device: torch.device | None) -> Overlap | None:
         """Return how the snapshot that is about to be taken may overlap, if at all."""
         if not self._tried and device is not None and self._train_state.optimizers:

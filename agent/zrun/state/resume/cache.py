@@ -212,7 +212,8 @@ class Cache:
 
     def _find(self, choose: _Choice = list) -> list[CheckpointInfo]:
         """Return those of the chosen checkpoints that belong to the cache and are not in use. Raises OSError."""
-        found = scan(self._directory, tensors=False)
+        if not (found := scan(self._directory, tensors=False)):
+            return []
         kept = pins.pinned(self._directory, found) | self._requested_steps()
         store = get_storage(self._directory)
         # The checkpoints of a Session have no such key.

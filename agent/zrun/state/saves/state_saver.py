@@ -179,7 +179,7 @@ class StateSaver(Saver):
 
     def snapshot(self, *, last: bool) -> None:
         self._accumulated_steps = self._accumulated_steps + 1 if self._accumulation.under_way() else 0
-        if not self.accumulating:
+        if not self._accumulated_steps:
             self._context.boundary = self._position.step
         for name in self._accumulation.unprotected:
             self._context.report_risk(
@@ -187,7 +187,7 @@ class StateSaver(Saver):
                 f"{name} keeps gradients across steps in which another optimizer runs, and gradients are not saved",
                 "Accumulate within one step of run.steps(), or call zero_grad() if these gradients are not needed.",
             )
-        if not last:
+        if not last and self._memory.needs_step(self._position.step):
             self._update_memory_tier()
         if self.after_snapshot is not None:
             self.after_snapshot()
