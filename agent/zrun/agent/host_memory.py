@@ -25,6 +25,9 @@ from zrun.core.ipc.snapshots import allocated_bytes, free_unless_mapped, list_sn
 from zrun.wire.report import Doing, HeldMemory
 
 READ_S: Final = 0.25
+_UPDATE_S: Final = 1.0
+_MOVED_BYTES: Final = 64 << 20
+"""While the job runs, the uses are measured and the limits decided this often, or if the free memory has moved."""
 _RECENT_S: Final = 10.0
 """An OOM kill is seen seconds late, when zrun may have given up what it held."""
 _LIST_S: Final = 1.0
@@ -60,7 +63,8 @@ class HostMemory:
         """Their snapshots are this node's own, also until the next attempt has added them again."""
         self._allocation = slurm_allocation()
         self._processes: list[int] = []
-        self._read_at = self._listed_at = float("-inf")
+        self._read_at = self._listed_at = self._updated_at = float("-inf")
+        self._free = 0
         self._freeing: asyncio.Task[None] | None = None
 
     def limit(self, use: Use) -> int:
@@ -77,6 +81,7 @@ class HostMemory:
     def expect_launch(self, *, after_oom: bool) -> None:
         """Make the next `poll` take a new reading."""
         self._budget.after_oom, self._read_at = after_oom, float("-inf")
+        self._updated_at = float("-inf")
 
     def poll(
         self, state: NodeState, attempt: Attempt | None, shim_pid: int | None, standbys: Collection[int], now: float
@@ -89,7 +94,9 @@ class HostMemory:
         self._watch_setup(state)
         if now >= self._read_at + READ_S:
             self._read_at = now
-            self._update(state, shim_pid, standbys, now)
+            if self._needs_update(state, now):
+                self._update(state, shim_pid, standbys, now)
+            self._recent.append(self._held)
         if attempt is not None:
             for part, use in _OF_RANKS.items():
                 attempt.heartbeats.limit_memory(part, self.limit(use), wanted=use in self._limits.given_up)
@@ -109,6 +116,11 @@ class HostMemory:
                 size = (private_memory(worker.pid) or 0) - heartbeat.staged_bytes
                 self._budget.record_setup(worker.rank - min(state.record.workers), size)
 
+    def _needs_update(self, state: NodeState, now: float) -> bool:
+        if now >= self._updated_at + _UPDATE_S or state.doing is not Doing.RUNNING or self._limits.given_up:
+            return True
+        return abs(read_memory().free - self._free) >= _MOVED_BYTES
+
     def _update(self, state: NodeState, shim_pid: int | None, standbys: Collection[int], now: float) -> None:
         files: dict[Use, list[str]] = {Use.SNAPSHOTS: [], Use.MIRRORS: []}
         for rank, paths in list_snapshot_files(f"/proc/{shim_pid}/fd" if shim_pid else "").items():
@@ -121,13 +133,14 @@ class HostMemory:
 
         # Memory that is being allocated or freed must not be missing from both `free` and `held`.
         before, memory, after = measure(), read_memory(), measure()
+        self._updated_at = now
+        self._free = memory.free
         sizes = [private_memory(pid) or 0 for pid in standbys]
         self._standby_bytes = max([self._standby_bytes, *sizes])  # some may still be importing
         held = self._held = {use: max(before[use], after[use]) for use in files} | {
             Use.STAGING: sum(heartbeat.staged_bytes for heartbeat in heartbeats),
             Use.STANDBYS: sum(sizes),
         }
-        self._recent.append(held)
         in_files = held[Use.SNAPSHOTS] + held[Use.MIRRORS]
         self.zruns = ZrunMemory(sum(held.values()), in_files if _are_in_shm(files) else 0)
         if 0 < self._allocation < memory.limit:  # no cgroup enforces it

@@ -22,6 +22,7 @@ import structlog
 from structlog.typing import FilteringBoundLogger
 
 from zrun.agent.decisions import events as e
+from zrun.agent.decisions.pace import POLL_S, STEADY_POLL_S, has_ample_lease
 from zrun.agent.decisions.partition import requires_lease
 from zrun.agent.host import vitals
 from zrun.agent.host.hardware import HardwareMonitor
@@ -66,7 +67,6 @@ from zrun.wire.order import (
 from zrun.wire.profile import Profile, Profiled, ProfileRequest
 from zrun.wire.report import Examined, Hello, Lines, NodeReport, Secrets, Up, WarnLine
 
-POLL_S: Final = 0.05
 RELEASE_WAIT_S: Final = 1.0
 """After SIGTERM, how long an idle agent waits for the coordinator to release its jobs."""
 DEFAULT_GRACE_S: Final = 600.0
@@ -205,7 +205,10 @@ class Agent:
         try:
             while not self._done():
                 self._poll()
-                await asyncio.sleep(POLL_S)
+                if self._is_steady():
+                    await self._client.wait_for_change(STEADY_POLL_S)
+                else:
+                    await asyncio.sleep(POLL_S)
         finally:
             await asyncio.gather(*(job.close() for job in self._jobs.values()))
             background = [link, hardware, *self._node_checks]
@@ -217,6 +220,12 @@ class Agent:
             self._keepalives.close()
         self._log.info("agent stopped", why=self._exit_reason or "shutdown requested")
         return self._exit
+
+    def _is_steady(self) -> bool:
+        if not self._jobs or self._leaving_at is not None or not self._client.connected:
+            return False
+        is_in_touch = has_ample_lease(self._reachability.reach.quiet_s, self._lease_s)
+        return is_in_touch and all(job.is_steady for job in self._jobs.values())
 
     def _poll(self) -> None:
         self._keepalives.tick()

@@ -53,7 +53,7 @@ class Job(ABC):
 
     @abstractmethod
     def poll(self) -> None:
-        """Read output, rank events and heartbeats, and fire timers. Called every 50-100 ms, and by a rank's wake-up."""
+        """Read output, rank events and heartbeats, and fire timers. Called every 50-250 ms, and by a rank's wake-up."""
 
     @property
     def spec(self) -> JobSpec:

@@ -19,6 +19,7 @@ from structlog.typing import FilteringBoundLogger
 from zrun.agent.attempt import Attempt
 from zrun.agent.decisions import actions as a
 from zrun.agent.decisions import events as e
+from zrun.agent.decisions import pace
 from zrun.agent.decisions.events import SpecChanged
 from zrun.agent.decisions.node import NodeMachine
 from zrun.agent.decisions.snapshots import is_persisting
@@ -88,6 +89,19 @@ class JobRunner(Job):
         state = self.machine.state
         return state.doing in (Doing.IDLE, Doing.FINISHED) and not is_persisting(state)
 
+    @property
+    def is_steady(self) -> bool:
+        """Whether the next poll may wait for longer than usual."""
+        attempt = self._current_attempt()
+        if attempt is None or attempt.logs.is_behind or attempt.heartbeats.any_stopped():
+            return False
+        return pace.is_steady(self.machine.state) and self.machine.deadline() is None
+
+    def _catch_up(self) -> None:
+        """Make up for the longer wait of a steady job, before its heartbeats are reported or a stop step is chosen."""
+        if time.monotonic() > self._polled_at + pace.POLL_S and self.is_steady:
+            self.poll()
+
     def update_config(self, config: JobConfig) -> None:
         """Apply a new job config. Existing secrets are retained if the coordinator sends none.
 
@@ -100,6 +114,7 @@ class JobRunner(Job):
 
     def apply_order(self, order: JobOrder, lease_s: float) -> None:
         self._link.set_lease(lease_s)
+        self._catch_up()
         if order.run is not None and order.run.attempt != self.machine.state.record.attempt:
             self.memory.expect_launch(after_oom=order.run.after_oom)
             self._poll_memory()
@@ -150,6 +165,7 @@ class JobRunner(Job):
         return here if here and here.paths.attempt == self.machine.state.record.attempt else None
 
     def report(self) -> JobReport:
+        self._catch_up()
         if time.monotonic() > self._polled_at + _FRESH_S:
             self.poll()
         now = min(time.monotonic(), self._polled_at + _FRESH_S)

@@ -59,6 +59,8 @@ class AttemptLogs:
         self._sinks: list[LogFile | DeferredLog] = []
         self._offset_files: dict[int, OffsetFile] = {}
         self._first = 0
+        self.is_behind = False
+        """The last poll has left output unread."""
         self._alerts: dict[bool, list[WarnLine]] = {True: [], False: []}
         """Warnings (True) and errors (False) are queued separately, so that neither crowds out the other."""
         self._steps = steps or LogSteps(None)
@@ -105,6 +107,7 @@ class AttemptLogs:
         until = time.monotonic() + POLL_S
         while order and time.monotonic() < until:
             order = [rank for rank in order if any(self._for_each_spool(rank, Spool.poll))]
+        self.is_behind = bool(order)
 
     def drain(self, ranks: list[int] | None = None) -> None:
         """Process all remaining output of ranks that have exited."""

@@ -107,6 +107,10 @@ class HeartbeatMonitor:
         samples = self._samples.items()
         return frozenset(rank for rank, one in samples if one.cpu >= WORKING_CPU or one.moving or one.transfers)
 
+    def any_stopped(self) -> bool:
+        """Return whether a signal or a debugger had stopped a rank at the last sample."""
+        return any(sample.state in ("T", "t") for sample in self._samples.values())
+
     def ring(self, rank: int) -> list[CollectiveRecord]:
         return self._readers[rank].ring() if rank in self._readers else []
 

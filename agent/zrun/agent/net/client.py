@@ -4,6 +4,7 @@ It retries indefinitely, because training does not need the coordinator.
 """
 
 import asyncio
+import contextlib
 import inspect
 import random
 from collections.abc import Awaitable, Callable
@@ -87,6 +88,7 @@ class CoordinatorClient:
         self._report, self._on_message, self._log = report, on_message, log
         self._where = LeaderLocator()
         self._changed = asyncio.Event()
+        self._awaited_change = asyncio.Event()
         self.opened: Callable[[str], Awaitable[None]] | None = None
         """Called with the local address of each new connection, before anything is sent."""
         self.beat_s: float | None = None
@@ -102,6 +104,14 @@ class CoordinatorClient:
     def changed(self) -> None:
         """Send a report now instead of at the next interval."""
         self._changed.set()
+        self._awaited_change.set()
+
+    async def wait_for_change(self, within_s: float) -> None:
+        """Return at the next call of `changed`, or after this time."""
+        self._awaited_change.clear()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(within_s):
+                await self._awaited_change.wait()
 
     async def run(self) -> None:
         """Stay connected until cancelled, or until the coordinator rejects this agent."""

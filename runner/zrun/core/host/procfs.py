@@ -1,5 +1,6 @@
 """Reads /proc for ranks and the shim, which cannot depend on psutil. See proc_pid_stat(5)."""
 
+import io
 import os
 import time
 from collections.abc import Iterator, Sequence
@@ -18,7 +19,8 @@ LISTS_CHILDREN: Final = (PROC / "self" / "task" / str(os.getpid()) / "children")
 def read_proc(pid: int | str, name: str) -> bytes:
     """Return the content of /proc/PID/NAME, which is empty if the process is gone or another user's."""
     try:
-        return (PROC / str(pid) / name).read_bytes()
+        with io.FileIO(f"{PROC}/{pid}/{name}") as file:  # a Path and a buffer would cost more than the read
+            return file.readall()
     except OSError:
         return b""
 
@@ -33,7 +35,7 @@ def read_or_empty(file: Path) -> str:
 
 def read_number(file: Path, name: str) -> int:
     """Return the number on the line that starts with `name`, or 0."""
-    rows = (line.split() for line in read_or_empty(file).splitlines())
+    rows = (line.split() for line in read_or_empty(file).splitlines() if name in line)
     return next((int(row[1]) for row in rows if len(row) > 1 and row[0] == name and row[1].isdigit()), 0)
 
 

@@ -251,6 +251,8 @@ class RankEventReader:
     def read(self) -> list[dict[str, Any]]:
         """Return the events since the last call. Lines that are not JSON objects are dropped."""
         try:
+            if self._path.stat().st_size == self._offset:
+                return []
             with self._path.open("rb") as file:
                 file.seek(self._offset)
                 data = file.read()

@@ -1,0 +1,40 @@
+"""Decides whether the agent may look at a job less often, because its ranks train and nothing is asked of them.
+
+A rank's events and its exit wake the agent at once in any case. Only what it learns from heartbeats can come later.
+"""
+
+from typing import Final
+
+from zrun.agent.decisions.rank import WorkerRecord
+from zrun.agent.decisions.state import NodeState
+from zrun.agent.decisions.stop import wanted_ending
+from zrun.core.ipc.heartbeat import Flag
+from zrun.wire.report import Doing
+
+POLL_S: Final = 0.05
+STEADY_POLL_S: Final = 0.25
+"""It must stay below the gap that the agent's clocks take for a stall of its own."""
+_ENDING: Final = Flag.FINISHED | Flag.ERROR_REPORT | Flag.TERM_SEEN
+_LEASE_SHARE: Final = 0.25
+
+
+def is_steady(state: NodeState) -> bool:
+    """Return whether every rank makes its usual progress, with no fault, stop or save under way."""
+    record = state.record
+    if state.doing is not Doing.RUNNING or record.failed_at is not None or state.collecting or record.saving:
+        return False
+    if wanted_ending(state) is not None or (state.order is not None and state.order.common is not None):
+        return False
+    return bool(record.workers) and all(_is_training(worker, state.now) for worker in record.workers.values())
+
+
+def _is_training(worker: WorkerRecord, now: float) -> bool:
+    heartbeat = worker.heartbeat
+    if heartbeat is None or not worker.alive or worker.candidate is not None or heartbeat.flags & _ENDING:
+        return False
+    return heartbeat.completed > 0 and now - heartbeat.progress_at <= heartbeat.step_s + STEADY_POLL_S
+
+
+def has_ample_lease(quiet_s: float, lease_s: float) -> bool:
+    """Return whether the node need not watch closely for other evidence that renews its lease."""
+    return quiet_s + STEADY_POLL_S < _LEASE_SHARE * lease_s
