@@ -218,6 +218,7 @@ class Agent:
             self._reachability.port.close()
             self._replicator.close()
             self._keepalives.close()
+            self._client.close()
         self._log.info("agent stopped", why=self._exit_reason or "shutdown requested")
         return self._exit
 

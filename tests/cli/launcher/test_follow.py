@@ -342,6 +342,20 @@ def test_the_cause_of_a_restart_is_printed_once(make_run, capsys, polled_in_time
     assert capsys.readouterr().err.count(f"RECOVERING: {cause}") == 1
 
 
+def test_a_signal_that_comes_twice_is_announced_in_one_line(make_run, capsys):
+    from zrun.cli.launcher.follow import Viewer
+
+    folder = make_run("gpt2-0000aa", state="RUNNING")
+    viewer = Viewer(lookup.Target(folder.job, "gpt2", folder, ""), owner=True)
+    viewer._on_signal(signal.SIGTERM)
+    viewer._on_signal(signal.SIGTERM)
+    viewer._show(decode_status({"state": "STOPPING", "reason": "external SIGTERM received on a", "attempt": 1}), 0)
+    assert len(capsys.readouterr().err.splitlines()) == 1
+    reason = "preemption requested by SIGTERM; SIGTERM waits up to 20 s for the script's next save"
+    viewer._show(decode_status({"state": "STOPPING", "reason": reason, "attempt": 1}), 1)
+    assert reason in capsys.readouterr().err
+
+
 def test_a_rank_warning_is_printed_once(make_run, capsys):
     from zrun.cli.launcher.follow import Viewer
 

@@ -83,8 +83,10 @@ class CoordinatorClient:
         on_message: Callable[[Down], None],
         log: FilteringBoundLogger,
     ) -> None:
-        storage = StorageThread()
-        self._address, self._token, self._hello = _LastKnown(address, storage), _LastKnown(token, storage), hello
+        self._storage = StorageThread()
+        self._address = _LastKnown(address, self._storage)
+        self._token = _LastKnown(token, self._storage)
+        self._hello = hello
         self._report, self._on_message, self._log = report, on_message, log
         self._where = LeaderLocator()
         self._changed = asyncio.Event()
@@ -121,6 +123,10 @@ class CoordinatorClient:
             if outcome is _Outcome.REJECTED:
                 return
             await asyncio.sleep(_add_jitter(RETRY_S[0]))
+
+    def close(self) -> None:
+        """Call after `run` has ended."""
+        self._storage.close()
 
     def _backoff_s(self, state: RetryCallState) -> float:
         longest_s = min(RETRY_S[1], self.beat_s or RETRY_S[1])

@@ -105,7 +105,7 @@ class Viewer:
     """The newest attempt whose resume has been shown, or came before this viewer."""
     _shown_causes: set[tuple[Any, ...]] = field(default_factory=set)
     _requested_by: str = "zrun"
-    _has_asked: bool = False
+    _last_request: stop_requests.Request | None = None
     _quiet_until: float = 0.0
     _display: Display = field(default_factory=Display)
     _resume_notice: ResumeNotice = field(default_factory=ResumeNotice)
@@ -244,9 +244,10 @@ class Viewer:
         return None
 
     def _request(self, request: stop_requests.Request, message: str) -> None:
-        self._pending_request = request
-        self._has_asked = True
-        if self.target.folder is None or not running_launch(self.target.folder):  # which gets the signal too
+        """Announce a signal once, although it may come twice, or reach a launch below this job too."""
+        is_repeated = request == self._last_request
+        self._pending_request = self._last_request = request
+        if not is_repeated and (self.target.folder is None or not running_launch(self.target.folder)):
             self._print_message(message.format(stop_requests.describe(request, saves=self._saves)))
 
     def _send_request(self) -> None:
@@ -344,7 +345,8 @@ class Viewer:
 
     def _is_stop_known(self, status: StatusView) -> bool:
         """Whether this viewer has asked for the stop, or a launch below the job's command has announced it."""
-        if self._has_asked and status["reason"].endswith(f"requested by {self._requested_by}"):
+        has_news = "; " in status["reason"] or last_incident(status)["open"]
+        if self._last_request is not None and not has_news:
             return True
         folder = self.target.folder
         return folder is not None and not status["step"] and bool(read_launches(folder))

@@ -129,7 +129,7 @@ class Supervisor(Supervision[Child]):
         self.on_term = self.on_term or slurm_job.request_for_term()
         try:
             with Target(self.folder.job, "", self.folder).client(timeout_s=2.0) as client:
-                client.send_command(self.folder.job, self.on_term)
+                client.send_command(self.folder.job, self.on_term, by="SIGTERM")
             self.preempt_due = float("inf")
             log(f"asked the coordinator to {self.on_term} the job")
         except UsageError as error:
