@@ -30,8 +30,8 @@ def enter_new_folder() -> None:
     os.chdir(folder)
 
 
-def start(launcher: str, output: str, steps: int, **options) -> subprocess.Popen:
-    command = [launcher, "--nproc-per-node", "2", "train.py", output, "--steps", str(steps)]
+def start(prefix: list[str], output: str, steps: int, **options) -> subprocess.Popen:
+    command = [*prefix, "torchrun", "--nproc-per-node", "2", "train.py", output, "--steps", str(steps)]
     print("$", *command, flush=True)
     return subprocess.Popen(command, **options)
 
@@ -49,7 +49,7 @@ def wait_for_step(launch: subprocess.Popen, attempt: int, step: float) -> dict[i
 
 
 def train_with_faults(steps: int) -> None:
-    with start("zrun", "recovered", steps) as launch:
+    with start(["zrun"], "recovered", steps) as launch:
         for attempt, (fault, rank, share, effect) in enumerate(FAULTS, start=1):
             pid = wait_for_step(launch, attempt, share * steps)[rank]
             print(f"$ kill -{fault.name.removeprefix('SIG')} {pid}   # rank {rank} {effect}", flush=True)
@@ -59,9 +59,7 @@ def train_with_faults(steps: int) -> None:
 
 
 def train_undisturbed(steps: int) -> None:
-    with start(
-        "torchrun", "undisturbed", steps, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
-    ) as launch:
+    with start([], "undisturbed", steps, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as launch:
         _, errors = launch.communicate()
     if launch.returncode and GLOO_ABORT not in errors:
         sys.exit(errors)

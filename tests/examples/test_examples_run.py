@@ -96,6 +96,7 @@ def test_the_unedited_trainer_script_survives_a_kill_and_a_hang(tmp_path: Path) 
         check=False,
     )
     assert done.returncode == 0, done.stderr
+    assert "a fault now would make the job resume from zrun's snapshot" in done.stderr
     assert "rank 1: killed by SIGKILL" in done.stderr
     assert "rank 0 stopped by a signal" in done.stderr
     assert re.findall(r"attempt (\d) resumed at step [1-9]\d* from memory", done.stderr) == ["2", "3"]

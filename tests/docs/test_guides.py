@@ -1,0 +1,71 @@
+"""Follows each guide in docs/guides: runs its commands, and checks the output that it shows."""
+
+import os
+import signal
+
+import pytest
+from tests.clusters.conftest import slurm  # noqa: F401 - a fixture
+from tests.docs.reader import GUIDES, ROOT, Reader, find_lines, read_steps
+from tests.e2e.hosts.conftest import Hosts
+from tests.e2e.two_agents.conftest import HEAD
+
+ON_ONE_MACHINE = ["first-try.md", "crash.md", "hang.md", "slow-job.md"]
+
+
+def test_every_guide_is_followed_here_and_shows_output():
+    pages = sorted(GUIDES.iterdir())
+    assert [page.name for page in pages] == sorted([*ON_ONE_MACHINE, "time-limit.md", "several-nodes.md"])
+    assert all(any(step.command and step.shown for step in read_steps(page)) for page in pages)
+
+
+def test_the_guide_shows_the_batch_script_that_it_submits():
+    script = (ROOT / "examples/trainer/train.sbatch").read_text()
+    assert f"```sh\n{script}```" in (GUIDES / "time-limit.md").read_text()
+
+
+@pytest.mark.parametrize(
+    ("output", "matches"),
+    [
+        ("rank 1: killed (step 7)\nattempt 2 resumed\n", True),
+        ("noise\nrank 1:   killed (step 1234)\nnoise\nattempt 2 resumed\n", True),
+        ("rank 0: killed (step 7)\nattempt 2 resumed\n", False),
+        ("rank 1: stopped (step 7)\nattempt 2 resumed\n", False),
+        ("attempt 2 resumed\nrank 1: killed (step 7)\n", False),
+    ],
+)
+def test_only_figures_may_differ_from_the_shown_output(output, matches):
+    _, missing = find_lines(["rank 1: killed (step 95)", "attempt 2 resumed"], output)
+    assert (missing == []) is matches
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("guide", ON_ONE_MACHINE)
+def test_a_guide_works_as_written(guide, tmp_path):
+    Reader(tmp_path).follow(guide)
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_the_guide_to_a_time_limit_works_in_a_real_slurm(slurm, tmp_path):  # noqa: F811
+    Reader(tmp_path, slurm.env).follow("time-limit.md")
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.system("root", "ip", "nsenter")
+def test_the_guide_to_several_nodes_works_in_two_network_namespaces(tmp_path):
+    hosts = Hosts(tmp_path, dict(os.environ), ("b",))
+
+    def fail():
+        hosts.signal_all("b", signal.SIGSTOP)  # no process may report the end of another
+        hosts.signal_all("b", signal.SIGKILL)
+
+    machines = {"node0": hosts.inside(HEAD), "node1": hosts.inside("b")}
+    try:
+        Reader(tmp_path, machines=machines, events={"node1 fails": fail}).follow("several-nodes.md")
+    finally:
+        hosts.end()
