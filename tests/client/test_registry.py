@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from zrun.client import lookup, registry
-from zrun.core.errors import NotFoundError, UsageError
+from zrun.core.errors import NotFoundError, UnreachableError, UsageError
 from zrun.core.run_dir import RunFolder
+from zrun.launch.supervisor.supervision import hold_lock
 
 MakeRun = Callable[..., RunFolder]
 
@@ -103,6 +104,20 @@ def test_an_unfinished_run_without_coordinator_says_that_it_was_interrupted(make
     found = lookup.find(None).status()
     assert found["live"] is False
     assert "no coordinator is alive" in found["reason"]
+
+
+def test_a_job_on_another_machine_is_not_called_dead(make_run: MakeRun) -> None:
+    folder = make_run("gpt2-0000aa", state="RUNNING")
+    folder.coordinator.write_text(json.dumps({"address": "http://127.0.0.1:9", "pid": 1}))
+    folder.supervisor_state.write_text(json.dumps({"host": "gpu01"}))
+    folder.slurm_job.write_text("42 0\n")
+    target = lookup.find(None)
+    with open(hold_lock(folder)):
+        assert "it is running on gpu01" in target.status()["reason"]
+        with pytest.raises(UnreachableError, match="reached from here") as raised:
+            target.live_client()
+        assert "srun --overlap --jobid=42" in raised.value.hint
+    assert "gpu01" not in target.resume_hint()
 
 
 @pytest.mark.parametrize("home", ["/proc/nobody", "/dev/null"])

@@ -5,6 +5,7 @@ Reads the registry and the run directory, and uses HTTP only if a coordinator sh
 
 import fcntl
 import os
+import socket
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -55,7 +56,8 @@ class Target:
         try:
             client.status(self.job)
         except UnreachableError as error:
-            raise UnreachableError(f"{self.job}: no coordinator is alive", self.resume_hint()) from error
+            why = "can be reached from here" if self._elsewhere() else "is alive"
+            raise UnreachableError(f"{self.job}: no coordinator {why}", self.resume_hint()) from error
         return client
 
     def local_folder(self) -> RunFolder:
@@ -64,8 +66,19 @@ class Target:
             raise UsageError(f"the run directory of {self.job} is not on this machine", "run this on one that has it")
         return self.folder
 
+    def _elsewhere(self) -> str:
+        """Say how to reach a job that runs on another machine, as seen from a login node. Empty for any other job."""
+        host = read_supervisor(self.folder)["host"] if self.folder else ""
+        if self.folder is None or host in {"", socket.gethostname()} or not is_supervised(self.folder):
+            return ""
+        slurm_job = read_or_empty(self.folder.slurm_job).split()
+        way = f", as with `srun --overlap --jobid={slurm_job[0]} zrun ...`" if slurm_job else ""
+        return f"it is running on {host}, so give this command there{way}"
+
     def resume_hint(self) -> str:
-        """Suggest what to do with a job that is not running."""
+        """Suggest what to do with a job that does not answer."""
+        if elsewhere := self._elsewhere():
+            return elsewhere
         verdict = self.read_verdict()
         spec = read_spec(self.folder)
         if verdict["state"] == "SUCCEEDED":
@@ -118,6 +131,7 @@ class Target:
         """`state` stays the last known one, which would pass for the present. `condition` is shown in its place."""
         if self.coordinator or not (self.folder and self.folder.spec_json.exists()) or is_supervised(self.folder):
             found, why = {"condition": "UNKNOWN" if written else "PENDING"}, "no coordinator can be reached from here"
+            why += f" ({elsewhere})" if (elsewhere := self._elsewhere()) else ""
         else:
             found, why = {"condition": INTERRUPTED, "hint": self.resume_hint()}, "interrupted: no coordinator is alive"
         last = f"{why}; last known: {written.get('reason') or written.get('state')}" if written else ""
