@@ -6,7 +6,6 @@ once.
 
 import hashlib
 from collections.abc import Awaitable, Callable
-from importlib.resources import files
 from typing import TYPE_CHECKING, Final
 
 from starlette.requests import Request
@@ -47,6 +46,8 @@ def dashboard_router() -> "APIRouter":
 
 def served_files() -> dict[str, bytes]:
     """Name below /assets/ -> content."""
+    from importlib.resources import files
+
     here = files("zrun.dashboard")
     own = {entry.name: entry.read_bytes() for entry in (here / "static").iterdir()}
     vendored = {f"vendor/{entry.name}": entry.read_bytes() for entry in (here / "vendor").iterdir()}

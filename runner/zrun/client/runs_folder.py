@@ -1,7 +1,6 @@
 """Chooses the default parent of the run directories."""
 
 import contextlib
-import hashlib
 import os
 from pathlib import Path
 
@@ -40,4 +39,6 @@ def _can_create_in(folder: Path) -> bool:
 
 
 def _key(runs: Path) -> str:
+    import hashlib  # only now, so that a supervisor does not load OpenSSL
+
     return f"{runs.parent.name[:64]}-{hashlib.sha256(os.fsencode(runs)).hexdigest()[:8]}"

@@ -4,7 +4,6 @@ It is only a cache. The journal is authoritative, and saved states with a differ
 """
 
 import hashlib
-import importlib.metadata
 import re
 from dataclasses import dataclass, replace
 from typing import Final
@@ -39,7 +38,9 @@ _decoder: Final = msgspec.msgpack.Decoder(SavedState)
 
 def schema_hash() -> str:
     """Hash the zrun version and the saved state schema, ignoring the memory addresses in function reprs."""
-    schema = f"{importlib.metadata.version('zrun')} {msgspec.inspect.type_info(SavedState)}"
+    from importlib.metadata import version  # only now, because a short job saves no state
+
+    schema = f"{version('zrun')} {msgspec.inspect.type_info(SavedState)}"
     schema = re.sub(r" at 0x[0-9a-f]+", "", schema)
     return hashlib.sha256(schema.encode()).hexdigest()[:16]
 

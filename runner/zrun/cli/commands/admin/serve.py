@@ -170,10 +170,11 @@ def _watch_supervisor(run_dir: Path | None) -> None:
 
 
 def _import_structlog() -> None:
-    """Hide rich from it. The logs are JSON, and rich would take a tenth of the start-up."""
-    if "rich" not in sys.modules:
-        sys.modules["rich"] = None  # type: ignore[assignment]
-        try:
-            import structlog  # noqa: F401
-        finally:
-            del sys.modules["rich"]
+    """Hide rich and greenlet, which it would import for features that JSON logs do not use."""
+    hidden = {"rich", "greenlet"} - sys.modules.keys()
+    sys.modules.update(dict.fromkeys(hidden))  # type: ignore[arg-type]
+    try:
+        import structlog  # noqa: F401
+    finally:
+        for name in hidden:
+            del sys.modules[name]
