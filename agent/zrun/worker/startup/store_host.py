@@ -15,6 +15,7 @@ import signal
 import sys
 import traceback
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 
@@ -76,7 +77,11 @@ def _serve(listener: int, serving: Callable[[], object] = lambda: None) -> None:
     from torch._C._distributed_c10d import TCPStore
 
     address, port = env.get("MASTER_ADDR") or "127.0.0.1", int(env.get("MASTER_PORT") or 0)
-    _store = TCPStore(address, port, is_master=True, wait_for_workers=False, master_listen_fd=listener)
+    create = partial(TCPStore, address, port, is_master=True, wait_for_workers=False, master_listen_fd=listener)
+    try:
+        _store = create()
+    except NotImplementedError:  # before torch 2.8, only the older server takes a bound socket
+        _store = create(use_libuv=False)
     serving()
     while True:
         signal.pause()
