@@ -4,7 +4,6 @@ The node's shim creates them and keeps them open. Other processes of the same us
 """
 
 import fcntl
-import hashlib
 import json
 import os
 import re
@@ -147,7 +146,13 @@ class SealedSlot:
 def pack_trailer(header: Mapping[str, Any], size: int) -> bytes:
     """Return the JSON and the seal that follow `size` bytes of tensors."""
     text = json.dumps(header, separators=(",", ":")).encode()
-    return text + SEAL.pack(SLOT_MAGIC, size, len(text), hashlib.sha256(text).digest())
+    return text + SEAL.pack(SLOT_MAGIC, size, len(text), _digest(text))
+
+
+def _digest(text: bytes) -> bytes:
+    import hashlib  # the shim needs only the files' names, and would load OpenSSL for nothing
+
+    return hashlib.sha256(text).digest()
 
 
 def read_checksum(path: str) -> str:
@@ -172,7 +177,7 @@ def read_sealed(path: str) -> SealedSlot | None:
             return None
         _, size, count, digest = _read_trailer(handle, length)
         text = os.pread(handle, count, size)
-        if hashlib.sha256(text).digest() != digest:
+        if _digest(text) != digest:
             return None
         value = json.loads(text)
     except (OSError, ValueError):
