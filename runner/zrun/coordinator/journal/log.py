@@ -129,6 +129,7 @@ class Journal:
 
         Raises JournalError for a hole, a damaged page, a newer policy, or such a row without `on_damage`.
         """
+        errors: tuple[type[Exception], ...] = (*self._store.errors, ValueError)
         try:
             last, count, at = self._store.last()
             if last != count:
@@ -139,7 +140,7 @@ class Journal:
                     yield entry
             self.last_n, self._next = last, last + 1
             self.last_at = at if isinstance(at, float) else self.last_at
-        except (*self._store.errors, ValueError) as error:
+        except errors as error:
             raise self._store.damaged(_cause(error)) from error
 
     def start(self, listener: Listener) -> None:
