@@ -1,6 +1,6 @@
 """Measures what a kill costs the typical job: an unedited Trainer that trains LoRA adapters on a pretrained GPT-2.
 
-    python -m benchmarks.lora_recovery [--ranks 2] [--kills 4] [--save-steps 100] [--under zrun torchrun] [--to FOLDER]
+    python -m benchmarks.lora_recovery [--ranks 1] [--kills 3] [--save-steps 100] [--under zrun torchrun] [--to FOLDER]
 
 It needs peft, and downloads the model once. The baseline is `torchrun --max-restarts` with lora_job.py, which resumes
 from its own checkpoints. The other job is the same command with `zrun` in front, on default settings.
@@ -42,7 +42,9 @@ LAUNCHERS: Final = ("zrun", "torchrun")
 RESTART: Final = ("start", "imports", "set-up", "restore")
 LAST_STEPS: Final = 5
 """The job ends this many steps after its last kill."""
-OTHER_INTERVALS: Final = (10, 50, 100, 200, 500)
+OTHER_INTERVALS: Final = (10, 100, 200, 500, 1000)
+LONG_PAUSE: Final = 10
+"""Under zrun, a pause between steps that is this many times the usual one counts as a snapshot."""
 SNAPSHOT_SHARE: Final = 0.005
 """The share of the training time that zrun spends on snapshots by default."""
 
@@ -58,6 +60,8 @@ class Outcome:
     """The mean, with saves and snapshots."""
     save_s: float
     """The median pause after a step that Trainer saves."""
+    snapshot_s: float
+    """The median of the long pauses after other steps, or 0 if there are none."""
     total_s: float
     adapters: str
     """The digest of the trained weights."""
@@ -132,22 +136,28 @@ def run(launcher: str, folder: Path, options: argparse.Namespace, kills: list[Ki
         if process.returncode:
             print(f"{launcher} ended with {process.returncode}:", *job.output()[-20:], sep="\n")
     ends = job.times("step")
+    save_s, snapshot_s = measure_pauses(job, options.save_steps)
     return Outcome(
         all_parts,
         all_repeated,
         first_step_s=ends[0] - job.began,
         step_s=mean(seconds for _, seconds in job.periods()),
-        save_s=median(save_pauses(job, options.save_steps)),
+        save_s=save_s,
+        snapshot_s=snapshot_s,
         total_s=ends[-1] - job.began,
         adapters=hashlib.sha256((folder / "trained/adapter_model.safetensors").read_bytes()).hexdigest(),
     )
 
 
-def save_pauses(job: MarkedJob, every: int) -> list[float]:
-    """The time between each saved step and the next, on the rank that writes."""
+def measure_pauses(job: MarkedJob, every: int) -> tuple[float, float]:
+    """Return the median time between two steps on rank 0: at Trainer's saves, and where it is long without one."""
     begins = {(mark["pid"], mark["step"] - 1): mark["t"] for mark in job.marks("begin")}
-    saved = [mark for mark in job.marks("step") if mark["rank"] == 0 and mark["step"] % every == 0]
-    return [begins[key] - mark["t"] for mark in saved if (key := (mark["pid"], mark["step"])) in begins]
+    saves, others = [], []
+    for mark in job.marks("step"):
+        if mark["rank"] == 0 and (begun := begins.get((mark["pid"], mark["step"]))):
+            (others if mark["step"] % every else saves).append(begun - mark["t"])
+    usual_s = median(others)
+    return median(saves), median([seconds for seconds in others if seconds > LONG_PAUSE * usual_s] or [0.0])
 
 
 def compare(ours: Outcome, theirs: Outcome) -> None:
@@ -169,19 +179,19 @@ def compare(ours: Outcome, theirs: Outcome) -> None:
 
 
 def extrapolate(ours: Outcome, theirs: Outcome) -> None:
-    """Print the mean cost of a kill late in a long job. It repeats half the time between two saves or snapshots.
+    """Print the mean cost of a kill late in a long job. It repeats half the steps between two saves or snapshots.
 
-    zrun takes a snapshot at each of Trainer's saves, so the cost of one is at most the difference of those pauses.
-    The rest of the budget buys snapshots in between.
+    zrun takes a snapshot at each of Trainer's saves. All that it adds to that pause is charged to the snapshots' budget
+    here, and the rest buys evenly spaced snapshots in between.
     """
-    snapshot_s = max(ours.save_s - theirs.save_s, 1e-3)
-    print(f"\na snapshot takes at most {snapshot_s:.3f} s, so there is one every {snapshot_s / SNAPSHOT_SHARE:.0f} s")
-    print("computed, not measured, for a long job:")
+    print(f"\ncomputed for a long job, from these parts and a snapshot of {ours.snapshot_s:.3f} s:")
     for every in OTHER_INTERVALS:
+        interval_s = every * theirs.step_s
+        left_s = max(0.0, SNAPSHOT_SHARE * interval_s - (ours.save_s - theirs.save_s))
         repeat_s = (every - 1) / 2 * theirs.step_s
-        own = ours.mean_s(*RESTART, "step") + min(snapshot_s / SNAPSHOT_SHARE / 2, repeat_s)
+        own = ours.mean_s(*RESTART, "step") + repeat_s / (1 + left_s / ours.snapshot_s)
         other = theirs.mean_s(*RESTART, "step") + repeat_s
-        share = theirs.save_s / (every * theirs.step_s)
+        share = theirs.save_s / interval_s
         print(f"{every:5} steps: {own:.1f} s against {other:.1f} s, {own / other:.2f} x; saves take {share:.2%}")
 
 
@@ -189,10 +199,10 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as on Ctrl-C
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", default="openai-community/gpt2", help="a name on the Hub, or a folder")
-    parser.add_argument("--ranks", type=int, default=2)
-    parser.add_argument("--tokens", type=int, default=32, help="of a rank's batch")
+    parser.add_argument("--ranks", type=int, default=1)
+    parser.add_argument("--tokens", type=int, default=16, help="of a rank's batch")
     parser.add_argument("--save-steps", type=int, default=100)
-    parser.add_argument("--kills", type=int, default=4)
+    parser.add_argument("--kills", type=int, default=3)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--under", nargs="+", choices=LAUNCHERS, default=LAUNCHERS)
     parser.add_argument("--to", type=Path)
@@ -215,7 +225,8 @@ def main() -> None:
             return
         ours, theirs = (Outcome(**json.loads(path.read_text())) for path in results)
     compare(ours, theirs)
-    extrapolate(ours, theirs)
+    if ours.snapshot_s:
+        extrapolate(ours, theirs)
     if ours.adapters != theirs.adapters:
         raise SystemExit("\nThe adapters differ.")
     print("\nThe adapters are identical.")
