@@ -66,6 +66,8 @@ def line_pattern(line):
         is_counted = before in {"rank", "attempt"} and word[0].isdigit()
         if "…" in word or (re.search(r"\d", word) and not is_counted):
             patterns.append(".*?")
+        elif before.isdigit() and word.endswith("s"):  # the figure may be 1
+            patterns.append(f"{re.escape(word)}?")
         else:
             patterns.append(re.escape(word))
     return re.compile(r"[ \t]*".join(patterns))

@@ -38,6 +38,10 @@ def test_only_figures_may_differ_from_the_shown_output(output, matches):
     assert (missing == []) is matches
 
 
+def test_a_figure_may_turn_a_shown_plural_into_a_singular():
+    assert find_lines(["32 steps lost"], "1 step lost")[1] == []
+
+
 @pytest.mark.e2e
 @pytest.mark.long
 @pytest.mark.timeout(900)
