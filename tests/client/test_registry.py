@@ -1,6 +1,7 @@
 """The run registry and the resolution of JOB arguments."""
 
 import json
+import os
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -112,7 +113,7 @@ def test_a_job_on_another_machine_is_not_called_dead(make_run: MakeRun) -> None:
     folder.supervisor_state.write_text(json.dumps({"host": "gpu01"}))
     folder.slurm_job.write_text("42 0\n")
     target = lookup.find(None)
-    with open(hold_lock(folder)):
+    with os.fdopen(hold_lock(folder)):
         assert "it is running on gpu01" in target.status()["reason"]
         with pytest.raises(UnreachableError, match="reached from here") as raised:
             target.live_client()
