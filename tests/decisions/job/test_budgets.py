@@ -101,6 +101,7 @@ def test_the_job_wide_budget_counts_all_limited_classes() -> None:
     play.given(After(1.0))
     fails(play, 2, Failure(0, "a", FailureKind.OOM, 1.0, signal="SIGKILL", step=3))
     assert "max_restarts of 1 is exhausted" in play.done().reason
+    assert play.job.incidents[0].decision.startswith("crash restart 1 of 1")
 
 
 def test_lost_nodes_are_unlimited_and_count_towards_nothing() -> None:

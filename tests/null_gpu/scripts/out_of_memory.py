@@ -1,4 +1,4 @@
-"""A plain loop that fills a GPU of 16 GiB in the way that its argument names. A step's activations take 4 GiB."""
+"""A plain loop that fills a GPU of 16 GiB in the way that its argument names."""
 
 import sys
 import time
@@ -16,8 +16,9 @@ def allocate(gibibytes):
 model = torch.nn.Linear(8, 8).cuda()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 kept = []
+usual = 9 if kind == "fragmentation" else 4  # the failing request must be no larger than an ordinary step
 for step in range(1, 101):
-    activations = [allocate(1) for _ in range(20 if (kind, step) == ("batch", 20) else 4)]
+    activations = [allocate(1) for _ in range(20 if (kind, step) == ("batch", 20) else usual)]
     model(torch.ones(4, 8).cuda()).sum().backward()
     del activations
     optimizer.step()

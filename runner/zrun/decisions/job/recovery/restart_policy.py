@@ -450,7 +450,8 @@ def _decide_by_budget(job: Job, attempt: AttemptRecord, fault: FaultClass, prefi
     if job.spent.restarts >= restart.max_restarts:
         return Decision(restart=False, reason=f"max_restarts of {restart.max_restarts} is exhausted without progress")
     wait = _backoff(job, attempt, restart, fault)
-    reason = f"{prefix}{fault} restart {used + 1} of {limit}" + (f" in {wait:g} s" if wait else "")
+    most = min(limit, used + restart.max_restarts - job.spent.restarts)
+    reason = f"{prefix}{fault} restart {used + 1} of {most}" + (f" in {wait:g} s" if wait else "")
     return Decision(True, reason, wait, fault)
 
 
