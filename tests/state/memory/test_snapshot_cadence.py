@@ -49,9 +49,9 @@ def test_all_costs_of_the_first_five_minutes_stay_below_one_percent(step_s, cost
         assert len(taken) * cost_s + 0.4 <= 300 * share
 
 
-def test_after_trainings_that_spent_the_opening_balance_a_short_one_gets_only_its_last_snapshot():
+def test_after_trainings_that_spent_the_opening_balance_a_short_one_gets_no_periodic_snapshot():
     occasions = {10: Occasion.FRAMEWORK_SAVE, 24: Occasion.NEEDED}
-    assert schedule(MemoryCadence("auto"), range(25), repeat(0.01), occasions=occasions, earlier_s=0.6) == [24]
+    assert schedule(MemoryCadence("auto"), range(25), repeat(0.01), occasions=occasions, earlier_s=0.6) == [10, 24]
     assert schedule(MemoryCadence("auto"), range(25), repeat(0.01), occasions=occasions, earlier_s=0.1)[0] == 1
 
 

@@ -13,7 +13,7 @@ _BUDGET_AS_FALLBACK: Final = 0.002
 _OPENING_S: Final = 0.5
 """The balance at the start, which buys a small state its early snapshots."""
 _LATER_WAIT_S: Final = 5.0
-"""Once earlier trainings of the process have spent that much, a new one gets it only after this long."""
+"""Once earlier trainings of the process have spent that much, a new one waits this long for a periodic snapshot."""
 _EARLY_PACE: Final = 0.1
 _EARLY_LOSS: Final = 0.25
 """While the balance lasts, the interval is at most this share of the steps done, as far as `_EARLY_PACE` allows."""
@@ -93,7 +93,7 @@ class MemoryCadence:
     job with a large state allocates and pins nothing.
 
     Each training has its own account. A script with many short ones would spend the opening balance again and again, so
-    later ones begin with only the snapshots that are needed.
+    later ones begin without periodic snapshots.
 
     If the training's length is known, the slots are bought with a loan against the budget of the remaining time. A long
     job so gets its first snapshot within minutes, and still spends no more than its share in all.
@@ -137,7 +137,7 @@ class MemoryCadence:
         if self._every != "auto":
             return True
         wait_s = _LATER_WAIT_S - measured.trained_s if measured.earlier_s >= _OPENING_S else 0.0
-        if wait_s > 0 and occasion is not Occasion.NEEDED:
+        if wait_s > 0 and occasion is Occasion.PERIODIC:
             steps = min(math.ceil(wait_s / measured.step_s), step - self._resumed)
             self.next_at = max(self.next_at, step + max(1, steps))
             return False

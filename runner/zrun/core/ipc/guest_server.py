@@ -8,9 +8,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Self, TextIO
+from typing import Final, TextIO
 
 from zrun.core import env
+from zrun.core.compat import Self
 from zrun.core.ipc import console, guests
 from zrun.core.run_dir import RunFolder
 
