@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from tests.stories.events import Bug, Event, KillOwn
+from tests.stories.events import Bug, Event, KillOwn, StandbysReady
 
 FRAMEWORKS = ("trainer", "lightning")
 SCRIPTS = (*FRAMEWORKS, "loop", "session")
@@ -24,6 +24,10 @@ class Story:
     def settings(self):
         """The job's fields. The witness is no part of a captured loop, and must not be restored with it."""
         of_events = {setting for event in self.events for setting in event.settings}
+        if self.script == "lightning" and StandbysReady() in self.events:
+            # Unpaced imports slow the first snapshots, which then use up their share of the time. Whether a restart
+            # gets a snapshot or Lightning's inexact checkpoint would depend on the machine's load.
+            of_events.add("checkpoint.memory_every=10 steps")
         of_script = {"checkpoint.capture_loop=true", "checkpoint.transient=[witness.*, tests.*]"}
         return sorted(of_events | of_script if self.script in CAPTURED else of_events)
 
