@@ -356,6 +356,17 @@ def test_a_signal_that_comes_twice_is_announced_in_one_line(make_run, capsys):
     assert reason in capsys.readouterr().err
 
 
+def test_a_signal_is_passed_on_before_the_run_directory_is_read(make_run, monkeypatch):
+    from zrun.cli.launcher import follow
+
+    done = []
+    monkeypatch.setattr(follow.Viewer, "_send_request", lambda _: done.append("sent"))
+    monkeypatch.setattr(follow, "running_launch", lambda _: done.append("read"))
+    folder = make_run("gpt2-0000aa", state="RUNNING")
+    follow.Viewer(lookup.Target(folder.job, "gpt2", folder, ""), owner=True)._on_signal(signal.SIGTERM)
+    assert done == ["sent", "read"]
+
+
 def test_a_rank_warning_is_printed_once(make_run, capsys):
     from zrun.cli.launcher.follow import Viewer
 

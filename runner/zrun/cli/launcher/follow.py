@@ -247,6 +247,7 @@ class Viewer:
         """Announce a signal once, although it may come twice, or reach a launch below this job too."""
         is_repeated = request == self._last_request
         self._pending_request = self._last_request = request
+        self._send_request()  # first, because the look for a launch blocks on a stalled run directory
         if not is_repeated and (self.target.folder is None or not running_launch(self.target.folder)):
             self._print_message(message.format(stop_requests.describe(request, saves=self._saves)))
 
