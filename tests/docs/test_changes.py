@@ -9,7 +9,7 @@ from zrun.agent.launch import torchrun
 from zrun.cli.commands.running import torchrun_form
 from zrun.core.command import injection
 from zrun.core.hooks import table
-from zrun.core.ipc.command_folder import CommandFolder
+from zrun.core.ipc.command_folder import CommandContext, CommandFolder
 from zrun.core.run_dir import RunFolder
 from zrun.spec import fields
 from zrun.spec.job import JobSpec, Logs, Placement
@@ -63,7 +63,9 @@ def test_every_variable_that_a_rank_gets_is_named(tmp_path, monkeypatch):
 @pytest.mark.parametrize("library", [Path("zrun-keep-path-0.so"), None], ids=["with a compiler", "without"])
 def test_every_variable_that_a_command_gets_is_named(tmp_path, monkeypatch, library):
     monkeypatch.setattr(injection, "_library", lambda: library)
-    assert injection.variables(CommandFolder(tmp_path), {}).keys() - NAMED == set()
+    folder = CommandFolder(tmp_path)
+    folder.create(CommandContext(["bash", "train.sh"], "train", ".", "runs", "python"))
+    assert injection.variables(folder, {}).keys() - NAMED == set()
 
 
 def test_the_names_for_disable_hooks_exist():

@@ -226,6 +226,27 @@ def test_an_escaped_launch_is_reported_with_its_inner_command(folder):
     assert folder.finish() == 5
 
 
+@pytest.mark.parametrize("command", [("bash", "run.sh"), ("tool",)], ids=["shell", "tool"])
+def test_a_launch_is_taken_over_without_the_preloaded_library(folder, command):
+    folder.write("run.sh", "printenv LD_PRELOAD > preloaded\ntorchrun train.py")
+    folder.write("train.py", FAILS_ONCE.replace(' and rank != "0"', ""))
+    folder.tool("subprocess.run(['bash', 'run.sh'], check=True)")
+    folder.env["XDG_CACHE_HOME"] = str(folder.folder / "cache")
+    folder.ends("--set", "disable_hooks=ld-preload", *command)
+    assert folder.seen(0)["env"]["ZRUN_ATTEMPT"] == "2"
+    assert (folder.folder / "preloaded").read_text().strip() == folder.env.get("LD_PRELOAD", "")
+    assert not list(folder.folder.rglob("zrun-keep-path-*"))
+
+
+@pytest.mark.parametrize(("name", "is_taken_over"), [("torch-launcher", False), ("all", True), ("watch", True)])
+def test_a_launcher_below_a_shell_script_is_left_alone_only_by_name(folder, name, is_taken_over):
+    folder.write("run.sh", "torchrun --standalone --local-addr localhost train.py")
+    folder.write("train.py", "import json, os\njson.dump(dict(os.environ), open('seen-0', 'w'))")
+    output = folder.ends("--set", f"disable_hooks={name}", "bash", "run.sh")
+    assert ("ZRUN_JOB" in folder.seen(0)) == is_taken_over
+    assert ("saved nothing" in output) != is_taken_over
+
+
 def test_python_without_a_launcher_is_a_watched_rank_in_the_users_environment(folder):
     assert "rank 0: killed by SIGKILL" in folder.ends("python", "train.py")
     assert not folder.seen("none")["env"].keys() & {"RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_PORT"}

@@ -23,8 +23,9 @@ zrun --set disable_hooks=state train.py                           # a layer, and
 zrun --set disable_hooks=gpu train.py                             # all that call into the GPU's driver
 ```
 
-`disable_hooks` applies inside the ranks, and does not reach the processes below a shell script that
-[look for a launcher](../concepts/changes.md#finding-the-launcher).
+`disable_hooks` also applies to the processes that [look for a launcher](../concepts/changes.md#finding-the-launcher)
+below a shell script. `all` and `watch` leave those processes their hooks, so that zrun can still restart the launches.
+The name `ld-preload` turns off the library that zrun preloads there.
 
 | [Layer](../concepts/layers.md) | Without the layer and those after it |
 |---|---|

@@ -1,7 +1,8 @@
 """Gets site/sitecustomize.py into the Python processes below a command, without writing to any environment's files.
 
 Python finds it through PYTHONPATH, but shell scripts often assign to that. So a tiny preloaded library adds the entry
-inside each interpreter, and the script sees only the user's own value. Without a C compiler, the variable is set.
+inside each interpreter, and the script sees only the user's own value. Without a C compiler, or if the user has
+turned the library off, the variable is set.
 
 Both variables outlive the command, and sbatch and srun carry them to other nodes. So they name only zrun's installation
 and the user's own cache, never a temporary folder.
@@ -21,6 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
+from zrun.core.hooks.table import LD_PRELOAD
 from zrun.core.host import trust
 from zrun.core.host.private_files import make_folder
 from zrun.core.ipc.command_folder import CommandFolder
@@ -33,7 +35,7 @@ _BUILD_S: Final = 20.0
 def variables(folder: CommandFolder, given: Mapping[str, str]) -> dict[str, str]:
     """Return the variables to add to the environment `given`, so that launches below it are taken over."""
     own = without(given)
-    if library := _library():
+    if LD_PRELOAD not in folder.context().disable_hooks and (library := _library()):
         added = {"LD_PRELOAD": _join(own.get("LD_PRELOAD"), str(library))}
     else:
         added = {"PYTHONPATH": _join(str(_SITE), own.get("PYTHONPATH"))}

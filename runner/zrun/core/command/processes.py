@@ -17,7 +17,7 @@ from zrun.core.host.procfs import PROC, Proc
 from zrun.core.ipc.command_folder import CommandFolder
 from zrun.core.strings.redact import Redactor
 
-NO_LAUNCH: Final = "the command reached no launcher, so zrun saw none of its steps and saved nothing"
+NO_LAUNCH: Final = "the command reached no launcher that zrun took over, so zrun saw no steps and saved nothing"
 KEEP_FINISHED: Final = "the command has failed after a launch had finished; with `zrun --resume` it passes that over"
 GRACE_S: Final = 120.0
 _SHELLS: Final = frozenset({"bash", "sh", "dash", "zsh", "ksh", "busybox"})

@@ -23,8 +23,10 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.hooks import dynamo, optimizer_steps
+from zrun.core.hooks.layers import Layer
 from zrun.core.hooks.parameters import PARAMETERS, has_parameters
 from zrun.core.hooks.table import ALL, FEATURES, GPU, Feature, Hook, Kind
+from zrun.core.ipc.command_folder import CommandFolder
 from zrun.core.ipc.settings import RankSettings
 
 _WRAPPERS: Final = "_zrun_wrappers"
@@ -51,9 +53,17 @@ def configure(disabled: Collection[str], warn: Callable[[str], None]) -> None:
 
 def _current() -> _Process:
     if not _process:
-        disabled = RankSettings.from_json(env.get(env.SETTINGS)).disable_hooks
-        configure(disabled, lambda text: print(f"zrun: warning: {text}", file=sys.stderr, flush=True))
+        configure(_inherited_names(), lambda text: print(f"zrun: warning: {text}", file=sys.stderr, flush=True))
     return _process[0]
+
+
+def _inherited_names() -> list[str]:
+    """Return the `disable_hooks` of the job or the command above this process."""
+    settings = env.get(env.SETTINGS)
+    if settings or (folder := CommandFolder.from_env()) is None:
+        return RankSettings.from_json(settings).disable_hooks
+    # `all` promises restarts, and a command that is no job gets those only if its launches are taken over.
+    return [name for name in folder.context().disable_hooks if name not in (ALL, Layer.WATCH)]
 
 
 def is_disabled(feature: Feature, disabled: Collection[str]) -> bool:

@@ -73,6 +73,10 @@ class CommandContext:
     host_pid: int = 0
     slurm_step: str = ""
 
+    @property
+    def disable_hooks(self) -> list[str]:
+        return list(self.fields.get("disable_hooks", ()))
+
     def secret_values(self, variables: Mapping[str, str]) -> dict[str, str]:
         """Return the declared secrets of a process below the command that has these variables.
 
