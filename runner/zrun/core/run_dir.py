@@ -52,18 +52,23 @@ class RunFolder:
         """A launch that continues the run by itself creates it. A rank writes into it which settings have changed."""
         return self.root / "continued-unasked"
 
+    @property
+    def audit(self) -> Path:
+        """The ranks' records for checking a resume."""
+        return self.root / "audit"
+
     def result_mark(self, file: str) -> Path:
         """Exists if some rank has written `file`, which is then a result and not a setting. It holds that path."""
-        return self.root / "audit" / f"result-{zlib.crc32(os.fsencode(file)):08x}"
+        return self.audit / f"result-{zlib.crc32(os.fsencode(file)):08x}"
 
     def step_records(self, attempt: int) -> Path:
         """What the ranks have measured in the steps that a resume may repeat."""
-        return self.root / "audit" / f"steps-of-attempt-{attempt}"
+        return self.audit / f"steps-of-attempt-{attempt}"
 
     @property
     def attributes(self) -> Path:
         """What the newest resume of Trainer or Lightning has done with the script's attributes."""
-        return self.root / "audit" / "attributes.json"
+        return self.audit / "attributes.json"
 
     @property
     def plan(self) -> Path:

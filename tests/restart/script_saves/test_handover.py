@@ -13,6 +13,7 @@ from tests.worker.hooked import install
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.heartbeat import Flag
+from zrun.formats.script_saves import saves
 from zrun.restart.script_saves import hooks, open_save, restart_args
 from zrun.restart.script_saves.option_tries import TryOutcome, next_try
 from zrun.watch.errors.report import describe
@@ -351,3 +352,11 @@ def test_a_rank_shows_its_save_until_it_is_over(start, monkeypatch):
     assert is_saving(60)
     monkeypatch.setattr(open_save, "_bytes_written", lambda _: 0)
     assert not is_saving(11)
+
+
+def test_zruns_own_records_are_no_part_of_a_save(start):
+    run(start(1), *FOLDERS)
+    assert Path("run/audit/steps-of-attempt-1").is_dir()
+    start(2)
+    created = {save.id.step: save.folders for save in saves.replay(hooks.current().entries)}
+    assert created == {step: {Path(f"out/checkpoint-{step}").resolve()} for step in (2, 4)}

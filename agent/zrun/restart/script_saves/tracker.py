@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.core.run_dir import RunFolder
 from zrun.formats.script_saves import file_types, history, kept_files
 from zrun.formats.script_saves.file_types import Holds, Kind
 from zrun.formats.script_saves.history import SaveId
@@ -93,8 +94,9 @@ class Tracker:
             self._track,
         ]
         """Called in order. One that may refuse an operation goes first, and one that moves its file away goes last."""
-        self.ignored: list[Path] = []
-        """Directories that zrun itself writes to."""
+        run = RunFolder(run_dir.resolve())
+        self.ignored = [run.audit, run.batches]
+        """Directories that zrun itself writes to. A script may save elsewhere in the run directory."""
         self._saved_after: set[int] = set()
         """The steps after which this rank has written something, until it has completed another one."""
         self._state_folder: Path | None = None
