@@ -35,6 +35,7 @@ from zrun.wire.usage import NodeUsage
 
 EVERY_S = 0.25
 TOTAL = 100_000
+SAVE_STEPS = 100
 TRACEBACK = """Traceback (most recent call last):
   File "/srv/gpt2/train.py", line 61, in <module>
     for batch in run.steps(total=2000):
@@ -190,7 +191,7 @@ class Act:
             self.doing, self.frozen = Doing.FINISHED, step
         kept = [
             CheckpointInfo(s, f"e0-s{s:06d}-7f3a9c21", f"/c/step-{s:06d}", 1 << 29, 0.7)
-            for s in range(100, step, 100)
+            for s in range(SAVE_STEPS, step, SAVE_STEPS)
             if s > self.resumed
         ][-8:]
         return JobReport(

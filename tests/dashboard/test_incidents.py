@@ -68,6 +68,7 @@ def test_a_hang_shows_its_line_and_one_collective_and_then_its_cost(tmp_path, op
 def test_a_bug_gets_advice_instead_of_a_resume_command(tmp_path, open_page, monkeypatch):
     spec = structs.replace(stage.spec_of(ranks=2), restart=Restart(policy="never"))
     monkeypatch.setattr(stage, "spec_of", lambda **_: spec)
+    monkeypatch.setattr(stage, "SAVE_STEPS", stage.TOTAL)  # with a checkpoint, the advice would go on to a resume
     with closing(stage.Show(tmp_path, sizes=(2,))) as show:
         page = open_page(show.begin(), f"#/{show.job}")
         show.fault(lambda *at: replace(stage.raised(*at), exception="TypeError", where="<b>data</b>.py:10"), 1)

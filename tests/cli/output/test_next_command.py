@@ -1,8 +1,10 @@
 """A command's first line says whether it may resume, and its verdict has the whole command that continues the job."""
 
 import json
+import os
 import re
 import shlex
+import sys
 from pathlib import Path
 
 import pytest
@@ -25,6 +27,7 @@ def spec_of(tmp_path, monkeypatch):
     """Return the job that a command line would start."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)  # a `python` that has torch
     Path("train.py").touch()
     started = []
     monkeypatch.setattr(torchrun_form, "start", lambda request, *_: started.append(request.spec) or 0)

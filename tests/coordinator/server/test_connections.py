@@ -1,6 +1,7 @@
 """Limits on request time, header size and the number of incomplete requests."""
 
 import contextlib
+import http.client
 import socket
 import threading
 import time
@@ -69,6 +70,13 @@ def closed(one: socket.socket) -> bytes:
     return found
 
 
+def read_response(one: socket.socket) -> tuple[int, bytes]:
+    """The status and the body, which the server sends apart."""
+    with http.client.HTTPResponse(one) as response:
+        response.begin()
+        return response.status, response.read()
+
+
 @pytest.mark.parametrize(
     "begun",
     [b"", b"GET / HTTP/1.1\r\nHost", b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nab", WHOLE + b"G"],
@@ -88,7 +96,7 @@ def test_the_oldest_unfinished_request_is_evicted(serve: Any) -> None:
     with connected(port) as fourth:
         assert closed(held[0]) == b""
         fourth.sendall(WHOLE)
-        assert fourth.recv(1000).startswith(b"HTTP/1.1 200")
+        assert read_response(fourth) == (200, b"ok")
     for one in held:
         one.close()
 
@@ -96,6 +104,6 @@ def test_the_oldest_unfinished_request_is_evicted(serve: Any) -> None:
 def test_a_large_body_does_not_count_against_the_header_limit(serve: Any) -> None:
     body = b"x" * 500_000
     with connected(serve(), b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 500000\r\n\r\n" + body) as one:
-        assert one.recv(1000).startswith(b"HTTP/1.1 200")
+        assert read_response(one) == (200, b"ok")
         one.sendall(WHOLE)
-        assert one.recv(1000).startswith(b"HTTP/1.1 200")
+        assert read_response(one) == (200, b"ok")
