@@ -95,6 +95,7 @@ def python_with_the_oldest_torch():
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
+@pytest.mark.disables_hooks  # test_finished_trainer.py does so on purpose; the inner run checks each of its tests
 def test_the_oldest_frameworks_have_every_target_and_resume(tmp_path):
     python = python_with_the_oldest_frameworks()
     versions = resolve(python, ["torch", *OTHERS], tmp_path)
