@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from tests.stories.events import Bug, Event, KillOwn, StandbysReady
+from tests.stories.run import PACE_S, TRACKED_PACE_S
 
 FRAMEWORKS = ("trainer", "lightning")
 SCRIPTS = (*FRAMEWORKS, "loop", "session")
@@ -52,3 +53,8 @@ class Story:
         if self.script.startswith("session"):  # on the CPU, a survivor copies its state at the fault
             return {"preempt"} if self.null_gpu else {"preempt", "kill", "raise", "hang"}
         return {"preempt"} if self.script in (*FRAMEWORKS, "unsaved", "fsdp", "adapter") else set()
+
+    @property
+    def pace_s(self):
+        """The seconds that a step sleeps while the events happen."""
+        return TRACKED_PACE_S if "kill" in self.lossless else PACE_S

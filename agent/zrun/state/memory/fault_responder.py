@@ -103,19 +103,19 @@ class FaultResponder:
         """On the watcher thread: answer the agent if it reports a fault."""
         request = None if at_boundary else self._context.stop_request()
         if request is not None and request.kind is StopKind.HOLD:
-            self._answer(can_wait=True)
+            self._answer(can_wait=True, at_fault=True)
 
     def close(self, *, copy: bool) -> None:
         """Answer now, because the Session is over. Without `copy`, make none."""
         if not copy:
             self.stop_tracking("the Session is over")
         with self._guard:
-            self._answer(can_wait=False)
+            self._answer(can_wait=False, at_fault=copy)
         self.stop_tracking("the Session is over")
         if self._answered:
             self._context.remove_poller(self.poll)
 
-    def _answer(self, *, can_wait: bool) -> None:
+    def _answer(self, *, can_wait: bool, at_fault: bool) -> None:
         """Tell the agent that this rank may be ended, unless waiting would still preserve more."""
         with self._lock:
             context = self._context
@@ -135,6 +135,8 @@ class FaultResponder:
                 return
             self._answered = True
             if taken is None:
-                context.note(RankEventKind.HELD, step=None, problem=problem or "an optimizer had begun to change it")
+                problem = problem or "an optimizer had begun to change it"
+                context.note(RankEventKind.HELD, step=None, problem=problem, at_fault=at_fault)
             else:
-                context.note(RankEventKind.HELD, step=taken[0], bytes=taken[1], seconds=time.perf_counter() - started)
+                seconds = time.perf_counter() - started
+                context.note(RankEventKind.HELD, step=taken[0], bytes=taken[1], seconds=seconds, at_fault=at_fault)

@@ -69,7 +69,10 @@ class RankEventKind(StrEnum):
     HOLDING = "holding"
     """bytes: the rank has started a snapshot of this size after a fault."""
     HELD = "held"
-    """step, bytes, seconds: the snapshot is complete. If it failed, step is null and problem says why."""
+    """step, bytes, seconds: the snapshot is complete. If it failed, step is null and problem says why.
+
+    at_fault (bool) is false if the training has ended normally, and wanted no snapshot.
+    """
     STOPPED_AT = "stopped-at"
     """step: the safe point at which this rank obeyed a stop request; saved (bool)."""
     QUARANTINED = "quarantined"
