@@ -32,7 +32,7 @@ def test_doctor_lists_every_name_and_marks_what_the_job_turns_off(job, capsys):
     assert main(["doctor", file, "--hooks", "--json"]) == Exit.DONE
     features = json.loads(capsys.readouterr().out)["hooks"]
     listed = {name for one in features for name in (one["feature"], *(hook["name"] for hook in one["hooks"]))}
-    assert listed == set(names()) - {"all", "gpu", "ld-preload", *Layer}
+    assert listed == set(names()) - {"all", "gpu", *Layer}
     off = {one["feature"] for one in features if not one["enabled"]}
     resumes = {"resume-option", "trainer-resume", "trainer-engine", "lightning-resume", "lightning-engine"}
     assert off == {"checkpoint-tracking", "settings-files", "torch-files", "safetensors-files", *resumes}

@@ -24,8 +24,9 @@ zrun --set disable_hooks=gpu train.py                             # all that cal
 ```
 
 `disable_hooks` also applies to the processes that [look for a launcher](../concepts/changes.md#finding-the-launcher)
-below a shell script. `all` and `watch` leave those processes their hooks, so that zrun can still restart the launches.
-The name `ld-preload` turns off the library that zrun preloads there.
+below a command. If the command is a launcher or a shell script that names one, `all` and `watch` leave those processes
+their hooks, so that zrun can still restart the launches. Any other command runs as a rank, and with `all` or `watch`
+zrun does not take over its launches.
 
 | [Layer](../concepts/layers.md) | Without the layer and those after it |
 |---|---|

@@ -22,7 +22,6 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
-from zrun.core.hooks.table import LD_PRELOAD
 from zrun.core.host import trust
 from zrun.core.host.private_files import make_folder
 from zrun.core.ipc.command_folder import CommandFolder
@@ -35,7 +34,7 @@ _BUILD_S: Final = 20.0
 def variables(folder: CommandFolder, given: Mapping[str, str]) -> dict[str, str]:
     """Return the variables to add to the environment `given`, so that launches below it are taken over."""
     own = without(given)
-    if LD_PRELOAD not in folder.context().disable_hooks and (library := _library()):
+    if "ld-preload" not in folder.context().disable_hooks and (library := _library()):
         added = {"LD_PRELOAD": _join(own.get("LD_PRELOAD"), str(library))}
     else:
         added = {"PYTHONPATH": _join(str(_SITE), own.get("PYTHONPATH"))}

@@ -12,8 +12,6 @@ from zrun.core.hooks.layers import Layer
 ALL: Final = "all"
 GPU: Final = "gpu"
 """In `disable_hooks`: every feature that calls into the device's driver."""
-LD_PRELOAD: Final = "ld-preload"
-"""In `disable_hooks`: the library of core/command/injection.py. It is no feature, because it is outside Python."""
 BEFORE_STEP: Final = "register_optimizer_step_pre_hook"
 AFTER_STEP: Final = "register_optimizer_step_post_hook"
 
@@ -876,6 +874,14 @@ _LAUNCHERS: Final = (
         (Hook("_rendezvous_helper", "Sets torchrun's variables for a process group of one, if they are missing"),),
     ),
     Feature(
+        "ld-preload",
+        ("site",),
+        None,
+        "zrun preloads no library below a command, and misses the launches of a script that overwrites `PYTHONPATH`",
+        (),  # the library of core/command/injection.py acts before Python starts
+        essential=True,
+    ),
+    Feature(
         "torch-launcher",
         ("torch.distributed.launcher.api",),
         None,
@@ -1161,4 +1167,4 @@ RETIRED: Final[tuple[str, ...]] = (
 def names() -> list[str]:
     """The current names for `disable_hooks`."""
     hooks = (feature.name_of(hook) for feature in FEATURES.values() for hook in feature.hooks)
-    return list(dict.fromkeys([ALL, GPU, LD_PRELOAD, *map(str, Layer), *FEATURES, *hooks]))
+    return list(dict.fromkeys([ALL, GPU, *map(str, Layer), *FEATURES, *hooks]))
