@@ -90,6 +90,7 @@ def test_a_tool_is_one_job_to_its_user(folder):
     assert len([line for line in folder.output().splitlines() if line.startswith("zrun") and "SIGTERM" in line]) == 1
 
     (folder.folder / "hold-one").unlink()
+    assert folder.zrun("status", tool.name).stdout.startswith(f"{launch}  PREEMPTED")
     assert "was preempted" in folder.ends("tool")
     assert [path.name for path in folder.folder.glob("runs/*")] == [launch]
 

@@ -29,6 +29,17 @@ if TYPE_CHECKING:
 INTERRUPTED: Final = "INTERRUPTED"
 
 
+class EndedCommandError(NotFoundError):
+    """The id is that of a command whose run directory was deleted at its end, because it had only launched."""
+
+    def __init__(self, launch: registry.RunEntry) -> None:
+        super().__init__(
+            f"job {launch.host!r} has ended, and only the runs of its launches remain",
+            f"its last launch is {launch.job}",
+        )
+        self.launch = launch.job
+
+
 @dataclass(frozen=True, slots=True)
 class Target:
     """The job that a command acts on. `folder` is None if only a remote coordinator knows the job."""
@@ -224,14 +235,32 @@ def find(job: str | None, coordinator: str | None = None) -> Target:
         with connect(address) as client:
             runs = [(str(j["job"]), str(j["name"]), str(j.get("run_dir") or ""), address) for j in client.jobs()]
     else:
-        runs = [(entry.job, entry.name, entry.dir, entry.coordinator) for entry in registry.known()]
+        entries = registry.known()
+        if (launch := _find_last_launch(job, entries)) is not None:
+            raise EndedCommandError(launch)
+        runs = [(entry.job, entry.name, entry.dir, entry.coordinator) for entry in entries]
     chosen = choose(job, [run[:2] for run in runs])
     return locate(*next(run for run in runs if run[0] == chosen))
 
 
+def _find_last_launch(job: str | None, entries: list[registry.RunEntry]) -> registry.RunEntry | None:
+    """Return the last launch of the command `job`, if that has ended and left no run of its own."""
+    if not job or any(entry.job == job for entry in entries):
+        return None
+    return next((entry for entry in entries if entry.host == job), None)
+
+
+def find_run(job: str | None, coordinator: str | None = None) -> Target:
+    """Like `find`, but a command that has left no run of its own stands for its last launch."""
+    try:
+        return find(job, coordinator)
+    except EndedCommandError as error:
+        return find(error.launch)
+
+
 def find_training(job: str | None, coordinator: str | None = None) -> Target:
-    """Like `find`, but a command's job stands for its launch while that is running."""
-    target = find(job, coordinator)
+    """Like `find_run`, but a command's job also stands for its launch while that is running."""
+    target = find_run(job, coordinator)
     launch = running_launch(target.folder) if target.folder is not None else None
     return target if launch is None else Target(launch.job, read_spec(launch)["name"], launch)
 

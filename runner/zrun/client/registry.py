@@ -30,6 +30,8 @@ class RunEntry:
     dir: str
     started: float
     coordinator: str = ""
+    host: str = ""
+    """For a launch, the id of the job that ran the command above it."""
 
     @property
     def folder(self) -> Path:
@@ -51,14 +53,14 @@ def state_folder() -> Path:
     return state / "zrun"
 
 
-def register(job: str, name: str, folder: Path, *, coordinator: str = "") -> None:
+def register(job: str, name: str, folder: Path, *, coordinator: str = "", host: str = "") -> None:
     """Register a run. A resumed run is registered again, which makes it the newest.
 
     Only warns if the registry is not writable, as in many containers, because the job does not need it.
     """
     path = registry_path()
     try:
-        _append_entry(path, RunEntry(job, name, str(folder), time.time(), coordinator))
+        _append_entry(path, RunEntry(job, name, str(folder), time.time(), coordinator, host))
     except OSError as error:
         stdio.say(
             f"zrun: warning: {path} cannot be written ({error.strerror}), so `zrun status` and the other commands "
@@ -114,6 +116,7 @@ def known() -> list[RunEntry]:
                 str(value["dir"]),
                 float(value["started"]),
                 str(value.get("coordinator", "")),
+                str(value.get("host", "")),
             )
         except (ValueError, KeyError, TypeError, AttributeError):
             continue  # a line truncated by a crash

@@ -342,6 +342,20 @@ def test_the_cause_of_a_restart_is_printed_once(make_run, capsys, polled_in_time
     assert capsys.readouterr().err.count(f"RECOVERING: {cause}") == 1
 
 
+def test_a_launch_does_not_repeat_a_warning_of_its_command(make_run, coordinator, capsys, monkeypatch):
+    from zrun.cli.launcher import follow
+
+    host = make_run("tool-0000aa")
+    launch = make_run("tool-sft-0000aa")
+    coordinator(host, warnings=["rank 0: accelerate is too new"])
+    coordinator(launch, warnings=["rank 0: accelerate is too new", "rank 0: so is torch"], state="SUCCEEDED")
+    monkeypatch.setattr(follow, "wait_for_coordinator", lambda *_: None)
+    viewer = follow.Viewer(lookup.Target(launch.job, "tool-sft", launch), owner=False, start=lambda: None, host=host)
+    assert viewer.run() == 0
+    printed = [line for line in capsys.readouterr().err.splitlines() if "warning" in line]
+    assert printed == ["zrun: warning: rank 0: so is torch"]
+
+
 def test_a_signal_that_comes_twice_is_announced_in_one_line(make_run, capsys):
     from zrun.cli.launcher.follow import Viewer
 

@@ -9,6 +9,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
@@ -28,6 +29,7 @@ from zrun.core.errors import Exit, NotAllowedError, NotFoundError, UsageError, Z
 from zrun.core.host.deleted_files import is_missing
 from zrun.core.host.syscalls import send
 from zrun.core.resume_advice import TYPED, repeat_command
+from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, FaultClass, JobState
 from zrun.decisions.views.account import describe_skipped, is_notable, without_cause
 from zrun.decisions.views.decoding import StatusView, decode_status, last_incident
@@ -88,6 +90,8 @@ class Viewer:
     """Stops the job if its other nodes will not come."""
     gives_way: Callable[[], bool] | None = None
     """Whether a new run is about to take this one's place, and say why. The verdict is not shown then."""
+    host: RunFolder | None = None
+    """The job that runs the command above this launch. Its viewer prints to the same terminal."""
 
     _supervisor: StartedSupervisor | None = None
     _client: "Client | None" = None
@@ -99,7 +103,7 @@ class Viewer:
     _held: tuple[float, str, str] | None = None
     """The stage that is not shown yet: when it began, its state and its reason."""
     _doubt_since: float | None = None
-    """Since when the job has been RECOVERING from a fault that may as well end it."""
+    """Since when the job has been RECOVERING from a fault that may as well end it, or whose line is not known yet."""
     _last_attempt: int | None = None
     _last_resume: int = 0
     """The newest attempt whose resume has been shown, or came before this viewer."""
@@ -131,6 +135,7 @@ class Viewer:
                         self.streams.outlive_until(self._supervisor.pid)
                     wait_for_coordinator(self.target, self._supervisor, self._announce)
                     self._quiet_until = time.monotonic() + QUIET_S
+                    self._skip_warnings_of_host()
                 else:
                     self._announce()
                 if self.detach and self._may_detach():
@@ -161,6 +166,13 @@ class Viewer:
         self._last_resume = past["attempt"]
         if not self.target.coordinator:  # a new coordinator begins with the state in which the job was interrupted
             self._last_state = (past["state"], past["reason"])
+
+    def _skip_warnings_of_host(self) -> None:
+        """Note as shown the command's warnings. A tool and its ranks import the same libraries, and get the same."""
+        if self.host is not None:
+            with suppress(ZrunError):
+                warnings = Target(self.host.job, "", self.host).status()["warnings"]
+                self._display.shown_notices.update(notice_key(f"warning: {text}") for text in warnings)
 
     def _may_detach(self) -> bool:
         """False if zrun is process 1, because exiting would stop the container and the job."""
@@ -360,7 +372,8 @@ class Viewer:
         state = status["state"]
         reason = status["reason"]
         began = now if self._doubt_since is None else self._doubt_since
-        self._doubt_since = began if _is_restart_in_doubt(status, incident) else None
+        is_incomplete = _is_restart_in_doubt(status, incident) or _awaits_stacks(status, incident)
+        self._doubt_since = began if is_incomplete else None
         if self._doubt_since is not None and now - began < SLOW_STAGE_S:
             return
         before = self._last_state
@@ -483,6 +496,13 @@ def _is_restart_in_doubt(status: StatusView, incident: IncidentSummary) -> bool:
     got_further = bool(reached) and reached[-1] > max(reached[:-1], default=0)
     undecided = incident["open"] and not incident["decision"]
     return status["state"] == JobState.RECOVERING and undecided and not got_further
+
+
+def _awaits_stacks(status: StatusView, incident: IncidentSummary) -> bool:
+    """Whether the stacks of a hang are still being taken. The cause is printed once, so it waits for their line."""
+    is_settling = incident["open"] and not incident["decision"] and _WAITING not in status["reason"]
+    is_hang = status["state"] == JobState.RECOVERING and incident["class"] == FaultClass.HANG
+    return is_hang and is_settling and not incident["where"]
 
 
 def _starts_again(status: StatusView) -> bool:

@@ -7,7 +7,7 @@ import click
 from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
 from zrun.cli.output.tunnel import tunnel_advice
-from zrun.client.lookup import Target, find, is_supervised
+from zrun.client.lookup import Target, find_run, is_supervised
 from zrun.client.stored import read_spec, read_verdict
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError
 from zrun.core.run_dir import RunFolder
@@ -52,7 +52,7 @@ def dashboard(job: str | None, all_runs: bool, port: int | None, coordinator: st
 
 def _select(job: str | None, coordinator: str | None) -> Target:
     if job is None or ("/" not in job and job != "."):
-        return find(job, coordinator)
+        return find_run(job, coordinator)
     folder = RunFolder(Path(job).resolve())
     if not (name := read_spec(folder)["name"]):
         raise NotFoundError(f"{job} is not a run directory", "give a directory such as runs/JOB, which has a spec.json")

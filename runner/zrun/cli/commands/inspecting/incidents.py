@@ -5,7 +5,7 @@ import click
 from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
 from zrun.cli.output.verdict import format_cause, headline
-from zrun.client.lookup import find, read_json
+from zrun.client.lookup import find, find_training, read_json
 from zrun.core.errors import NotFoundError
 from zrun.decisions.views.account import itemize_cost, summarize_cost, without_cause
 from zrun.decisions.views.decoding import decode, decode_status
@@ -21,7 +21,7 @@ def incidents(job: str | None, number: int | None, coordinator: str | None, as_j
     """List the incidents of JOB, or show incident NUMBER with its evidence."""
     if job is not None and number is None and job.isdecimal():
         number, job = int(job), None  # `zrun incidents 2` refers to the newest job
-    target = find(job, coordinator)
+    target = find(job, coordinator) if as_json else find_training(job, coordinator)
     if "incidents" not in (status := target.status_json()):  # this node has only its own part of the run directory
         raise NotFoundError(f"the incidents of {target.job} are not on this node", "run this on the first node")
     written = status["incidents"] or []

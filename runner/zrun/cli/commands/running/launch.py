@@ -258,7 +258,8 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             command.record(folder, unasked=choice.unasked)
         if wanted.fresh and choice.folder is None:
             request_resume(folder, {"fresh": True})  # a new run's first coordinator also reads this
-        registry.register(folder.job, spec.name, folder.root)
+        host = wanted.observer.host
+        registry.register(folder.job, spec.name, folder.root, host=host.job if host else "")
         wanted.observer.uses(folder)
         start = f"{folder.job}: {_describe_start(spec, wanted, choice)} in {folder.root}"
         if spec.observe:
@@ -286,7 +287,8 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             as_json=wanted.as_json,
             detach=wanted.detach,
             continued=choice.folder is not None,
-            start=make_starter(folder, stack.pop_all().close, wanted.observer.host),
+            start=make_starter(folder, stack.pop_all().close, host),
+            host=host,
         )
     code = viewer.run()
     if read_state(folder) == "SUCCEEDED":
