@@ -130,7 +130,11 @@ def test_stacks_and_dashboard_say_when_the_job_is_over(make_run: MakeRun, capsys
     assert main(["stacks"]) == 3
     output = capsys.readouterr().err
     assert f"gpt2-0000aa has finished ({state})" in output
-    assert f"stack traces of its incidents are in {folder.root / 'incidents'}" in output
+    assert "it has stored no stack traces" in output
+    (folder.incident(1) / "stacks").mkdir(parents=True)
+    (folder.incident(1) / "stacks/rank-0.txt").touch()
+    assert main(["stacks"]) == 3
+    assert f"stack traces of its incidents are in {folder.root / 'incidents'}" in capsys.readouterr().err
     assert main(["dashboard"]) == 3
     page = capsys.readouterr().err
     assert "gpt2-0000aa has no journal" in page

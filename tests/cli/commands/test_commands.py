@@ -19,7 +19,7 @@ import pytest
 from zrun.cli.commands.table import COMMANDS, GROUPS
 from zrun.cli.main import main
 from zrun.cli.output.tunnel import tunnel_advice
-from zrun.client import disk_use
+from zrun.client import disk_use, registry
 from zrun.core.auth.tokens import Grant, Scope, read
 from zrun.core.errors import Exit
 from zrun.core.run_dir import RunFolder
@@ -173,8 +173,53 @@ def test_the_newest_checkpoint_is_one_that_a_restart_could_use(make_run, coordin
     assert newest(own="checkpoint-15") == f"step 15 (the script's own {tmp_path}/checkpoint-15)"
     assert newest(own="another/machine/checkpoint-30").startswith("step 30 ")
     held = {"snapshots": 1, "staging": 0, "standbys": 0, "mirrors": 0, "given_up": {}}
-    coordinator(folder, state="STARTING", nodes=[{"held_memory": held}])
-    assert newest("STARTING").endswith("; a snapshot in memory may be newer")
+    coordinator(folder, state="STARTING", nodes=[{"held_memory": held}], checkpoints=[{"step": 10, "name": "step-10"}])
+    assert newest("STARTING") == "step 10 (on disk); a snapshot in memory may be newer"
+
+
+def test_status_during_a_restart_does_not_contradict_itself(make_run, coordinator, capsys):
+    attempts = [{"attempt": 1, "outcome": "fault"}, {"attempt": 2, "watched": True}]
+    nodes = [{"held_memory": {"snapshots": 1}}]
+    coordinator(make_run("gpt2-0000aa"), state="STARTING", attempt=2, attempts=attempts, nodes=nodes)
+    assert main(["status"]) == 0
+    assert capsys.readouterr().out.splitlines()[-2:] == [
+        "  attempt 2: starting, no step",
+        "  no checkpoint on disk; the ranks will look for a snapshot in memory",
+    ]
+
+
+def test_status_of_an_ended_job_has_its_last_loss_and_no_time_that_runs_on(make_run, capsys):
+    loss = {"name": "loss", "step": 9, "value": 1.25}
+    make_run("gpt2-0000aa", state="FAILED", step=9, loss=loss, nodes=[{"ranks": [{"age_s": 1.8}]}])
+    assert main(["status"]) == 0
+    shown = capsys.readouterr().out
+    assert "  step 9  loss 1.25\n" in shown
+    assert "1.8s before the end" in shown
+
+
+def test_the_id_of_an_ended_tool_leads_to_its_last_launch(make_run, capsys):
+    for job in ("tool-sft-0000aa", "tool-sft-0000bb"):
+        registry.register(job, "tool-sft", make_run(job, state="SUCCEEDED").root, host="tool-0000cc")
+    make_run("gpt2-0000dd", state="FAILED")
+    assert main(["status", "tool-0000cc"]) == 0
+    assert capsys.readouterr().out.startswith("tool-sft-0000bb  SUCCEEDED")
+    # The launch's success is not that of the tool.
+    for words in (["wait"], ["status", "--json"]):
+        assert main([*words, "tool-0000cc"]) == 102
+        assert "its last launch is tool-sft-0000bb" in "".join(capsys.readouterr())
+    make_run("tool-0000cc", state="FAILED")  # it has trained in its own process too
+    assert main(["status", "tool-0000cc"]) == 0
+    assert capsys.readouterr().out.startswith("tool-0000cc  FAILED")
+
+
+def test_ls_omits_the_folder_of_a_program_unless_it_tells_runs_apart(make_run, capsys):
+    installed = "/home/me/.venv/lib/python3.11/site-packages/tool/scripts/sft.py"
+    make_run("sft-0000aa", state="SUCCEEDED", spec={"run": [installed, "--data", "/data/chat"]})
+    make_run("train-0000aa", state="SUCCEEDED", spec={"run": ["/old/train.py"]})
+    make_run("train-0000bb", state="SUCCEEDED", spec={"run": ["/new/train.py"]})
+    assert main(["ls"]) == 0
+    arguments = [line.rstrip().rpartition("  ")[2] for line in capsys.readouterr().out.splitlines()[1:]]
+    assert arguments == ["/new/train.py", "/old/train.py", "…/sft.py --data /data/chat"]
 
 
 def test_ls_tells_runs_apart_and_shows_the_first_start_the_loss_and_the_disk_use(make_run, capsys):

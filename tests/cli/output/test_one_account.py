@@ -189,6 +189,27 @@ def test_a_live_hang_has_one_rank_line_and_collective_everywhere(capsys):
     assert "watchdog.patience" in " ".join(play.given(After(5)).job.incidents[0].verdict.because)
 
 
+def test_a_proved_hang_is_announced_with_the_line_that_its_stacks_give_later(capsys):
+    stopped = Failure(1, "a", FailureKind.HUNG, 1.0, where="train.py:37")
+    play = running().given(verified(1, 60), suspects(1, provable=True), After(0.5))
+    fails(play, 1, stopped, step=60)
+    (line,) = [line for line in render(play, capsys)["console"].splitlines() if "RECOVERING" in line]
+    assert "at train.py:37" in line
+
+
+def test_a_fault_that_has_failed_the_job_is_not_survived_after_a_resume(capsys):
+    play = goes_on(fails(running().given(verified(1, 20)), 1, killed(0, step=21), step=20), 2, 10).given(
+        verified(2, 60)
+    )
+    play = goes_on(fails(play, 2, raised(1), step=60).given(After(100)), 3, 50)
+    assert fails(play, 3, raised(1), step=60).job.state == "FAILED"
+    goes_on(play.given(asks("resume")), 4, 50).given(verified(4, 100), heard("a", "finished", 4))
+    rows = dict(line.split(maxsplit=1) for line in render(play, capsys)["verdict"].splitlines())
+    assert play.job.state == "SUCCEEDED"
+    assert rows["survived"] == "rank 0 was killed by SIGKILL"
+    assert rows["faults"].startswith("rank 1 raised ValueError")
+
+
 def test_a_rank_that_advances_waits_for_nothing(capsys):
     """Its last sample has caught it inside a collective, as many do."""
     sampled = row(0, 61)

@@ -4,6 +4,7 @@ import os
 import re
 import textwrap
 from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from typing import Final
 
 from zrun.cli.output.console import clean, format_duration, one_line
@@ -16,7 +17,7 @@ from zrun.core.diagnosis.risks import NOT_RESUMED, TRAINING_FAULTS, describe_che
 from zrun.core.diagnosis.user_code import format_call
 from zrun.core.resume_advice import spell_out
 from zrun.core.resume_point import ResumeKind
-from zrun.core.states import FINAL, FaultClass, JobState, name_fault
+from zrun.core.states import FINAL, REQUESTED, FaultClass, JobState, name_fault
 from zrun.core.strings.formatting import format_list, format_ranks
 from zrun.decisions.views.account import is_notable, without_cause
 from zrun.decisions.views.schema import (
@@ -109,10 +110,17 @@ def _signature(fault: IncidentSummary) -> tuple[object, ...]:
 
 
 def _has_got_past(status: JobVerdict, fault: IncidentSummary) -> bool:
-    """Whether the job has succeeded, or a later attempt has completed more steps than the one that the fault ended."""
-    reached = {attempt["attempt"]: attempt["completed_step"] or 0 for attempt in status["attempts"]}
-    later = max((step for attempt, step in reached.items() if attempt > fault["attempt"]), default=0)
-    return status["state"] == JobState.SUCCEEDED or later > reached.get(fault["attempt"], 0)
+    """Whether the job has succeeded, or a later attempt has completed more steps than the one that the fault ended.
+
+    That must have happened before any fault ended the job, because the user may have fixed the cause since.
+    """
+    attempts = [one for one in status["attempts"] if one["attempt"] >= fault["attempt"]]
+    for before, attempt in pairwise(attempts):
+        if before["outcome"] == "fault" and attempt["began_because"] == REQUESTED:
+            return False
+        if (attempt["completed_step"] or 0) > (attempts[0]["completed_step"] or 0):
+            return True
+    return status["state"] == JobState.SUCCEEDED
 
 
 def _list_faults(label: str, faults: list[IncidentSummary]) -> list[str]:

@@ -31,6 +31,7 @@ from zrun.decisions.views.schema import JobSummary
 UNKNOWN: Final = "UNKNOWN"
 """The state shown for a job whose coordinator does not respond."""
 _BEFORE_OPTION: Final = re.compile(r" (?=--?[a-zA-Z]|[\w.]+=)(?=(?:[^']*'[^']*')*[^']*$)")  # and outside quotes
+_FOLDER_OF_PROGRAM: Final = re.compile(r"^/\S*/")
 
 
 class _ListedJob(JobSummary):
@@ -149,14 +150,20 @@ def _as_shown(row: dict[str, Any]) -> dict[str, Any]:
 
 
 def _tell_apart(rows: list[dict[str, Any]]) -> Iterator[str]:
-    """Yield each run's command, or only the options in which it differs from others of its name."""
+    """Yield each run's command, or only the options in which it differs from others of its name.
+
+    An absolute path of the program, as a tool gives it, would fill the column. It is cut down to the file's name.
+    """
     parts = [_BEFORE_OPTION.split(row["command"]) for row in rows]
     shared: dict[str, set[str]] = {}
     for row, own in zip(rows, parts, strict=True):
         shared.setdefault(row["name"], set(own)).intersection_update(own)
     for row, own in zip(rows, parts, strict=True):
         differing = [part for part in own if part not in shared[row["name"]]]
-        yield " ".join(["…", *differing]) if 0 < len(differing) < len(own) else row["command"]
+        if 0 < len(differing) < len(own):
+            yield " ".join(["…", *differing])
+        else:
+            yield row["command"] if differing else _FOLDER_OF_PROGRAM.sub("…/", row["command"])
 
 
 def _cells(row: dict[str, Any], arguments: str) -> list[str]:

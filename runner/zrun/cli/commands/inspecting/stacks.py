@@ -21,7 +21,7 @@ _TIMEOUT_S = 15.0
 @job_command
 @click.option("--rank", metavar="R[,R]", help="Show only these ranks, for example 0,2 or 0-7.")
 def stacks(target: Target, rank: str | None, as_json: bool) -> int:
-    """Show the current stack traces of JOB's ranks, grouping identical stacks."""
+    """Show the current stack traces of JOB's ranks, grouping identical stacks. The main thread comes last."""
     chosen = set(parse_numbers(rank, "rank")) if rank else None
     _refuse_if_over(target)
     with target.live_client() as client:
@@ -47,12 +47,13 @@ def stacks(target: Target, rank: str | None, as_json: bool) -> int:
 
 def _refuse_if_over(target: Target) -> None:
     state = target.read_verdict()["state"]
-    if target.folder is not None and state in FINAL:
-        where = (
-            f"stack traces of its incidents are in {target.folder.root / 'incidents'}; see `zrun incidents "
-            f"{target.job}`"
-        )
-        raise UnreachableError(f"{target.job} has finished ({state})", where)
+    if target.folder is None or state not in FINAL:
+        return
+    incidents = target.folder.root / "incidents"
+    hint = "it has stored no stack traces"
+    if any(incidents.glob("*/stacks/*")):
+        hint = f"stack traces of its incidents are in {incidents}; see `zrun incidents {target.job}`"
+    raise UnreachableError(f"{target.job} has finished ({state})", hint)
 
 
 def _incident_stacks(client: Client, job: str, status: JobStatus, since: JobStatus | None = None) -> list[StackGroup]:

@@ -55,7 +55,7 @@ def describe_status(found: StatusView) -> list[str]:
     """Format a job's status as lines of text."""
     found = as_shown(found)
     details = [
-        *([format_progress(found)] if found["step"] else []),
+        *_progress(found),
         *_bad_losses(found),
         *_format_counters(found),
         *([format_time(found["time"])] if found["time"] else []),
@@ -89,6 +89,14 @@ def _title(found: StatusView) -> str:
     return f"{found['job']}  {painted}  {console.one_line(reason, most)}".rstrip()
 
 
+def _progress(found: StatusView) -> list[str]:
+    """A verdict has no current metrics, but it has the last loss."""
+    if found["state"] in FINAL and (loss := found["loss"]) is not None:
+        found = found.copy()
+        found["metrics"] = {loss["name"]: loss["value"], **found["metrics"]}
+    return [format_progress(found)] if found["step"] else []
+
+
 def _bad_losses(found: StatusView) -> list[str]:
     losses = found["bad_losses"][-3:]
     return [f"warning: {console.one_line(loss['text'])}{format_way_back(found, loss)}" for loss in losses]
@@ -111,8 +119,11 @@ def _findings(found: StatusView) -> list[str]:
 def _history(found: StatusView) -> list[str]:
     """Format the latest attempts and incidents."""
     notable = [one for one in found["incidents"] if one["open"] or is_notable(one, None)]
+    attempts = found["attempts"]
+    if found["state"] in {JobState.SETUP, JobState.STARTING}:
+        attempts = [{**one, "outcome": one["outcome"] or "starting"} for one in attempts]
     return [
-        *format_attempts(found["attempts"], 5),
+        *format_attempts(attempts, 5),
         *(f"incident {one['id']}: {headline(one)}" for one in notable[-5:]),
     ]
 
@@ -143,7 +154,9 @@ def _newest_checkpoint(found: StatusView) -> list[str]:
     # Until the ranks have resumed, nobody reports the step of the snapshots.
     held = any(node["held_memory"]["snapshots"] for node in found["nodes"])
     if held and found["state"] in {JobState.RECOVERING, JobState.STARTING, JobState.SETUP}:
-        return [f"newest checkpoint: {text or 'none'}; a snapshot in memory may be newer"]
+        if not text:
+            return ["no checkpoint on disk; the ranks will look for a snapshot in memory"]
+        text += "; a snapshot in memory may be newer"
     return [f"newest checkpoint: {text}"] if text else []
 
 
@@ -212,6 +225,7 @@ def _hardware(nodes: list[NodeStatus]) -> list[str]:
 
 def _ranks(found: StatusView) -> list[str]:
     ends = {end["rank"]: end["kind"] for end in last_attempt(found)["ends"]}
+    since = "before the end" if found["state"] in FINAL else "ago"
     rows = [
         [
             str(rank["rank"]),
@@ -222,7 +236,7 @@ def _ranks(found: StatusView) -> list[str]:
             str(rank["step"] or "-"),
             rank["batch"] or "-",
             *([format_waits(rank["time"])] if found["time"] else []),
-            f"{format_duration(rank['age_s'])} ago",
+            f"{format_duration(rank['age_s'])} {since}",
             describe_wait(rank),
         ]
         for node in found["nodes"]
