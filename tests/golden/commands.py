@@ -19,6 +19,7 @@ WORK = "work"
 COMMANDS = {
     "loop": (["--capture-loop"], ["python", "loop.py"]),
     "stages": ([], ["bash", "stages.sh"]),
+    "tool": ([], ["python", "tool.py"]),
 }
 """zrun's options, and the command."""
 _SCRIPTS = Path(__file__).with_name("scripts")

@@ -35,6 +35,7 @@ JOBS = {
     ),
     "no-optimizer": FailingJob("no_optimizer.py"),
     "bad-load": FailingJob("bad_load.py", "checkpoint: {memory_every: off}\ndata: {max_quarantined: 0}\n"),
+    "other-loop": FailingJob("other_loop.py", "checkpoint: {memory_every: 4 steps}\ndata: {max_quarantined: 0}\n"),
 }
 SECRET = "the-secret-of-the-recording"
 _SCRIPTS = Path(__file__).with_name("scripts") / "failures"

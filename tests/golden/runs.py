@@ -62,9 +62,9 @@ def record(name, archive):
 
 
 def pack(folder, archive):
-    """Archive a job's folder, which is inside a temporary one. Only its own path and the interpreter's come back."""
+    """Archive a job's folder, which is inside a temporary one. The path of that one does not come back."""
     replacements = {value: name for name, value in _placeholders(folder).items()}
-    _substitute(folder, replacements | {str(folder.parent): "/GOLDEN_TEMP"} | _installation())
+    _substitute(folder, replacements | {str(folder.parent): "/GOLDEN_TEMP"})
     with tarfile.open(archive, "w:xz") as tar:
         tar.add(folder, ".", filter=without_owner)
 
@@ -118,13 +118,13 @@ def without_owner(member):
 
 
 def _placeholders(folder):
-    return {"/GOLDEN_WORKDIR": str(folder), PYTHON: sys.executable}
-
-
-def _installation():
-    """Return placeholders for the folders that tracebacks name."""
-    packages = Path(msgspec.__file__).resolve().parents[1]
-    return {str(packages): "/GOLDEN_PACKAGES", str(Path(__file__).parents[2]): "/GOLDEN_SOURCE"}
+    """The folders in tracebacks come back too, because zrun tells the user's frames from others by them."""
+    return {
+        "/GOLDEN_WORKDIR": str(folder),
+        PYTHON: sys.executable,
+        "/GOLDEN_PACKAGES": str(Path(msgspec.__file__).resolve().parents[1]),
+        "/GOLDEN_SOURCE": str(Path(__file__).parents[2]),
+    }
 
 
 def _substitute(folder, replacements):

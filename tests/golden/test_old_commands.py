@@ -49,3 +49,9 @@ def test_a_shell_script_passes_over_its_first_launch_and_resumes_its_second(arch
     first, second = resume("stages", archive, tmp_path)
     assert (tmp_path / commands.WORK / "prepared.txt").read_text() == "prepared\n"
     assert second["resumed_from"]["step"] == first["completed_step"] >= PREEMPTED_AT
+
+
+@each_archive("tool")
+def test_a_python_tool_resumes_its_launch(archive, tmp_path):
+    first, second = resume("tool", archive, tmp_path)
+    assert second["resumed_from"]["step"] == first["completed_step"] >= PREEMPTED_AT

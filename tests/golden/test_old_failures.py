@@ -24,6 +24,7 @@ from zrun.restart.script_saves.earlier_output.own_folders import OwnFolders
 from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.uncounted_saves import UncountedSaves
 from zrun.restart.verify.step_recorder import StepRecorder
+from zrun.state.resume import state_sequence
 
 HERE = Path(__file__).parent
 IN_CI = {("0.5.0", "own-saves")}
@@ -33,6 +34,7 @@ RESUMES = {
     "captured": {"resumed_step": 61},
     "no-optimizer": {},
     "bad-load": {"resumed_step": 9},
+    "other-loop": {"first_step": 1, "lost_work": True},
 }
 """What the attempt that finishes must say. A plain loop is verified only by the earlier release's step records."""
 DECIDED = {
@@ -153,6 +155,13 @@ def test_a_checkpoint_that_did_not_load_is_known_with_its_error(ledger, tmp_path
     assert "KeyError" in error
 
 
+@each_archive("other-loop")
+def test_a_loop_that_took_no_state_is_known_with_the_reason(ledger):
+    with patch("zrun.restart.script_saves.hooks.current", return_value=MagicMock(entries=ledger.earlier())):
+        assert state_sequence.rejected_before() == 2
+        assert "does not continue at a checkpoint's step" in state_sequence.earlier_obstacle()
+
+
 @each_archive(starts_job=True)
 def test_the_job_resumes_and_ends_like_an_undisturbed_one(make_job, archive, monkeypatch):  # noqa: F811
     job = make_job("unused.py", env={"GOLDEN_TOKEN": "a-newer-secret"})
@@ -166,7 +175,7 @@ def test_the_job_resumes_and_ends_like_an_undisturbed_one(make_job, archive, mon
     assert after["job"] == before["job"]
     assert [risk["code"] for risk in after["resume_risks"]] == [risk["code"] for risk in before["resume_risks"]]
     last = after["attempts"][-1]
-    assert not last["lost_work"], job.story()
-    assert {key: last[key] for key in RESUMES[name_of(archive)]} == RESUMES[name_of(archive)], job.story()
+    wanted = {"lost_work": False} | RESUMES[name_of(archive)]
+    assert {key: last[key] for key in wanted} == wanted, job.story()
     weights, expected = (json.loads((job.folder / name).read_text()) for name in ("weights.json", "expected.json"))
     assert weights == pytest.approx(expected, abs=ROUNDING)
