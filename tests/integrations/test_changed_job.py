@@ -11,7 +11,7 @@ import lightning.pytorch as pl
 import torch
 from zrun.watch.rank.context import current_rank
 
-with open("settings.json" if os.path.exists("settings.json") else "decay.txt") as file:
+with open("settings.json" if os.path.exists("settings.json") else ".cache/decay.txt") as file:
     decay = json.load(file)
 
 
@@ -71,9 +71,10 @@ def test_an_edit_starts_a_new_run_and_resume_says_that_it_has_no_effect(make_job
 def test_an_edit_that_only_the_optimizer_shows_starts_a_new_run_too(make_job):
     job = make_job("train.py")
     (job.folder / "train.py").write_text(SCRIPT)
+    (job.folder / ".cache").mkdir()  # a file in a hidden folder is no settings file
 
     def run(decay, *options):
-        (job.folder / "decay.txt").write_text(str(decay))
+        (job.folder / ".cache/decay.txt").write_text(str(decay))
         done = job.zrun("--nproc-per-node=1", *options, "train.py", timeout=300)
         assert done.returncode == PREEMPTED, done.stderr
         return done.stdout + done.stderr
