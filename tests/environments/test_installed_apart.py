@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 PROBE = """\
 import importlib.util, os, sys
 import zrun.worker
-leaked = [name for name in ("click", "fastapi", "numpy", "zrun.cli") if importlib.util.find_spec(name)]
+leaked = [name for name in ("click", "fastapi", "numpy", "structlog") if importlib.util.find_spec(name)]
 import users_own
 os.write(1, f"prefix={sys.prefix} leaked={leaked} root={os.geteuid() == 0}\\n".encode())
 sys.exit(os.path.exists("broken"))
@@ -77,6 +77,7 @@ class User:
             r"^(?:\[rank 0\] )?(prefix=.*)", output, re.MULTILINE
         )  # a verdict repeats lines, but indents them
         assert set(found) == {f"prefix={self.train} leaked=[] root=False"}, output
+        assert "zrun: warning" not in output
         return len(found)
 
 

@@ -6,6 +6,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +23,7 @@ KEEP_FINISHED: Final = "the command has failed after a launch had finished; with
 GRACE_S: Final = 120.0
 _SHELLS: Final = frozenset({"bash", "sh", "dash", "zsh", "ksh", "busybox"})
 _REMOTE: Final = frozenset({"srun", "ssh", "pdsh", "mpirun", "mpiexec", "docker", "podman", "apptainer", "singularity"})
+_OWN_MODULES: Final = ("zrun.cli.", "zrun.launch.", "zrun.worker.added_rank")
 _RANK_VARIABLES: Final = (b"LOCAL_RANK", b"WORLD_SIZE", b"MASTER_PORT", b"TORCHELASTIC_RUN_ID")
 _LOOK_EVERY_S: Final = 1.0
 _LONG_S: Final = 300.0
@@ -144,7 +146,8 @@ def _has_job(pid: int) -> bool:
 
 
 def _is_zrun(pid: int) -> bool:
-    return any(word.startswith(("zrun.cli.", "zrun.launch.", "zrun.worker.added_rank")) for word in _words(pid)[:4])
+    """Whether the process runs one of zrun's modules, after any number of the interpreter's options."""
+    return any(option == "-m" and module.startswith(_OWN_MODULES) for option, module in pairwise(_words(pid)))
 
 
 def _words(pid: int) -> list[str]:
