@@ -64,6 +64,7 @@ def test_an_overlapped_snapshot_is_exact_or_discarded_whenever_the_state_is_writ
 
 
 @pytest.mark.usefixtures("simulator_only")
+@pytest.mark.disables_hooks  # snapshot-overlap, with the notice that is counted below
 def test_a_script_that_writes_its_weights_early_gets_one_notice_and_still_resumes_exactly(device_job, torchrun_weights):
     run = f"{TRAIN} --steps 20 --read-every 100 --decay-from 5"
     job = device_job(f"{run} --link-seconds 0.03 --fault kill --at 16", nproc=1, every=100, memory="2 steps")

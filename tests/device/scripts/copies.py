@@ -7,6 +7,7 @@ import torch
 from tests.device.accelerator import DEVICE, busy
 
 from zrun.core.errors import CheckpointError
+from zrun.core.hooks.dynamo import observed
 from zrun.core.ipc.settings import RankSettings
 from zrun.integrations.logged import LoggedValues
 from zrun.restart.models.checksums import checksums
@@ -76,10 +77,10 @@ def framework_loss():
     rank, patches = RankContext(0, 1, 1, RankSettings(), heartbeat=Mock(completed=int)), Mock()
     values = LoggedValues(patches, rank)
     values.watch_steps("training_step", int)
-    _, around = patches.around.call_args.args
+    _, observer, guard = patches.observe.call_args.args
     loss = torch.tensor(float("nan")).to(DEVICE)
     busy(2.0)
-    around(lambda _: loss, 6)
+    observed(lambda _: loss, observer, guard=guard)(6)
     early = recorder_of(rank).finite_loss()
     values.finish()
     return [early, recorder_of(rank).finite_loss()]
