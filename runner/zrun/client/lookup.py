@@ -245,9 +245,8 @@ def find(job: str | None, coordinator: str | None = None) -> Target:
 
 def _find_last_launch(job: str | None, entries: list[registry.RunEntry]) -> registry.RunEntry | None:
     """Return the last launch of the command `job`, if that has ended and left no run of its own."""
-    if not job or any(entry.job == job for entry in entries):
-        return None
-    return next((entry for entry in entries if entry.host == job), None)
+    launch = next((entry for entry in entries if entry.host and entry.host == job), None)
+    return None if launch is None or launch.folder.with_name(launch.host).exists() else launch
 
 
 def find_run(job: str | None, coordinator: str | None = None) -> Target:
