@@ -54,6 +54,7 @@ class Side:
         variables = {name: value for name, value in os.environ.items() if not name.startswith(of_the_tests)}
         variables["PATH"] = f"{self.root / 'bin'}:{Path(sys.executable).parent}:{variables['PATH']}"
         variables |= {"TERM": "xterm", "DS_ACCELERATOR": "cpu", "SIDE_ROOT": str(self.root)}
+        variables["MLFLOW_DISABLE_TELEMETRY"] = "true"  # or it exports a random id, and may use the network
         self.job = Job(self.folder, variables)
 
     @property

@@ -203,6 +203,7 @@ def test_a_variable_that_only_resembles_a_systems_counts(assignment):
 def test_what_systems_set_does_not_count():
     given = (
         "SLURM_JOB_ID=1 ENVIRONMENT=BATCH HOSTNAME=a TMPDIR=/a TEMP=/a LANG=en_US.UTF-8 STY=1 WINDOW=0 SSH_TTY=a "
+        "_MLFLOW_TELEMETRY_SESSION_ID=f60e "
         "KUBERNETES_SERVICE_HOST=a WEB_SERVICE_HOST=a WEB_SERVICE_PORT=1 WEB_PORT=a WEB_PORT_80_TCP_ADDR=a WEB_SIZE=1"
     )
     assert counting(dict(one.split("=") for one in given.split())) == {"WEB_SIZE": "1"}

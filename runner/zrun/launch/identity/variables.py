@@ -40,6 +40,8 @@ _NAMES: Final = frozenset(
         *("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "WANDB_API_KEY", "COMET_API_KEY", "NEPTUNE_API_TOKEN"),
         *("MLFLOW_TRACKING_TOKEN", "MLFLOW_TRACKING_PASSWORD", "GITHUB_TOKEN", "JUPYTERHUB_API_TOKEN"),
         *("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "KRB5CCNAME", "XAUTHORITY"),
+        # MLflow draws this at its import, so a launcher or tool that imports it passes a new value each time
+        "_MLFLOW_TELEMETRY_SESSION_ID",
         # shells and make
         *("_", "PWD", "OLDPWD", "SHLVL", "SHELL", "PS1", "PS2", "PS4", "PATH", "MANPATH", "MOTD_SHOWN"),
         *("MAKEFLAGS", "MFLAGS", "MAKE_TERMOUT", "MAKE_TERMERR"),
