@@ -190,8 +190,9 @@ def test_a_live_hang_has_one_rank_line_and_collective_everywhere(capsys):
 
 
 def test_a_proved_hang_is_announced_with_the_line_that_its_stacks_give_later(capsys):
-    stopped = Failure(1, "a", FailureKind.HUNG, 1.0, where="train.py:37")
-    play = running().given(verified(1, 60), suspects(1, provable=True), After(0.5))
+    stopped = Failure(1, "a", FailureKind.ENDED_BY_US, 1.0, where="train.py:37")
+    play = running().given(verified(1, 60), suspects(1, provable=True), After(3.5))
+    assert "waiting for the workers" in play.job.reason
     fails(play, 1, stopped, step=60)
     (line,) = [line for line in render(play, capsys)["console"].splitlines() if "RECOVERING" in line]
     assert "at train.py:37" in line

@@ -372,7 +372,7 @@ class Viewer:
         state = status["state"]
         reason = status["reason"]
         began = now if self._doubt_since is None else self._doubt_since
-        is_incomplete = _is_restart_in_doubt(status, incident) or _awaits_stacks(status, incident)
+        is_incomplete = _is_restart_in_doubt(status, incident) or _awaits_source_line(status, incident)
         self._doubt_since = began if is_incomplete else None
         if self._doubt_since is not None and now - began < SLOW_STAGE_S:
             return
@@ -498,11 +498,11 @@ def _is_restart_in_doubt(status: StatusView, incident: IncidentSummary) -> bool:
     return status["state"] == JobState.RECOVERING and undecided and not got_further
 
 
-def _awaits_stacks(status: StatusView, incident: IncidentSummary) -> bool:
-    """Whether the stacks of a hang are still being taken. The cause is printed once, so it waits for their line."""
-    is_settling = incident["open"] and not incident["decision"] and _WAITING not in status["reason"]
+def _awaits_source_line(status: StatusView, incident: IncidentSummary) -> bool:
+    """Whether a hang may still get its source line, which can come as late as the end of its ranks."""
+    undecided = incident["open"] and not incident["decision"]
     is_hang = status["state"] == JobState.RECOVERING and incident["class"] == FaultClass.HANG
-    return is_hang and is_settling and not incident["where"]
+    return is_hang and undecided and not incident["where"]
 
 
 def _starts_again(status: StatusView) -> bool:
