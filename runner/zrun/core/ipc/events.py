@@ -139,6 +139,7 @@ class RankEventFields(TypedDict, total=False):
     error: str
     disk_full: bool
     problem: str
+    at_fault: bool
     saved: bool
     obeys: bool
     resumable: bool
