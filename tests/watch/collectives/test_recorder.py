@@ -226,6 +226,7 @@ def test_a_forked_child_writes_nothing_into_the_heartbeat(make_stage: MakeStage,
 
 @pytest.mark.long
 @pytest.mark.system("g++")
+@pytest.mark.disables_hooks  # the native CRC-32, which is in the same library
 def test_a_library_that_others_could_have_written_is_refused_and_python_records(
     make_stage: MakeStage, cache: Path, tmp_path: Path
 ) -> None:
