@@ -76,6 +76,7 @@ def forked(*, jobs=True):
 
 def pytest_unconfigure():
     for process, server in _servers.values():
+        server.connection.shutdown(socket.SHUT_RDWR)  # a loader's worker that a test has forked may still hold it
         server.connection.close()
         process.wait()
 
