@@ -5,6 +5,7 @@ import mmap
 import os
 import re
 import socket
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -79,6 +80,14 @@ def test_a_lock_file_that_says_nothing_readable_is_as_an_empty_one(tmp_path: Pat
     (tmp_path / "lock").write_text(text, "latin-1")
     lock = ShimLock(tmp_path / "lock")
     assert lock.read() == Inventory()
+    lock.close()
+
+
+def test_an_inventory_counts_even_if_its_shim_died_before_it_had_shortened_the_file(tmp_path: Path) -> None:
+    inventory = Inventory(this_machine(), (1, 1), 5.0, ["a"], [], [(2, 2)])
+    (tmp_path / "lock").write_text(json.dumps(asdict(inventory)) + "146, 925917]]}")
+    lock = ShimLock(tmp_path / "lock")
+    assert lock.read() == inventory
     lock.close()
 
 

@@ -1,7 +1,6 @@
 """A real shim, with the test as its agent: what it kills and removes, and what it leaves alone."""
 
 import asyncio
-import json
 import os
 import secrets
 import shutil
@@ -10,7 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field
 from multiprocessing import shared_memory
 from pathlib import Path
@@ -20,6 +19,7 @@ import pytest
 
 from zrun.agent.host import cgroup
 from zrun.agent.shim.client import KeepaliveThread, ShimClient
+from zrun.agent.shim.lock import ShimLock
 from zrun.agent.shim.process_tree import should_give_up
 from zrun.core.host import procfs, syscalls
 from zrun.core.host.private_files import open_append
@@ -105,6 +105,11 @@ class Bench:
         assert self.link.pid is not None
         return self.link.pid
 
+    def unmarked(self) -> set[Proc]:
+        """Those that a successor would find in the lock file, which the shim rewrites in place."""
+        with closing(ShimLock(self.folder / "lock")) as lock:
+            return lock.read().unmarked_processes
+
     def family(self) -> set[Proc]:
         """All below the shim."""
         pids = procfs.descendants(self.shim())
@@ -160,7 +165,7 @@ def test_a_dead_or_stopped_shim_is_replaced_by_one_that_kills_its_process_tree(
     async def story(one: Bench) -> None:
         one.more = ["--no-cgroup"] if means != "cgroup" else []
         family = await with_all_escaped(one)
-        await one.until(lambda: json.loads((tmp_path / "lock").read_text())["unmarked"])  # the daemon was seen
+        await one.until(one.unmarked)  # the daemon was seen
         os.kill(one.shim(), number)
         await one.until(lambda: one.message("lost"), 20)
         await one.start()
@@ -204,7 +209,7 @@ def test_a_shim_that_waits_for_a_stopped_one_ends_it(tmp_path: Path) -> None:
 
     async def story(one: Bench) -> None:
         family = await with_all_escaped(one)
-        await one.until(lambda: json.loads((tmp_path / "lock").read_text())["unmarked"])  # needed without a cgroup
+        await one.until(one.unmarked)  # needed without a cgroup
         old, shim = one.link, one.shim()
         os.kill(shim, signal.SIGSTOP)
         one.link = None

@@ -66,7 +66,8 @@ class ShimLock:
         """Return the last holder's inventory, or an empty one if it is missing or from another machine."""
         text = os.pread(self._handle, 1 << 20, 0).decode("utf-8", "replace")
         try:
-            found: Any = json.loads(text)
+            # A shim that died between its write and the truncation has left the end of a longer inventory.
+            found: Any = json.JSONDecoder().raw_decode(text)[0]
             inventory = Inventory(
                 machine=str(found["machine"]),
                 holder=_pair(found["holder"]),
