@@ -1,10 +1,10 @@
-"""A real Trainer that had finished before a restart takes no further step."""
+"""A real Trainer that has finished: its last checkpoint is reported, and a restart takes no further step."""
 
 import json
 
 import pytest
 
-SCRIPT = """
+TRAIN = """
 import json, os, torch
 from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
 
@@ -24,8 +24,12 @@ def train(name, resume=None, callbacks=None, **options):
     trainer = Trainer(model, args, train_dataset=rows, eval_dataset=rows[:8], callbacks=callbacks)
     trainer.train(resume)
     results[name] = [trainer.state.global_step, trainer.state.num_train_epochs, model.line.weight.tolist()]
+    return trainer
 
-results, again = {}, os.environ["ZRUN_ATTEMPT"] == "2"
+results = {}
+"""
+SEVERAL = """
+again = os.environ["ZRUN_ATTEMPT"] == "2"
 train("bare")
 train("named", "named/checkpoint-6" if again else None)
 train("newest", again or None, learning_rate=0.2 if again else 0.1)  # another rate turns the automatic resume off
@@ -42,9 +46,17 @@ json.dump(results, open(f"results.{1 + again}", "w"))
 def test_a_restart_leaves_the_step_and_the_weights_as_they_were(make_stage):
     for attempt in (1, 2):
         stage = make_stage(attempt=attempt)
-        assert stage.launch(stage.script(SCRIPT)).wait(250) == 0, stage.story()
+        assert stage.launch(stage.script(TRAIN + SEVERAL)).wait(250) == 0, stage.story()
         assert stage.notes("warning") == []
     first, second = (json.loads((stage.folder / f"results.{attempt}").read_text()) for attempt in (1, 2))
     assert (first.pop("longer")[0], second.pop("longer")[0]) == (6, 8)
     assert [step for step, *_ in first.values()] == [6, 6, 6, 6]
     assert second == first
+
+
+@pytest.mark.extended
+def test_a_checkpoint_is_named_by_its_folder_although_the_model_is_saved_beside_it(make_stage):
+    stage = make_stage()
+    assert stage.launch(stage.script(TRAIN + "train('out').save_model()")).wait(250) == 0, stage.story()
+    announced = [(note["step"], note["path"]) for note in stage.notes("script-saved")]
+    assert announced == [(step, str(stage.folder / f"out/checkpoint-{step}")) for step in (3, 6)]

@@ -282,14 +282,15 @@ class FrameworkCheckpoints:
         chosen = self.select()
         return 0 if chosen.path is None or self._candidate(chosen.path).lossy else chosen.step
 
-    def _judge(self, step: int) -> SaveTerms | None:
-        """Return the terms on which a restart would use the save after the job's `step`, or None if it would not."""
+    def _judge(self, step: int) -> tuple[Path, SaveTerms] | None:
+        """Return the checkpoint saved after the job's `step` and its terms, or None if a restart would not use it."""
         chosen = self.select()
         if chosen.path is None or self._rank.settings.resume == "never" or self._saved_after.get(chosen.path) != step:
             return None
         candidate = replace(self._candidate(chosen.path), lacks=chosen.lacks)
         lacks = "a part of the trained state" if candidate.lossy else str(chosen.lacks)
-        return SaveTerms(how=f"which {self.format.framework} loads", lacks=lacks, lead=chooser.lead_needed(candidate))
+        terms = SaveTerms(how=f"which {self.format.framework} loads", lacks=lacks, lead=chooser.lead_needed(candidate))
+        return chosen.path, terms
 
     def is_visible(self, path: str) -> bool:
         return self._stamp(path) is not None

@@ -49,8 +49,8 @@ class FrameworkTerms:
     """Lets the newest training under Trainer or Lightning judge the saves, because it chooses among them later."""
 
     def __init__(self, _rank: RankContext) -> None:
-        self.judge: Callable[[int], SaveTerms | None] | None = None
-        """Takes the job's step of a save. Returns None if a restart would not use that save."""
+        self.judge: Callable[[int], tuple[Path, SaveTerms] | None] | None = None
+        """Takes the job's step of a save. Returns the checkpoint in it that a restart would use, if there is one."""
 
 
 class Announcer:
@@ -109,9 +109,13 @@ class Announcer:
 
     def _announce(self, step: int, path: str, next_s: float = 0.0, *, is_export: bool) -> None:
         judge = self._rank.part(FrameworkTerms).judge
-        terms = self._terms_of_script(Path(path), is_export=is_export) if judge is None else judge(step)
-        if terms is not None and (judge is None or self._is_shared(Path(path))):
-            announce(self._rank, step, path, next_s, terms)
+        if judge is None:
+            announce(self._rank, step, path, next_s, self._terms_of_script(Path(path), is_export=is_export))
+        elif (chosen := judge(step)) is not None:
+            # `path` may also cover what the script has saved after the same step, such as the final model.
+            checkpoint, terms = chosen
+            if self._is_shared(checkpoint.absolute()):
+                announce(self._rank, step, checkpoint, next_s, terms)
 
     def _terms_of_script(self, path: Path, *, is_export: bool) -> SaveTerms:
         """Count on a way to resume that has worked. Count on an untried one only for a save with an optimizer."""
