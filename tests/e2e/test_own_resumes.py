@@ -52,6 +52,25 @@ def test_a_resume_that_loses_weights_ends_the_job_without_a_retry(make_job, tmp_
 
 
 @pytest.mark.long
+def test_a_bug_after_the_last_step_fails_twice_and_its_fix_repeats_no_step(make_job, tmp_path):
+    script = (SCRIPTS / "unedited/resume_option.py").read_text().replace("step % 5", "step % 6")
+    ending = 'if rank == 0:\n    torch.save(model.state_dict(), "model.pt")\n    Path("reports/done").touch()\n'
+    (tmp_path / "train.py").write_text(script + ending)
+    job = make_job(str(tmp_path / "train.py"))
+    assert job.run() == 100, job.story()
+    assert "the same failure twice" in job.verdict["reason"]
+    assert job.verdict["hint"].startswith("fix the error at ")
+    assert (job.verdict["resume_point"]["source"], job.verdict["resume_point"]["step"]) == ("script", 18)
+    (job.folder / "reports").mkdir()
+    (job.folder / "weights").unlink()
+    job.in_background("resume", job.run_dir.name)
+    assert job.finish() == 0, job.story()
+    assert [one["first_step"] for one in job.verdict["attempts"]] == [1, None, None]
+    assert job.verdict["resume_risks"] == []
+    assert (job.folder / "weights").read_text() == undisturbed_weights()
+
+
+@pytest.mark.long
 def test_each_rank_verifies_its_own_shards(make_job):
     job = make_job(str(SCRIPTS / "unedited/resume_shards.py"))
     assert job.run() == 0, job.story()

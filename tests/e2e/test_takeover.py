@@ -97,6 +97,16 @@ def folder(tmp_path):
     assert left == []
 
 
+def test_a_preempted_script_without_a_launcher_is_told_that_nothing_was_saved(folder):
+    folder.write("run.sh", "python stage.py one\necho evaluated >> stages\n")
+    folder.write("hold-one", "")
+    command = folder.type("bash", "run.sh")
+    folder.reaches("one")
+    command.terminate()
+    assert folder.finish() == 105
+    assert "reached no launcher that zrun took over, so zrun saw no steps and saved nothing" in folder.output()
+
+
 def test_a_preempted_script_resumes_after_its_finished_launch(folder):
     folder.write("run.sh", TWO_STAGES)
     folder.write("hold-two", "")

@@ -273,7 +273,7 @@ def choose(job: str | None, candidates: list[tuple[str, str]]) -> str:
     """Return the id that `job` selects from (id, name) pairs, which must be sorted newest first."""
     if job is None:
         if not candidates:
-            raise NotFoundError("no jobs found", "start one with `zrun launch FILE`")
+            raise NotFoundError("no jobs found", "start one by putting `zrun` in front of your training command")
         return candidates[0][0]
     if exact := [found for found, _ in candidates if found == job] or [
         found for found, name in candidates if name == job

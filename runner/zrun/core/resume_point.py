@@ -23,7 +23,7 @@ class Obstacle(StrEnum):
     """The script has a checkpoint, and may load it by itself. zrun cannot make it do so."""
     IGNORED = "ignored"
     NOT_ACCEPTED = "not-accepted"
-    """The script accepts none of zrun's values for its resume option, so the job fails and keeps the checkpoint."""
+    """The script trains with none of zrun's values for its resume option, so the job fails and keeps the checkpoint."""
     OBSERVED = "observed"
     NEVER = "never"
 
@@ -33,5 +33,5 @@ class SavedWork(StrEnum):
 
     CERTAIN = "certain"
     IF_LOADED = "if-loaded"
-    """The script has a checkpoint, and may load it by itself."""
+    """The script has a checkpoint, and zrun cannot tell whether it will load it."""
     NONE = "none"

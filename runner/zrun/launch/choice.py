@@ -197,7 +197,7 @@ def describe_resume(saved: SavedWork, note: str = "") -> str:
     if saved is SavedWork.CERTAIN:
         return f"resuming it{note}"
     if saved is SavedWork.IF_LOADED:
-        return f"resuming it{note}, provided that the script loads its checkpoint by itself"
+        return f"resuming it{note}, provided that the script loads its checkpoint"
     return "zrun knows of no checkpoint that the script loads, so it runs from its start unless an argument names one"
 
 

@@ -65,7 +65,7 @@ def find_saved_work(folder: RunFolder) -> SavedWork:
         return SavedWork.CERTAIN
     if point is None:
         return SavedWork.CERTAIN if own and own["use"] != "ignored" else SavedWork.NONE
-    if point["obstacle"] == Obstacle.NO_KNOWN_WAY:
+    if point["obstacle"] in {Obstacle.NO_KNOWN_WAY, Obstacle.NOT_ACCEPTED}:
         return SavedWork.IF_LOADED
     return SavedWork.CERTAIN if point["source"] == ResumeKind.SCRIPT else SavedWork.NONE
 

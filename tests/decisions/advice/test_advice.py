@@ -211,6 +211,13 @@ def test_a_line_that_has_worked_is_not_simply_called_wrong():
     assert until_failed(failure, play=play)[1] == "fix the error at train.py:10"
 
 
+def test_an_error_after_the_last_step_is_called_wrong_although_the_restart_meets_it_before_any_step():
+    play = running().given(verified(1, 60))
+    fails(play, 1, raised(1, "KeyError", step=60), step=60).given(After(5), heard("a", "running", 2))
+    fails(play, 2, raised(1, "KeyError", step=None, phase="setup"))
+    assert until_failed(play=play.given(After(100)))[1] == "fix the error at train.py:10"
+
+
 @pytest.mark.parametrize("failure", [killed(1), raised(1, "RuntimeError"), gpu_oom(2, 0.5, 78, 0.5, phase="upload")])
 def test_without_evidence_there_is_no_advice(failure):
     assert once(failure)[1] == ""

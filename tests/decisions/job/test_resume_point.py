@@ -1,5 +1,7 @@
 """Where a job would continue if it failed now, and what the status, the verdict and the next command make of that."""
 
+import json
+
 import pytest
 from tests.decisions.playbook import (
     After,
@@ -19,10 +21,13 @@ from tests.decisions.playbook import (
 
 from zrun.cli.output.verdict import format_verdict
 from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.resume_point import SavedWork
+from zrun.core.run_dir import RunFolder
 from zrun.decisions.events import AttemptStarted, ProtectionReported, RiskReported, ScriptSaved
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.resuming import resume_point_view
 from zrun.decisions.views.status import verdict_view
+from zrun.launch.runs import find_saved_work
 from zrun.spec.job import Restart, Torchrun
 from zrun.wire.report import Protection, ScriptSave
 from zrun.wire.risks import ResumeRisk
@@ -123,12 +128,29 @@ def test_an_export_counts_once_the_script_has_resumed_from_it():
     assert (point["source"], point["step"], point["missing"]) == ("script", 20, ["the optimizer's state"])
 
 
-def test_a_checkpoint_that_the_script_does_not_accept_is_named_but_not_promised():
+def test_a_way_to_resume_is_not_called_untried_once_it_has_worked():
+    save = saved(20, how="by setting its --resume, which is untried so far")
+    assert resume_point_view(restart(protected(), save, resumed=20).job, 0)["how"] == "as the last restart did"
+
+
+def test_a_checkpoint_that_the_script_does_not_accept_is_named_but_not_promised(tmp_path):
     play = fails(running().given(After(100), protected(), saved(20), verified(1, 27)), 1, killed(1, step=28), step=27)
     play.given(After(5), heard("a", "running", 2))
     verdict = verdict_view(fails(play, 2, raised(0, step=None, code=ErrorCode.OPTION_EXHAUSTED)).done())
     assert (verdict["state"], verdict["saved"]["step"]) == ("FAILED", 20)
     assert verdict["resume_point"]["text"].startswith("fail again")
+    folder = RunFolder(tmp_path)
+    folder.verdict.write_text(json.dumps(verdict))
+    assert find_saved_work(folder) is SavedWork.IF_LOADED
+
+
+@pytest.mark.parametrize("what", ["stop", "preempt"])
+@pytest.mark.parametrize("saves", [[], [saved(20)]])
+def test_the_advice_to_resume_comes_with_a_warning_if_nothing_was_saved(what, saves):
+    play = running().given(protected(), *saves, verified(1, 27), asks(what))
+    play.given(heard("a", "idle", 1, step=27))
+    text = "\n".join(format_verdict(decode_status(verdict_view(play.done())), "/runs/one"))
+    assert ("the job would start over from step 1, because zrun has seen no checkpoint" in text) is not bool(saves)
 
 
 def test_a_refusal_voids_the_checkpoints_of_earlier_attempts():

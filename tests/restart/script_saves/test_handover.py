@@ -2,6 +2,7 @@
 
 import argparse
 import copy
+import os
 import sys
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import torch
 from tests.restart.verify.test_verification import start
 from tests.worker.hooked import install
 
+from zrun.core import env
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.heartbeat import Flag
@@ -360,3 +362,130 @@ def test_zruns_own_records_are_no_part_of_a_save(start):
     start(2)
     created = {save.id.step: save.folders for save in saves.replay(hooks.current().entries)}
     assert created == {step: {Path(f"out/checkpoint-{step}").resolve()} for step in (2, 4)}
+
+
+def test_a_save_stays_usable_if_a_resumed_script_saves_it_again_before_its_first_step(start, parse):
+    start(1).train(2).save_all().train(2)
+    second = start(2)
+    second.model.load_state_dict(torch.load(parse(("--resume", {})))["model"])
+    second.save_all().train(2)
+    start(3)
+    assert parse(("--resume", {})) == "last.pt"
+
+
+@pytest.mark.parametrize("way", ["in place", "by a rename", "after deleting it"])
+def test_the_last_save_stays_usable_if_a_resumed_script_writes_the_final_model_again(start, parse, way):
+    start(1).train(2).save_all().train(2).save_all().save("model.pt")
+    second = start(2)
+    second.model.load_state_dict(torch.load(parse(("--resume", {})))["model"])
+    if way == "after deleting it":
+        Path("model.pt").unlink()
+    second.save("model.tmp" if way == "by a rename" else "model.pt")
+    if way == "by a rename":
+        Path("model.tmp").replace("model.pt")
+    start(3)
+    assert parse(("--resume", {})) == "last.pt"
+    assert not hooks.current().handover.newest.is_export
+
+
+@pytest.mark.parametrize("fate", ["deleted", "cut off", "replaced without a load"])
+def test_a_save_is_not_offered_once_its_checkpoint_is_lost_before_a_step(start, parse, fate):
+    start(1).train(2).save_all().train(2).save_all().save("model.pt")
+    second = start(2)
+    if fate != "replaced without a load":
+        torch.load("last.pt")
+    if fate == "deleted":
+        Path("last.pt").unlink()
+    else:
+        second.save_all()
+    if fate == "cut off":
+        os.truncate("last.pt", 100)
+    start(3)
+    assert parse(("--resume", {})) is None
+
+
+def report_results(folder):
+    Path(folder, "reports/final.txt").read_text()
+
+
+def load_results(folder):
+    Path(folder, "reports/final.txt").read_text()
+
+
+def end_with(call):
+    try:
+        call(Path("out").absolute())
+    except OSError as error:
+        return refuse(error)
+    raise AssertionError("the call has raised nothing")
+
+
+@pytest.mark.parametrize("is_export", [False, True])
+def test_an_error_that_has_also_followed_training_is_the_scripts_own(start, parse, monkeypatch, is_export):
+    """It names the output folder, which must not be renamed for it either."""
+    first = start(1)
+    Path("out").mkdir()
+    first.train(2)
+    (first.save if is_export else first.save_all)("out/last.pth")
+    assert end_with(report_results) is None
+    monkeypatch.setenv(env.RESTART_CAUSE, "incident 1: crash")
+    for number in (2, 3, 4):
+        start(number)
+        assert parse(("--resume", {})) == "out/last.pth"
+        torch.load("out/last.pth")
+        assert end_with(report_results) is None
+    assert {"option-failed", "set-up-failed"}.isdisjoint(entry["event"] for entry in hooks.current().ledger.read())
+
+
+def test_the_same_message_from_another_call_may_still_be_the_options_failure(start, parse):
+    start(1).train(2).save_all()
+    assert end_with(report_results) is None
+    start(2)
+    parse(("--resume", {}))
+    assert end_with(load_results) == ErrorCode.OPTION_REFUSED
+
+
+def test_a_refusal_does_not_deny_that_the_script_has_read_its_checkpoint(start, parse):
+    start(1).train(2).save_all().train(2)
+    start(2)
+    torch.load(parse(("--resume", {})))
+    assert str(hooks.refusal(NameError("loss"))) == (
+        f"with --resume {Path.cwd()}/last.pt, the script read its checkpoint but took no step: NameError: loss"
+    )
+
+
+def test_a_final_model_does_not_hide_the_folder_of_the_last_checkpoint(start, parse):
+    first = run(start(1), *FOLDERS)
+    save(first, 5, *FOLDERS, "out/model.pt")
+    start(2)
+    assert parse(("--resume", {})) == "out/checkpoint-5"
+
+
+def test_an_optimizer_that_only_the_last_save_has_belongs_to_it(start):
+    first = run(start(1), "model.pt")
+    first.optimizers = [torch.optim.Adam(first.model.parameters())]
+    save(first.train(), 6, "model.pt", "optimizer.pt")
+    start(2)
+    assert not hooks.current().handover.newest.is_export
+
+
+@pytest.mark.parametrize("kind", ["save", "save_all"])
+def test_a_final_model_that_was_cut_off_does_not_cost_the_checkpoint_before_it(start, parse, kind):
+    first = start(1)
+    for _ in range(2):
+        getattr(first.train(2), kind)()
+    first.save("model.pt")
+    os.truncate("model.pt", 100)
+    for number in (2, 3):
+        start(number)
+        assert parse(("--resume", {})) == "last.pt"
+
+
+@pytest.mark.parametrize("saves_before", [0, 1])
+def test_a_cut_off_file_that_a_save_may_need_makes_it_unusable(start, parse, saves_before):
+    first = start(1)
+    for _ in range(saves_before + 1):
+        save(first.train(2), 0, "model.pt", "optimizer.pt")
+    os.truncate("optimizer.pt", 100)
+    start(2)
+    assert parse(("--resume", {})) is None

@@ -16,7 +16,7 @@ from zrun.core.host.file_system import is_network
 from zrun.core.ipc.heartbeat import Flag
 from zrun.formats.script_saves import file_types, history, saves
 from zrun.formats.script_saves.ledger import Entry, Ledger
-from zrun.restart.script_saves import latest, resume_names
+from zrun.restart.script_saves import latest, own_errors, resume_names
 from zrun.restart.script_saves.latest import Checkpoint
 from zrun.restart.script_saves.option_tries import Try, TryOutcome, next_try
 from zrun.watch.errors.outages import find_outage_of
@@ -147,7 +147,7 @@ class Handover:
         def outcome(attempt: int) -> TryOutcome:
             if (attempt, "option-failed") in events:
                 return TryOutcome.REFUSED
-            if (attempt, "stepped") in events:
+            if (attempt, "stepped") in events or (attempt, own_errors.RAISED) in events:
                 return TryOutcome.TRAINED
             return TryOutcome.DIED if causes.get(attempt + 1, "").endswith(("crash", "hang")) else TryOutcome.STOPPED
 
@@ -173,7 +173,9 @@ class Handover:
         if not self._filled or stopped or (succeeded and has_read) or isinstance(error, ResumeRiskError):
             return None
         is_outage = error is not None and find_outage_of(error) is not None
-        return None if is_outage or NOT_THE_SCRIPTS_FAULT.search(text) else self._refuse(ZrunError, text)
+        if is_outage or NOT_THE_SCRIPTS_FAULT.search(text):
+            return None
+        return self._refuse(ZrunError, text, has_read=has_read)
 
     @property
     def has_another_value(self) -> bool:
@@ -186,16 +188,17 @@ class Handover:
             return None
         return self._refuse(ResumeRiskError, "it began training without reading the checkpoint")
 
-    def _refuse(self, kind: type[ZrunError], how: str) -> ZrunError:
+    def _refuse(self, kind: type[ZrunError], how: str, *, has_read: bool = False) -> ZrunError:
         """After the last value, a job falls back to zrun's state, or starts over if the save is only an export.
 
         Otherwise it fails, and keeps its checkpoint.
         """
         can_go_on = self._has_state_left() or (self.passed is not None and self.passed.is_export)
         is_final = self._try.last and not can_go_on
-        error = kind(
-            f"the script did not resume with {self._filled}: {how}", self._ask_for_arguments() if is_final else ""
-        )
+        what = f"the script did not resume with {self._filled}"
+        if has_read:  # the error may come from the load, or be a bug of the code that follows it
+            what = f"with {self._filled}, the script read its checkpoint but took no step"
+        error = kind(f"{what}: {how}", self._ask_for_arguments() if is_final else "")
         error.code = ErrorCode.OPTION_EXHAUSTED if is_final else ErrorCode.OPTION_REFUSED
         if self._try.last and can_go_on:
             self._ledger.append(OPTION_GIVEN_UP)
@@ -207,7 +210,10 @@ class Handover:
         """Give no example, because every value that zrun can think of has failed."""
         setting = "--restart-args" if self._rank.settings.torchrun_form else "restart.args"
         path = self.passed.path if self.passed is not None else "the checkpoint"
-        return f"Give the arguments with which the script resumes in {setting}, where {{checkpoint}} stands for {path}."
+        return (
+            "Fix the error if it is the script's own. Otherwise give the arguments with which the script resumes in "
+            f"{setting}, where {{checkpoint}} stands for {path}."
+        )
 
     def suggest_arguments(self) -> str:
         """Guess what `restart.args` would be for this script."""

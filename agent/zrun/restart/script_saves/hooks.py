@@ -13,12 +13,13 @@ from zrun.core import env
 from zrun.core.hooks.patches import Patches
 from zrun.formats.script_saves.file_types import kind_of_name
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.script_saves import shield
+from zrun.restart.script_saves import own_errors, shield
 from zrun.restart.script_saves.announcements import Announcer
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.file_events import FileEvent, Operation, real_path
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify.verification import Reload
+from zrun.watch.errors.report import exit_code_of
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
@@ -87,9 +88,22 @@ def refusal(error: BaseException | None) -> BaseException | None:
     """Call when the script ends, with its error if any. Returns the error to report if zrun has more to try."""
     if (tracker := current()) is not None:
         with tracker.guard, tracker.paused():
-            if refused := tracker.output.script_ended(error) or tracker.resumption.script_ended(error):
+            if refused := _judge_end(tracker, error):
                 return refused.with_traceback(None if error is None else error.__traceback__)
     return None
+
+
+def _judge_end(tracker: Tracker, error: BaseException | None) -> BaseException | None:
+    resumption = tracker.resumption
+    failure = error if error is not None and exit_code_of(error) else None
+    if failure is not None and own_errors.is_recorded(tracker.entries, failure):
+        own_errors.record(tracker.ledger, failure)  # it shows that this attempt's resume option has worked
+        tracker.output.set_up_passed()
+        return None
+    refused = tracker.output.script_ended(error) or resumption.script_ended(error)
+    if refused is None and failure is not None and (resumption.stepped or resumption.workers_have_stepped()):
+        own_errors.record(tracker.ledger, failure)
+    return refused
 
 
 def expect_resume(checkpoint: str | Path, reload: Reload | None = None) -> None:

@@ -4,7 +4,7 @@ import contextlib
 import os
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import reduce
 from operator import or_
 from pathlib import Path
@@ -12,7 +12,7 @@ from typing import Final
 
 from zrun.formats.script_saves import file_types, kept_files
 from zrun.formats.script_saves.file_types import Holds
-from zrun.formats.script_saves.saves import OCCASIONAL, Save, missing, pattern
+from zrun.formats.script_saves.saves import OCCASIONAL, Save, extra_files, missing, pattern
 
 _NEWEST: Final = 8
 _CHECKED_FILES: Final = 8
@@ -56,8 +56,22 @@ def _is_complete(save: Save, saves: Sequence[Save]) -> bool:
     return missing(save, saves) is None and all(map(file_types.is_complete, files))
 
 
+def _without_extras(save: Save, saves: Sequence[Save]) -> Save:
+    """Leave out what follows the last checkpoint, such as the final model. It may lie elsewhere, or be cut off.
+
+    Intact files stay unless the others hold the optimizer's state, because only some saves may include that.
+    """
+    extras = set(extra_files(save, saves))
+    if not extras:
+        return save
+    if not any(save.holds.get(path, 0) & Holds.OPTIMIZER for path in save.state_files if path not in extras):
+        extras = {path for path in extras if not file_types.is_complete(path)}
+    return replace(save, files={path: kind for path, kind in save.files.items() if path not in extras})
+
+
 def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
     """Prefer saves that hold the most of the training, and take the best model only if there is no other."""
+    saves = [_without_extras(save, saves) for save in saves]
     usable = [save for save in reversed(saves) if save.state_files and not save.damaged]
     most = max(filter(None, map(_contents, usable)), key=lambda holds: (holds & Holds.WEIGHTS, holds), default=None)
     usable = [save for save in usable if most is None or _contents(save) in (None, most)]

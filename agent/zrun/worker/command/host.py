@@ -194,7 +194,9 @@ class Host:
             while child.poll() is None and folder.ended() is None:
                 time.sleep(_POLL_S)
         rank.raise_flag(Flag.UNWATCHED)
-        if self._told["variables"] is not None and not (folder.has_launched() or received):
+        # After a SIGTERM, the verdict advises the same command, which would start over.
+        is_interrupted = any(number != signal.SIGTERM for number in received)
+        if self._told["variables"] is not None and not (folder.has_launched() or is_interrupted):
             rank.warn(processes.NO_LAUNCH)
         status = child.returncode or 0
         if status < 0 and not folder.has_launched():

@@ -26,6 +26,7 @@ from zrun.decisions.views.schema import (
     BadLossStatus,
     IncidentSummary,
     JobVerdict,
+    ResumePointStatus,
     RiskStatus,
     SavedStatus,
 )
@@ -195,9 +196,17 @@ def _format_places(status: JobVerdict, fatal: IncidentSummary | None, run_dir: s
     if status["state"] == JobState.FAILED and status["saved"]:
         lines += _format_saved(status["saved"], status["job"])
     point = status["resume_point"]
-    if status["state"] == JobState.FAILED and point and (point["source"] == ResumeKind.START or point["missing"]):
+    if point and _needs_resume_row(status["state"], point):
         lines += _wrapped(f"  {'resume':<{_WIDTH}}", describe_resume_point(point, "the job would"))
     return lines
+
+
+def _needs_resume_row(state: str, point: ResumePointStatus) -> bool:
+    """The reason for a stop or a preemption already says what a resume would do with a save."""
+    starts_over = point["source"] == ResumeKind.START
+    if state == JobState.FAILED:
+        return starts_over or bool(point["missing"])
+    return state in {JobState.STOPPED, JobState.PREEMPTED} and starts_over and not point["path"]
 
 
 def _format_next(status: JobVerdict, command: str) -> list[str]:

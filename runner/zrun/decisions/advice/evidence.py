@@ -16,6 +16,7 @@ from zrun.decisions.hang.timeouts import format_seconds
 from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.root_cause.classify import Weight, is_collective_timeout, short_type, text_of, weigh
 from zrun.decisions.root_cause.formatting import explain_uneven_steps, find_call
+from zrun.decisions.root_cause.signature import failure_signature
 from zrun.decisions.root_cause.verdict import Verdict
 
 
@@ -311,5 +312,8 @@ def _add_failure(evidence: Evidence, job: Job, incident: Incident, failure: Fail
 def _has_got_further(job: Job, incident: Incident, failure: Failure, when: When) -> bool:
     reached = max((one.reached for one in job.attempts if one.number < incident.attempt), default=0)
     if when is When.START:
-        return reached > 0
+        # An error after the training comes before the first step too, if the resumed attempt has no step left.
+        trained = {one.number for one in job.attempts if one.has_trained}
+        signatures = {one.verdict.same_as for one in job.incidents if one.verdict and one.attempt in trained}
+        return reached > 0 and failure_signature(failure) not in signatures
     return failure.step is not None and reached > failure.step

@@ -53,7 +53,7 @@ def resume_point_view(job: Job, snapshot_step: int | None = None) -> ResumePoint
 def describe_point(point: ResumePoint) -> str:
     """Complete the sentence "The job would …"."""
     if point.obstacle is Obstacle.NOT_ACCEPTED:
-        return "fail again, unless restart.args makes the script load its checkpoint"
+        return "fail again, unless the error is fixed or restart.args makes the script load its checkpoint"
     if point.obstacle is not None:
         separator = " " if point.obstacle is Obstacle.NO_OPTIMIZER else ", "
         return f"start over from step 1{separator}{_OBSTACLES[point.obstacle].format(path=point.path)}"

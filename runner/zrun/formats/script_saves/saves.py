@@ -60,10 +60,16 @@ class Save:
 
 
 def replay(entries: Sequence[Entry]) -> list[Save]:
-    """Return the saves that were made after a first step, oldest first."""
+    """Return the saves that were made after a first step, oldest first.
+
+    A script that has loaded a save may write its files again before the next step. They are still that save's.
+    If the script deletes some of them then, the save is damaged only by the loss of a file that it has resumed from.
+    """
     saves: dict[SaveId, Save] = {}
     owners: dict[Path, Save] = {}
     sizes = {entry["attempt"]: entry.get("world_size") for entry in entries if entry["event"] == "stepped"}
+
+    read: dict[int, dict[Path, SaveId | None]] = {}  # what each attempt has resumed from, until its first step
 
     def release(path: Path, by: Save | None) -> None:
         if (owner := owners.pop(path, None)) is not None:
@@ -89,8 +95,17 @@ def replay(entries: Sequence[Entry]) -> list[Save]:
                 save.foreground &= save_of(entry) is not None
             if event == "made" or entry.get("new"):
                 save.created.add(path)
-        elif event in ("written", "removed"):
-            release(Path(entry["path"]), saves.get(key))
+        elif event == "resumed" and "path" in entry:
+            read.setdefault(key.attempt, {})[Path(entry["path"])] = save_of(entry)
+        elif event == "stepped":
+            read.pop(key.attempt, None)
+        elif event == "written" and (owner := owners.get(path := Path(entry["path"]))) is not None:
+            if owner.id != save_of(entry):
+                release(path, saves.get(key))
+        elif event == "removed" and (owner := owners.get(path := Path(entry["path"]))) is not None:
+            loaded = read.get(key.attempt, {})
+            is_spare = owner.id in loaded.values() and path not in loaded
+            release(path, owner if is_spare else saves.get(key))
         elif event == "moved" and (owner := owners.get(source := Path(entry["path"]))) is not None:
             release(target := Path(entry["target"]), saves.get(key))
             owners[target], owner.files[target] = owners.pop(source), owner.files.pop(source)
@@ -107,8 +122,20 @@ def replay(entries: Sequence[Entry]) -> list[Save]:
 
 def missing(save: Save, saves: Sequence[Save]) -> str | None:
     """Return the name of a file that all similar finished saves had, and that an unfinished save lacks."""
+    lacking = _required(save, saves) - _patterns(save.layout)
+    return next((Path(one).name for one in sorted(lacking)), None)
+
+
+def extra_files(save: Save, saves: Sequence[Save]) -> list[Path]:
+    """Return the state files of an unfinished save without which similar saves were finished, such as a final model."""
+    required = _required(save, saves)
+    return [path for path in save.state_files if pattern(path) not in required] if required else []
+
+
+def _required(save: Save, saves: Sequence[Save]) -> Counter[str]:
+    """Return the patterns of the files that an unfinished save is known to need."""
     if save.finished or not save.foreground:
-        return None
+        return Counter()
     own = _patterns(save.layout)
     places = {pattern(folder) for folder in save.folders}
     required: Counter[str] | None = None
@@ -117,7 +144,7 @@ def missing(save: Save, saves: Sequence[Save]) -> str | None:
             theirs = _patterns({path for path in other.layout if not other.is_side_file(path)})
             if own & theirs or places & {pattern(path.parent) for path in other.layout}:
                 required = theirs if required is None else required & theirs
-    return next((Path(one).name for one in sorted((required or Counter()) - own)), None)
+    return required or Counter()
 
 
 def _patterns(paths: set[Path]) -> Counter[str]:

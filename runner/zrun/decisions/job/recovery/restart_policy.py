@@ -40,7 +40,8 @@ _MAX_REFUSALS: Final = 8
 _MAX_OPTION_TRIES: Final = 8
 """More than the candidates for a resume option. Ranks that cannot write their ledger would repeat the first forever."""
 _OPTION_HINT: Final = (
-    "tell zrun how the script resumes, with --restart-args or restart.args, or set checkpoint.resume=never"
+    "fix the error if it is the script's own; otherwise tell zrun how the script resumes, with --restart-args or "
+    "restart.args, or set checkpoint.resume=never to start over"
 )
 _OBSERVE_HINT: Final = "launch it without --observe to have faults restarted"
 _APPEND_HINT: Final = "if the script skips finished work, allow restarts with --max-restarts or restart.max_restarts"
@@ -193,7 +194,7 @@ def _decide_by_cause(
 ) -> Decision:
     """Decide for a job that may restart. `rule` is the user's rule that asks for a restart, if one matches."""
     if _has_code(incident, ErrorCode.OPTION_EXHAUSTED):
-        reason = "not retried: the script accepts none of zrun's values for its resume option"
+        reason = "not retried: the script has taken no step with any of zrun's values for its resume option"
         return Decision(restart=False, reason=reason, hint=_OPTION_HINT)
     refusals = sum(_has_code(one, ErrorCode.OPTION_REFUSED) for one in job.incidents[-_MAX_OPTION_TRIES:])
     if _has_code(incident, ErrorCode.OPTION_REFUSED) and refusals < _MAX_OPTION_TRIES:

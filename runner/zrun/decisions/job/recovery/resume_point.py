@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from zrun.core.resume_point import Obstacle, ResumeKind
-from zrun.decisions.job.recovery.script_saves import Use, use_of_script_save
+from zrun.decisions.job.recovery.script_saves import Use, has_loaded_since, use_of_script_save
 from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.spec.job import JobSpec
 from zrun.wire.report import Protection, ScriptSave
@@ -94,7 +94,8 @@ def _find_script_checkpoint(job: Job) -> ResumePoint | None:
         return None
     save = job.script_save.save
     missing = dict.fromkeys(filter(None, (save.lacks, *_name_missing(job, _NOT_IN_SCRIPT_SAVE))))
-    how = save.how if save.resumable else "as the last restart did"
+    is_tried = any(has_loaded_since(attempt, job.script_save) for attempt in job.attempts)
+    how = "as the last restart did" if is_tried else save.how
     return ResumePoint(ResumeKind.SCRIPT, save.step, path=save.path, how=how, missing=tuple(missing))
 
 

@@ -10,7 +10,7 @@ from typing import Final
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.decisions.events import ScriptSaved
 from zrun.decisions.job.context import EventContext
-from zrun.decisions.job.state import Job
+from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.decisions.transitions import TRAINING
 from zrun.decisions.views.schema import SavedStatus
 
@@ -41,10 +41,15 @@ def use_of_script_save(job: Job, save: ScriptSaved) -> Use:
         failures = job.incidents[attempt.incident - 1].failures if attempt.incident is not None else []
         if any(failure.code == ErrorCode.OPTION_EXHAUSTED for failure in failures):
             return Use.REFUSED
-        is_from_zrun = attempt.resumed_from is not None or attempt.resumed_tier in {"memory", "peer"}
-        if attempt.resumed_step and not is_from_zrun and attempt.number > save.attempt:
+        if has_loaded_since(attempt, save):
             return Use.LOADED
     return Use.LOADED if save.save.resumable else Use.UNKNOWN
+
+
+def has_loaded_since(attempt: AttemptRecord, save: ScriptSaved) -> bool:
+    """Whether the attempt has followed this save, and has resumed from a checkpoint of the script."""
+    is_from_zrun = attempt.resumed_from is not None or attempt.resumed_tier in {"memory", "peer"}
+    return bool(attempt.resumed_step) and not is_from_zrun and attempt.number > save.attempt
 
 
 def handle_script_save(context: EventContext, event: ScriptSaved) -> None:

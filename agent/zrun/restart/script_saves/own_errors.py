@@ -1,0 +1,30 @@
+"""Recognizes an error that the script has also raised after it had trained.
+
+A restart may reach the same bug before its first step, as when the bug follows the training loop. Such an error says
+nothing against the resume option or the output folder, so zrun tries no other value and renames nothing.
+"""
+
+import hashlib
+import traceback
+from collections.abc import Sequence
+from typing import Final
+
+from zrun.formats.script_saves.ledger import Entry, Ledger
+
+RAISED: Final = "raised"
+"""A ledger event: the script has got past its set-up, and has then ended with the error that has this `digest`."""
+
+
+def record(ledger: Ledger, error: BaseException) -> None:
+    ledger.append(RAISED, digest=_digest(error))
+
+
+def is_recorded(entries: Sequence[Entry], error: BaseException) -> bool:
+    digests = {entry["digest"] for entry in entries if entry["event"] == RAISED}
+    return bool(digests) and _digest(error) in digests
+
+
+def _digest(error: BaseException) -> str:
+    """Identify the message and the calls. The text of a line stays the same when an edit moves it."""
+    calls = [(frame.name, frame.line) for frame in traceback.extract_tb(error.__traceback__)]
+    return hashlib.sha256(ascii((traceback.format_exception_only(error), calls)).encode()).hexdigest()[:16]
