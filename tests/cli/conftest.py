@@ -12,8 +12,15 @@ from typing import Any
 
 import pytest
 
+from zrun.cli.launcher import descriptors
 from zrun.client import registry
 from zrun.core.run_dir import RunFolder
+
+
+@pytest.fixture(autouse=True)
+def no_inherited_descriptors(monkeypatch):
+    """These tests call the CLI in their own process, where gloo has left inheritable descriptors of earlier tests."""
+    monkeypatch.setattr(descriptors, "_inherited", list)
 
 
 @pytest.fixture
