@@ -469,6 +469,14 @@ def test_an_optimizer_that_only_the_last_save_has_belongs_to_it(start):
     assert not hooks.current().handover.newest.is_export
 
 
+def test_weights_whose_name_is_new_in_each_save_belong_to_it(start, parse):
+    first = start(1)
+    for name in ("one", "two", "three"):
+        save(first.train(2), name, "weights-{}.pt", "optimizer.pt")
+    start(2)
+    assert parse(("--resume", {})) == "weights-three.pt"
+
+
 @pytest.mark.parametrize("kind", ["save", "save_all"])
 def test_a_final_model_that_was_cut_off_does_not_cost_the_checkpoint_before_it(start, parse, kind):
     first = start(1)

@@ -59,12 +59,13 @@ def _is_complete(save: Save, saves: Sequence[Save]) -> bool:
 def _without_extras(save: Save, saves: Sequence[Save]) -> Save:
     """Leave out what follows the last checkpoint, such as the final model. It may lie elsewhere, or be cut off.
 
-    Intact files stay unless the others hold the optimizer's state, because only some saves may include that.
+    Intact files stay unless the others hold the training, because only some saves may include the optimizer.
     """
     extras = set(extra_files(save, saves))
     if not extras:
         return save
-    if not any(save.holds.get(path, 0) & Holds.OPTIMIZER for path in save.state_files if path not in extras):
+    others = [save.holds.get(path, Holds.WEIGHTS) for path in save.state_files if path not in extras]
+    if reduce(or_, others, Holds(0)) != Holds.WEIGHTS | Holds.OPTIMIZER:  # a file that zrun has not seen may be weights
         extras = {path for path in extras if not file_types.is_complete(path)}
     return replace(save, files={path: kind for path, kind in save.files.items() if path not in extras})
 

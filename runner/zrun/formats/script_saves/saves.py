@@ -68,7 +68,6 @@ def replay(entries: Sequence[Entry]) -> list[Save]:
     saves: dict[SaveId, Save] = {}
     owners: dict[Path, Save] = {}
     sizes = {entry["attempt"]: entry.get("world_size") for entry in entries if entry["event"] == "stepped"}
-
     read: dict[int, dict[Path, SaveId | None]] = {}  # what each attempt has resumed from, until its first step
 
     def release(path: Path, by: Save | None) -> None:
