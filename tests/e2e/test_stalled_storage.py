@@ -21,19 +21,27 @@ for number in itertools.count() if os.environ["ZRUN_ATTEMPT"] == "1" else ():
 """
 
 
-@pytest.mark.system("gcc")
-@pytest.mark.parametrize("least_s", [0, pytest.param(300, marks=[pytest.mark.long, pytest.mark.timeout(600)])])
-def test_the_job_runs_on_and_a_fault_is_handled_and_the_files_catch_up(make_job, tmp_path_factory, least_s):
-    elsewhere = tmp_path_factory.mktemp("elsewhere")
-    library, switch, count = elsewhere / "stall.so", elsewhere / "stall", elsewhere / "count"
+def start_with_stall(job, elsewhere):
+    """Return the file that stalls the job's folder for as long as it exists."""
+    library = elsewhere / "stall.so"
+    switch = elsewhere / "stall"
     source = Path(__file__).with_name("stalled_storage.c")
     subprocess.run(["gcc", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
-    job = make_job("train.py", nproc=1)
-    (job.folder / "train.py").write_text(SCRIPT.format(folder=str(elsewhere)))
     plain = dict(job.env)
     job.env |= {"LD_PRELOAD": str(library), "STALL_FOLDER": str(job.folder), "STALL_SWITCH": str(switch)}
     job.start()
     job.env = plain
+    return switch
+
+
+@pytest.mark.system("gcc")
+@pytest.mark.parametrize("least_s", [0, pytest.param(300, marks=[pytest.mark.long, pytest.mark.timeout(600)])])
+def test_the_job_runs_on_and_a_fault_is_handled_and_the_files_catch_up(make_job, tmp_path_factory, least_s):
+    elsewhere = tmp_path_factory.mktemp("elsewhere")
+    count = elsewhere / "count"
+    job = make_job("train.py", nproc=1)
+    (job.folder / "train.py").write_text(SCRIPT.format(folder=str(elsewhere)))
+    switch = start_with_stall(job, elsewhere)
     job.until("the script runs", count.exists)
     job.wait_for_state("RUNNING")
     loops = {str(job.pid_of(program)): program for program in ("agent", "keeper", "coordinator")}
@@ -88,3 +96,38 @@ def test_a_read_only_run_directory_stops_neither_training_nor_a_restart(make_job
     assert lines == [f"line {number}" for number in range(int(count.read_text()) + 1)]
     assert "done" in [line["msg"] for line in job.log_lines(2, 0)]
     assert [attempt["outcome"] for attempt in job.verdict["attempts"]][-1] == "finished"
+
+
+RAISES = """
+import os, pathlib, time, torch
+
+os.chdir({folder!r})
+weight = torch.nn.Parameter(torch.ones(1))
+optimizer = torch.optim.SGD([weight], lr=0.1)
+for _ in range(3):
+    weight.sum().backward()
+    optimizer.step()
+pathlib.Path("trained").touch()
+while os.environ["ZRUN_ATTEMPT"] == "1":
+    if os.path.exists("crash"):
+        raise ValueError("a bug")
+    time.sleep(0.02)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.system("gcc")
+def test_an_error_after_training_is_reported_while_the_run_directory_is_stalled(make_job, tmp_path_factory):
+    elsewhere = tmp_path_factory.mktemp("elsewhere")
+    (elsewhere / "train.py").write_text(RAISES.format(folder=str(elsewhere)))
+    job = make_job(str(elsewhere / "train.py"), nproc=1)
+    switch = start_with_stall(job, elsewhere)
+    job.until("the script has trained", (elsewhere / "trained").exists)
+    job.wait_for_state("RUNNING")
+    switch.touch()
+    try:
+        (elsewhere / "crash").touch()
+        job.until("the error is reported", lambda: "ValueError" in str(job.status()["incidents"]), 40)
+    finally:
+        switch.unlink()
+    assert job.finish() == 0, job.story()

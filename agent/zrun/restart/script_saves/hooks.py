@@ -97,12 +97,12 @@ def _judge_end(tracker: Tracker, error: BaseException | None) -> BaseException |
     resumption = tracker.resumption
     failure = error if error is not None and exit_code_of(error) else None
     if failure is not None and own_errors.is_recorded(tracker.entries, failure):
-        own_errors.record(tracker.ledger, failure)  # it shows that this attempt's resume option has worked
+        own_errors.record(tracker.ledger, failure, tracker.paused)  # it shows that the resume option has worked
         tracker.output.set_up_passed()
         return None
     refused = tracker.output.script_ended(error) or resumption.script_ended(error)
     if refused is None and failure is not None and (resumption.stepped or resumption.workers_have_stepped()):
-        own_errors.record(tracker.ledger, failure)
+        own_errors.record(tracker.ledger, failure, tracker.paused)
     return refused
 
 

@@ -6,17 +6,28 @@ nothing against the resume option or the output folder, so zrun tries no other v
 
 import hashlib
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, closing, suppress
 from typing import Final
 
+from zrun.core.host.storage_thread import StorageThread
 from zrun.formats.script_saves.ledger import Entry, Ledger
 
 RAISED: Final = "raised"
 """A ledger event: the script has got past its set-up, and has then ended with the error that has this `digest`."""
 
 
-def record(ledger: Ledger, error: BaseException) -> None:
-    ledger.append(RAISED, digest=_digest(error))
+def record(ledger: Ledger, error: BaseException, untracked: Callable[[], AbstractContextManager[None]]) -> None:
+    """Wait for the write only while the storage answers, because the error is not reported yet."""
+    digest = _digest(error)
+
+    def write() -> None:
+        with untracked():
+            ledger.append(RAISED, digest=digest)
+
+    # The script's error may be that no thread can be started.
+    with suppress(RuntimeError), closing(StorageThread()) as storage:
+        storage.post(write)
 
 
 def is_recorded(entries: Sequence[Entry], error: BaseException) -> bool:
