@@ -1,14 +1,14 @@
 """Installs a CUDA build of torch in the tests' cache, and compiles the null GPU for it.
 
-`python -m tests.null_gpu.build [VERSION]` does both, and prints the shell commands that select them.
+`python -m tests.null_gpu.build [--compute] [VERSION]` does both, and prints the shell commands that select them.
 """
 
+import argparse
 import functools
 import os
 import re
 import shlex
 import subprocess
-import sys
 from pathlib import Path
 
 from tests.build_cache import cached, installed
@@ -58,6 +58,17 @@ def variables(version=NEWEST):
     return {"PYTHONPATH": f"{packages(version)}{os.pathsep}{HERE.parents[1]}", "LD_PRELOAD": str(library(version))}
 
 
+def computing_variables(version=NEWEST):
+    """Like `variables`, for a null GPU whose kernels compute; see compute.py."""
+    env = variables(version)
+    return env | {"PYTHONPATH": f"{env['PYTHONPATH']}{os.pathsep}{HERE / 'autoload'}", "NULL_GPU_CARRY_MB": "32"}
+
+
 if __name__ == "__main__":
-    for name, value in variables(*sys.argv[1:]).items():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("version", nargs="?", default=NEWEST)
+    parser.add_argument("--compute", action="store_true", help="kernels give real results")
+    options = parser.parse_args()
+    select = computing_variables if options.compute else variables
+    for name, value in select(options.version).items():
         print(f"export {name}={shlex.quote(value)}")

@@ -31,10 +31,14 @@ def _build_native_recorder(version):
 
 @pytest.fixture
 def null_gpu_env(torch_version, tmp_path):
-    """`null_gpu_env(recorder)`: the variables that put a command on two null GPUs, with that collective recorder."""
+    """`null_gpu_env(recorder)`: the variables that put a command on two null GPUs, with that collective recorder.
 
-    def variables(recorder="python"):
-        env = build.variables(torch_version) | {"NULL_GPU_DIR": str(tmp_path), "OMP_NUM_THREADS": "1"}
+    With `compute=True`, their kernels give real results.
+    """
+
+    def variables(recorder="python", *, compute=False):
+        select = build.computing_variables if compute else build.variables
+        env = select(torch_version) | {"NULL_GPU_DIR": str(tmp_path), "OMP_NUM_THREADS": "1"}
         env["PYTHONPATH"] += f"{os.pathsep}{starts.FOLDER}"
         if recorder == "native":
             _build_native_recorder(torch_version)
@@ -48,8 +52,8 @@ def null_gpu_env(torch_version, tmp_path):
 def null_gpu_job(make_job, null_gpu_env):  # noqa: F811
     """`make_job` on the null GPU."""
 
-    def make(run, *, recorder="python", env=None, **options):
-        return make_job(run, env=null_gpu_env(recorder) | (env or {}), **options)
+    def make(run, *, recorder="python", compute=False, env=None, **options):
+        return make_job(run, env=null_gpu_env(recorder, compute=compute) | (env or {}), **options)
 
     return make
 

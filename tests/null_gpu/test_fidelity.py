@@ -4,15 +4,17 @@ import os
 import subprocess
 import sys
 
+import pytest
 from tests.null_gpu.conftest import BOTH_BACKENDS, SCRIPTS
 
 
 @BOTH_BACKENDS
-def test_collectives_graphs_and_copies_under_plain_torchrun(null_gpu_env):
+@pytest.mark.parametrize(("script", "compute"), [("fidelity.py", False), ("cuda_rules.py", True)])
+def test_collectives_graphs_and_copies_under_plain_torchrun(null_gpu_env, script, compute):
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
     done = subprocess.run(
-        [*command, SCRIPTS / "fidelity.py"],
-        env=os.environ | null_gpu_env(),
+        [*command, SCRIPTS / script],
+        env=os.environ | null_gpu_env(compute=compute),
         capture_output=True,
         text=True,
         check=False,

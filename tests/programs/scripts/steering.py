@@ -9,7 +9,9 @@ import signal
 import time
 from pathlib import Path
 
-import compute  # noqa: F401 - of the null GPU. Megatron has a package `tests` of its own.
+import compute  # of the null GPU. Megatron has a package `tests` of its own.
+
+compute.install()
 
 RANK, ATTEMPT = int(os.environ["RANK"]), int(os.environ.get("ZRUN_ATTEMPT", "1"))
 STEPS, LAYOUT = 16, os.environ["LAYOUT"]

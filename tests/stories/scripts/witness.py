@@ -19,11 +19,9 @@ from pathlib import Path
 import torch
 from torch import nn
 
-if torch.cuda.is_available():
-    import tests.null_gpu.compute  # noqa: F401 - the only GPU that stories run on
-
-# As for a user who has not installed it. Trainer would import it in every rank, for a quarter of a story's CPU time.
-sys.modules.setdefault("deepspeed", None)
+# As for a user who has not installed them. Trainer would import them in every rank, for much of a story's CPU time.
+for _library in ("deepspeed", "datasets", "peft"):
+    sys.modules.setdefault(_library, None)
 
 RANK = int(os.environ["RANK"])
 WORLD = int(os.environ["WORLD_SIZE"])
