@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from zrun.cli.launcher import plan_check
 from zrun.core.run_dir import RunFolder
+from zrun.launch.start import plan_check
 from zrun.plan.inputs import resolve_inputs
 from zrun.plan.launch_check import check_launch, compare_with_plan, find_row, format_comparison
 from zrun.plan.model_size import ModelContext, resolve_model_size

@@ -14,6 +14,7 @@ from zrun.core.states import FINAL
 from zrun.launch import runs
 from zrun.launch.choice import LaunchRequest, Match, RunChoice, choose_run
 from zrun.launch.supervisor.slurm_job import SlurmJob
+from zrun.spec.job import JobSpec
 
 
 @dataclass(frozen=True)
@@ -96,6 +97,20 @@ class ClusterRun(StoredRun):
     @property
     def is_live(self) -> bool:
         return self.state not in FINAL
+
+
+@dataclass(frozen=True)
+class JobFile:
+    """A job file about to be launched."""
+
+    runs_dir: Path
+    spec: JobSpec
+    slurm: SlurmJob | None = None
+    fresh: bool = False
+    resume: str | None = None
+
+    def choose(self) -> RunChoice:
+        return choose_for_job_file(self.runs_dir, self.spec.name, fresh=self.fresh, slurm=self.slurm)
 
 
 def choose_for_job_file(runs_dir: Path, name: str, *, fresh: bool, slurm: SlurmJob | None) -> RunChoice:

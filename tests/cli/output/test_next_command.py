@@ -9,13 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from zrun.cli.commands.running import launch, torchrun_form
+from zrun.cli.commands.running import torchrun_form
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.main import main
 from zrun.client.lookup import Target
 from zrun.core.resume_advice import repeat_command
 from zrun.decisions.views.decoding import decode_status
 from zrun.launch.choice import RunChoice
+from zrun.launch.same_command import Command
+from zrun.launch.start import embedded
 from zrun.spec.job import JobSpec, Torchrun, spec_to_dict
 
 JOB = "train-0000aa"
@@ -91,8 +93,8 @@ def test_a_job_that_holds_a_command_is_no_new_run_if_a_launch_may_resume(make_ru
     earlier = make_run("train-ranks-0000aa", state=state)
     spec = JobSpec("train-ranks", ["train.py"], torchrun=Torchrun(taken_over=True))
     earlier.spec_json.write_text(json.dumps(spec_to_dict(spec)))
-    wanted = launch.LaunchOptions(earlier.root.parent, fresh, detach=False, as_json=False)
-    said = launch._describe_start(JobSpec("train", ["train.py"], once_per_node=True), wanted, RunChoice(None, ""))
+    spec = JobSpec("train", ["train.py"], once_per_node=True)
+    said = embedded._describe_start(spec, Command(earlier.root.parent, spec, fresh=fresh), RunChoice(None, ""))
     assert (said == "a new run") is new
 
 

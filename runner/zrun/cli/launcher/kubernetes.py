@@ -19,7 +19,6 @@ from msgspec.structs import replace
 from tenacity import RetryCallState, Retrying, retry_if_exception_type, wait_fixed
 
 from zrun.cli.launcher.follow import Viewer
-from zrun.cli.launcher.plan_check import check_plan
 from zrun.cli.output import console
 from zrun.client import registry
 from zrun.client.http import Client
@@ -34,6 +33,7 @@ from zrun.decisions.job.membership.placement import HOST, WAIT_EXPIRED, WORKLOAD
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.schema import JobStatus
 from zrun.launch import runs
+from zrun.launch.start.plan_check import check_plan
 from zrun.launch.supervisor.main import zrun
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.spec.write import to_yaml

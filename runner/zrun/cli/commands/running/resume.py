@@ -8,7 +8,7 @@ from typing import Any, Final
 import click
 
 from zrun.cli.commands.job_command import whole_job_command
-from zrun.cli.commands.running.launch import make_starter, prepare_resume, resolve_signals
+from zrun.cli.commands.running.launch import resolve_signals
 from zrun.cli.launcher import inherited
 from zrun.cli.launcher.allocation import restore_backend
 from zrun.cli.launcher.follow import Viewer
@@ -31,6 +31,7 @@ from zrun.launch import command_record, launch_environment, runs
 from zrun.launch.choice import describe_resume
 from zrun.launch.launch_environment import NotRepeatableError
 from zrun.launch.rollback import rollback_options
+from zrun.launch.start.embedded import make_starter, prepare_resume
 from zrun.launch.stop_requests import to_numbers
 from zrun.launch.supervisor.backend import write as write_backend
 from zrun.spec.job import JobSpec, spec_from_dict

@@ -176,36 +176,33 @@ def start(request: Request, command: Command, node: rendezvous.Node | None, obse
     layout = request.layout
     if layout is not None:
         layout = create_log_dir(layout, (spec.torchrun and spec.torchrun.run_id) or str(uuid.uuid4()))
-    wanted = LaunchOptions(
-        command.runs_dir,
-        command.fresh,
-        detach=False,
-        as_json=False,
-        ranks=request.ranks,
-        layout=layout,
-        command=command,
-        observer=observer,
-    )
+    options = LaunchOptions(ranks=request.ranks, layout=layout, observer=observer)
+
     if request.meeting is None or node is None:
         inherited.print_warnings(spec_to_dict(spec))
-        code = launch_embedded(spec, wanted)
-        return launch_embedded(spec, wanted) if code and command.was_refused() else code
-    wanted = replace(wanted, command=replace(command, port=request.meeting.port))
-    return _start_node(spec, request.meeting, node, replace(wanted, ranks=replace(request.ranks, node=node.name)))
+        code = launch_embedded(spec, command, options)
+        if code and command.was_refused():
+            return launch_embedded(spec, command, options)
+        return code
+
+    options = replace(options, ranks=replace(request.ranks, node=node.name))
+    return _start_node(spec, replace(command, port=request.meeting.port), request.meeting, node, options)
 
 
-def _start_node(spec: JobSpec, meeting: rendezvous.Rendezvous, node: rendezvous.Node, wanted: LaunchOptions) -> int:
+def _start_node(
+    spec: JobSpec, command: Command, meeting: rendezvous.Rendezvous, node: rendezvous.Node, options: LaunchOptions
+) -> int:
     token = token_from_env()
     if not token:
-        refuse_isolated_pod(wanted.runs, meeting.host)
+        refuse_isolated_pod(command.runs_dir, meeting.host)
     elif not (len(token) >= 16 and token.isascii() and token.isprintable()):
         raise UsageError(f"{env.TOKEN} must have at least 16 ASCII characters", "create one: openssl rand -hex 32")
     if not node.first:
         from zrun.cli.launcher.join import join
 
-        assert wanted.ranks is not None
+        assert options.ranks is not None
         inherited.print_python(spec_to_dict(spec))
-        return join(spec, meeting, wanted.ranks, wanted.runs, wanted.layout, wanted.observer)
+        return join(spec, meeting, options.ranks, command.runs_dir, options.layout, options.observer)
     inherited.print_warnings(spec_to_dict(spec))
     backend = Backend(
         rendezvous.listen_address(meeting),
@@ -217,4 +214,4 @@ def _start_node(spec: JobSpec, meeting: rendezvous.Rendezvous, node: rendezvous.
     if spec.torchrun is not None and spec.torchrun.port:
         backend = replace(backend, port=free_port(besides=meeting.port), referral_port=meeting.port)
     timeout_s = max(meeting.timeout_s, spec.placement.wait_s or 0) if slurm_job.step() else spec.placement.wait_s
-    return launch_embedded(spec, replace(wanted, backend=backend, token=token, join_timeout_s=timeout_s))
+    return launch_embedded(spec, command, replace(options, backend=backend, token=token, join_timeout_s=timeout_s))

@@ -8,11 +8,11 @@ from typing import Final
 
 import msgspec
 
-from zrun.cli.output import console
 from zrun.client.lookup import read_json
 from zrun.core.errors import ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
+from zrun.core.stdio import say
 from zrun.launch import planning
 from zrun.plan.model_size import resolve_model_size
 from zrun.spec.job import JobSpec, Plan
@@ -33,9 +33,9 @@ def check_plan(spec: JobSpec, folder: RunFolder, *, here: bool) -> None:
     except Exception as error:  # the job can run without a plan
         messages = [f"could not plan the job: {type(error).__name__}: {error}"]
     for text in messages:
-        console.say(f"zrun: warning: {text}")
+        say(f"zrun: warning: {text}")
     if messages:
-        console.say("  run `zrun plan FILE` to compare strategies")
+        say("  run `zrun plan FILE` to compare strategies")
 
 
 def _compute_warnings(spec: JobSpec, inputs: Plan, folder: RunFolder, *, here: bool) -> list[str]:

@@ -1,0 +1,6 @@
+"""The launch itself: from a loaded job to a run that has started. cli/ then follows the run in the terminal.
+
+- embedded.py prepares a run that gets a supervisor and a coordinator of its own.
+- cluster.py submits a run to a standing coordinator.
+- plan_check.py warns, for both, of a model that will not fit.
+"""

@@ -1,0 +1,99 @@
+"""Submits a job file's run to a standing coordinator, or resumes it there."""
+
+from typing import TYPE_CHECKING
+
+from zrun.client import registry
+from zrun.client.lookup import Target, connect, read_json
+from zrun.core import env
+from zrun.core.errors import ZrunError
+from zrun.core.run_dir import RunFolder
+from zrun.core.stdio import say
+from zrun.launch import runs
+from zrun.launch.choice import LaunchRequest, choose_run
+from zrun.launch.past_runs import ClusterRun, JobFile
+from zrun.launch.start.plan_check import check_plan
+from zrun.spec.job import JobSpec, keep_seeding, spec_to_dict
+from zrun.spec.write import to_yaml
+
+if TYPE_CHECKING:
+    from zrun.client.http import Client
+
+
+def submit_run(job_file: JobFile, address: str, *, attach: bool, once: str) -> tuple[Target, bool]:
+    """Return the run to follow, and whether it may have had attempts before. Raises ZrunError.
+
+    See `LaunchRequest` for `attach` and `once`.
+    """
+    spec = job_file.spec
+    with connect(address, timeout_s=30.0) as client:
+        earlier = [ClusterRun.of(status) for status in client.jobs() if status["name"] == spec.name]
+        request = LaunchRequest(spec.name, address, fresh=job_file.fresh, on_cluster=True, attach=attach, once=once)
+        choice = choose_run(request, earlier)
+        if choice.message:
+            say(f"zrun: {choice.message}")
+
+        if choice.folder is None:
+            folder = _create_run(job_file)
+            job = _submit(client, spec, folder, fresh=job_file.fresh)
+            say(f"zrun: {job}: submitted to {address}")
+        else:
+            folder = choice.folder
+            job = earlier[0].job
+            if not choice.done:
+                _resume(client, job_file, job, folder)
+        _print_join_hint(client, spec.nodes_min, address)
+
+    runs.write_once_key(folder, once)
+    registry.register(job, spec.name, folder.root, coordinator=address)
+    local_folder = folder if folder.root.is_dir() else None
+    return Target(job, spec.name, local_folder, address), bool(earlier) and not job_file.fresh
+
+
+def _create_run(job_file: JobFile) -> RunFolder:
+    spec = job_file.spec
+    runs.check_checkpoints(spec.checkpoint, spec.name, None, fresh=job_file.fresh)
+    folder = runs.make_folder(job_file.runs_dir, spec.name)
+    check_plan(spec, folder, here=False)
+    return folder
+
+
+def _resume(client: "Client", job_file: JobFile, job: str, folder: RunFolder) -> None:
+    spec = keep_seeding(job_file.spec, read_json(folder.spec_json))
+    runs.check_checkpoints(spec.checkpoint, spec.name, job, fresh=job_file.fresh)
+    secrets = env.select(spec.secret_names)
+    client.send_command(job, "resume", {"options": {"spec": spec_to_dict(spec)}, "secrets": secrets})
+
+
+def _print_join_hint(client: "Client", required: int, address: str) -> None:
+    """Explain how to add nodes if there are too few for the job to leave PENDING."""
+    try:
+        ready = sum(node["state"] == "ok" for node in client.call("GET", "/api/nodes")["nodes"])
+    except ZrunError:
+        return  # the job was submitted, and its status shows what it is waiting for
+    if ready < required:
+        say(
+            f"zrun: nodes: {required} required, {ready} ready; add a node with `zrun agent --join {address} "
+            f"--token-file FILE`, where FILE contains the output of `zrun token --join --coordinator {address}`"
+        )
+
+
+def _submit(client: "Client", spec: JobSpec, folder: RunFolder, *, fresh: bool) -> str:
+    """Send the spec, environment and secrets to the coordinator. Removes the run directory on failure."""
+    environment = env.for_another_cluster(env.snapshot())
+    secrets = env.select(spec.secret_names)
+    environment = {name: value for name, value in environment.items() if name not in secrets}
+    body = {
+        "spec": spec_to_dict(spec),
+        "run_dir": str(folder.root),
+        "env": environment,
+        "secrets": secrets,
+        "fresh": fresh,
+    }
+    try:
+        runs.write_job(folder, spec_to_dict(spec), to_yaml(spec))
+        return str(client.submit(body)["job"])
+    except BaseException:
+        for path in (folder.spec_json, folder.job_yaml, folder.token, folder.plan, folder.gitignore):
+            path.unlink(missing_ok=True)
+        folder.root.rmdir()
+        raise

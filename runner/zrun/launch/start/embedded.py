@@ -1,0 +1,211 @@
+"""Prepares a run that gets a supervisor and a coordinator of its own. Job files and commands both come here."""
+
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import Any, Final
+
+from zrun.client import registry
+from zrun.client.lookup import Target, is_supervised, read_json
+from zrun.client.stored import check_own, read_state
+from zrun.core import env
+from zrun.core.errors import UsageError
+from zrun.core.host import atomic_files
+from zrun.core.host.trust import why_foreign
+from zrun.core.resume_point import SavedWork
+from zrun.core.run_dir import RunFolder
+from zrun.core.states import FINAL
+from zrun.core.stdio import say
+from zrun.core.strings.secret_references import reveal_variables
+from zrun.launch import runs, same_command
+from zrun.launch.choice import RunChoice
+from zrun.launch.observer import RunObserver, has_unfinished_launch
+from zrun.launch.past_runs import JobFile
+from zrun.launch.rollback import rollback_options
+from zrun.launch.same_command import Command
+from zrun.launch.start.plan_check import check_plan
+from zrun.launch.supervisor import slurm_job
+from zrun.launch.supervisor.backend import Backend
+from zrun.launch.supervisor.backend import write as write_backend
+from zrun.launch.supervisor.start import StartedSupervisor, request_resume, start_supervisor, wait_for_end
+from zrun.spec.job import JobSpec, keep_seeding, spec_to_dict
+from zrun.spec.write import to_yaml
+
+_LOCK_TIMEOUT_S: Final = 10.0
+
+Origin = JobFile | Command
+"""What has asked for the launch. It chooses the run, and records itself there."""
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedRun:
+    """A run whose directory is ready.
+
+    Attributes:
+        spec: The job, with what it keeps from the run that it continues.
+        heading: Says what starts.
+        start: Starts the supervisor. Other launches in the same runs directory wait until it has been called.
+
+    """
+
+    spec: JobSpec
+    folder: RunFolder
+    choice: RunChoice
+    heading: str
+    start: Callable[[], StartedSupervisor]
+
+
+def prepare_run(
+    spec: JobSpec, origin: Origin, backend: Backend, observer: RunObserver, *, token: str, is_local: bool
+) -> PreparedRun | None:
+    """Choose the run and write the job into it. Return None if the run has already succeeded. Raises UsageError.
+
+    `token` replaces the run's own, if other nodes already have it. With `is_local`, the ranks run on this machine.
+    """
+    with ExitStack() as lock:
+        lock.enter_context(runs.launch_lock(origin.runs_dir))
+
+        choice = _choose_run(origin)
+        if choice.done:
+            return None
+        _check_checkpoint_dir(spec, origin, choice)
+
+        if choice.folder is None:
+            folder = _create_run(spec, origin)
+        else:
+            folder = choice.folder
+            spec = _continue_run(spec, origin, folder, choice)
+
+        _store_job(spec, folder, backend, token)
+        if isinstance(origin, Command):
+            origin.record(folder, unasked=choice.unasked)
+        _register(spec, folder, observer)
+
+        _print_notices(spec, folder, backend)
+        check_plan(spec, folder, here=is_local)
+
+        heading = f"{folder.job}: {_describe_start(spec, origin, choice)} in {folder.root}"
+        if observer.activity:
+            heading += f", {observer.activity}"
+
+        # The lock is kept until the run is live, or a second launch would take the run for an interrupted one.
+        start = make_starter(folder, lock.pop_all().close, observer.host)
+        return PreparedRun(spec, folder, choice, heading, start)
+
+
+def _choose_run(origin: Origin) -> RunChoice:
+    choice = _unless_foreign(origin.choose(), is_asked=origin.resume is not None)
+    if choice.message:
+        say(f"zrun: {choice.message}")
+    return choice
+
+
+def _unless_foreign(choice: RunChoice, *, is_asked: bool) -> RunChoice:
+    """Start a new run in place of one that another user may have prepared. Raises UsageError if it was asked for."""
+    if choice.folder is None or not (why := why_foreign(choice.folder.root)):
+        return choice
+    if is_asked:
+        check_own(choice.folder)
+    return RunChoice(None, f"warning: {choice.folder.job} is not resumed, because {why}; starting a new run")
+
+
+def _check_checkpoint_dir(spec: JobSpec, origin: Origin, choice: RunChoice) -> None:
+    runs.check_checkpoints(
+        spec.checkpoint,
+        spec.name,
+        choice.folder.job if choice.folder else None,
+        fresh=origin.fresh,
+        variables=reveal_variables(env.select(spec.secrets) | spec.env),
+        advise=origin.resume_advice if isinstance(origin, Command) else None,
+    )
+
+
+def _create_run(spec: JobSpec, origin: Origin) -> RunFolder:
+    folder = runs.make_folder(origin.runs_dir, spec.name)
+    if origin.fresh:
+        request_resume(folder, {"fresh": True})  # a new run's first coordinator also reads this
+    return folder
+
+
+def _continue_run(spec: JobSpec, origin: Origin, folder: RunFolder, choice: RunChoice) -> JobSpec:
+    """Ask the run's next coordinator to resume it. Return the job with the run's seeding and count of attempts."""
+    rollback = {}
+    if isinstance(origin, Command):
+        rollback = rollback_options(Target(folder.job, spec.name, folder), origin.step, origin.skip_batches)
+
+    spec = keep_seeding(spec, read_json(folder.spec_json))
+    spec = same_command.continue_attempts(spec, folder, choice)
+    prepare_resume(folder, spec_to_dict(spec), rollback, fenced="Slurm" if choice.requeued else "")
+    return spec
+
+
+def _store_job(spec: JobSpec, folder: RunFolder, backend: Backend, token: str) -> None:
+    runs.write_job(folder, spec_to_dict(spec), to_yaml(spec), slurm_job.from_env())
+    if token:
+        atomic_files.write_bytes(folder.token, f"{token}\n".encode(), mode=0o600)
+    write_backend(folder, backend)
+
+
+def _register(spec: JobSpec, folder: RunFolder, observer: RunObserver) -> None:
+    """Let zrun's other commands find the run, and the command above this launch too."""
+    host = observer.host.job if observer.host else ""
+    registry.register(folder.job, spec.name, folder.root, host=host)
+    observer.uses(folder)
+
+
+def _print_notices(spec: JobSpec, folder: RunFolder, backend: Backend) -> None:
+    if spec.observe:
+        say("zrun: observing only: crashes and hangs are reported, and no rank is killed or restarted")
+    if spec.nodes_min > 1 and backend == Backend():
+        say(
+            f"zrun: the job needs {spec.nodes_min} nodes and one was started. Add local nodes with `zrun agent "
+            f"--embedded {folder.root} --node NAME`; to use other machines, run `zrun coordinator` and `zrun "
+            "launch --coordinator URL`"
+        )
+
+
+def _describe_start(spec: JobSpec, origin: Origin, choice: RunChoice) -> str:
+    """Say what the launch does. A job that may only hold a command leaves it to the launches to say if they resume."""
+    if choice.folder is not None:
+        return "resuming" if runs.find_saved_work(choice.folder) is SavedWork.CERTAIN else "a new attempt"
+    if spec.may_launch and not origin.fresh and has_unfinished_launch(origin.runs_dir, spec.name):
+        return "running the command again"
+    return "a new run"
+
+
+def prepare_resume(folder: RunFolder, spec: dict[str, Any], rollback: dict[str, Any], *, fenced: str = "") -> None:
+    """Prepare to resume a run. Raises UsageError if its previous supervisor does not exit.
+
+    `fenced` names the system that killed all of the job's processes, including those on nodes that may never respond
+    again.
+    """
+    if not wait_for_end(folder):
+        raise UsageError(f"the previous supervisor of {folder.job} is still running", f"see {folder.supervisor_log}")
+    folder.unasked.unlink(missing_ok=True)
+    folder.launches.unlink(missing_ok=True)
+    changed = spec != read_json(folder.spec_json)
+    interrupted = read_state(folder) not in FINAL
+    options = {"spec": changed and spec, "fenced": fenced, "relaunched": interrupted}
+    request_resume(folder, {name: value for name, value in options.items() if value} | rollback)
+
+
+def make_starter(
+    folder: RunFolder, begun: Callable[[], None], host: RunFolder | None = None
+) -> Callable[[], StartedSupervisor]:
+    """Return a function that starts the supervisor.
+
+    `begun` is called once the supervisor holds its lock, at which point other launches see the run as live.
+    """
+
+    def start() -> StartedSupervisor:
+        try:
+            supervisor = start_supervisor(folder, host)
+            deadline = time.monotonic() + _LOCK_TIMEOUT_S
+            while not is_supervised(folder) and supervisor.poll() is None and time.monotonic() < deadline:
+                time.sleep(0.02)
+            return supervisor
+        finally:
+            begun()
+
+    return start
