@@ -63,11 +63,17 @@ class ModuleIndex:
                 found.setdefault(id(segment.parameter), []).append((partition.tensor, segment))
         return found
 
+    @cached_property
+    def _pending_dtypes(self) -> dict[int, torch.dtype]:
+        adapters = self.adapters.values()
+        return {id(parameter): dtype for adapter in adapters for parameter, dtype in adapter.pending_casts()}
+
     def describe(self, parameter: torch.Tensor) -> tuple[tuple[int, ...], torch.dtype]:
-        """Return the shape and dtype of a whole parameter, even if an engine has partitioned it."""
+        """Return the shape and dtype of a whole parameter as it is saved, even if an engine has partitioned it."""
+        pending = self._pending_dtypes.get(id(parameter))
         for tensor, segment in self.segments.get(id(parameter), ()):
-            return tuple(segment.shape), tensor.dtype
-        return tuple(parameter.shape), parameter.dtype
+            return tuple(segment.shape), pending or tensor.dtype
+        return tuple(parameter.shape), pending or parameter.dtype
 
     def can_cast(self, tensor: torch.Tensor) -> bool:
         """Whether a load can change this tensor's dtype. An engine or a subclass keeps the data elsewhere."""

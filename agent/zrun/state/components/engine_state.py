@@ -65,6 +65,11 @@ class EngineState:
             if needs_adapter(value):
                 raise unsupported(f"{name}, which uses {type(value).__module__}.{type(value).__qualname__}")
 
+    def apply_casts(self) -> None:
+        """Call before a save or a load, so that the parameters have the dtypes in which they are trained."""
+        for adapter in self.adapters.values():
+            adapter.apply_casts()
+
     def partitions(self, optimizer: Optimizer) -> Sequence[Sequence[Partition | torch.Tensor]] | None:
         """Return what the optimizer updates, group by group, or None if these are all ordinary parameters."""
         if id(optimizer) in self._masters or not self.weights:

@@ -63,6 +63,20 @@ class Fsdp1Adapter(EngineAdapter):
         elif self._handle.uses_sharded_strategy:  # the optimizer holds each parameter's view of the flat shard
             yield from (Partition(one.parameter, [replace(one, offset=0)]) for one in segments)
 
+    def pending_casts(self) -> Iterator[tuple[nn.Parameter, torch.dtype]]:
+        # For mixed precision, Accelerate casts only the flat parameter. The originals keep the old memory until a
+        # forward pass writes them back and makes them views again.
+        flat = self._flat
+        if flat is None:
+            return
+        dtype = getattr(flat, "_local_shard", flat).dtype
+        yield from ((parameter, dtype) for parameter in flat._params or () if parameter.dtype != dtype)
+
+    def apply_casts(self) -> None:
+        if any(self.pending_casts()):
+            self._handle._writeback_orig_params()
+            self._handle._use_sharded_views()
+
     def after_load(self) -> None:
         flat, handle = self._flat, self._handle
         if flat is None:
