@@ -10,6 +10,7 @@ from torch.utils._pytree import tree_map_only
 
 from zrun.restart.resume.model_changes import NOT_RESTORED
 from zrun.state.attributes.attributes import MAX_TENSORS
+from zrun.state.tensors import placement
 from zrun.watch.rank.context import current_rank
 
 _PLAIN_COUNTERS: Final = ("_batches_that_stepped", "_has_run", "_last_val_dl_reload_epoch")
@@ -63,6 +64,10 @@ class LoopState:
             **tree_map_only(torch.Tensor, torch.Tensor.detach, logged),
         }
 
+    def zrun_copies_later(self, _name: str) -> bool:
+        """`restore_metrics` copies every tensor."""
+        return True
+
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._saved = state
 
@@ -85,8 +90,11 @@ class LoopState:
 
     def restore_metrics(self) -> None:
         trainer = self._trainer
-        device = self._trainer.strategy.root_device
-        saved = tree_map_only(torch.Tensor, lambda one: one.to(device, copy=True), self._saved)
+
+        def place(tensor: torch.Tensor) -> torch.Tensor:
+            return tensor.to(placement.destination_of(tensor) or trainer.strategy.root_device, copy=True)
+
+        saved = tree_map_only(torch.Tensor, place, self._saved)
         for name, values in saved["published"].items():
             getattr(trainer._logger_connector, name).update(values)
         self._unmerged = saved["sums"]

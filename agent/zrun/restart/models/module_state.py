@@ -37,7 +37,8 @@ class NonPersistentBuffers:
         }
         return {name: buffer for name, buffer in buffers.items() if name not in self._unchanged}
 
-    def load(self, model: ModuleIndex, saved: Mapping[str, torch.Tensor | None]) -> None:
+    def load(self, model: ModuleIndex, saved: Mapping[str, torch.Tensor | None], *, are_placed: bool = False) -> None:
+        """Unless the saved buffers `are_placed`, each goes to the device of the present one, or of the model."""
         for name, value in saved.items():
             prefix, _, own = name.rpartition(".")
             module = model.modules.get(prefix)
@@ -45,15 +46,17 @@ class NonPersistentBuffers:
                 continue
             self._unchanged.pop(name, None)
             current = getattr(module, own, None)
-            if value is not None and current is not None and _can_fill(current, value):
-                current.detach().copy_(value)
+            buffer = value
+            if value is not None and not are_placed:
+                buffer = value.to(model.device if current is None else current.device)
+            if buffer is not None and current is not None and _can_fill(current, buffer):
+                current.detach().copy_(buffer)
             else:
-                device = model.device if current is None else current.device
-                module.register_buffer(own, None if value is None else value.to(device), persistent=False)
+                module.register_buffer(own, buffer, persistent=False)
 
 
 def _can_fill(current: torch.Tensor, value: torch.Tensor) -> bool:
-    same = (current.shape, current.dtype) == (value.shape, value.dtype)
+    same = (current.shape, current.dtype, current.device) == (value.shape, value.dtype, value.device)
     return same and 0 not in current.stride() and not current.is_inference()
 
 

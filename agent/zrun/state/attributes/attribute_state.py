@@ -217,7 +217,7 @@ class AttributeState:
                 continue
             addresses = set(map(address, tensors))
             if held.get("state") or ("state" not in held and not (addresses and addresses <= exported)):
-                state[path] = held | {"on_cpu": [one.is_cpu for one in tensors]}
+                state[path] = held
                 state[path] |= {"outline": self._outlines[path]} if path in self._outlines else {}
             exported |= addresses - {0} if "state" in held else set()
         self._report_unreachable(survey, state)
@@ -294,6 +294,11 @@ class AttributeState:
             FoundRisk(Risk.STATE_NOT_SAVED, what, f"{label}.{reason}. {HINT}").report(current_rank())
 
     # Restoring
+
+    def zrun_copies_later(self, name: str) -> bool:
+        """Whether `apply` copies this saved tensor, so that it need not take up memory on the device until then."""
+        form = re.search(r"/(state|tensors|module)(/|$)", name)
+        return form is not None and form[1] != "state"
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.restored = dict(state)

@@ -21,6 +21,7 @@ from zrun.state.attributes import clocks
 from zrun.state.attributes.attributes import Attributes, AttributeSurvey, owner_of
 from zrun.state.attributes.clocks import Clocks
 from zrun.state.data.walker import Found, attributes_of, is_pure_python
+from zrun.state.tensors import placement
 from zrun.watch.objects.digests import SCALARS, is_array
 from zrun.watch.objects.shards import address
 
@@ -91,11 +92,10 @@ class Unpacker:
     """Puts saved values back. It works in place as far as that fits: the script may refer to a value elsewhere.
 
     `objects` has the owners by path, and gains those that are built. `fill(path, object, names)` restores the
-    attributes of such an object, or raises CheckpointError. `on_cpu` has the ids of the saved tensors that were there.
+    attributes of such an object, or raises CheckpointError.
     """
 
     def __init__(self, found: Attributes, objects: dict[str, Any], fill: Callable[[str, Any, list[str]], None]) -> None:
-        self.on_cpu: set[int] = set()
         self._found = found
         self._objects = objects
         self._fill = fill
@@ -161,8 +161,11 @@ class Unpacker:
         return built
 
     def _tensor(self, live: Any, saved: torch.Tensor) -> torch.Tensor:
+        device = placement.destination_of(saved)
         if not isinstance(live, torch.Tensor) or (live.shape, live.dtype) != (saved.shape, saved.dtype):
-            return saved.to("cpu" if id(saved) in self.on_cpu else self._found.device, copy=True)
+            return saved.to(device or self._found.device, copy=True)
+        if not placement.is_on(live, device):
+            return saved.to(device, copy=True)
         if id(live) in self._written or self._found.is_known(live) or live.is_inference() or 0 in live.stride():
             own = saved.to(live.device, copy=True)  # `live` must not be written
             return live if address(live) and torch.equal(live, own) else own

@@ -25,6 +25,7 @@ from zrun.state.attributes.markers import DoneMarkers, Verdict
 from zrun.state.attributes.method_source import MethodSource
 from zrun.state.data import generators
 from zrun.state.data.walker import CONTAINERS, attributes_of, set_attribute
+from zrun.state.tensors import placement
 from zrun.state.tensors.values import encode
 from zrun.watch.objects.digests import SCALARS, is_dense
 from zrun.watch.rank.context import current_rank
@@ -271,10 +272,8 @@ class Restoration:
     def _restore_value(self, path: str, owner: Any, live: Any) -> None:
         key = _split(path)[1]
         record = self._records[path]
-        tensors: dict[str, torch.Tensor] = {}
-        encode(record["tensors"], key, tensors)
-        flags = record["on_cpu"] if isinstance(record["on_cpu"], list) else repeat(record["on_cpu"])  # formerly one
-        self._unpacker.on_cpu |= {id(one) for one, flag in zip(tensors.values(), flags, strict=False) if flag}
+        if "on_cpu" in record:
+            _read_old_devices(record)
         saved = self._fitted(path, record["tensors"], lambda: live, exported=False)
 
         def is_reading(value: Any) -> bool:
@@ -345,6 +344,16 @@ def _has_objects(saved: Any) -> bool:
         if isinstance(value, CONTAINERS):
             values += value.values() if isinstance(value, dict) else value
     return False
+
+
+def _read_old_devices(record: Mapping[str, Any]) -> None:
+    """Up to 0.5.0, a record said itself which of its tensors were on the host. At first, one flag stood for all."""
+    tensors: dict[str, torch.Tensor] = {}
+    encode(record["tensors"], "", tensors)
+    flags = record["on_cpu"] if isinstance(record["on_cpu"], list) else repeat(record["on_cpu"])
+    for tensor, was_on_host in zip(tensors.values(), flags, strict=False):
+        if was_on_host:
+            placement.set_destination(tensor, placement.HOST)
 
 
 def _equal(live: Any, saved: Any) -> bool:

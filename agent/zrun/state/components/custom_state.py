@@ -11,6 +11,7 @@ from typing import Any, Final
 import torch
 
 from zrun.core.errors import CheckpointError
+from zrun.state.tensors import placement
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.values import decode, encode
 from zrun.watch.objects.digests import is_dense
@@ -90,7 +91,7 @@ class CustomState:
 
         def tensor(name: str) -> torch.Tensor:
             target = saved["references"].get(name, name)
-            return live[target].detach() if target in live else read_like(source, target, templates.get(name))
+            return live[target].detach() if target in live else placement.read(source, target, templates.get(name))
 
         state.update(decode(saved["entries"], tensor))
         load = self._owner.load_state_dict
@@ -105,19 +106,6 @@ class OmittedState(CustomState):
 
     def load(self, source: CheckpointReader, live: Mapping[str, torch.Tensor]) -> None:
         pass
-
-
-def read_like(source: CheckpointReader, name: str, template: torch.Tensor | None) -> torch.Tensor:
-    """Read a tensor into new memory, with the device and sharding of `template` if there is one."""
-    if template is None or torch.nn.parameter.is_lazy(template):
-        return source.whole(name)
-    if tuple(template.shape) != source.shape(name):
-        return source.whole(name).to(template.device)
-    made = torch.empty_like(template.detach(), dtype=source.dtype(name), requires_grad=False)
-    if source.manifest.omitted is not None:  # the checkpoint may rely on the value that the script has built
-        made.copy_(template.detach())
-    source.fill(make_shard(name, made, Replication.OWN))
-    return made
 
 
 def by_location(tensors: Mapping[str, torch.Tensor]) -> dict[Any, str]:

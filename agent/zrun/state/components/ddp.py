@@ -1,5 +1,6 @@
 """Saves and restores the state of a DistributedDataParallel wrapper: bucket order and communication hooks."""
 
+from functools import partial
 from typing import Any
 
 from torch.nn.parallel import DistributedDataParallel
@@ -7,6 +8,7 @@ from torch.nn.parallel import DistributedDataParallel
 from zrun.core.errors import CheckpointError
 from zrun.restart.models import comm_hooks
 from zrun.state.components.ddp_buckets import order_of
+from zrun.state.tensors import placement
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.values import decode, flatten_into
 from zrun.watch.objects.shards import Shard
@@ -57,7 +59,8 @@ class DdpState:
             if not source.same_world:
                 warnings.append(f"{kind}: per-rank gradient residuals cannot be restored at another world size")
             try:
-                comm_hooks.restore(state, decode(saved, source.whole), same_world=source.same_world)
+                hook_state = decode(saved, partial(placement.read, source))
+                comm_hooks.restore(state, hook_state, same_world=source.same_world)
             except CheckpointError as error:
                 warnings.append(f"{kind} is reset: {error}")
         return warnings

@@ -14,6 +14,7 @@ from torch.nn.parameter import is_lazy
 
 from zrun.restart.models.byte_view import dtype_name, dtype_of
 from zrun.restart.models.module import ModuleIndex
+from zrun.state.tensors import placement
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.watch.objects.shards import inner_tensors, is_sharded, is_wrapper
 
@@ -140,8 +141,12 @@ class InitialLayout:
             shape, dtype = source.shape(full), source.dtype(full)
             if buffer is not None and (is_sharded(buffer) or _shape(buffer) == (dtype, shape)):
                 continue
-            made = torch.zeros(shape, dtype=dtype, device=model.device)
-            if buffer is not None and buffer.dtype == dtype:  # in place: DDP may hold a reference
+            device = placement.find_device(source, full)
+            if device is None or device.type == model.device.type:
+                device = model.device
+            made = torch.zeros(shape, dtype=dtype, device=device)
+            if buffer is not None and (buffer.dtype, buffer.device) == (dtype, made.device):
+                # In place: DDP may hold a reference.
                 buffer.set_(made.untyped_storage(), 0, made.shape, made.stride())
             else:
                 model.put(name, made)

@@ -10,6 +10,7 @@ from typing import Any
 
 from zrun.formats.checkpoint.manifest import HOLDERS
 from zrun.state.parts import Parts
+from zrun.state.tensors import placement
 from zrun.state.tensors.reader import RANKS
 
 Values = dict[str, Any]
@@ -52,7 +53,7 @@ def merge(groups: Sequence[tuple[Values, Sequence[int]]], strategy: str, changes
             if mine := _differing(differing | changes[rank], shared) if changes and changes[rank] else differing:
                 own[rank] = mine
     # These partition one logical optimizer state, of which any rank may need any part after a change of strategy.
-    partitioned = ("optimizer",) if strategy in ("zero1", "fsdp1", "") else ()
+    partitioned = ("optimizer", f"{placement.PREFIX}optimizer") if strategy in ("zero1", "fsdp1", "") else ()
     rare = {k: tuple(held) for k, held in holding.items() if len(held) < len(groups) and not k.startswith(partitioned)}
     holders = {held: sorted(rank for number in held for rank in groups[number][1]) for held in set(rare.values())}
     by_rank = {RANKS: {str(rank): own[rank] for rank in sorted(own)}} if own else {}

@@ -6,7 +6,7 @@ the hyperparameters from the outer groups, which the scheduler updates.
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 
 from zrun.core.errors import CheckpointError
 from zrun.restart.models.nested_optimizers import local_optimizer, with_nested
+from zrun.state.tensors import placement
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.values import decode, encode, flatten_into, reads_tensors
 from zrun.watch.objects.digests import is_dense
@@ -110,6 +111,46 @@ class Loading:
     """The addresses not to reuse, since initial state may alias other tensors."""
 
 
+@dataclass(frozen=True, slots=True)
+class StateAllocator:
+    """Provides the tensors for one entry of an optimizer's state."""
+
+    source: CheckpointReader
+    parameter: tuple[str, torch.Tensor] | None = None
+    """The saved name and the live tensor of the entry's parameter. None for optimizer-wide state."""
+    group: Mapping[str, Any] = field(default_factory=dict)
+    on_host: Sequence[str] = ()
+    """The tensors that were on the host, as zrun listed them up to 0.5.0."""
+
+    def fits(self, name: str, tensor: torch.Tensor) -> bool:
+        """Whether a live tensor has the saved shape, dtype and kind of device."""
+        if (tensor.shape, tensor.dtype) != (self.source.shape(name), self.source.dtype(name)):
+            return False
+        return placement.is_on(tensor, placement.find_device(self.source, name, self.parameter))
+
+    def allocate(self, name: str) -> torch.Tensor:
+        """Return an uninitialized tensor, which the caller must fill."""
+        shape = self.source.shape(name)
+        dtype = self.source.dtype(name)
+        device = placement.find_device(self.source, name, self.parameter) or self._default_device(name)
+        if self.parameter is not None and not self._is_counter(name):
+            _, parameter = self.parameter
+            if shape == parameter.shape and device == parameter.device and not is_wrapper(parameter):
+                return torch.empty_like(parameter.detach(), dtype=dtype, memory_format=torch.preserve_format)
+        return torch.empty(shape, dtype=dtype, device=device)
+
+    def _default_device(self, name: str) -> torch.device:
+        """As in torch, state lives on the parameter's device, except `step` unless the kernel reads it there."""
+        if self.parameter is None or name in self.on_host:
+            return placement.HOST
+        if self._is_counter(name) and not (self.group.get("capturable") or self.group.get("fused")):
+            return placement.HOST
+        return self.parameter[1].device
+
+    def _is_counter(self, name: str) -> bool:
+        return name.endswith("/step") and not self.source.shape(name)
+
+
 class OptimizerState:
     """Saves and loads one optimizer.
 
@@ -154,9 +195,6 @@ class OptimizerState:
         name = self._name(parameter)
         tensors: dict[str, torch.Tensor] = {}
         values[f"{self.name}/{name}"] = encode(_plain(state), f"{self.name}/{name}", tensors)
-        on_host = [key for key, tensor in tensors.items() if tensor.is_cpu and not key.endswith("/step")]
-        if on_host and not parameter.is_cpu:
-            values[f"host/{self.name}/{name}"] = on_host
         # A plain tensor in the state of a sharded parameter may differ between ranks.
         copies = Replication.OWN if is_sharded(parameter) else self._copies(name)
         shards.extend(make_shard(key, tensor, copies) for key, tensor in tensors.items())
@@ -225,11 +263,13 @@ class OptimizerState:
                 if entry is not None:
                     state[parameter] = entry
         if (key := f"{self.name}/shared") in source.values:
-            state.update(self._read(loading, key, shared, source.whole))
+            state.update(self._read(loading, key, shared, StateAllocator(source)))
         source.finish()
         for mine, saved in zip(self.optimizer.param_groups, source.values[self.name]["groups"], strict=True):
             for key, value in saved["settings"].items():
-                _set(mine, key, decode(value, source.whole))
+                current = mine.get(key)
+                default = current.device if isinstance(current, torch.Tensor) else placement.HOST
+                _set(mine, key, decode(value, partial(placement.read, source, default=default)))
         if self._inner is not self.optimizer:
             for outer, inner in zip(self.optimizer.param_groups, self._inner.param_groups, strict=True):
                 inner.update({key: value for key, value in outer.items() if key != "params"})
@@ -254,10 +294,10 @@ class OptimizerState:
         if source.values.get(key) is None or name in loading.skip:
             return None
         require_portable(source, key)
-        allocate = partial(allocate_state, source, parameter, group, source.values.get(f"host/{key}", ()))
-        return self._read(loading, key, loading.previous.get(parameter), allocate)
+        allocator = StateAllocator(source, (name, parameter), group, source.values.get(f"host/{key}", ()))
+        return self._read(loading, key, loading.previous.get(parameter), allocator)
 
-    def _read(self, loading: Loading, key: str, previous: Any, allocate: Callable[[str], torch.Tensor]) -> Any:
+    def _read(self, loading: Loading, key: str, previous: Any, allocator: StateAllocator) -> Any:
         """Read one entry of the state."""
         source = loading.source
         existing: dict[str, torch.Tensor] = {}
@@ -267,9 +307,8 @@ class OptimizerState:
 
         def tensor(name: str) -> torch.Tensor:
             target = existing.get(name)
-            wanted = source.shape(name), source.dtype(name)
-            if target is None or (target.shape, target.dtype) != wanted or _address(target) in loading.taken:
-                target = allocate(name)
+            if target is None or not allocator.fits(name, target) or _address(target) in loading.taken:
+                target = allocator.allocate(name)
             loading.taken.add(_address(target))
             fill(make_shard(name, target, Replication.EQUAL))
             self.tensors[name] = target
@@ -294,26 +333,11 @@ def _address(tensor: torch.Tensor) -> int:
     return local.data_ptr() if is_dense(local) and 0 not in local.stride() else 0
 
 
-def allocate_state(
-    source: CheckpointReader, parameter: torch.Tensor, group: Mapping[str, Any], on_host: Sequence[str], name: str
-) -> torch.Tensor:
-    """Return an uninitialized tensor, which the caller must fill.
-
-    As in torch, state lives on the parameter's device, except `step` unless the kernel reads it there.
-    """
-    shape, dtype = source.shape(name), source.dtype(name)
-    counter = name.endswith("/step") and not shape
-    host = name in on_host or (counter and not (group.get("capturable") or group.get("fused")))
-    device = torch.device("cpu") if host else parameter.device
-    if shape == parameter.shape and device == parameter.device and not (counter or is_wrapper(parameter)):
-        return torch.empty_like(parameter.detach(), dtype=dtype, memory_format=torch.preserve_format)
-    return torch.empty(shape, dtype=dtype, device=device)
-
-
 def _set(group: dict[str, Any], key: str, value: Any) -> None:
     """Set a hyperparameter. Tensors are updated in place, because compiled steps refer to them."""
-    current = group.get(key)
-    if isinstance(current, torch.Tensor) and isinstance(value, torch.Tensor) and current.shape == value.shape:
+    current: Any = group.get(key)
+    are_tensors = isinstance(current, torch.Tensor) and isinstance(value, torch.Tensor)
+    if are_tensors and current.shape == value.shape and placement.is_on(current, value.device):
         with torch.no_grad():
             current.copy_(value)
     else:

@@ -5,7 +5,6 @@ for each parameter. Any other state, such as shard-wise quantized moments, fits 
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from typing import Any, Final
 
 import torch
@@ -18,9 +17,10 @@ from zrun.state.components.optimizer import (
     Groups,
     Loading,
     OptimizerState,
-    allocate_state,
+    StateAllocator,
     require_portable,
 )
+from zrun.state.tensors import placement
 from zrun.state.tensors.values import decode, encode
 from zrun.watch.objects.engines.adapter import Partition, Segment
 from zrun.watch.objects.engines.segments import shards_of
@@ -119,10 +119,13 @@ class PartitionedOptimizerState(OptimizerState):
         ]
         if not segments or not parameter.numel():
             return None
-        allocate = partial(allocate_state, source, parameter, group, ())
+        saved_name = self._name(segments[0].parameter)
+        if source.has(f"master/{saved_name}"):
+            saved_name = f"master/{saved_name}"
+        allocator = StateAllocator(source, (saved_name, parameter), group)
         key = self._bound_key(partition)
         if source.values.get(f"layout/{key}") == self._layout(partition):
-            return self._read(loading, key, previous, allocate)
+            return self._read(loading, key, previous, allocator)
         for segment in segments:
             require_portable(source, self._key(segment))
         first = max(segments, key=lambda one: len(one.shape))
@@ -136,7 +139,7 @@ class PartitionedOptimizerState(OptimizerState):
         def read(name: str) -> torch.Tensor:
             target = existing.get(name)
             if not source.shape(name) and (len(first.shape) or name.endswith(_SCALARS)):
-                target = allocate(name) if target is None else target
+                target = allocator.allocate(name) if target is None else target
                 fill_converted(source, Shard.whole(name, target))
                 return target
             if target is None:
@@ -147,7 +150,8 @@ class PartitionedOptimizerState(OptimizerState):
                     and not source.has(f"master/{self._name(first.parameter)}")
                 ):
                     dtype = parameter.dtype  # saved without master weights, perhaps in half precision
-                target = torch.zeros_like(parameter.detach(), dtype=dtype)
+                device = placement.find_device(source, name, allocator.parameter)
+                target = torch.zeros_like(parameter.detach(), dtype=dtype, device=device)
             for segment in segments:
                 for shard in shards_of(stored[segment][paths[name]], target, segment):
                     fill_converted(source, shard)

@@ -29,7 +29,6 @@ from zrun.state.components.custom_state import (
     by_location,
     has_custom_state,
     overrides_state_dict,
-    read_like,
 )
 from zrun.state.components.ddp import DdpState
 from zrun.state.components.engine_state import EngineState
@@ -45,6 +44,7 @@ from zrun.state.components.optimizer import (
 )
 from zrun.state.components.partitioned_optimizer import PartitionedOptimizerState
 from zrun.state.components.rng import RngState
+from zrun.state.tensors import placement
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.values import decode, encode, flatten_into
 from zrun.watch.objects.digests import is_dense
@@ -304,6 +304,7 @@ class TrainState:
     def flatten(self) -> tuple[list[Shard], dict[str, Any]]:
         """This rank's shards (not copied: the live memory) and its values. May synchronize with the device."""
         models = self._named()
+        self._engines.apply_casts()
         shards: list[Shard] = []
         values: dict[str, Any] = {}
         omitted: list[str] = []
@@ -338,7 +339,13 @@ class TrainState:
         values |= others | self._initial.save_requires_grad(self.parameters())
         if self.on_capture is not None:
             self.on_capture(values, omitted)
-        return shards, values
+        return shards, values | placement.record(shards, self._model_device())
+
+    def _model_device(self) -> torch.device:
+        """The device of the first model's weights. An engine may keep them apart from the parameters."""
+        for model in self._newest.values():
+            return model.partitions[0].tensor.device if model.partitions else model.device
+        return placement.HOST
 
     def frozen_shards(self) -> list[Shard]:
         """Return the shards from `flatten` that no optimizer updates: frozen parameters, buffers, and their scales."""
@@ -478,6 +485,8 @@ class TrainState:
         Raises CheckpointError or OSError. The state is then partly loaded and must be reloaded from another source.
         """
         models = self._named()
+        self._engines.apply_casts()
+        source.model_device = self._model_device()
         for component, model in models.items():
             if component in skip:
                 continue
@@ -505,20 +514,24 @@ class TrainState:
 
     def _read_deferred(self, source: CheckpointReader, skip: frozenset[str]) -> None:
         self._deferred = []
+        read = partial(placement.read, source)
         for path, adapter in self._engines.adapters.items():
             if path.partition("/")[0] not in skip and (own := source.values.get(f"engine/{path}")) is not None:
-                self._deferred.append(partial(adapter.load_state_dict, decode(own, source.whole)))
+                self._deferred.append(partial(adapter.load_state_dict, decode(own, read)))
         for component, model in self._all_modules().items():
             if component not in skip and f"buffers/{component}" in source.values:
                 self._read_module_state(component, model, source)
         if self._sampled is not None and SAMPLER in source.values:
-            saved = decode(source.values[SAMPLER], source.whole)
+            saved = decode(source.values[SAMPLER], read)
             self._deferred.append(partial(self._sampled.load_sampler_state, saved))
 
     def _read_module_state(self, component: str, model: ModuleIndex, source: CheckpointReader) -> None:
         current = {f"buffers/{component}/{name}": home.get(own) for name, (home, own) in model.non_persistent.items()}
-        buffers = decode(source.values[f"buffers/{component}"], lambda name: read_like(source, name, current.get(name)))
-        self._deferred.append(partial(self._non_persistent[component].load, model, buffers))
+        buffers = decode(
+            source.values[f"buffers/{component}"],
+            lambda name: placement.read(source, name, current.get(name), default=model.device),
+        )
+        self._deferred.append(partial(self._non_persistent[component].load, model, buffers, are_placed=True))
         in_eval = set(source.values[f"eval/{component}"])
         names = set(training_flags(model))
         if not _interrupted(source):
@@ -588,11 +601,20 @@ def _address(tensor: torch.Tensor | None) -> int:
 
 
 def _make_tensor_reader(name: str, stateful: Any, source: CheckpointReader) -> Callable[[str], torch.Tensor]:
-    """Return a reader that gives each tensor the device and sharding it currently has in the object."""
+    """Return a reader that gives each tensor its saved device, and the sharding that it has in the object.
+
+    zrun's own extras copy some of their tensors later, and name these with `zrun_copies_later`.
+    """
     templates: dict[str, torch.Tensor] = {}
     with suppress(Exception):  # it may have no state before training
         encode(stateful.state_dict(), name, templates)
-    return lambda key: read_like(source, key, templates.get(key))
+
+    def read(key: str) -> torch.Tensor:
+        if hasattr(type(stateful), "zrun_copies_later") and stateful.zrun_copies_later(key):
+            return placement.stage(source, key, templates.get(key))
+        return placement.read(source, key, templates.get(key))
+
+    return read
 
 
 def _load_model(component: str, model: ModuleIndex, source: CheckpointReader, skip: frozenset[str]) -> None:
@@ -603,7 +625,7 @@ def _load_model(component: str, model: ModuleIndex, source: CheckpointReader, sk
     for name, module in model.extra.items():
         key = f"{component}/{name}._extra_state"
         if key in source.values:
-            module.set_extra_state(decode(source.values[key], source.whole))
+            module.set_extra_state(decode(source.values[key], partial(placement.read, source)))
 
 
 def _model_shards(component: str, model: ModuleIndex, without: Container[str] = ()) -> list[Shard]:

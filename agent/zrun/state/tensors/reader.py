@@ -65,6 +65,8 @@ class CheckpointReader:
         self._stored = StoredShards(store_of(folder) if manifest.omitted else None, rank)
         self.lacking: list[str] | None = None
         """If set, `fill` leaves an omitted tensor that it cannot find as it is, and adds its name here."""
+        self.model_device = torch.device("cpu")
+        """Where the model is that this state is loaded into. See `placement`."""
         self._place: OpenFolder | None = None
         own: Mapping[str, Mapping[str, Any]] = manifest.values.get(RANKS, {})
         holders: Mapping[str, list[int]] = manifest.values.get(HOLDERS, {}) if self.same_world else {}
