@@ -164,3 +164,19 @@ def test_the_client_submits_a_dict_and_follows_it_through_the_queue(slurm: Slurm
     assert (first.wait(600).exit_code, first.name, first.run_dir.parent) == (0, "first", tmp_path / "runs")
     assert (second.wait(600).state, slurm.state(second.slurm_id)) == ("STOPPED", "CANCELLED")
     assert " Partition=main " in slurm.command("scontrol", "-o", "show", "job", first.slurm_id)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_rendered", [False, True])
+def test_sbatch_gets_the_job_files_time_limit_and_options_as_written(make_job, slurm, is_rendered):
+    comment = r"""it's "a" \ b\c #1 $HOME `id`; --hold"""
+    quoted = comment.replace("'", "''")
+    job = gated(make_job, slurm, f"slurm:\n  time: 4:00:00\n  options: [--hold, '--comment={quoted}']\n")
+    if is_rendered:
+        number = slurm.command("sbatch", "--parsable", text=job.zrun("render", "--to", "slurm", "job.yaml").stdout)
+    else:
+        job.env["SBATCH_TIMELIMIT"] = "15"
+        number = job.zrun("launch", "--on", "slurm", "--detach", "job.yaml").stdout.strip()
+    shown = slurm.command("squeue", "-h", "-j", number, "-o", "%l|%T|%k")
+    slurm.command("scancel", number)
+    assert shown == f"4:00:00|PENDING|{comment}"

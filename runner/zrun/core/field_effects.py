@@ -56,7 +56,7 @@ _FOR_ANY_SCRIPT: Final = """
     resources.gpus resources.cpus resources.memory resources.shm resources.disk
     placement.hosts placement.exclude placement.labels placement.spares placement.interface placement.gather
     placement.wait
-    slurm.partition slurm.account slurm.qos
+    slurm.partition slurm.account slurm.qos slurm.time slurm.options
     watchdog.enabled watchdog.on_hang watchdog.patience watchdog.collective watchdog.setup watchdog.first_step
     watchdog.step watchdog.min_step watchdog.save watchdog.exit watchdog.phases watchdog.node_check
     watchdog.node_check_at_start watchdog.log_pattern

@@ -14,6 +14,7 @@ from typing import Final
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.render.target import RenderRequest, RenderResult, unmounted_checkpoints
+from zrun.spec.field_types.sbatch import CONTROL_CHARACTER, parse_options
 from zrun.spec.field_types.units import duration_s
 from zrun.spec.job import JobSpec
 from zrun.spec.syntax.problem import Wrong
@@ -25,41 +26,6 @@ MARGIN_S: Final = 60.0
 FULL_NODE_GPUS: Final = 8
 """A job that asks for this many GPUs per node leaves none for others, so it gets the CPUs and memory too."""
 _CPU_OPTIONS: Final = frozenset({"--cpus-per-task", "--cpus-per-gpu", "--mincpus"})
-_SHORT: Final = {
-    "-A": "--account",
-    "-B": "--extra-node-info",
-    "-C": "--constraint",
-    "-D": "--chdir",
-    "-F": "--nodefile",
-    "-G": "--gpus",
-    "-H": "--hold",
-    "-J": "--job-name",
-    "-L": "--licenses",
-    "-M": "--clusters",
-    "-N": "--nodes",
-    "-O": "--overcommit",
-    "-Q": "--quiet",
-    "-S": "--core-spec",
-    "-W": "--wait",
-    "-a": "--array",
-    "-b": "--begin",
-    "-c": "--cpus-per-task",
-    "-d": "--dependency",
-    "-e": "--error",
-    "-i": "--input",
-    "-k": "--no-kill",
-    "-m": "--distribution",
-    "-n": "--ntasks",
-    "-o": "--output",
-    "-p": "--partition",
-    "-q": "--qos",
-    "-s": "--oversubscribe",
-    "-t": "--time",
-    "-v": "--verbose",
-    "-w": "--nodelist",
-    "-x": "--exclude",
-}
-"""All short options of sbatch. They are expanded because sbatch would read `-G=8` as the value `=8`."""
 VARIABLES: Final = {
     "SBATCH_TIMELIMIT": "--time",
     "SBATCH_GRES": "--gres",
@@ -71,12 +37,9 @@ VARIABLES: Final = {
 }
 """sbatch's environment variables that affect the script. `zrun launch` reads them in place of options after `--`."""
 _WIDE: Final = 38
-_RESERVED_OPTIONS: Final = {
-    "--ntasks": "one agent runs on each node: set the number of ranks with `nproc_per_node` in the job file",
-    "--ntasks-per-node": "one agent runs on each node: set the number of ranks with `nproc_per_node` in the job file",
-    "--nodes": "set `nodes` in the job file, or pass `--set nodes=N`",
-    "--signal": "set `preempt.grace` in the job file instead",
-}
+_CONTAINER_OPTIONS: Final = ("--container", "--no-container")
+_AGENT_OPTIONS: Final = (*_CONTAINER_OPTIONS, "--agent-wrapper", "--agent-zrun")
+"""The beginnings of the options that concern the agents, and not sbatch."""
 
 _BODY: Final = """
 cd {folder} || exit
@@ -100,9 +63,7 @@ exit $code
 
 def render(request: RenderRequest) -> RenderResult:
     """Raises UsageError for options that contradict the job file."""
-    flags = _options(request.options)
-    for name in flags.keys() & _RESERVED_OPTIONS.keys():
-        raise UsageError(f"{name} is set by zrun", _RESERVED_OPTIONS[name])
+    flags = job_options(request.spec) | _options(request.options)
     hints: list[str] = []
     agents = _agent_options(request, flags, hints)
     _check_time(request.spec, flags.get("--time"))
@@ -125,7 +86,7 @@ def _agent_options(request: RenderRequest, flags: dict[str, str | None], hints: 
 
     Container options go to srun. As directives they would put the batch script, which needs Slurm, in the container.
     """
-    container = {name: flags.pop(name) for name in list(flags) if name.startswith(("--container", "--no-container"))}
+    container = {name: flags.pop(name) for name in list(flags) if name.startswith(_CONTAINER_OPTIONS)}
     if request.spec.image and "--agent-wrapper" not in flags:
         container.setdefault("--container-image", _enroot_name(request.spec.image))
     if "--container-image" in container:
@@ -135,7 +96,7 @@ def _agent_options(request: RenderRequest, flags: dict[str, str | None], hints: 
             f"the container has no mount at {path}, {what}: pass `-- --container-mounts={mounts},{path}:{path}`"
             for path, what in unmounted_checkpoints(request.spec, targets)
         )
-    words = [name if value is None else f"{name}={value}" for name, value in container.items()]
+    words = _as_words(container)
     wrapper = flags.pop("--agent-wrapper", None) or ""
     program = flags.pop("--agent-zrun", None) or ("zrun" if container or wrapper else "")
     command = " ".join(filter(None, (AGENTS, shlex.join(words), wrapper)))
@@ -172,7 +133,6 @@ def _directives(spec: JobSpec, flags: dict[str, str | None]) -> Iterator[tuple[s
         ("--ntasks-per-node", "1", "an agent, which starts the ranks"),
     ]
     built += [(option, ",".join(names), "") for option, names in _chosen(spec).items() if names]
-    built += [(option, value, "") for option, value in accounting(spec).items()]
     if whole := _takes_whole_nodes(spec, flags):
         built.append(("--exclusive", None, "whole nodes: every CPU for the ranks"))
     if need.cpus and "--cpus-per-gpu" not in flags:
@@ -195,10 +155,39 @@ def _directives(spec: JobSpec, flags: dict[str, str | None]) -> Iterator[tuple[s
     yield from (one for one in built if one[0] not in flags)
 
 
-def accounting(spec: JobSpec) -> dict[str, str]:
-    """Return the sbatch options that say where the job runs and who pays."""
-    wanted = {"--partition": spec.slurm.partition, "--account": spec.slurm.account, "--qos": spec.slurm.qos}
-    return {option: value for option, value in wanted.items() if value}
+def job_options(spec: JobSpec) -> dict[str, str | None]:
+    """Return the options from the job file's `slurm` section. Raises UsageError if it has one of them twice."""
+    section = spec.slurm
+    fields = {"partition": section.partition, "account": section.account, "qos": section.qos}
+    if section.time_s is not None:
+        fields["time"] = _format_time(section.time_s)
+
+    options = _options(section.options)
+    for field, value in fields.items():
+        if not value:
+            continue
+        if f"--{field}" in options:
+            raise UsageError(f"--{field} is set twice: by slurm.{field} and in slurm.options", "leave one of them out")
+        options[f"--{field}"] = value
+    return options
+
+
+def sbatch_arguments(spec: JobSpec) -> list[str]:
+    """Return the job file's options for sbatch's command line. As directives, they lose against SBATCH_* variables."""
+    return _as_words({name: value for name, value in job_options(spec).items() if not name.startswith(_AGENT_OPTIONS)})
+
+
+def _as_words(options: dict[str, str | None]) -> list[str]:
+    return [name if value is None else f"{name}={value}" for name, value in options.items()]
+
+
+def _format_time(limit_s: float) -> str:
+    if not limit_s:
+        return "UNLIMITED"
+    minutes, seconds = divmod(math.ceil(limit_s), 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    return f"{days}-{hours:02}:{minutes:02}:{seconds:02}"
 
 
 def _takes_whole_nodes(spec: JobSpec, flags: dict[str, str | None]) -> bool:
@@ -229,52 +218,38 @@ def _hints(spec: JobSpec, flags: dict[str, str | None]) -> Iterator[str]:
         if unset:
             yield f"the job shares its nodes and gets the partition's defaults: set `resources: {{{', '.join(unset)}}}`"
     if not spec.resources.gpus and not any(name.startswith(("--gpus", "--gres", "--tres")) for name in flags):
-        yield f"no GPUs requested: set `resources: {{gpus: N}}`, or {_either('--gres=gpu:N', 'SBATCH_GRES=gpu:N')}"
+        yield "no GPUs requested: set `resources: {gpus: N}`, or `slurm: {options: --gres=gpu:N}`"
     if (memory := spec.resources.memory_bytes) and not memory % 10**9 and "--mem" not in flags:
         count = memory // 10**9
         yield f"resources.memory is {count}GB, which is 7 % less than Slurm's --mem={count}G: write {count}G for that"
-    for option, value in accounting(spec).items():
-        if option not in flags and (other := env.get(name := f"SBATCH_{option[2:].upper()}")) not in ("", value):
+    variables = {option: name for name, option in VARIABLES.items()}
+    for option, value in job_options(spec).items():
+        name = variables.get(option, f"SBATCH_{option[2:].upper().replace('-', '_')}")
+        if value and flags.get(option) == value and (other := env.get(name)) not in ("", value):
             yield f"{name} is {other}, but the job has {value}: `zrun launch` takes the job's, `sbatch SCRIPT` does not"
     if "--time" not in flags:
-        hint = _either("--time=1-00:00:00", "SBATCH_TIMELIMIT=1-00:00:00")
-        yield f"no time limit requested, so the partition's default applies: {hint}"
-
-
-def _either(option: str, variable: str) -> str:
-    return f"`zrun render --to slurm FILE -- {option}`, `{variable} zrun launch --on slurm FILE`"
+        yield "no time limit requested, so the partition's default applies: set one with `slurm: {time: 24h}`"
 
 
 def _line(name: str, value: str | None, why: str) -> str:
     text = f"#SBATCH {name}" + (f"={_quoted(value)}" if value is not None else "")
-    if re.search(r"[\x00-\x1f\x7f-\x9f]", text):
+    if CONTROL_CHARACTER.search(text):
         raise UsageError(f"sbatch option {name!r} contains a control character", "remove line breaks and tabs from it")
     return f"{text.ljust(_WIDE)} # {why}" if why else text
 
 
 def _quoted(value: str) -> str:
-    """Quote a value. sbatch removes quotes like a shell, but expands nothing."""
-    return value if re.fullmatch(r"[^\s#\"'\\]+", value) else shlex.quote(value)
+    """Quote a value. sbatch expands nothing. It removes quotes like a shell, and backslashes even inside them."""
+    if re.fullmatch(r"[^\s#\"'\\]+", value):
+        return value
+    return shlex.quote(value.replace("\\", "\\\\"))
 
 
 def _options(words: Sequence[str]) -> dict[str, str | None]:
-    """Parse sbatch options into values by long name. Raises UsageError for a stray word or unknown short option."""
-    found: dict[str, str | None] = {}
-    last = ""
-    for word in words:
-        if word.startswith("-"):
-            name, equals, value = word.partition("=")
-            if len(name) > 2 and not name.startswith("--"):
-                name, equals, value = name[:2], "=", word[2:]
-            if not name.startswith("--") and name not in _SHORT:
-                raise UsageError(f"{word!r} after -- is not an sbatch option", "see `sbatch --help`")
-            last = _SHORT.get(name, name)
-            found[last] = value if equals else None
-        elif last and found[last] is None:
-            found[last] = word
-        else:
-            raise UsageError(f"{word!r} after -- is not an sbatch option", "for example -- --partition=gpu --time=1-0")
-    return found
+    try:
+        return parse_options(words)
+    except Wrong as wrong:
+        raise UsageError(wrong.message, wrong.suggestion) from None
 
 
 def _chosen(spec: JobSpec) -> dict[str, list[str]]:
@@ -284,7 +259,7 @@ def _chosen(spec: JobSpec) -> dict[str, list[str]]:
 def _check_nodes(spec: JobSpec, flags: dict[str, str | None]) -> None:
     """Reject placements for which Slurm could allocate nodes that the job would refuse."""
     if spec.placement.labels:
-        hint = "pass `-- --constraint=FEATURE` and `--set placement.labels={}`"
+        hint = "replace it with `slurm: {options: --constraint=FEATURE}`"
         raise UsageError("placement.labels is not supported on Slurm; use node features", hint)
     for name, hosts in _chosen(spec).items():
         if hosts and name in flags:

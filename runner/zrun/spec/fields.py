@@ -11,6 +11,7 @@ from zrun.spec.field_types.bad_loss import ON_BAD_LOSS
 from zrun.spec.field_types.block import Block, Field
 from zrun.spec.field_types.command import Arguments, Commands, RunLine
 from zrun.spec.field_types.kinds import BAD, ListOf, ScalarKind, choice, explicit, find_word, or_word
+from zrun.spec.field_types.sbatch import SbatchOptions
 from zrun.spec.field_types.values import (
     ATTRIBUTE_NAMES,
     BACKOFFS,
@@ -113,6 +114,13 @@ SLURM: Final = Block(
         Field("partition", unset(TEXT), "The value of sbatch's --partition."),
         Field("account", unset(TEXT), "The value of sbatch's --account."),
         Field("qos", unset(TEXT), "The value of sbatch's --qos."),
+        Field(
+            "time",
+            unset(or_word(duration(), "unlimited", 0.0)),
+            "The time limit of each allocation, which is sbatch's --time. Near the limit, the job saves and is "
+            "requeued.",
+        ),
+        Field("options", SbatchOptions(), "Any other options of sbatch, as a string or a list."),
     ),
 )
 
@@ -545,7 +553,7 @@ JOB: Final = Block(
         Field("resources", RESOURCES, "The requirements that zrun checks on each node before the job starts."),
         Field("placement", PLACEMENT, "The choice of nodes."),
         Field("image", unset(TEXT), "The container image, on Kubernetes and on Slurm with pyxis."),
-        Field("slurm", SLURM, "Where Slurm runs and bills the job."),
+        Field("slurm", SLURM, "What the job requests from Slurm."),
         Field("watchdog", WATCHDOG, "The detection of hangs."),
         Field("restart", RESTART, "The restart policy."),
         Field("data", DATA, "The handling of batches and samples that make the job fail."),

@@ -39,6 +39,9 @@ class Slurm(_Data, frozen=True):
     partition: str | None = None
     account: str | None = None
     qos: str | None = None
+    time_s: float | None = None
+    """Zero requests no limit, as in Slurm."""
+    options: list[str] = []
 
 
 class Placement(_Data, frozen=True):
@@ -363,4 +366,8 @@ def spec_to_dict(spec: JobSpec) -> dict[str, Any]:
         del built["active_python"]  # older releases refuse a field that they do not know
     if spec.restart.outage_wait_s == OUTAGE_WAIT_S:
         del built["restart"]["outage_wait_s"]
+    if spec.slurm.time_s is None:
+        del built["slurm"]["time_s"]
+    if not spec.slurm.options:
+        del built["slurm"]["options"]
     return built

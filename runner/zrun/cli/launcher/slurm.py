@@ -36,13 +36,12 @@ SILENT: Final = "UNKNOWN"
 
 def submit(asked: RenderRequest, folder: Path, *, detach: bool, as_json: bool) -> int:
     """Submit the job and return its final exit code across requeues. With `detach`, return immediately."""
-    inherited = ((option, env.get(name)) for name, option in slurm.VARIABLES.items())
+    in_job_file = slurm.job_options(asked.spec)
+    inherited = ((option, env.get(name)) for name, option in slurm.VARIABLES.items() if option not in in_job_file)
     made = slurm.render(replace(asked, options=tuple(f"{option}={value}" for option, value in inherited if value)))
     for hint in made.hints:
         console.say(f"zrun: {hint}", "yellow")
-    # As options they beat SBATCH_ACCOUNT and its like, which beat the script's directives.
-    options = (f"{option}={value}" for option, value in slurm.accounting(asked.spec).items())
-    done = run("sbatch", "--parsable", *options, text=made.text)
+    done = run("sbatch", "--parsable", *slurm.sbatch_arguments(asked.spec), text=made.text)
     if done.returncode:
         hint = "use `--on slurm` on a machine where sbatch and `scontrol ping` work" * (done.returncode == 127)
         raise UsageError(done.stderr.strip() or f"sbatch exited with {done.returncode}", hint)

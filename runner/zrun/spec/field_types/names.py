@@ -26,9 +26,9 @@ mcli         env_variables env | compute resources | scheduling restart | gpus r
 Accelerate   num_machines nodes | num_processes nproc_per_node | machine_rank - | main_process_ip -
 Accelerate   main_process_port -
 Accelerate   mixed_precision - | distributed_type -
-Slurm        ntasks_per_node nproc_per_node | ntasks nproc_per_node | job_name name | time max_duration | chdir workdir
+Slurm        ntasks_per_node nproc_per_node | ntasks nproc_per_node | job_name name | time slurm.time | chdir workdir
 Slurm        gpus_per_node resources.gpus | requeue restart | signal preempt.signals | nodelist placement.hosts
-Slurm        exclusive - | partition slurm.partition | account slurm.account | mem resources.memory
+Slurm        exclusive slurm.options | partition slurm.partition | account slurm.account | mem resources.memory
 Slurm        cpus_per_task resources.cpus | qos slurm.qos
 Ray          num_workers nproc_per_node | runtime_env env | env_vars env | max_failures restart.max_restarts
 Ray          resources_per_worker resources | submission_id name
@@ -75,6 +75,8 @@ def unknown_field(name: Scalar, block: str, own: tuple[str, ...], problems: Prob
     """Report an unknown field, with a suggestion if there is one."""
     where = f"{block}.{name.text}" if block else name.text
     suggestion = suggest_field(name.text, own, problems.paths)
+    if block == "slurm" and not suggestion.startswith(("did you mean", "this field is from Slurm")):
+        suggestion = "any other option of sbatch goes in slurm.options, as --NAME=VALUE"
     expected = "" if suggestion else f"one of {', '.join(own)}"
     problems.add(name.span, f"unknown field {quoted(where)}", expected=expected, suggestion=suggestion)
 
