@@ -33,7 +33,7 @@ from zrun.state.disk.save import DiskSaver, JobIdentity, StagedState
 from zrun.state.disk.write_errors import explain_error
 from zrun.state.snapshot.files import this_node
 from zrun.state.snapshot.restore import Gathered, SnapshotRestorer
-from zrun.state.tensors import allowance
+from zrun.state.tensors import allowance, save_reserve
 from zrun.state.tensors.planner import Comparison
 from zrun.state.tensors.staging import cores_per_rank, staging_limit
 from zrun.watch.rank.consensus import Consensus
@@ -302,8 +302,10 @@ class Checkpointer:
         state = capture(train_state, progress, self._replicas, self._aborted)
         if state.replicas is not self._sized:
             self._sized = state.replicas
-            share = sum(shard.bytes / len(equal) for shard, equal in zip(state.shards, self._sized.equal, strict=True))
-            allowance.report_state(int(share * self._consensus.world_size))  # the ranks' shares are about equal
+            world_size = self._consensus.world_size
+            replica_counts = [len(equal) for equal in state.replicas.equal]
+            sizes = save_reserve.measure(state.shards, replica_counts, train_state.parameters(), world_size)
+            allowance.report_state(sizes, this_node(world_size).ranks)
             if misfits := train_state.misfits():
                 self._on_misfit(misfits)
         return state

@@ -4,7 +4,7 @@ The pool is the memory that would be free if zrun held nothing. Each use gets a 
 leave of it:
 
 - A use may grow while zrun's total stays within two thirds of the pool, and leaves twice the reserve and room for one
-  consolidated copy of the state. A rank cannot unpin memory while it waits in a barrier for another to gather that.
+  save of the script. A rank cannot unpin memory while it waits in a barrier for another to gather the state.
 - It is given up, with all less valuable ones, once less than a tenth of the pool or the reserve would stay free.
   What cannot be freed soon, such as the copy that a save is writing, no longer counts as part of the pool.
 - Snapshots and mirrors outlive the ranks, so they must also leave room for the ranks' peak during the next set-up.
@@ -58,7 +58,7 @@ class Reading:
     snapshot: int = 0
     """The size of one snapshot. Room for two is kept from the less valuable uses."""
     state: int = 0
-    """The size of the whole job's state without replicas, or 0 until a rank has captured it."""
+    """What a save of the script may copy to this node, or 0 until a rank has captured the state."""
 
 
 @dataclass(frozen=True, slots=True)

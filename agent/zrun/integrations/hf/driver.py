@@ -48,6 +48,7 @@ from zrun.state.loaders.loader_workers import OtherLoaders
 from zrun.state.loaders.reading import EpochReader
 from zrun.state.resume.managed_state import ManagedTraining, TrainingParts
 from zrun.state.resume.state_sequence import earlier_obstacle, reject_earlier_states
+from zrun.state.tensors import allowance
 from zrun.watch.rank.context import current_rank
 
 _STEPS_OF_SET_UP: Final = 2
@@ -59,9 +60,16 @@ def create(patches: Patches, trainer: Any, files: FrameworkCheckpoints, *, has_c
     managed = ManagedTraining(files, trainer.args.world_size)
     if managed.active:
         with managed.guard:
+            allowance.expect_saves(in_shards=_saves_shards(trainer))
             if (obstacle := loop_state.find_obstacle(trainer) or earlier_obstacle()) is not None:
                 managed.step_aside(obstacle)
     return ManagedLoop(trainer, managed, patches, has_callback=has_callback) if managed.active else None
+
+
+def _saves_shards(trainer: Any) -> bool:
+    if getattr(trainer, "is_fsdp_enabled", False):
+        return "FULL_STATE_DICT" not in str(trainer.accelerator.state.fsdp_plugin.state_dict_type)
+    return bool(getattr(trainer, "is_deepspeed_enabled", False))
 
 
 class ManagedLoop:

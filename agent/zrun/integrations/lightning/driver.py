@@ -29,6 +29,7 @@ from zrun.restart.script_saves import room
 from zrun.restart.verify.results import Risk
 from zrun.state.attributes.attribute_state import LoadedAttributes
 from zrun.state.resume.managed_state import ManagedTraining, TrainingParts
+from zrun.state.tensors import allowance
 from zrun.watch.rank.context import RankContext, current_rank
 
 _installed: list[Patches] = []
@@ -81,10 +82,20 @@ def create(trainer: Any, files: FrameworkCheckpoints, *, has_callback: bool) -> 
     managed = ManagedTraining(files, trainer.world_size)
     if managed.active:
         with managed.guard:
+            allowance.expect_saves(in_shards=_saves_shards(trainer.strategy))
             if (obstacle := _find_obstacle(trainer)) is None:
                 return ManagedLoop(trainer, managed, has_callback=has_callback)
             managed.step_aside(obstacle)
     return None
+
+
+def _saves_shards(strategy: Any) -> bool:
+    """Read the setting of DeepSpeedStrategy, FSDPStrategy or ModelParallelStrategy."""
+    return (
+        getattr(strategy, "strategy_name", None) == "deepspeed"
+        or getattr(strategy, "_state_dict_type", None) == "sharded"
+        or bool(getattr(strategy, "_save_distributed_checkpoint", False))
+    )
 
 
 def _find_obstacle(trainer: Any) -> str | None:

@@ -3,12 +3,14 @@
 The agent's limits are a moment old, and without an agent there are none. So a rank also checks the free memory itself.
 """
 
-from zrun.core.host.memory import MAX_SHARE, free_memory
+from zrun.core.host.memory import MAX_SHARE, free_memory, read_memory
 from zrun.core.ipc.heartbeat import RankMemory
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
+from zrun.state.tensors.save_reserve import StateSizes, reserve_bytes
 
 _heartbeats: list[HeartbeatWriter] = []
 _state_bytes = 0
+_saves_shards = False
 
 
 def connect(heartbeat: HeartbeatWriter | None) -> None:
@@ -39,9 +41,15 @@ def report_staged(size: int) -> None:
         _heartbeats[0].put_staged_bytes(size)
 
 
-def report_state(size: int) -> None:
-    """From now on leave room for a consolidated copy of the state, which takes `size` bytes. So does the agent."""
+def expect_saves(*, in_shards: bool) -> None:
+    """Say, before a framework's training, whether its checkpoints leave the optimizer's state sharded."""
+    global _saves_shards  # noqa: PLW0603 - one budget per process
+    _saves_shards = in_shards
+
+
+def report_state(sizes: StateSizes, node_ranks: range) -> None:
+    """From now on leave room for what a save of the script copies to this node. So does the agent."""
     global _state_bytes  # noqa: PLW0603 - one budget per process
-    _state_bytes = size
+    _state_bytes = reserve_bytes(sizes, node_ranks, read_memory().limit, saves_shards=_saves_shards)
     if _heartbeats:
-        _heartbeats[0].put_state_bytes(size)
+        _heartbeats[0].put_state_bytes(_state_bytes)

@@ -1,0 +1,40 @@
+"""Estimates the host memory that the script's own saves need on this node. zrun leaves that much free."""
+
+from collections.abc import Container, Sequence
+from dataclasses import dataclass
+
+from zrun.watch.objects.shards import Shard
+
+
+@dataclass(frozen=True, slots=True)
+class StateSizes:
+    """Bytes of a training's state. `whole` and `weights` are those of the job, without replicas."""
+
+    whole: int
+    weights: int
+    of_rank: int
+
+
+def measure(
+    shards: Sequence[Shard], replica_counts: Sequence[int], parameters: Container[str], world_size: int
+) -> StateSizes:
+    """Estimate the sizes from one rank's shards. The ranks' shares are about equal."""
+    whole = 0.0
+    weights = 0.0
+    for shard, replica_count in zip(shards, replica_counts, strict=True):
+        size = shard.bytes * world_size / replica_count
+        whole += size
+        if shard.name in parameters:
+            weights += size
+    return StateSizes(int(whole), int(weights), sum(shard.bytes for shard in shards))
+
+
+def reserve_bytes(sizes: StateSizes, node_ranks: range, node_memory: int, *, saves_shards: bool) -> int:
+    """Return the room for one save. `saves_shards`: the framework is known not to gather the optimizer's state."""
+    # A sharded save may copy each rank's part to its host.
+    node_share = min(sizes.whole, sizes.of_rank * len(node_ranks))
+    if 0 not in node_ranks:  # torch, Accelerate, DeepSpeed and Lightning all gather on rank 0
+        return node_share
+    if saves_shards or sizes.whole > node_memory:
+        return max(node_share, sizes.weights)  # the final model may still be saved whole
+    return sizes.whole
