@@ -70,6 +70,9 @@ class HostMemory:
     def limit(self, use: Use) -> int:
         return self._limits.allowed.get(use, 0)
 
+    def is_freeing(self, use: Use) -> bool:
+        return use in self._limits.given_up
+
     def report(self) -> HeldMemory:
         held, given_up = self._held, {use.value: why for use, why in self._given_up.items()}
         return HeldMemory(held[Use.SNAPSHOTS], held[Use.STAGING], held[Use.STANDBYS], held[Use.MIRRORS], given_up)

@@ -10,8 +10,11 @@ from zrun.agent.decisions.state import NodeState
 from zrun.agent.job.runner import JobRunner
 from zrun.agent.net.snapshot_mirror import Mirror, find_source
 from zrun.agent.net.snapshot_server import SnapshotServer
+from zrun.agent.reporting import newest_snapshot
+from zrun.agent.shim.client import ShimClient
 from zrun.core.ipc.peer_snapshots import key_for
 from zrun.core.storage.path import parse_location
+from zrun.wire.order import LaunchPlan
 from zrun.wire.report import Doing
 
 
@@ -29,6 +32,7 @@ class SnapshotReplicator:
         for job in jobs:
             state, shim = job.machine.state, job.shim
             plan = state.record.plan
+            job.missing_mirror = ""
             # An idle node goes on serving, because another one may write the job's last snapshot to disk.
             if plan is None or plan.nnodes < 2 or shim is None:
                 continue
@@ -36,14 +40,34 @@ class SnapshotReplicator:
             place = parse_location(job.written_spec.checkpoint.dir, root := job.storage.folder.root)
             if plan.node_rank == 0 and isinstance(place, Path) and place.is_relative_to(root):
                 checkpoints[key_for(plan.key)] = place
-            source = find_source(plan, len(state.record.workers))
-            if state.doing is Doing.RUNNING and source is not None and job.spec.checkpoint.memory_every != "off":
-                limit = partial(job.memory.limit, Use.MIRRORS)
-                mirror = self._mirrors.setdefault(state.job, Mirror(limit, partial(_warn, state)))
-                mirror.poll(source, shim, state.record.workers.keys(), time.monotonic())
+            if state.doing is Doing.RUNNING and job.spec.checkpoint.memory_every != "off":
+                job.missing_mirror = self._poll_mirror(job, plan, shim)
         self._port.serve(folders, checkpoints)
         for gone in self._mirrors.keys() - {job.machine.state.job for job in jobs}:
             self._mirrors.pop(gone).close()
+
+    def _poll_mirror(self, job: JobRunner, plan: LaunchPlan, shim: ShimClient) -> str:
+        """Mirror the neighbor and pace the local ranks. Return why the mirror is missing, or ""."""
+        state = job.machine.state
+        snapshot = newest_snapshot(state.record.workers.values())
+        source = find_source(plan, len(state.record.workers))
+        if source is None:
+            return f"the neighbour of node {state.node} serves no snapshots" if snapshot else ""
+
+        if state.job not in self._mirrors:
+            self._mirrors[state.job] = Mirror(partial(job.memory.limit, Use.MIRRORS), partial(_warn, state))
+        mirror = self._mirrors[state.job]
+        now = time.monotonic()
+        mirror.poll(source, shim, state.record.workers.keys(), now)
+
+        if job.memory.is_freeing(Use.MIRRORS):
+            mirror.pace.freed()
+        mirror.pace.observe(snapshot.step if snapshot else None, now)
+        if job.attempt is not None:
+            job.attempt.heartbeats.delay_snapshots(now + mirror.pace.wait_s(now))
+
+        reason = mirror.pace.missing(now)
+        return f"node {source.node} has no mirror on node {state.node} ({reason})" if reason else ""
 
     def close(self) -> None:
         for mirror in self._mirrors.values():

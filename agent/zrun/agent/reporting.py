@@ -24,7 +24,7 @@ PAUSE_FACTOR: Final = 5.0
 
 
 def build_job_report(
-    state: NodeState, attempt: Attempt | None, now: float, standbys: list[int], held: HeldMemory
+    state: NodeState, attempt: Attempt | None, now: float, standbys: list[int], held: HeldMemory, missing_mirror: str
 ) -> JobReport:
     """Build the report as of the monotonic time `now`. `standbys` has the size of each ready one."""
     record = state.record
@@ -77,8 +77,9 @@ def build_job_report(
         loader_lines={str(worker.rank): worker.loader_where for worker in record.living if worker.loader_where},
         communicator_errors=attempt.logs.communicator_errors.unresolved(moved) if attempt is not None else {},
         mirrored=held.mirrors,
+        missing_mirror=missing_mirror,
         held=held,
-        memory=None if _has_dropped_snapshots(held) else _memory(record.workers.values()),
+        memory=None if _has_dropped_snapshots(held) else newest_snapshot(record.workers.values()),
         common=record.common,
         measured=_measured(record.workers.values()),
         resume_risks=record.resume_risks,
@@ -128,7 +129,7 @@ def _has_dropped_snapshots(held: HeldMemory) -> bool:
     return Use.SNAPSHOTS.value in held.given_up and not held.snapshots
 
 
-def _memory(workers: Collection[WorkerRecord]) -> MemoryCopy | None:
+def newest_snapshot(workers: Collection[WorkerRecord]) -> MemoryCopy | None:
     """Return the newest snapshot that all ranks have. Each retains two, so it is the oldest of their newest."""
     heartbeats = [worker.heartbeat for worker in workers if worker.heartbeat is not None]
     steps = [heartbeat.memory_step for heartbeat in heartbeats if heartbeat.memory_step is not None]

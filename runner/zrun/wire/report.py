@@ -250,6 +250,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """That of the lowest rank which has waited for one."""
     protection: Protection | None = None
     """Only the node of rank 0 has it, once that rank trains."""
+    missing_mirror: str = ""
+    """Says why this node has no usable mirror of its neighbour's snapshots, if that has lasted."""
 
 
 class GpuReading(msgspec.Struct, frozen=True, array_like=True):

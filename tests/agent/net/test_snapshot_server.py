@@ -14,7 +14,13 @@ from typing import Any
 
 import pytest
 
-from zrun.agent.net.snapshot_mirror import InsufficientMemoryError, MirrorSource, find_source, sync_snapshots
+from zrun.agent.net.snapshot_mirror import (
+    InsufficientMemoryError,
+    MirrorSource,
+    SyncResult,
+    find_source,
+    sync_snapshots,
+)
 from zrun.agent.net.snapshot_server import SnapshotServer
 from zrun.core.host import syscalls
 from zrun.core.ipc import snapshots
@@ -171,19 +177,19 @@ def test_the_next_node_mirrors_a_new_snapshot_and_keeps_the_previous_one(shim: C
         return sorted(one.header["step"] for one in found if one is not None)
 
     def ask(port: int) -> None:
-        assert not sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty), "nothing is copied yet"
+        assert sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty) == SyncResult(), "nothing is copied yet"
         for rank in (0, 1):
             there.put(rank, SLOTS[0], 10)
-        assert sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty), "there are no files for it"
+        assert sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty).needs_files
         here.make(0, 1, 2, 3, 9)
         here.put(9, SLOTS[0], 5)
         here.put(2, SLOTS[0], 10)
-        assert not sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty)
+        assert sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty) == SyncResult(step=10)
         assert (steps(0), steps(1), steps(2)) == ([10], [10], [10])
         assert steps(9) == [], "of a rank that is no longer there"
         for kind, step in ((SLOTS[1], 20), (SLOTS[0], 30)):
             there.put(0, kind, step)
-            sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty)
+            assert sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty).step is None, "rank 1 lacks it"
         assert steps(0) == [20, 30]
         assert Path(here.path(0, SLOTS[0])).read_bytes() == Path(there.path(0, SLOTS[0])).read_bytes()
         there.put(1, SLOTS[1], 40, attempt=0)

@@ -117,6 +117,15 @@ def test_the_snapshot_that_was_restored_counts_while_the_job_lives():
     assert (resume_point_view(job, 0)["step"], verdict_view(job)["resume_point"]["step"]) == (25, 0)
 
 
+def test_a_missing_mirror_says_what_the_loss_of_a_node_would_cost():
+    job = running().given(ZRUN, committed(1, 40)).job
+    assert resume_point_view(job, 95, ["", ""])["missing_mirror"] is None
+    assert resume_point_view(job, 95, ["", "a has no mirror"])["text"] == (
+        "resume from zrun's snapshot of step 95; a has no mirror, "
+        "so the loss of a node may make the job resume from zrun's checkpoint of step 40"
+    )
+
+
 def test_a_resume_from_zruns_state_does_not_show_that_the_script_can_resume():
     job = restart(protected("zrun"), saved(20, resumable=False), resumed=25, resumed_tier="memory").job
     assert verdict_view(job)["resume_point"]["source"] == "start"

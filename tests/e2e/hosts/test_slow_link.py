@@ -1,19 +1,25 @@
-"""The node check before the start names a node whose link is throttled, and the job runs all the same."""
+"""A throttled link is named by the node check, and sets the pace of the mirrors."""
 
 import json
 import subprocess
 
 import pytest
+from tests.e2e.conftest import SCRIPTS
 from tests.e2e.hosts.conftest import SWITCH
 
 pytestmark = [pytest.mark.e2e, pytest.mark.system("root", "ip", "nsenter", "tc"), pytest.mark.timeout(600)]
 LIMIT_BYTES_PER_S = 5_000_000
 
 
+def throttle(hosts, bytes_per_s):
+    """Limit what node b receives."""
+    rule = ["tbf", "rate", f"{bytes_per_s}bps", "burst", "64kb", "latency", "200ms"]
+    subprocess.run([*hosts.inside(SWITCH), "tc", "qdisc", "add", "dev", "to-b", "root", *rule], check=True)
+
+
 def test_a_throttled_node_is_named_before_the_start(make_hosts, tmp_path):
     hosts = make_hosts("a", "b", "c")
-    throttle = ["tbf", "rate", f"{LIMIT_BYTES_PER_S}bps", "burst", "64kb", "latency", "200ms"]
-    subprocess.run([*hosts.inside(SWITCH), "tc", "qdisc", "add", "dev", "to-b", "root", *throttle], check=True)
+    throttle(hosts, LIMIT_BYTES_PER_S)
     hosts.all_here()
     (tmp_path / "train.py").write_text("print('trained')\n")
     job = hosts.job(str(tmp_path / "train.py"), nodes=3, extra="watchdog: {node_check_at_start: true}\n")
@@ -27,3 +33,31 @@ def test_a_throttled_node_is_named_before_the_start(make_hosts, tmp_path):
     assert "node b has a slow network" in job.output()
     assert [finding["subject"] for finding in job.verdict["findings"]] == ["b"]
     assert job.verdict["attempts"][0]["nodes"] == ["a", "b", "c"]
+
+
+@pytest.mark.long
+def test_snapshots_wait_for_a_slow_mirror_which_is_reported_until_it_exists(make_hosts):
+    """A copy takes 16 s, in which three snapshots would be due."""
+    hosts = make_hosts("a", "b", later="c")
+    throttle(hosts, 1_000_000)
+    hosts.all_here()
+    job = hosts.job(f"{SCRIPTS / 'ballast.py'} 16", every=100_000, memory="1 steps")
+    job.start()
+    job.wait_for_step(1)
+
+    def point():
+        return job.status()["resume_point"] or {}
+
+    notice = "node a has no mirror on node b (the copy is not complete yet), so the loss of a node may make the job"
+    job.until("the notice", lambda: notice in job.output(), 60)
+    mirrored_step = point()["step"]
+    job.until("the mirror", lambda: point()["missing_mirror"] is None, 60)
+    job.until("the next snapshot", lambda: point()["step"] > mirrored_step, 60)
+
+    hosts.start_agent("c")
+    hosts.kill("a")
+    job.wait_for_step(mirrored_step + 1, attempt=2)
+    (hosts.folder / "finish").touch()
+    assert job.finish() == 0, job.story()
+    resumed = job.verdict["attempts"][1]["resumed_from"]
+    assert (resumed["tier"], resumed["step"]) == ("peer", mirrored_step), job.story()

@@ -98,22 +98,18 @@ def test_a_checkpoint_brings_one_snapshot_forward():
     assert cadence.due(101, checkpoint=True)
 
 
-@pytest.mark.parametrize(("size", "interval"), [(1e6, 50), (10e9, 200)])
-def test_on_several_nodes_a_snapshot_lives_long_enough_to_be_mirrored(size, interval):
+def test_on_several_nodes_a_snapshot_lives_long_enough_to_be_mirrored():
     cadence = MemoryCadence("auto", nodes=2)
-    cadence.taken(10, Measurements(0.1, 0.0001, node_bytes=size))
-    assert not cadence.due(9 + interval)
-    assert cadence.due(10 + interval)
+    cadence.taken(10, Measurements(0.1, 0.0001))
+    assert cadence.next_at == 60
+    assert not cadence.allows(60, Measurements(0.1, 0.0001, mirror_wait_s=15), Occasion.PERIODIC)
+    assert cadence.next_at == 210
 
 
 def test_on_several_nodes_every_checkpoint_has_the_snapshot_of_its_step():
-    cadence, taken = MemoryCadence("auto", nodes=16), []
-    for step in range(1, 20_001):
-        if cadence.due(step, checkpoint=step % 500 == 0):
-            cadence.taken(step, Measurements(1.0, 0.5, node_bytes=100e9))
-            taken.append(step)
-    assert set(taken) >= set(range(500, 20_001, 500))
-    assert all(later - step >= 200 or later % 500 == 0 for step, later in pairwise(taken))
+    occasions = {500: Occasion.NEEDED, 1000: Occasion.NEEDED}
+    taken = schedule(MemoryCadence("auto", nodes=16), range(1200), repeat(0.01), occasions=occasions, mirror_wait_s=9)
+    assert taken == [1, 500, 1000]
 
 
 def test_overlapped_snapshots_leave_a_step_for_comparison_and_time_to_seal():

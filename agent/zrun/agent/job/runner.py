@@ -72,6 +72,8 @@ class JobRunner(Job):
     ) -> None:
         super().__init__(config, node, boot, log)
         self.released = False
+        self.missing_mirror = ""
+        """For the report. The agent's SnapshotReplicator sets it."""
         self._hardware, self._changed = hardware, changed
         self._launcher = Launcher(self, gpus, hardware)
         self._writer = SnapshotWriter(self)
@@ -170,7 +172,9 @@ class JobRunner(Job):
             self.poll()
         now = min(time.monotonic(), self._polled_at + _FRESH_S)
         standbys = self._launcher.ranks.standby_bytes()
-        report = build_job_report(self.machine.state, self._current_attempt(), now, standbys, self.memory.report())
+        report = build_job_report(
+            self.machine.state, self._current_attempt(), now, standbys, self.memory.report(), self.missing_mirror
+        )
         if not self.redactor.active:
             return report
         hide = self.redactor.value

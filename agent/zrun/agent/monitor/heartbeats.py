@@ -164,6 +164,11 @@ class HeartbeatMonitor:
         for reader in self._readers.values():
             reader.limit_memory(use, limit, wanted=wanted)
 
+    def delay_snapshots(self, until: float) -> None:
+        """Ask every rank to take no periodic snapshot before this monotonic time."""
+        for reader in self._readers.values():
+            reader.delay_snapshots(until)
+
     def write_order(self, ask: StopProposal, deadline: float, why: str) -> None:
         """Write a request to every rank's control block. `deadline` is Unix time."""
         confirmed = ask.sequence if ask.confirmed else 0

@@ -1,19 +1,22 @@
 """Mirrors the snapshots of the previous node in the ring, so that losing it costs only the steps since.
 
-Once a second, a thread fetches that node's new snapshots of the current attempt. Only periodic snapshots are mirrored,
-and of those only the shards that no other node holds: the others are holes in the file. Under DDP, little remains.
+A thread fetches that node's new snapshots of the current attempt, at the pace of decisions/mirror_pace.py. Only
+periodic snapshots are mirrored, and of those only the shards that no other node holds: the others are holes in the
+file. Under DDP, little remains.
 """
 
 import asyncio
 import hashlib
 import json
 import os
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
+from zrun.agent.decisions.mirror_pace import MirrorPace, judge_rate
 from zrun.agent.shim.client import ShimClient
 from zrun.core.host.syscalls import check_room
 from zrun.core.ipc.peer_snapshots import PeerMemory, PeerMemoryError, PeerSnapshot, key_for
@@ -29,9 +32,6 @@ from zrun.core.ipc.snapshots import (
 )
 from zrun.wire.order import LaunchPlan
 
-SYNC_INTERVAL_S: Final = 1.0
-_RETRY_S: Final = 30.0
-"""The pause after the memory budget has refused."""
 _PIECE: Final = 16 << 20
 
 
@@ -58,40 +58,94 @@ def find_source(plan: LaunchPlan, ranks_here: int) -> MirrorSource | None:
 
 
 class Mirror:
-    """Mirrors snapshots for one job. `limit` returns the memory that mirrors may use, and `warn` receives problems."""
+    """Mirrors snapshots for one job. `limit` returns the memory that mirrors may use, and `warn` receives problems.
+
+    One sync runs at a time, on a thread. Each attempt has its own `pace`, which only the event loop touches.
+    """
 
     def __init__(self, limit: Callable[[], int], warn: Callable[[str], None]) -> None:
-        self._limit, self._warn = limit, warn
+        self.pace = MirrorPace()
+        self._limit = limit
+        self._warn = warn
+        self._attempt = 0
         self._task: asyncio.Task[None] | None = None
-        self._next_at = 0.0
-        self._refused = False
+        self._warned: set[type[Exception]] = set()
 
     def poll(self, source: MirrorSource, shim: ShimClient, own: Collection[int], now: float) -> None:
         """Start a sync if one is due. Called on every loop iteration while `own`, the local ranks, are running."""
-        if now < self._next_at or (self._task is not None and not self._task.done()):
+        if source.attempt != self._attempt:
+            self._attempt = source.attempt
+            self.pace = MirrorPace()
+        if now < self.pace.sync_at or (self._task is not None and not self._task.done()):
             return
-        self._next_at = now + SYNC_INTERVAL_S
-        self._task = asyncio.get_running_loop().create_task(self._sync(source, shim, own))
+        self._task = asyncio.get_running_loop().create_task(self._sync(source, shim, own, self.pace))
 
     def close(self) -> None:
         if self._task is not None:
             self._task.cancel()
 
-    async def _sync(self, source: MirrorSource, shim: ShimClient, own: Collection[int]) -> None:
+    async def _sync(self, source: MirrorSource, shim: ShimClient, own: Collection[int], pace: MirrorPace) -> None:
+        loop = asyncio.get_running_loop()
+
+        def on_copy() -> None:
+            loop.call_soon_threadsafe(pace.copy_began, time.monotonic())
+
         try:
-            if await asyncio.to_thread(sync_snapshots, source, f"/proc/{shim.pid}/fd", own, self._limit):
+            result = await asyncio.to_thread(sync_snapshots, source, f"/proc/{shim.pid}/fd", own, self._limit, on_copy)
+            if result.needs_files:
                 shim.memory(source.ranks)  # the files will exist by the next sync
         except InsufficientMemoryError as error:
-            self._next_at += _RETRY_S
-            if not self._refused:
-                self._refused = True
-                self._warn(f"cannot mirror the snapshots of node {source.node}: {error}")
-        except OSError:
-            pass  # the peer is busy or down; the coordinator reports node failures
+            pace.lacked_memory(time.monotonic())
+            self._warn_once(source, error)
+        except SlowLinkError as error:
+            pace.was_too_slow(str(error), time.monotonic())
+            self._warn_once(source, error)
+        except OSError as error:  # no warning: if the peer is down, the coordinator reports that
+            pace.failed(error.strerror or str(error), time.monotonic())
+        else:
+            pace.synced(result.step, time.monotonic())
+
+    def _warn_once(self, source: MirrorSource, error: Exception) -> None:
+        if type(error) not in self._warned:
+            self._warned.add(type(error))
+            self._warn(f"cannot mirror the snapshots of node {source.node}: {error}")
 
 
 class InsufficientMemoryError(Exception):
     """The node's memory budget has no room for the mirrors."""
+
+
+class SlowLinkError(Exception):
+    """The copy would take too long at the measured rate."""
+
+
+@dataclass(frozen=True, slots=True)
+class SyncResult:
+    step: int | None = None
+    """The step of the source's newest snapshot, if that is now mirrored for all its ranks."""
+    needs_files: bool = False
+    """Nothing was copied, because the local files must be created first."""
+
+
+class _CopyLimits:
+    """Ends the copy of a node's snapshot of `size` bytes once it exceeds the memory budget or is too slow."""
+
+    def __init__(self, size: int, limit: Callable[[], int], address: str) -> None:
+        self.copied_bytes = 0
+        self._size = size
+        self._limit = limit
+        self._address = address
+        self._began_at = time.monotonic()
+
+    def check(self) -> None:
+        needed = len(SNAPSHOT_SLOTS) * self._size
+        allowed = self._limit()
+        if needed > allowed:
+            raise InsufficientMemoryError(f"they need {needed >> 20} MiB, and training can spare {allowed >> 20} MiB")
+
+        reason = judge_rate(self.copied_bytes, self._size, time.monotonic() - self._began_at)
+        if reason:
+            raise SlowLinkError(f"{reason} from {self._address}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,10 +179,17 @@ class _Original:
         return self.text + SEAL.pack(SLOT_MAGIC, self.size, len(self.text), bytes.fromhex(self.copy.seal))
 
 
-def sync_snapshots(source: MirrorSource, folder: str, own: Collection[int], limit: Callable[[], int]) -> bool:
-    """Fetch the source's new snapshots, blocking. Return True if the local files must be created first.
+def sync_snapshots(
+    source: MirrorSource,
+    folder: str,
+    own: Collection[int],
+    limit: Callable[[], int],
+    on_copy: Callable[[], None] = lambda: None,
+) -> SyncResult:
+    """Fetch the source's new snapshots, blocking. If there are any, `on_copy` is called first.
 
-    Raises OSError, or InsufficientMemoryError unless two snapshots of all the source's ranks fit in `limit()` bytes.
+    Raises OSError, SlowLinkError, or InsufficientMemoryError unless two snapshots of all the source's ranks fit in
+    `limit()` bytes.
     """
     memory = PeerMemory(source.address, source.port, source.key)
     try:
@@ -142,31 +203,30 @@ def sync_snapshots(source: MirrorSource, folder: str, own: Collection[int], limi
                 newest[copy.rank] = max(copy, newest.get(copy.rank, copy), key=lambda one: one.step)
         files = list_snapshot_files(folder)
         if newest.keys() - files.keys():
-            return True
+            return SyncResult(needs_files=True)
+
         slots = {rank: [files[rank][kind] for kind in SNAPSHOT_SLOTS] for rank in newest}
         new = [copy for rank, copy in newest.items() if copy.seal not in map(_original_seal, slots[rank])]
         originals = [one for copy in new if (one := _read_original(memory, copy)) is not None]
         if newest:
             _forget(files, {*source.ranks, *own})
-        if not originals:
-            return False
-        sizes = {rank: max(map(allocated_bytes, paths)) for rank, paths in slots.items()}
-        sizes |= {one.copy.rank: one.needed for one in originals}
-        # A rank that has no snapshot yet is taken to be like the others.
-        needed = len(SNAPSHOT_SLOTS) * len(source.ranks) * sum(sizes.values()) // len(sizes)
 
-        def check_budget() -> None:
-            if needed > (allowed := limit()):
-                raise InsufficientMemoryError(
-                    f"they need {needed >> 20} MiB, and training can spare {allowed >> 20} MiB"
-                )
-
-        check_budget()
-        for original in originals:
-            _copy(memory, original, min(slots[original.copy.rank], key=_age), check_budget)
+        if originals:
+            sizes = {rank: max(map(allocated_bytes, paths)) for rank, paths in slots.items()}
+            sizes |= {original.copy.rank: original.needed for original in originals}
+            # A rank that has no snapshot yet is taken to be like the others.
+            limits = _CopyLimits(len(source.ranks) * sum(sizes.values()) // len(sizes), limit, source.address)
+            limits.check()
+            on_copy()
+            for original in originals:
+                _copy(memory, original, min(slots[original.copy.rank], key=_age), limits)
     finally:
         memory.close()
-    return False
+
+    steps = {copy.step for copy in newest.values()}
+    if len(newest) == len(source.ranks) and len(originals) == len(new) and len(steps) == 1:
+        return SyncResult(steps.pop())
+    return SyncResult()
 
 
 def _original_seal(path: str) -> str:
@@ -202,27 +262,30 @@ def _read_original(memory: PeerMemory, copy: PeerSnapshot) -> _Original | None:
     return _Original(copy, json.loads(text), size, text) if hashlib.sha256(text).hexdigest() == copy.seal else None
 
 
-def _copy(memory: PeerMemory, original: _Original, path: str, check_budget: Callable[[], None]) -> None:
+def _copy(memory: PeerMemory, original: _Original, path: str, limits: _CopyLimits) -> None:
     """Replace the file with a mirror, or leave it empty."""
     with Path(path).open("r+b") as file:
         file.truncate(0)
         try:
             check_room(file.fileno(), original.needed)
-            _transfer(memory, original, file, check_budget)
+            _transfer(memory, original, file, limits)
         except BaseException:
             file.truncate(0)
             raise
 
 
-def _transfer(memory: PeerMemory, original: _Original, file: BinaryIO, check_budget: Callable[[], None]) -> None:
+def _transfer(memory: PeerMemory, original: _Original, file: BinaryIO, limits: _CopyLimits) -> None:
     """The mirror is sealed last, and only if the original still is, so a partial copy is never valid."""
     buffer = memoryview(bytearray(min(_PIECE, original.size)))
     for start, end in original.ranges():
         file.seek(start)
         while (at := file.tell()) < end:
-            check_budget()
-            if not file.write(buffer[: memory.read_into(original.copy.name, buffer[: end - at], at)]):
+            limits.check()
+            count = memory.read_into(original.copy.name, buffer[: end - at], at)
+            if not count:
                 raise PeerMemoryError("the snapshot is being overwritten")
+            file.write(buffer[:count])
+            limits.copied_bytes += count
     if _header_bytes(memory, original.copy) is None:
         raise PeerMemoryError("the snapshot has been overwritten")
     file.seek(original.size)

@@ -31,7 +31,7 @@ _BUSY_SHARE: Final = 0.5
 _RECENT: Final = 3
 _LONGEST: Final = 10_000
 _MIRROR_S: Final = 5.0
-_MIRROR_BYTES_PER_S: Final = 500e6
+"""The shortest interval on several nodes. An agent asks for more if its mirror needs it."""
 
 
 def time_to_earn(cost_s: float) -> float:
@@ -70,6 +70,8 @@ class Measurements:
     """0 if the training's length is unknown."""
     earlier_s: float = 0.0
     """What snapshots have taken of the process's earlier trainings."""
+    mirror_wait_s: float = 0.0
+    """How much longer the agents need for the previous snapshot's mirrors, at least."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +135,12 @@ class MemoryCadence:
             self._slots_s = 0.0
 
     def allows(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
-        """Whether the account allows a snapshot of `step`. If not, schedule the next try."""
+        """Whether the mirrors and the account allow a snapshot of `step`. If not, schedule the next try."""
+        has_previous = measured.cost_s is not None
+        if measured.mirror_wait_s and has_previous and occasion is Occasion.PERIODIC:
+            self.next_at = max(self.next_at, step + math.ceil(measured.mirror_wait_s / measured.step_s))
+            return False
+
         if self._every != "auto":
             return True
         wait_s = _LATER_WAIT_S - measured.trained_s if measured.earlier_s >= _OPENING_S else 0.0
@@ -188,9 +195,8 @@ class MemoryCadence:
             self.next_at = step + self._interval(step, measured)
         elif self._every.endswith("s"):
             self.next_at = step + round(float(self._every[:-1]) / measured.step_s)
-        if self._nodes > 1:  # the next node must have time to mirror it
-            mirror_s = max(_MIRROR_S, measured.node_bytes / _MIRROR_BYTES_PER_S)
-            self.next_at = max(self.next_at, step + math.ceil(mirror_s / measured.step_s))
+        if self._nodes > 1:
+            self.next_at = max(self.next_at, step + math.ceil(_MIRROR_S / measured.step_s))
         self.next_at = max(self.next_at, self._earliest)
 
     def _interval(self, step: int, measured: Measurements) -> int:

@@ -76,6 +76,7 @@ class SnapshotExchange:
         tracking: bool,
         device_s: float,
         last_step: int = 0,
+        mirror_wait_s: float = 0.0,
     ) -> Readiness:
         """`device_s`: the cost of an overlapped snapshot, as measured on the device. `last_step`: 0 if unknown."""
         started = time.perf_counter()
@@ -99,6 +100,7 @@ class SnapshotExchange:
             "steps_left": max(0, last_step - step),
             "spent_s": spent_s,
             "earlier_s": self._earlier_s,
+            "mirror_wait_s": mirror_wait_s,
             "copy_s": spent_s - new.setup_s if new is not None else 0.0,
             "overlapped_s": previous.overlapped_s if previous is not None else 0.0,
             "torn": previous is not None and previous.torn,
@@ -129,5 +131,6 @@ class SnapshotExchange:
                 self._spent_s,
                 worst["steps_left"],
                 worst["earlier_s"],
+                worst["mirror_wait_s"],
             ),
         )

@@ -3,7 +3,8 @@
 Each rank has two slots. A snapshot goes through these states:
 
     due         The cadence names this step. The ranks meet, and try again after the next step if any of them is
-                accumulating gradients or still sealing, or later if the snapshot cannot be afforded yet.
+                accumulating gradients or still sealing, or later if the snapshot cannot be afforded yet or the
+                previous one is still being mirrored.
     copied      The state is in the older slot, or on its way there (overlap.py). Training continues.
     sealed      A background thread has verified it and added the digests.
                 Only a sealed slot can be restored.
@@ -252,13 +253,15 @@ class MemoryTier:
         if snapshots.sealing and (occasion is not Occasion.PERIODIC or self._context.settings.memory_every != "auto"):
             with in_phase(self._context, Phase.SAVE), self._context.own_work(), self._exchange.pause():
                 snapshots.wait()
+        heartbeat = self._context.heartbeat
         ready, slot_lent, measured = self._exchange.meet(
             snapshots,
             step,
             accumulating=accumulating,
             tracking=self._responder.tracking,
             device_s=self._overlap.cost_s(),
-            last_step=self._context.heartbeat.total() if self._context.heartbeat is not None else 0,
+            last_step=heartbeat.total() if heartbeat is not None else 0,
+            mirror_wait_s=heartbeat.mirror_wait_s() if heartbeat is not None else 0.0,
         )
         if snapshots.pending is not None and snapshots.pending.torn:
             self._overlap.give_up(snapshots.pending.error)

@@ -56,5 +56,5 @@ def _has_trained(status: JobStatus) -> bool:
 
 def _kind_of(point: ResumePointStatus) -> tuple[object, ...]:
     if point["zrun_saves"] and point["source"] != ResumeKind.START:
-        return (ResumeKind.ZRUN,)
+        return ResumeKind.ZRUN, bool(point.get("missing_mirror"))
     return point["source"], point["obstacle"]

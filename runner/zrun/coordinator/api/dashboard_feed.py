@@ -77,6 +77,7 @@ class DashboardFeed:
             warnings=[text for one in latest if one for text in one.warnings],
             left_behind=[text for one in latest if one for text in one.left_behind],
             copies=copies if len(copies) == len(assigned) else (),
+            missing_mirrors=[report.missing_mirror for report in latest if report],
             saving_s=job.series.saving_s,
             standings=lambda name: self._cluster.table.nodes[name].standings(job.id),
             standstill=job.views.standstill.latest,

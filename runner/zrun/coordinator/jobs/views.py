@@ -198,6 +198,7 @@ class JobViews:
             usage=seen.usage(job, attempt),
             held=report.held if report else None,
             session=report.session if report else False,
+            missing_mirror=report.missing_mirror if report else "",
             mirrored=report.mirrored if report else 0,
             memory=(report.memory.step, report.memory.bytes) if report and report.memory else None,
         )

@@ -61,7 +61,7 @@ DEVICE_WAIT: Final = 224
 It is -1 while that is unknown, and 0 if the rank's collectives run on the host.
 """
 STATE_BYTES: Final = 232
-"""The estimated size of the whole job's state, without replicas."""
+"""How much of the job's state a save of the script may copy to this node."""
 
 COLL_SEQ: Final = 256
 """Collectives entered so far."""
@@ -97,6 +97,8 @@ MEMORY_WANTED: Final = 1104
 """One byte per RankMemory: 1 while the agent wants that memory back."""
 MEMORY_LIMITS: Final = 1112
 """One number per RankMemory: one plus the bytes that the node's ranks may hold together, or 0 for no limit."""
+MIRROR_BUSY_UNTIL: Final = 1136
+"""The time.monotonic() until which periodic snapshots wait for the node's mirror."""
 PROFILE_ASKED: Final = 1144
 """The current request for a profile (profiles.py), or 0."""
 ORDER_REASON_AT: Final = 1152
@@ -240,7 +242,7 @@ class RankMemory(IntEnum):
     SNAPSHOTS = 0
     STAGING = 1
     CONSOLIDATED = 2
-    """The room that the other limits leave for a copy of the whole state, which the script may gather."""
+    """The room that the other limits leave for the state that a save of the script copies to this node."""
 
 
 def heartbeat_path(shm_dir: Path, rank: int) -> Path:

@@ -217,6 +217,10 @@ class HeartbeatReader:
         self._map[at : at + d.U64.size] = d.U64.pack(limit + 1)  # pack_into would clear the bytes first
         self._map[d.MEMORY_WANTED + use] = wanted
 
+    def delay_snapshots(self, until: float) -> None:
+        """`until` is a monotonic time, so the request lapses if the agent stalls."""
+        self._map[d.MIRROR_BUSY_UNTIL : d.MIRROR_BUSY_UNTIL + d.F64.size] = d.F64.pack(until)
+
     def write_order(
         self,
         kind: d.StopKind,

@@ -107,6 +107,11 @@ class HeartbeatWriter:
         """Whether the agent wants back what the ranks hold for `use`."""
         return bool(self._map[d.MEMORY_WANTED + use])
 
+    def mirror_wait_s(self) -> float:
+        """How long the agent wants the next periodic snapshot to wait for the node's mirror."""
+        until = float(d.F64.unpack_from(self._map, d.MIRROR_BUSY_UNTIL)[0])
+        return max(0.0, until - time.monotonic())
+
     def put_staged_bytes(self, size: int) -> None:
         self._map[d.STAGED_BYTES : d.STAGED_BYTES + d.U64.size] = d.U64.pack(size)
 

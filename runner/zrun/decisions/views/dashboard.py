@@ -62,6 +62,7 @@ class LiveReports:
     standings: Callable[[str], Standings] = lambda _: {}
     """Returns the positions of a node's stalled ranks."""
     standstill: Standstill = ADVANCING
+    missing_mirrors: Sequence[str] = ()
 
 
 def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
@@ -84,7 +85,7 @@ def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
         "warnings": list(reports.warnings[:_MOST_TEXTS]),
         "left_behind": list(reports.left_behind[:_MOST_TEXTS]),
         "memory_copy": next((c for c in checkpoints_view(job, reports.copies) if c["tier"] == "memory"), None),
-        "resume_point": resume_point_view(job, common_snapshot_step(reports.copies)),
+        "resume_point": resume_point_view(job, common_snapshot_step(reports.copies), reports.missing_mirrors),
         "ranks": (ranks := ranks_view(reports.blocks, named, world, over=job.over, blamed=_root_cause_ranks(job))),
         "rows": rank_rows(job, reports, 0, _FEW_RANKS) if ranks["count"] <= _FEW_RANKS else [],
         "now_s": round(now, 3),

@@ -1,5 +1,6 @@
 """Words the answer of `find_resume_point` for the status object, the verdict and the dashboard."""
 
+from collections.abc import Iterable
 from typing import Final
 
 from zrun.core.resume_point import Obstacle, ResumeKind
@@ -21,9 +22,12 @@ _OBSTACLES: Final = {
 _TRAINS: Final = {JobState.RUNNING, JobState.STOPPING}
 
 
-def resume_point_view(job: Job, snapshot_step: int | None = None) -> ResumePointStatus | None:
+def resume_point_view(
+    job: Job, snapshot_step: int | None = None, missing_mirrors: Iterable[str] = ()
+) -> ResumePointStatus | None:
     """Describe where the job would continue. Pass `snapshot_step` if the ranks' reports are at hand.
 
+    `missing_mirrors` has each node's report of its mirror, which is empty if all is well.
     Returns None after a success, and while a live job is between two attempts: nobody reports its snapshots then.
     """
     current = job.current
@@ -35,6 +39,16 @@ def resume_point_view(job: Job, snapshot_step: int | None = None) -> ResumePoint
     point = find_resume_point(job, snapshot_step if is_live else None)
     if point is None:
         return None
+
+    text = describe_point(point)
+    missing_mirror = None
+    if is_live and snapshot_step:
+        missing_mirror = next(filter(None, missing_mirrors), None)
+    elif point.tier == "memory" and _has_other_nodes(job):
+        missing_mirror = "nothing has been mirrored since the job's nodes changed"
+    if missing_mirror and (fallback := find_resume_point(job)) is not None:
+        text += f"; {missing_mirror}, so the loss of a node may make the job {describe_point(fallback)}"
+
     is_saving = current is not None and current.protection is not None and current.protection.saver == "zrun"
     return {
         "source": point.source.value,
@@ -46,8 +60,17 @@ def resume_point_view(job: Job, snapshot_step: int | None = None) -> ResumePoint
         "obstacle": point.obstacle.value if point.obstacle else None,
         "advice": point.advice or None,
         "zrun_saves": is_saving,
-        "text": describe_point(point),
+        "missing_mirror": missing_mirror,
+        "text": text,
     }
+
+
+def _has_other_nodes(job: Job) -> bool:
+    """Whether the current attempt runs on several nodes, and not on those of the previous one."""
+    if len(job.attempts) < 2:
+        return False
+    previous, current = job.attempts[-2:]
+    return len(current.nodes) > 1 and current.nodes != previous.nodes
 
 
 def describe_point(point: ResumePoint) -> str:

@@ -316,6 +316,7 @@ class ResumePointStatus(TypedDict):
     `source` is zrun, script or start. `tier` is memory or disk for zrun's state. `how` says how the script would come
     to load its checkpoint, and `missing` names what is known not to be restored. At the start, `obstacle` is the
     reason, and `advice` the option that helps. `zrun_saves` says that zrun is saving the training's state itself.
+    `missing_mirror` says why the snapshots would not survive the loss of a node.
     `text` completes the sentence "The job would".
     """
 
@@ -328,6 +329,7 @@ class ResumePointStatus(TypedDict):
     obstacle: str | None
     advice: str | None
     zrun_saves: bool
+    missing_mirror: NotRequired[str | None]
     text: str
 
 

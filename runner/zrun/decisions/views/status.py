@@ -137,6 +137,7 @@ class LiveNode:
     """(step, bytes) of the newest copy that its ranks hold in memory."""
     accounts: Mapping[int, Account] = field(default_factory=dict)
     """The time accounts of the newest attempt, by rank."""
+    missing_mirror: str = ""
 
 
 Nodes = Mapping[str, LiveNode]
@@ -234,7 +235,9 @@ def _outline(
         "checkpoints": checkpoints_view(job, _copies(job, nodes)),
         "script_checkpoint": script_checkpoint(job),
         "saved": saved_view(job),
-        "resume_point": resume_point_view(job, None if now is None else common_snapshot_step(_copies(job, nodes))),
+        "resume_point": resume_point_view(
+            job, None if now is None else common_snapshot_step(_copies(job, nodes)), _missing_mirrors(job, nodes)
+        ),
         "save_failures": truncate_strings(job.save_failures[-_SAVE_FAILURES:]),
         "restarts": restarts_view(job),
         "submitted": wall_clock(job.submitted_at),
@@ -368,6 +371,11 @@ def _completed(rows: Sequence[RankRow]) -> int:
 def _copies(job: Job, nodes: Nodes) -> list[tuple[int, int] | None]:
     members = job.current.nodes if job.current is not None else ()
     return [nodes[name].memory if name in nodes else None for name in members]
+
+
+def _missing_mirrors(job: Job, nodes: Nodes) -> list[str]:
+    members = job.current.nodes if job.current is not None else ()
+    return [nodes[name].missing_mirror for name in members if name in nodes]
 
 
 def _nodes(job: Job, nodes: Nodes, limit_s: float) -> list[NodeStatus]:

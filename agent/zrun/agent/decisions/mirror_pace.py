@@ -1,0 +1,124 @@
+"""Decides when a node copies its neighbour's snapshot, and how long the ranks' next snapshot waits for that."""
+
+import math
+from collections import deque
+from typing import Final
+
+from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS
+
+_SYNC_INTERVAL_S: Final = 1.0
+_LONGEST_COPY_S: Final = 300.0
+"""A slower mirror would make every other fault cost more than it saves at the loss of a node."""
+_TRIAL_S: Final = 30.0
+"""A copy runs for this long before its rate is judged."""
+_SLOW_RETRY_S: Final = 600.0
+_MEMORY_RETRY_S: Final = 30.0
+_SEALING_S: Final = 30.0
+"""How long the ranks wait for a copy to begin. The neighbour must first seal its snapshot."""
+_REPORT_AFTER_S: Final = 10.0
+"""Every attempt lacks a mirror for a moment."""
+
+
+class MirrorPace:
+    """The pace of one attempt's mirrors on one node.
+
+    A mirror helps only while the other nodes hold a snapshot of the same step, and they hold their newest two. So the
+    mirrors must keep up with the snapshots, and one round goes like this:
+
+    1. The ranks of all nodes take a snapshot.
+    2. This node copies its neighbour's.
+    3. The link rests for as long as the copy took, so mirrors use it for at most half of the time.
+
+    The next periodic snapshot waits for the end of the round. It does not wait for a mirror that has failed or is too
+    slow, and `missing` then gives the reason. All times are monotonic.
+    """
+
+    def __init__(self) -> None:
+        self.sync_at = -math.inf
+        """When to look for a new snapshot on the neighbour."""
+        self._local_steps: deque[int] = deque(maxlen=len(SNAPSHOT_SLOTS))
+        self._snapshot_at = -math.inf
+        self._mirrored_step: int | None = None
+        self._copying_since: float | None = None
+        self._rested_at = -math.inf
+        self._missing_since: float | None = None
+        self._failure = ""
+
+    def observe(self, local_step: int | None, now: float) -> None:
+        """Record the step of the newest snapshot of this node's own ranks, or that they have none."""
+        if local_step is None:
+            self._local_steps.clear()
+        elif not self._local_steps or local_step != self._local_steps[-1]:
+            self._local_steps.append(local_step)
+            self._snapshot_at = now
+
+        if not self._local_steps or self._mirrored_step in self._local_steps:
+            self._missing_since = None
+        elif self._missing_since is None:
+            self._missing_since = now
+
+    def copy_began(self, now: float) -> None:
+        self._copying_since = now
+
+    def synced(self, step: int | None, now: float) -> None:
+        """A sync has ended. `step` is None unless the neighbour's newest snapshot is now here for all its ranks."""
+        self._end_sync(now, _SYNC_INTERVAL_S)
+        self._failure = ""
+        if step is not None:
+            self._mirrored_step = step
+
+    def failed(self, reason: str, now: float) -> None:
+        self._end_sync(now, _SYNC_INTERVAL_S)
+        self._failure = reason
+
+    def was_too_slow(self, reason: str, now: float) -> None:
+        self._end_sync(now, _SLOW_RETRY_S)
+        self._failure = reason
+
+    def lacked_memory(self, now: float) -> None:
+        self._end_sync(now, _MEMORY_RETRY_S)
+        self._failure = "too little host memory"
+        self.freed()
+
+    def freed(self) -> None:
+        """The memory budget has taken back the mirrors."""
+        self._mirrored_step = None
+
+    def _end_sync(self, now: float, pause_s: float) -> None:
+        if self._copying_since is not None:
+            self._rested_at = now + (now - self._copying_since)
+            self._copying_since = None
+        self.sync_at = max(self._rested_at, now + pause_s)
+
+    def wait_s(self, now: float) -> float:
+        """Return how long the next periodic snapshot must wait at least. The ranks then ask again."""
+        if self._copying_since is not None:
+            copy_s = now - self._copying_since
+            if copy_s > _LONGEST_COPY_S:
+                return 0.0
+            return max(copy_s, _SYNC_INTERVAL_S)  # the rest will be at least this long
+        if self._failure or not self._local_steps:
+            return 0.0
+
+        rest_s = max(0.0, self._rested_at - now)
+        is_behind = self._mirrored_step != self._local_steps[-1]
+        if is_behind and now < max(self._snapshot_at, self._rested_at) + _SEALING_S:
+            return rest_s + _SYNC_INTERVAL_S
+        return rest_s
+
+    def missing(self, now: float) -> str:
+        """Return why no snapshot that the job still holds has a mirror here, or ""."""
+        if self._missing_since is None or now - self._missing_since < _REPORT_AFTER_S:
+            return ""
+        return self._failure or "the copy is not complete yet"
+
+
+def judge_rate(copied_bytes: int, total_bytes: int, copy_s: float) -> str:
+    """Return why a copy that has run for `copy_s` is too slow to finish, or "" if it may go on."""
+    if copy_s < _TRIAL_S:
+        return ""
+    rate = max(1, copied_bytes) / copy_s
+    needed_s = total_bytes / rate
+    if needed_s <= _LONGEST_COPY_S:
+        return ""
+    return f"a copy would take {math.ceil(needed_s / 60)} min at {rate / 1e6:.1f} MB/s"
