@@ -31,6 +31,7 @@ class Policy(IntEnum):
     """zrun 0.4.0."""
     V6 = 6
     """zrun 0.5.0."""
+    V7 = 7
 
 
 CURRENT_POLICY: Final = max(Policy)
