@@ -62,6 +62,12 @@ def test_one_of_several_models_with_extra_state(tmp_path):
     assert (second.count, second.weight.tolist()) == (7, first.weight.tolist())
 
 
+def test_a_model_without_a_config_is_refused_for_from_pretrained(tmp_path):
+    with pytest.raises(UsageError, match="no Transformers config for model,"):
+        export_checkpoint(save(tmp_path, TrainState(nn.Linear(2, 2))), tmp_path / "out", "hf")
+    assert not (tmp_path / "out").exists()
+
+
 def test_pipeline_stages_with_clashing_names_are_refused(tmp_path):
     path = save(tmp_path, TrainState({f"stage-{n}-of-2": nn.Linear(2, 2) for n in range(2)}))
     with pytest.raises(CheckpointError, match="do not form one model"):
@@ -75,6 +81,7 @@ def test_a_damaged_checkpoint_exports_nothing(tmp_path, kind):
     data = bytearray((path / "rank-0.safetensors").read_bytes())
     data[-1] ^= 1
     (path / "rank-0.safetensors").write_bytes(data)
+    (tmp_path / "config.json").write_text('{"model_type": "custom"}')
     with pytest.raises(DamagedError):
-        export_checkpoint(path, tmp_path / "new" / "out", kind)
+        export_checkpoint(path, tmp_path / "new" / "out", kind, config=str(tmp_path))
     assert not (tmp_path / "new").exists()

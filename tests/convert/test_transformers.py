@@ -78,8 +78,7 @@ def test_a_bf16_model_in_several_files(tmp_path, monkeypatch):
 
 def test_weights_that_from_pretrained_would_ignore_are_refused(tmp_path):
     model = tiny()
-    model.save_pretrained(tmp_path / "original")
-    path = save(tmp_path, TrainState(torch.nn.Sequential(model)))
-    with pytest.raises(CheckpointError, match="do not fit GPT2LMHeadModel"):
-        export_checkpoint(path, tmp_path / "out", "hf", config=str(tmp_path / "original"))
-    assert "no config.json" in export_checkpoint(path, tmp_path / "out", "hf").warnings[0]
+    model.value_head = torch.nn.Linear(8, 1)
+    with pytest.raises(CheckpointError, match=r"do not fit GPT2LMHeadModel: value_head\.\w+ is unexpected"):
+        export_checkpoint(save(tmp_path, TrainState(model)), tmp_path / "out", "hf")
+    assert not (tmp_path / "out").exists()

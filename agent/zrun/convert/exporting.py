@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from zrun.convert import hugging_face
+from zrun.convert.hugging_face.planning import plan_files
 from zrun.convert.lazy import materialize
 from zrun.convert.state_dicts import NotPortableError, StateDicts
 from zrun.core.errors import CheckpointError, UsageError
@@ -45,25 +45,49 @@ def export_checkpoint(
     # At another world size, the reader shows the values of all ranks merged.
     with CheckpointReader(folder, manifest, 0, manifest.world_size + 1) as source:
         saved = StateDicts(source)
-        components = _select(saved, component, only_model=only_model or kind == "hf")
-        if kind == "hf" and (len(components) > 1 or not saved.is_model(components[0])):
-            raise UsageError("--format hf exports one model", f"pass --component with one of {', '.join(saved.stages)}")
-        states = _read(saved, components, by_name=kind == "dcp")
-        sizes = {id(tensor): tensor.nbytes for tensor in tensors_in(states)}
-        with new_directory(target, sum(sizes.values())) as unfinished:
-            if kind == "hf":
-                saved.warnings += hugging_face.write(
-                    unfinished, states[components[0]], saved.info(components[0]), config
-                )
-            elif kind == "dcp":
-                from zrun.convert import dcp
+        if kind == "hf":
+            left_out = []
+            tensor_count = _export_pretrained(saved, target, component, config)
+        else:
+            components = _select(saved, component, only_model=only_model)
+            states = _read(saved, components, by_name=kind == "dcp")
+            saved.warnings += saved.frozen_warnings
+            left_out = [name for name in components if name not in states]
+            if kind == "dcp" or len(components) > 1:
+                states["step"] = manifest.step
+            tensor_count = _export_states(states, target, kind)
 
-                dcp.write(unfinished, states | {"step": manifest.step}, sum(sizes.values()))
-            else:
-                _write_torch(unfinished, states | {"step": manifest.step} if len(components) > 1 else states)
-    files = {file.name: file.stat().st_size for file in sorted(target.iterdir())}
-    left_out = [one for one in components if one not in states]
-    return Exported(manifest.step, str(target.absolute()), files, len(sizes), left_out, saved.warnings)
+    paths = sorted(path for path in target.rglob("*") if path.is_file())
+    files = {str(path.relative_to(target)): path.stat().st_size for path in paths}
+    return Exported(manifest.step, str(target.absolute()), files, tensor_count, left_out, saved.warnings)
+
+
+def _export_pretrained(saved: StateDicts, target: Path, choice: str | None, config: str | None) -> int:
+    """`choice` is COMPONENT or COMPONENT/MODULE. Return the number of tensors."""
+    component, _, module = (choice or "").partition("/")
+    components = _select(saved, component or None, only_model=True)
+    if len(components) > 1 or not saved.is_model(components[0]):
+        raise UsageError("--format hf exports one model", f"pass --component with one of {', '.join(saved.stages)}")
+
+    files = plan_files(saved, components[0], module, config, target)
+    saved.warnings += files.warnings
+    sizes = [tensor.nbytes for tensors in files.weights.values() for tensor in tensors.values()]
+    with new_directory(target, sum(sizes)) as unfinished:
+        files.write(unfinished)
+    return len(sizes)
+
+
+def _export_states(states: dict[str, Any], target: Path, kind: str) -> int:
+    """Return the number of tensors."""
+    sizes = {id(tensor): tensor.nbytes for tensor in tensors_in(states)}
+    with new_directory(target, sum(sizes.values())) as unfinished:
+        if kind == "dcp":
+            from zrun.convert import dcp
+
+            dcp.write(unfinished, states, sum(sizes.values()))
+        else:
+            _write_torch(unfinished, states)
+    return len(sizes)
 
 
 def _select(saved: StateDicts, component: str | None, *, only_model: bool) -> list[str]:

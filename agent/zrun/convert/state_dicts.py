@@ -33,6 +33,8 @@ class StateDicts:
         self._overrides: list[dict[str, Any]] = list(source.manifest.values.get(RANKS, {}).values())
         self._per_rank = {plain for name in source.manifest.tensors if (plain := without_rank(name)) != name}
         self.warnings: list[str] = []
+        self.frozen_warnings: list[str] = []
+        """They name the frozen tensors that could not be found, which an adapter does not need."""
         components = [key for key in self._values if not set(key) & set("/#") and key != "progress"]
         native = [
             key for key in components if f"kind/{key}" not in self._values and isinstance(self._values[key], dict)
@@ -94,7 +96,7 @@ class StateDicts:
                         state[f"{module}.{key}" if module else key] = item
         if lacking:
             sources = describe_sources(self._source.folder, self._source.manifest)
-            self.warnings.append(
+            self.frozen_warnings.append(
                 f"{len(lacking)} frozen tensors of {component} were not exported ({format_list(lacking, 3)}): the "
                 f"checkpoint has only their checksums, and {sources}. "
                 "Build the model as the script does, and load the export with strict=False"

@@ -23,8 +23,9 @@ def test_checkpoints_and_exports_follow_the_umask_and_keep_setgid(tmp_path, umas
         folder.restore(Job())
         assert main(["ckpt", "pin", "1", str(folder.path)]) == 0
         assert main(["ckpt", "export", str(folder.path), "--to", str(team / "raw")]) == 0
+        (tmp_path / "config.json").write_text('{"model_type": "custom"}')
         for kind in ("hf", "torch", "dcp"):
-            export_checkpoint(folder.path / "step-000001", team / kind, kind)
+            export_checkpoint(folder.path / "step-000001", team / kind, kind, config=str(tmp_path))
         import_checkpoint(team / "dcp", team / "imported")
     finally:
         os.umask(before)

@@ -1,6 +1,5 @@
 """What an export needs to know about a model besides its tensors. A restore does not use it."""
 
-import json
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
@@ -8,6 +7,7 @@ from typing import Any
 from torch import nn
 
 from zrun.restart.models.module import ModuleIndex, index_module
+from zrun.state.components.pretrained_info import describe_pretrained
 
 
 def info_key(component: str) -> str:
@@ -15,7 +15,10 @@ def info_key(component: str) -> str:
 
 
 def describe_models(models: Mapping[str, nn.Module]) -> dict[str, Any]:
-    """Return checkpoint values with each model's Transformers configs, `shared` modules and wrapper `prefix`."""
+    """Return checkpoint values with each model's `shared` modules and wrapper `prefix`.
+
+    The description of a Transformers model stands beside these, and those of any inside it under `inner_models`.
+    """
     values = {}
     for component, model in models.items():
         info: dict[str, Any] = {}
@@ -25,8 +28,14 @@ def describe_models(models: Mapping[str, nn.Module]) -> dict[str, Any]:
                 info["shared"] = shared
             root = index.modules[""]
             if "" in index.adapters and index.adapters[""].engine is root and "module" in index.modules:
-                info["prefix"], root = "module.", index.modules["module"]  # DeepSpeed without ZeRO keeps this name
-            info |= _transformers_configs(root)
+                info["prefix"] = "module."  # DeepSpeed without ZeRO keeps this name
+
+            prefix = info.get("prefix", "")
+            for name, description in describe_pretrained(index).items():
+                if name == prefix.rstrip("."):
+                    info |= description
+                else:
+                    info.setdefault("inner_models", {})[name.removeprefix(prefix)] = description
         if info:
             values[info_key(component)] = info
     return values
@@ -50,14 +59,3 @@ def expand_shared(keys: Iterable[str], shared: Mapping[str, str]) -> dict[str, s
     for alias, first in sorted(shared.items(), key=lambda item: -item[0].count(".")):
         known |= {alias + key[len(first) :]: same for key, same in known.items() if key.startswith(f"{first}.")}
     return {key: same for key, same in known.items() if key != same}
-
-
-def _transformers_configs(model: Any) -> dict[str, Any]:
-    # fully_shard gives the model a new subclass.
-    classes = [kind.__name__ for kind in type(model).__mro__ if not kind.__module__.startswith("torch.")]
-    if "PreTrainedModel" not in classes:
-        return {}
-    found = {"config": json.loads(model.config.to_json_string()) | {"architectures": classes[:1]}}
-    if getattr(model, "generation_config", None) is not None:
-        found["generation_config"] = json.loads(model.generation_config.to_json_string())
-    return found

@@ -1,0 +1,62 @@
+"""Gives a model's tensors the names and shapes that `save_pretrained` writes, which other readers expect.
+
+Since version 5, Transformers converts a model's files while it loads them, for example by fusing the experts of a
+layer. Its own function reverses that here, one layer at a time.
+"""
+
+import importlib.util
+from functools import lru_cache, partial
+from typing import Any
+
+import torch
+
+from zrun.convert.lazy import defer, has_data, materialize
+from zrun.state.components.pretrained_info import conversion_id
+
+
+def to_file_layout(
+    state: dict[str, torch.Tensor], model: Any, conversion_ids: list[str] | None
+) -> dict[str, torch.Tensor]:
+    """`model` has no data. `conversion_ids` names the rules with which the script loaded it, if it did."""
+    if importlib.util.find_spec("transformers.core_model_loading") is None:
+        return state
+    from transformers.conversion_mapping import get_model_conversion_mapping
+    from transformers.core_model_loading import revert_weight_conversion
+
+    if conversion_ids is not None:
+        conversions = [rule for rule in get_model_conversion_mapping(model) if conversion_id(rule) in conversion_ids]
+        if set(map(conversion_id, conversions)) == set(conversion_ids):  # otherwise the model's default rules apply
+            model._weight_conversions = conversions  # noqa: SLF001 - the function reads them there
+
+    layers = _split_into_layers(state)
+    outlines = [revert_weight_conversion(model, layer) for layer in layers]
+    whole_outline = revert_weight_conversion(model, state)
+    if sorted(key for outline in outlines for key in outline) != sorted(whole_outline):  # a rule spans layers
+        layers = [state]
+        outlines = [whole_outline]
+
+    @lru_cache(maxsize=1)
+    def convert_layer(number: int) -> dict[str, torch.Tensor]:
+        return dict(revert_weight_conversion(model, materialize(layers[number])))
+
+    def read(number: int, key: str) -> torch.Tensor:
+        return convert_layer(number)[key]
+
+    converted = {}
+    for number, outline in enumerate(outlines):
+        for key, tensor in outline.items():
+            if has_data(tensor):  # it was only renamed
+                converted[key] = tensor
+            else:
+                converted[key] = defer(tensor.shape, tensor.dtype, partial(read, number, key))
+    return converted
+
+
+def _split_into_layers(state: dict[str, torch.Tensor]) -> list[dict[str, torch.Tensor]]:
+    """Group the tensors by their names up to the first number. Those without a number form one group."""
+    layers: dict[tuple[str, ...], dict[str, torch.Tensor]] = {}
+    for key, tensor in state.items():
+        parts = key.split(".")
+        end = next((position + 1 for position, part in enumerate(parts) if part.isdigit()), 0)
+        layers.setdefault(tuple(parts[:end]), {})[key] = tensor
+    return list(layers.values())

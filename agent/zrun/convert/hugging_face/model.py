@@ -1,0 +1,88 @@
+"""Plans a model directory for Transformers' `from_pretrained`.
+
+That function initializes missing weights at random and raises nothing, so they are compared with the config first.
+"""
+
+import json
+from collections import Counter
+from pathlib import PurePath
+from typing import Any
+
+import torch
+
+from zrun.convert.hugging_face.file_layout import to_file_layout
+from zrun.convert.hugging_face.files import Files
+from zrun.convert.lazy import equal
+from zrun.core.errors import CheckpointError
+
+
+def add_model(files: Files, folder: PurePath, state: dict[str, torch.Tensor], description: dict[str, Any]) -> None:
+    """`description`: see zrun.state.components.pretrained_info. Raises CheckpointError."""
+    config = description["config"] | _dtype_fields(state, description["config"])
+    files.documents[folder / "config.json"] = config
+    if "generation_config" in description:
+        files.documents[folder / "generation_config.json"] = description["generation_config"]
+
+    try:
+        model = build_empty_model(config)
+    except Exception as error:  # Transformers is not installed here, or the class is the user's own
+        files.warnings.append(f"the weights were not compared with the config: {type(error).__name__}: {error}")
+        files.add_weights(folder, state)
+        return
+
+    state = _match(state, model)
+    try:
+        state = to_file_layout(state, model, description.get("conversions"))
+    except Exception as error:  # from_pretrained also loads the model's own keys
+        files.warnings.append(f"the keys may differ from those of save_pretrained: {type(error).__name__}: {error}")
+    files.add_weights(folder, state)
+
+
+def _dtype_fields(state: dict[str, torch.Tensor], config: dict[str, Any]) -> dict[str, str]:
+    """from_pretrained casts to the config's dtype, which `model.to()` does not update."""
+    sizes: Counter[str] = Counter()
+    for tensor in state.values():
+        if tensor.is_floating_point() and tensor.itemsize > 1:
+            sizes[str(tensor.dtype).removeprefix("torch.")] += tensor.numel()
+    return {key: dtype for dtype, _ in sizes.most_common(1) for key in ("dtype", *config.keys() & {"torch_dtype"})}
+
+
+def build_empty_model(config: dict[str, Any]) -> Any:
+    class_name = config["architectures"][0]
+    import transformers
+
+    kind = getattr(transformers, class_name)
+    with torch.device("meta"):
+        return kind(kind.config_class.from_dict(json.loads(json.dumps(config))))
+
+
+def _match(state: dict[str, torch.Tensor], model: Any) -> dict[str, torch.Tensor]:
+    """Return `state` without what loading ties or computes again. Raises CheckpointError if it is another model."""
+    refuse_misfits(find_misfits(state, model.state_dict(keep_vars=True)), type(model).__name__)
+
+    tied = getattr(model, "all_tied_weights_keys", None) or {}
+    unsaved = {key for key, first in tied.items() if first in state}
+    unsaved.update(getattr(model, "_keys_to_ignore_on_save", None) or ())
+    return {key: tensor for key, tensor in state.items() if key not in unsaved}
+
+
+def find_misfits(state: dict[str, torch.Tensor], expected: dict[str, torch.Tensor]) -> list[str]:
+    problems = [f"{key} is missing" for key in expected if key not in state]
+    problems += [f"{key} is unexpected" for key in state if key not in expected]
+    first_names: dict[int, str] = {}
+    for key, tensor in expected.items():
+        first = first_names.setdefault(id(tensor), key)
+        if key in state and state[key].shape != tensor.shape:
+            problems.append(f"{key} has shape {list(state[key].shape)}, not {list(tensor.shape)}")
+        elif key in state and first in state and not equal(state[key], state[first]):
+            problems.append(f"{key} differs from {first}, but the config ties them")
+    return problems
+
+
+def refuse_misfits(problems: list[str], subject: str) -> None:
+    if problems:
+        more = f"; and {len(problems) - 3} more" if len(problems) > 3 else ""
+        raise CheckpointError(
+            f"the weights do not fit {subject}: {'; '.join(problems[:3])}{more}",
+            "pass the right --config, or use --format torch for a model that the script has modified",
+        )
