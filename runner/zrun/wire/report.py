@@ -81,6 +81,10 @@ class ScriptSave(msgspec.Struct, frozen=True):
     """It holds weights, but no optimizer state."""
     lead: int | None = 0
     """A restart prefers it to zrun's state if it is newer by more steps than this. None if that is never certain."""
+    ranks: int = 0
+    """The only number of ranks on which it loads, or 0 if zrun knows of no such limit."""
+    expendable_steps: int = 0
+    """On another number of ranks, zrun's state stands in for it if that is at most this many steps older."""
 
 
 class Protection(msgspec.Struct, frozen=True):

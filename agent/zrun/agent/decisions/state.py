@@ -280,6 +280,8 @@ class AttemptRecord:
             lacks=str(note.get("lacks") or ""),
             is_export=bool(note.get("is_export")),
             lead=note.get("lead", 0),
+            ranks=int(note.get("ranks") or 0),
+            expendable_steps=int(note.get("expendable_steps") or 0),
         )
         self._end_save(self.script_save.step)
 

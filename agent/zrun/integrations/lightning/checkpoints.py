@@ -60,6 +60,9 @@ def find_defect(path: Path) -> str | None:
     """Return the defect of a checkpoint without a seal, or None."""
     if not path.exists():
         return "it does not exist"
+    if (path / "latest").is_file():  # DeepSpeed writes it last, but it may be left from a save that this one replaces
+        files = list(path.glob("*/*_states.pt"))
+        return None if files and all(map(zipfile.is_zipfile, files)) else "a file of DeepSpeed is missing or truncated"
     if path.is_dir():
         complete = (path / ".metadata").exists() or (path / "meta.pt").exists()
         return None if complete else "its metadata is missing: the save was interrupted"

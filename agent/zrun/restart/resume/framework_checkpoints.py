@@ -36,6 +36,7 @@ from zrun.restart.resume import call_matching, chooser, failed_loads, renamed_we
 from zrun.restart.resume.call_matching import Call
 from zrun.restart.resume.chooser import Candidate, DefectCheck, Lack, Origin, Selection
 from zrun.restart.resume.model_changes import FLAGS, NOT_RESTORED, ModelChanges
+from zrun.restart.saves.fixed_size import SizeTerms, has_fixed_size
 from zrun.restart.script_saves import hooks, staging
 from zrun.restart.script_saves.announcements import FrameworkTerms, SaveTerms
 from zrun.restart.script_saves.extra_saves import extra_saves_of
@@ -278,9 +279,18 @@ class FrameworkCheckpoints:
         return replace(found, lacks=self.format.lacks)
 
     def newest_step(self) -> int:
-        """On the leader: the step of the newest usable checkpoint, or 0 if it lacks a part of the trained state."""
+        """On the leader: the step of the newest usable checkpoint, or 0 if it cannot replace one of zrun's.
+
+        It cannot if it lacks a part of the trained state, or if it loads only on the present number of ranks.
+        """
         chosen = self.select()
-        return 0 if chosen.path is None or self._candidate(chosen.path).lossy else chosen.step
+        if chosen.path is None or self._candidate(chosen.path).lossy or self._has_fixed_size(chosen.path):
+            return 0
+        return chosen.step
+
+    def _has_fixed_size(self, path: Path) -> bool:
+        with self._extras.untracked():
+            return has_fixed_size(path)
 
     def _judge(self, step: int) -> tuple[Path, SaveTerms] | None:
         """Return the checkpoint saved after the job's `step` and its terms, or None if a restart would not use it."""
@@ -341,8 +351,12 @@ class FrameworkCheckpoints:
     def _propose(self, state: Candidate | None) -> tuple[Entry | None, str]:
         assert self._tracker is not None
         chosen = self.select(state)
+        misfits = set(filter(self._needs_other_size, self._entries))
+        if chosen.path in misfits:
+            chosen = self._replace_misfit(chosen, self.select(state, without=misfits))
         failed = failed_loads.of_last_attempt(self._tracker.entries, self._rank.attempt)
-        if chosen.path in failed and (other := self.select(state, without=failed)).path is not None:
+        failed = {path: error for path, error in failed.items() if path not in misfits}
+        if chosen.path in failed and (other := self.select(state, without={*failed, *misfits})).path is not None:
             self._rank.warn(f"passing over {chosen.path}, because loading it has raised {failed[chosen.path]}")
             chosen = other
         if state is not None and chosen.path == state.path:
@@ -352,6 +366,24 @@ class FrameworkCheckpoints:
         if chosen.path is None:
             return None, chosen.reason
         return self._entries[chosen.path] | {"lacks": str(chosen.lacks), "finished": self._was_finished}, chosen.reason
+
+    def _needs_other_size(self, path: Path) -> bool:
+        ranks = self._entries[path].get("ranks")
+        return ranks not in (None, self._rank.world_size) and self._has_fixed_size(path)
+
+    def _replace_misfit(self, misfit: Selection, substitute: Selection) -> Selection:
+        """Return the substitute for a checkpoint of another number of ranks, unless that loses too much training.
+
+        Otherwise the framework is left to refuse the checkpoint, which ends the attempt and keeps the work.
+        """
+        assert misfit.path is not None
+        entry = self._entries[misfit.path]
+        limit = f"{misfit.path} loads only on {entry['ranks']} ranks"
+        if substitute.path is not None and misfit.step - substitute.step <= entry["expendable_steps"]:
+            self._rank.warn(f"{limit}, so the training goes back to step {substitute.step}")
+            return substitute
+        self._rank.warn(f"{limit}, and zrun has no recent state of its own. Resume on {entry['ranks']} ranks")
+        return misfit
 
     def resume_from(self, checkpoint: Entry | None, *, unshared: bool) -> None:
         """Expect the framework to load the proposed `checkpoint`, and report what it lacks.
@@ -432,6 +464,7 @@ class FrameworkCheckpoints:
             return
         self._guard.wrap(self._replace_extra)()
         changes = self._changes() | ({} if step is None else {"step": step})
+        changes |= self._rank.part(SizeTerms).describe()
         if (staged := staging.current()) is not None:
             path = str(staged.target)
             changes["extra"] = True

@@ -13,7 +13,9 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.formats.script_saves import file_types, saves
 from zrun.formats.script_saves.ledger import Entry
+from zrun.restart.saves.fixed_size import SizeTerms, has_fixed_size
 from zrun.restart.script_saves import latest, shield
+from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.tracker import FinishedSaves, Tracker
 from zrun.watch.guard import Guard
 from zrun.watch.rank import sigterm
@@ -42,6 +44,9 @@ def announce(
         next_s = 0.0 if obeys or sigterm.scripts_handler(signal.SIGTERM) else next_s
         place = str(path if "://" in str(path) else Path(path).absolute())
         fields = asdict(terms or SaveTerms())
+        with extra_saves_of(rank).untracked():
+            if has_fixed_size(Path(place)):
+                fields |= rank.part(SizeTerms).describe()
         rank.note(RankEventKind.SCRIPT_SAVED, step=step, path=place, seconds=next_s, obeys=obeys, **fields)
 
 
@@ -72,6 +77,7 @@ class Announcer:
         self._all_nodes_see_saves = False
         guard = Guard("the report of the script's saves", rank.warn)
         tracker.ledger.listeners.append(guard.wrap(self._follow))
+        rank.pollers.append(rank.part(SizeTerms).poll)
         atexit.register(guard.wrap(self._at_exit))
 
     def _follow(self, entry: Entry) -> None:

@@ -15,6 +15,7 @@ from zrun.decisions.events import NodeGone
 from zrun.decisions.job.membership.drain import replacements_wanted
 from zrun.decisions.job.membership.nodes import DEAD, RECONNECT_S, occupied_nodes
 from zrun.decisions.job.membership.placement import check_placement
+from zrun.decisions.job.membership.size import required_nodes
 from zrun.decisions.scheduling.allocation import JobAllocation, ResourceRequest, allocate
 from zrun.decisions.scheduling.capacity import WHOLE_NODE, Devices, NodeCapacity
 from zrun.decisions.transitions import Stage
@@ -72,7 +73,7 @@ class Scheduler:
         return ResourceRequest(
             job.id,
             need,
-            spec.nodes_min,
+            required_nodes(state) or spec.nodes_min,
             most,
             state.stage in NEEDS_NODES,
             on,

@@ -148,6 +148,8 @@ class RankEventFields(TypedDict, total=False):
     lacks: str
     is_export: bool
     lead: int | None
+    ranks: int
+    expendable_steps: int
     saver: str
     loop: str
     has_loaded: bool | None

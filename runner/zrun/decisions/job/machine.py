@@ -40,7 +40,8 @@ Attempts must not overlap: the next starts only when every node of the previous 
 been declared lost (membership/nodes.py).
 
 An elastic job shrinks when placement finds fewer nodes for the next attempt. It grows right after a checkpoint, which
-costs no restart budget because its progress has just been saved.
+costs no restart budget because its progress has just been saved. It does neither if its saved work would not load at
+the new size (membership/size.py).
 """
 
 from collections import deque
@@ -89,6 +90,7 @@ from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.findings import handle_finding
 from zrun.decisions.job.membership import drain, exclusion, node_faults, nodes
 from zrun.decisions.job.membership.placement import WAIT_EXPIRED, choose_spares, find_available_nodes
+from zrun.decisions.job.membership.size import required_nodes
 from zrun.decisions.job.orders import DesiredStateKey, send_desired_states
 from zrun.decisions.job.recovery import faults
 from zrun.decisions.job.recovery.restart_policy import forbids_restarts
@@ -105,7 +107,7 @@ def grow(context: EventContext, step: int) -> None:
     current, spec = job.current, context.spec
     if current is None or job.stage is not Stage.RUNNING or len(current.assignments) >= spec.nodes_max:
         return
-    if step <= (current.resumed_step or 0) or forbids_restarts(job):
+    if step <= (current.resumed_step or 0) or forbids_restarts(job) or required_nodes(job) is not None:
         return
     more = find_available_nodes(job.nodes.values(), spec, current.nodes)[: spec.nodes_max - len(current.assignments)]
     if more:

@@ -32,6 +32,7 @@ from zrun.decisions.job.membership.nodes import (
 )
 from zrun.decisions.job.membership.placement import choose_nodes, count_ranks
 from zrun.decisions.job.membership.rank_move import check_failure_stayed
+from zrun.decisions.job.membership.size import describe_requirement, narrow_range
 from zrun.decisions.job.recovery.resume_point import describe_saves
 from zrun.decisions.job.state import AttemptRecord, CheckpointRecord, Incident, Job, Member, NodeAssignment
 from zrun.decisions.policy import Policy
@@ -71,7 +72,7 @@ def try_to_start(context: EventContext) -> None:
         context.set_reason(f"waiting for the workers of attempt {job.attempt} to exit: {', '.join(waits)}")
         return
     before = job.current.nodes if job.current is not None else ()
-    placement = choose_nodes(job.nodes.values(), context.spec, before, job.spares)
+    placement = choose_nodes(job.nodes.values(), narrow_range(job, context.spec), before, job.spares)
     if not placement.nodes and job.stage is Stage.RETRYING and all(m.leaving_in_s is not None for m in members(job)):
         leaving = f"all nodes of the job are leaving ({', '.join(before)})"
         context.finish(Stage.PREEMPTED, f"{leaving}; {describe_saves(job)}")
@@ -81,9 +82,12 @@ def try_to_start(context: EventContext) -> None:
         wait_s = context.spec.placement.wait_s
         # Under srun the wait is shorter than an exclusion, whose node is not missing.
         readmitting = READMIT in job.timers and context.spec.torchrun is not None and job.policy >= Policy.V3
-        if wait_s is not None and job.stage is Stage.RETRYING and SHORTAGE not in job.timers and not readmitting:
+        requirement = describe_requirement(job)
+        # A scheduler may have resumed the job on an allocation that is within its range, and yet too small.
+        may_expire = job.stage is Stage.RETRYING or bool(requirement)
+        if wait_s is not None and may_expire and SHORTAGE not in job.timers and not readmitting:
             context.set_timer(SHORTAGE, wait_s)
-        context.set_reason(f"{placement.reason}; {job.waits}" if job.waits else placement.reason)
+        context.set_reason("; ".join(filter(None, [placement.reason, requirement, job.waits])))
         return
     if wait_for_more_nodes(context, len(placement.nodes)):
         context.set_reason(f"{placement.reason}: more may join within {context.spec.placement.gather_s:g} s")

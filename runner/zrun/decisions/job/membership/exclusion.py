@@ -8,6 +8,7 @@ from typing import Final
 
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.placement import find_available_nodes
+from zrun.decisions.job.membership.size import narrow_range
 from zrun.decisions.job.state import Job
 
 READMIT: Final = "readmit"
@@ -49,7 +50,7 @@ def can_continue_without(job: Job, nodes: Sequence[str]) -> bool:
     """Between attempts, return whether the job can replace these nodes, shrink, or queue for others."""
     if job.shared or job.spec is None:
         return job.shared
-    return len(find_available_nodes(job.nodes.values(), job.spec, nodes)) >= job.spec.nodes_min
+    return len(find_available_nodes(job.nodes.values(), job.spec, nodes)) >= narrow_range(job, job.spec).nodes_min
 
 
 def can_replace(job: Job, nodes: Collection[str]) -> bool:

@@ -60,7 +60,7 @@ def find_resume_point(job: Job, snapshot_step: int | None = None) -> ResumePoint
     """
     if job.spec is None or not (job.checkpoints or job.script_save or any(one.has_trained for one in job.attempts)):
         return None
-    state = _find_state(job, snapshot_step)
+    state = find_state(job, snapshot_step)
     own = _find_script_checkpoint(job)
     if own is not None and state is not None and job.script_save is not None:
         lead = job.script_save.save.lead
@@ -68,7 +68,7 @@ def find_resume_point(job: Job, snapshot_step: int | None = None) -> ResumePoint
     return state or own or _find_starting_point(job) or _explain_start(job, job.spec)
 
 
-def _find_state(job: Job, snapshot_step: int | None) -> ResumePoint | None:
+def find_state(job: Job, snapshot_step: int | None) -> ResumePoint | None:
     """Return the newest of zrun's own states that a restart may use."""
     current = job.current
     if current is None or current.state_refused:

@@ -1,0 +1,57 @@
+"""Recognizes the checkpoints that load only on the number of ranks that wrote them.
+
+These have one file of optimizer state for each rank, and no index of what the files hold. On another number of ranks,
+zrun's own state stands in for such a checkpoint, unless that would lose too much training.
+"""
+
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import training_of
+
+_MOST_LOST_S: Final = 3600.0
+"""More than two intervals between zrun's timed checkpoints, so that a job which writes them can always shrink."""
+_ZERO_PARTITIONS: Final = "*zero_pp_rank_*_optim_states.pt"
+_ACCELERATE_PARTITION: Final = "optimizer_0_rank0.bin"
+
+
+def has_fixed_size(checkpoint: Path) -> bool:
+    """Whether this is a checkpoint of DeepSpeed's ZeRO, or one that Accelerate has sharded without DCP."""
+    with suppress(OSError, ValueError):
+        if (checkpoint / _ACCELERATE_PARTITION).exists():
+            return True
+        if (checkpoint / "latest_universal").exists():  # the user has converted it with DeepSpeed's own tool
+            return False
+        tag_file = checkpoint / "latest"
+        folder = checkpoint / tag_file.read_text().strip() if tag_file.is_file() else checkpoint
+        return any(folder.glob(_ZERO_PARTITIONS))
+    return False
+
+
+class SizeTerms:
+    """Says on what terms a job may leave the size of a save.
+
+    The limit is a time, but states are compared by their steps. So `poll` marks an early step of the attempt, and
+    `describe` converts the limit at the pace since then.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+        self._mark_step = 0
+        self._mark_time = 0.0
+
+    def poll(self, at_boundary: bool) -> None:
+        if at_boundary and not self._mark_step:
+            self._mark_step = training_of(self._rank).step
+            self._mark_time = time.monotonic()
+
+    def describe(self) -> dict[str, int]:
+        """Return `ranks` and `expendable_steps` for a save of this moment. See ScriptSave in wire/report.py."""
+        expendable_steps = 0
+        steps = training_of(self._rank).step - self._mark_step
+        if self._mark_step and steps > 0:
+            expendable_steps = int(_MOST_LOST_S * steps / (time.monotonic() - self._mark_time))
+        return {"ranks": self._rank.world_size, "expendable_steps": expendable_steps}

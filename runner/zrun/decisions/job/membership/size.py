@@ -1,0 +1,76 @@
+"""Keeps a job with a range of nodes at the size on which its saved work loads.
+
+zrun's own state loads on any number of ranks, but a script's checkpoint may not. The job leaves the size of such a
+checkpoint only if zrun's state is recent enough to stand in for it. The ranks choose their source by the same rule.
+"""
+
+from msgspec import structs
+
+from zrun.core.states import FaultClass
+from zrun.decisions.job.recovery.resume_point import find_state
+from zrun.decisions.job.recovery.script_saves import Use, use_of_script_save
+from zrun.decisions.job.state import AttemptRecord, Job
+from zrun.spec.job import JobSpec
+
+
+def required_nodes(job: Job) -> int | None:
+    """Return the number of nodes that the next attempt needs, or None if its whole range will do."""
+    spec = job.spec
+    saved = job.script_save
+    if spec is None or spec.nodes_min >= spec.nodes_max or saved is None or not saved.save.ranks:
+        return None
+    is_discarded = job.rollback_step is not None or (job.fresh and saved.attempt <= job.launched_after)
+    if is_discarded or spec.checkpoint.resume == "never" or use_of_script_save(job, saved) is Use.IGNORED:
+        return None
+
+    writer = job.find_attempt(saved.attempt)
+    nodes = _count_nodes(spec, writer, saved.save.ranks) if writer is not None else 0
+    if not spec.nodes_min <= nodes <= spec.nodes_max:  # the user has chosen another size, so waiting cannot help
+        return None
+
+    state_step = _find_state_step(job, nodes)
+    if state_step and saved.save.step - state_step <= saved.save.expendable_steps:
+        return None
+    return nodes
+
+
+def narrow_range(job: Job, spec: JobSpec) -> JobSpec:
+    """Return the spec with the range of nodes that the next attempt may have."""
+    nodes = required_nodes(job)
+    return spec if nodes is None else structs.replace(spec, nodes_min=nodes, nodes_max=nodes)
+
+
+def describe_requirement(job: Job) -> str:
+    """Say why the job cannot use its range of nodes, or return ""."""
+    if job.script_save is None or required_nodes(job) is None:
+        return ""
+    save = job.script_save.save
+    return f"the checkpoint of step {save.step} loads only on {save.ranks} ranks, and zrun has no recent state"
+
+
+def _count_nodes(spec: JobSpec, writer: AttemptRecord, ranks: int) -> int:
+    """Return how many nodes give this number of ranks, or 0. A resume may have changed `nproc_per_node`."""
+    if not isinstance(spec.nproc_per_node, int) or any(assignment.nproc for assignment in writer.assignments):
+        return len(writer.assignments)
+    return 0 if ranks % spec.nproc_per_node else ranks // spec.nproc_per_node
+
+
+def _find_state_step(job: Job, nodes: int) -> int:
+    """Return the step of zrun's newest state, or 0.
+
+    Only the ranks find out whether a state is whole: a snapshot may lack the part of a lost node. So no state counts
+    after an attempt of another size than `nodes` has failed to resume.
+    """
+    attempt = job.current
+    if attempt is None or attempt.state_refused:
+        return 0
+    fault = job.incidents[attempt.incident - 1].fault if attempt.incident else None
+    has_failed_to_resume = fault not in {None, FaultClass.NODE} and not attempt.first_step
+    if has_failed_to_resume and len(attempt.assignments) != nodes and attempt.number > job.launched_after:
+        return 0
+
+    on_disk = find_state(job, None)
+    steps = [on_disk.step if on_disk is not None else 0]
+    reachable = [node for node in job.nodes.values() if not (node.gone or node.silent)]
+    steps += [node.snapshot.step for node in reachable if node.snapshot is not None]
+    return max(steps)
