@@ -88,8 +88,9 @@ def test_at_its_time_limit_a_job_saves_is_requeued_and_resumes(make_job: MakeJob
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-def test_the_loss_of_the_first_node_begins_the_job_again_on_another(make_job: MakeJob, slurm: Slurm) -> None:
-    job = gated(make_job, slurm)
+@pytest.mark.parametrize("size", ["nodes: 2", "nodes: '1:2'", "placement: {spares: 1}"], ids=["two", "range", "spare"])
+def test_the_loss_of_the_first_node_begins_the_job_again_on_another(make_job: MakeJob, slurm: Slurm, size) -> None:
+    job = gated(make_job, slurm, f"{size}\n")
     job.start("--on", "slurm")
     number = slurm_id(job)
     job.wait_for_step(12, within_s=900)
@@ -97,12 +98,15 @@ def test_the_loss_of_the_first_node_begins_the_job_again_on_another(make_job: Ma
     slurm.lose_node(first)
     (job.run_dir / "hurry").touch()
     try:
+        slurm.until("the requeue", lambda: "Restarts=0" not in slurm.command("scontrol", "show", "job", number))
         assert job.finish(2400) == 0, job.story()
     finally:
         slurm.start_node(first)
         memory_of_a_lost_node(job)
     attempts = job.verdict["attempts"]
-    assert [attempt["nodes"] == [first] for attempt in attempts] == [True, False]
+    assert [first in attempt["nodes"] for attempt in attempts] == [True, False]
+    assert attempts[1]["resumed_from"]["step"] >= 10
+    assert "Restarts=1" in slurm.command("scontrol", "-o", "show", "job", number)
     assert len(list((job.folder / "runs").iterdir())) == 1
 
 

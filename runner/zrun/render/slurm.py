@@ -46,7 +46,7 @@ cd {folder} || exit
 
 # The coordinator runs here, on the first node, and starts an agent on every node by the srun command.
 trap 'kill -USR1 $!' USR1    # the time limit is near: every rank saves, and zrun exits with 105
-trap cancelled=yes TERM      # Slurm ends the job and signals every process: zrun saves and exits
+trap 'cancelled=yes; kill -TERM $!' TERM    # Slurm ends the job: zrun saves what it can, and exits
 {launch} &
 launch=$!
 wait $launch; code=$?
@@ -99,6 +99,8 @@ def _agent_options(request: RenderRequest, flags: dict[str, str | None], hints: 
     words = _as_words(container)
     wrapper = flags.pop("--agent-wrapper", None) or ""
     program = flags.pop("--agent-zrun", None) or ("zrun" if container or wrapper else "")
+    if (container or wrapper) and (_can_lose_a_node(request.spec) or "--no-kill" in flags):
+        hints.append("scontrol must work inside the container, or the job is not requeued if it loses its first node")
     command = " ".join(filter(None, (AGENTS, shlex.join(words), wrapper)))
     return ["--agents", command, *(["--agent-zrun", program] if program else [])]
 
@@ -148,11 +150,17 @@ def _directives(spec: JobSpec, flags: dict[str, str | None]) -> Iterator[tuple[s
     built += [
         ("--output", f"{spec.name}-%j.log", ""),
         ("--open-mode", "append", "one log, however often the job is requeued"),
-        ("--requeue", None, "requeue and resume if the first node fails"),
-        ("--no-kill", None, "keep the allocation if another node fails"),
+        ("--requeue", None, "requeue and resume if a node fails"),
         ("--signal", f"B:USR1@{wait_s:.0f}", "preempt.grace and a minute before the time limit"),
     ]
+    if _can_lose_a_node(spec):
+        built.append(("--no-kill", None, "keep the allocation if a node other than the first fails"))
     yield from (one for one in built if one[0] not in flags)
+
+
+def _can_lose_a_node(spec: JobSpec) -> bool:
+    """Only such a job gets `--no-kill`, which leaves its requeue to zrun; see launch/supervisor/batch_host.py."""
+    return spec.nodes_max + spec.placement.spares > spec.nodes_min
 
 
 def job_options(spec: JobSpec) -> dict[str, str | None]:

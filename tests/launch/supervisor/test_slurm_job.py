@@ -13,7 +13,7 @@ from zrun.cli.launcher import allocation, slurm
 from zrun.client.slurm_commands import FORGOTTEN
 from zrun.core.errors import Exit, ZrunError
 from zrun.launch.past_runs import choose_for_job_file
-from zrun.launch.supervisor import slurm_job
+from zrun.launch.supervisor import batch_host, slurm_job
 
 CANCELLED = "JobId=7 JobState=COMPLETING Reason=None Restarts=0"
 
@@ -99,3 +99,28 @@ def test_a_step_is_interactive_only_if_it_has_the_terminal(terminal, expected):
     shown = subprocess.check_output([sys.executable, "-c", code], env=variables, start_new_session=True, text=True)
     os.close(master), os.close(slave)
     assert shown.strip() == expected
+
+
+@pytest.mark.parametrize(
+    ("changes", "requeued"),
+    [
+        ({}, ["7"]),
+        ({"ArrayJobId": "5"}, ["5_2"]),
+        ({"BatchHost": "n3"}, []),
+        ({"JobState": "COMPLETING"}, []),
+        ({"Restarts": "1"}, []),
+        ({"NodeList": "unreadable"}, []),
+    ],
+)
+def test_a_node_requeues_only_a_running_job_from_which_slurm_has_removed_the_batch_host(monkeypatch, changes, requeued):
+    commands = []
+
+    def run(*command):
+        commands.append(command)
+        return SimpleNamespace(stdout="n2\nn3\n" if command[-1] == "n[2-3]" else "")
+
+    facts = {"JobState": "RUNNING", "Restarts": "0", "BatchHost": "n1", "NodeList": "n[2-3]"}
+    monkeypatch.setattr(batch_host, "describe", lambda _: facts | changes)
+    monkeypatch.setattr(batch_host, "run", run)
+    batch_host.requeue_if_lost(slurm_job.SlurmJob("7", task="2"))
+    assert [command[2] for command in commands if command[1] == "requeue"] == requeued

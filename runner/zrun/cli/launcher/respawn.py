@@ -6,12 +6,14 @@ Forwards signals. Exits when the agent's exit code is final or the agent is in a
 import signal
 import subprocess
 import time
+from pathlib import Path
 from types import FrameType
 from typing import Final
 
 from zrun.cli.output import console
 from zrun.core.errors import Exit
-from zrun.launch.supervisor import crash_loop, slurm_job
+from zrun.core.run_dir import RunFolder
+from zrun.launch.supervisor import batch_host, crash_loop, slurm_job
 from zrun.launch.supervisor.restart import RestartTracker
 
 FORWARDED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
@@ -23,9 +25,16 @@ PAUSE_S: Final = (0.2, 10.0)
 LIVED_S: Final = 30.0
 
 
-def respawn(argv: list[str]) -> int:
-    """Run and restart `argv`. Return its last exit code, or `crash_loop.GAVE_UP`."""
-    over = FINAL_CODES_IN_SLURM if slurm_job.from_env() else FINAL_CODES
+def respawn(argv: list[str], run_dir: Path | None = None) -> int:
+    """Run and restart `argv`. Return its last exit code, or `crash_loop.GAVE_UP`.
+
+    `run_dir` is given if a scheduler has started the agent for that run.
+    """
+    job = slurm_job.from_env()
+    if job is not None and run_dir is not None and slurm_job.node_count() > 1:
+        batch_host.watch(RunFolder(run_dir), job)
+
+    over = FINAL_CODES_IN_SLURM if job else FINAL_CODES
     running: list[subprocess.Popen[bytes]] = []
     stopping = False
 

@@ -32,6 +32,10 @@ class SlurmJob:
     def written(self) -> str:
         return f"{self.id} {self.restarts} {self.task}".rstrip()
 
+    def name_in(self, facts: dict[str, str]) -> str:
+        """Return the job's name for scontrol, given its fields. In a job array, the id may mean the whole array."""
+        return f"{facts['ArrayJobId']}_{self.task}" if "ArrayJobId" in facts else self.id
+
     def requeued_since(self, earlier: "SlurmJob") -> bool:
         """Whether this is a later requeue of the same job."""
         return self.id == earlier.id and self.restarts > earlier.restarts
@@ -170,7 +174,7 @@ def end_step(tasks: str) -> None:
 def requeue_without(job: SlurmJob, node: str) -> str:
     """Requeue the enclosing job and exclude a node from it. Return an error message, or "" on success."""
     facts = describe(job.id)
-    name = f"{facts['ArrayJobId']}_{job.task}" if "ArrayJobId" in facts else job.id
+    name = job.name_in(facts)
     if facts.get("ReqNodeList") != "(null)":
         return "the job requires specific nodes" if facts else "slurmctld does not answer"
     excluded = f"{facts.get('ExcNodeList', '(null)')},{node}".removeprefix("(null),")

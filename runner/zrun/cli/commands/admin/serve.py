@@ -139,7 +139,7 @@ def agent(
     if named is not None and not named.is_file():
         raise UsageError(f"no token file {named}")
     if respawn:
-        return keep_alive([word for word in sys.orig_argv if word != "--respawn"])
+        return keep_alive([word for word in sys.orig_argv if word != "--respawn"], embedded if own_env else None)
     with long_lived_objects():
         _import_structlog()
         from zrun.agent.main import AgentConfig, run_agent
