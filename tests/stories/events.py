@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.outages import running_server
+from tests.scheduler_signals import signal_all
 from tests.stories.run import LAST_STEP, PACE_S, RANKS, Failure, Fault, own_checkpoints
 
 from zrun.core.ipc.snapshots import list_snapshot_files, read_sealed
@@ -218,13 +219,13 @@ class StandbysReady(Event):
 
 @dataclass
 class Preempt(Event):
-    """Every node's command gets SIGTERM, and is typed again."""
+    """Every process gets SIGTERM, as under Slurm. Then each node's command is typed again."""
 
     position: int = 3
 
     def happen(self, run):
         run.faults.append(Fault(run.until_position(self.position), "preempt"))
-        _send([command.pid for command in run.commands.values()], signal.SIGTERM)
+        signal_all(run.job)
         assert run.wait_for_exit() == {105}
         assert run.job.processes() == []
         run.stops[run.faults[-1].attempt] = run.job.verdict["reason"], set(own_checkpoints(run.job.folder))

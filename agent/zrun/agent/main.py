@@ -24,6 +24,7 @@ from structlog.typing import FilteringBoundLogger
 from zrun.agent.decisions import events as e
 from zrun.agent.decisions.pace import POLL_S, STEADY_POLL_S, has_ample_lease
 from zrun.agent.decisions.partition import requires_lease
+from zrun.agent.decisions.snapshots import is_snapshot_needed
 from zrun.agent.host import vitals
 from zrun.agent.host.hardware import HardwareMonitor
 from zrun.agent.host.health import HealthCheck
@@ -313,6 +314,8 @@ class Agent:
             return False
         if self._exit_reason is not None:
             return True
+        if not self._alone and any(is_snapshot_needed(job.machine.state) for job in self._jobs.values()):
+            return False
         leaving = self._leaving_at is not None
         return leaving and (not self._jobs or time.monotonic() >= self._idle_since + RELEASE_WAIT_S)
 
@@ -324,6 +327,8 @@ class Agent:
     # -- signals -------------------------------------------------------------------------------------------------
 
     def on_signal(self, number: signal.Signals) -> None:
+        if number == signal.SIGTERM and self._leaving_at is not None and env.get("SLURM_JOB_ID"):
+            return  # after its warning, Slurm signals again when KillWait begins, and a save may need that time
         if number in (signal.SIGTERM, signal.SIGINT):
             self._on_term()
         else:

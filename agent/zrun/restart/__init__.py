@@ -10,6 +10,7 @@ destroying them, hands the newest complete one to the next attempt, and checks t
     verify/          compares a resumed attempt with the record of the earlier one
     models/          finds the parameters, buffers and optimizers to compare
     trackers/        continues the runs of W&B, MLflow and TensorBoard
+    loader_signals/  keeps a scheduler's SIGTERM from a loader's workers, so that the ranks reach their save
     drill/           a rank's part in `zrun drill`
     bad_samples.py   reads another sample in the place of one that keeps raising
     losses.py        applies `data.on_bad_loss`

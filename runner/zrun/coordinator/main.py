@@ -394,11 +394,11 @@ class _LibraryLogHandler(logging.Handler):
 
 
 def running_jobs(cluster: ClusterState) -> list[JobRecord]:
-    """Return the jobs that have ranks on a connected node."""
+    """Return the jobs that have ranks or the writer of a snapshot on a connected node."""
     return [
         job
         for job in cluster.live.values()
-        if job.state.stage in ACTIVE_STAGES
+        if (job.state.stage in ACTIVE_STAGES or job.state.persisting is not None)
         and job.state.current is not None
         and any(node in cluster.links for node in job.state.current.nodes)
     ]
@@ -411,7 +411,8 @@ async def wait_for_final_saves(cluster: ClusterState) -> None:
     """
     began = cluster.silence.now  # this clock skips our own stalls, during which reports wait unread
     while jobs := running_jobs(cluster):
-        graces = [max(job.spec.preempt.grace_s, job.spec.stop_grace_s) for job in jobs if job.state.stage in LEAVING]
+        saving = [job for job in jobs if job.state.stage in LEAVING or job.state.persisting is not None]
+        graces = [max(job.spec.preempt.grace_s, job.spec.stop_grace_s) for job in saving]
         if cluster.silence.now - began >= NOTICE_S + (max(graces) + GUARD_S if graces else 0.0):
             return
         await asyncio.sleep(_FINAL_SAVE_POLL_S)

@@ -155,6 +155,8 @@ class JobOrder(msgspec.Struct, frozen=True):
     """Stay idle, and write the job's newest snapshot to disk. A number that grows with each request; 0 = none."""
     succeeded: bool = False
     """With `release`: the job has succeeded."""
+    stay: bool = False
+    """For a node that is leaving: the job is ending, and may yet need the node's part of a snapshot."""
 
     def with_peers(self, peers: list[Peer]) -> "JobOrder":
         """Return a copy whose `run`, if it has one, lists these peers."""

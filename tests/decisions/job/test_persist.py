@@ -124,7 +124,9 @@ def test_a_stop_at_which_the_ranks_could_not_save_keeps_the_snapshot_too(command
     play = running().given(asks(command), heard("a", "idle", 1, snapshot=HELD))
     job = play.given(heard("a", "idle", 1, persisted=WRITTEN)).done()
     assert job.state is state
-    assert job.reason.endswith("by a person; the snapshot of step 60 was written to disk")
+    assert job.reason.endswith(
+        "by a person; no final checkpoint was saved, but the snapshot of step 60 was written to disk"
+    )
 
 
 def test_a_stop_between_attempts_keeps_it():
@@ -168,3 +170,16 @@ def test_disposable_checkpoints_go_only_when_every_node_has_finished():
     play = finish_first_node().given(ended("b", 1, raised(3, node="b")), heard("b", "failed", 1), After(30))
     job = play.given(heard("b", "idle", 1)).done()
     assert (job.state, len(job.checkpoints), job.nodes["a"].order.succeeded) == (JobState.FAILED, 1, False)
+
+
+def test_a_signal_that_reaches_the_agents_first_preempts_the_job_and_they_stay_for_the_snapshot():
+    play = running(spec_of(2), "ab").given(heard("b", "running", 1, leaving_in_s=600.0))
+    play.given(heard("b", "stopping", 1, leaving_in_s=600.0, term_seen=True))
+    assert (play.job.stage, play.job.nodes["b"].order.stay) == (Stage.RENEWING, False)
+
+    play.given(heard("a", "stopping", 1, leaving_in_s=600.0, term_seen=True))
+    play.given(*(heard(node, "idle", 1, leaving_in_s=600.0, snapshot=HELD) for node in "ab"))
+    assert (play.job.nodes["a"].order.persist, play.job.nodes["b"].order.stay) == (1, True)
+
+    job = play.given(heard("a", "idle", 1, leaving_in_s=600.0, persisted=WRITTEN)).done()
+    assert (job.state, job.nodes["b"].order.stay) == (JobState.PREEMPTED, False)

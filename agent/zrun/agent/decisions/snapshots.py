@@ -47,6 +47,11 @@ def is_persisting(state: NodeState) -> bool:
     return is_wanted and answered < state.persist_taken
 
 
+def is_snapshot_needed(state: NodeState) -> bool:
+    """Whether a leaving agent must stay, because any node's writer may read the snapshot from it."""
+    return state.snapshot is not None and state.order is not None and state.order.stay
+
+
 def forget_snapshots(state: NodeState) -> None:
     """The shim is lost, with the snapshots and the writer."""
     state.snapshot = None

@@ -10,10 +10,10 @@ import msgspec
 from zrun.agent.decisions import events as e
 from zrun.agent.job.context import Job
 from zrun.agent.launch import torchrun
-from zrun.agent.shim.messages import ProcessExit
+from zrun.agent.shim.messages import SNAPSHOT_WRITER, ProcessExit
 from zrun.wire.report import Persisted
 
-NAME: Final = "persist"
+NAME: Final = SNAPSHOT_WRITER
 
 
 class SnapshotWriter:

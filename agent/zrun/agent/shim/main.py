@@ -26,6 +26,7 @@ from zrun.agent.shim.console_link import ConsoleLink
 from zrun.agent.shim.lease import MAX_PAUSE_S
 from zrun.agent.shim.lock import LockWaiter, ShimLock
 from zrun.agent.shim.messages import (
+    SNAPSHOT_WRITER,
     ActivateRequest,
     AdmitRequest,
     CleanupResult,
@@ -325,8 +326,8 @@ class Shim:
         assert self._process_tree is not None
         enter = self._process_tree.enter
 
-        def enter_as_launcher() -> None:
-            """Block SIGTERM, which torchrun would forward before killing the ranks 30 s later. They get their own."""
+        def enter_with_sigterm_blocked() -> None:
+            """torchrun would forward SIGTERM and kill the ranks 30 s later. A snapshot's writer would die of it."""
             enter()
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 
@@ -336,7 +337,8 @@ class Shim:
             if ranks := request.get("ranks"):
                 self._memory.make(range(ranks[0], ranks[0] + ranks[1]))
             stdin = self._ranks_stdin if ranks else subprocess.DEVNULL
-            child = Spawned(request, stdin, prepare=enter_as_launcher if ranks else enter)
+            outlasts_sigterm = bool(ranks) or name == SNAPSHOT_WRITER
+            child = Spawned(request, stdin, prepare=enter_with_sigterm_blocked if outlasts_sigterm else enter)
         except OSError as error:
             self._send(_not_spawned(name, request["id"], error))
             return

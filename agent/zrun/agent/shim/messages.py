@@ -4,7 +4,10 @@ Requests go to the shim and are tagged by `do`; messages come from it and are ta
 after an upgrade, an agent that is still running starts shims of the new version. Standard library only.
 """
 
-from typing import Literal, NotRequired, TypedDict
+from typing import Final, Literal, NotRequired, TypedDict
+
+SNAPSHOT_WRITER: Final = "persist"
+"""The name of the process that writes the newest snapshot to disk."""
 
 
 class Command(TypedDict):

@@ -47,7 +47,7 @@ from zrun.spec.job import JobSpec
 
 _RETRY_S: Final = 0.5
 _HEALTH_S: Final = 6.0
-"""Long enough for the agent to take a second SIGTERM as the order to kill."""
+"""Long enough for the agent to take a second SIGINT as the order to kill."""
 _TASK_PATIENCE_S: Final = 45.0
 """Under srun, how long a node without ranks waits for a silent first node. Slurm never starts a dead task again."""
 
@@ -212,7 +212,7 @@ def _follow(
             if number not in passed:
                 agent.send_signal(number)
             elif not _request_stop(job, number, again=number in received):
-                agent.terminate()
+                agent.send_signal(signal.SIGINT)
             received.add(number)
         display.show_new_lines()
         if time.monotonic() - checked_at >= _HEALTH_S:
@@ -224,7 +224,7 @@ def _follow(
                     job = found
                     console.say(f"zrun: the first node is back, at {job.address}")
             if found != job:
-                agent.terminate()  # repeated until the agent stops waiting for a save
+                agent.send_signal(signal.SIGINT)  # repeated until the agent stops waiting for a save
             checked_at = time.monotonic()
     while display.show_new_lines():
         pass

@@ -236,6 +236,29 @@ _PYTHON: Final = (
         (Hook("BaseProcess.start", "Gives a DataLoader's worker a thread that dumps its stack on request"),),
     ),
     Feature(
+        "loader-signals",
+        ("multiprocessing.process",),
+        "restart.loader_signals.hooks:install",
+        "a TERM to all processes ends a DataLoader's workers, so the job may fail before it has saved",
+        (
+            Hook("BaseProcess.start", "Has a DataLoader's worker or a Manager obey TERM only from its rank"),
+            Hook("os.kill", "Tells such a process that the TERM is from its rank", Kind.AUDIT),
+        ),
+        layer=Layer.RESTART,
+    ),
+    Feature(
+        "fork-server-signals",
+        ("multiprocessing.forkserver",),
+        "restart.loader_signals.hooks:install_fork_server",
+        "a TERM to all processes ends the fork server, and with it the workers that it has started",
+        (
+            Hook("ForkServer.ensure_running", "Starts the fork server with TERM blocked"),
+            Hook("spawn.get_preparation_data", "Unblocks TERM in the fork server's children"),
+        ),
+        needs=("loader-signals",),
+        layer=Layer.RESTART,
+    ),
+    Feature(
         "launcher-variables",
         ("os",),
         "worker.startup.launcher_variables:install",
@@ -324,6 +347,15 @@ _TORCH: Final = (
         "watch.pytorch.progress:install_data_loader",
         "a batch is no progress, and a hang in a loader is not named as such",
         (Hook("_BaseDataLoaderIter.__next__", "Reports the wait for a batch"),),
+    ),
+    Feature(
+        "shm-manager-signals",
+        ("torch",),
+        "restart.loader_signals.hooks:install_shm_manager",
+        "under the sharing strategy `file_system`, a TERM to all processes may break a DataLoader",
+        (Hook("UntypedStorage._share_filename_cpu_", "Starts torch's shared memory manager with TERM blocked"),),
+        needs=("loader-signals",),
+        layer=Layer.RESTART,
     ),
     Feature(
         "bad-samples",

@@ -21,7 +21,7 @@ from zrun.decisions.job.recovery.faults import BUSY, PATIENCE, SETTLE, force_sto
 from zrun.decisions.job.recovery.restart_policy import forbids_restarts
 from zrun.decisions.job.relaunch import handle_relaunch
 from zrun.decisions.job.start import BACKOFF
-from zrun.decisions.job.state import BudgetUsage, Conclusion, Member, PendingStop
+from zrun.decisions.job.state import BudgetUsage, Conclusion, Job, Member, PendingStop
 from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import ACTIVE_STAGES, LEAVING, TRAINING, Stage
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
@@ -82,7 +82,9 @@ def preempt(context: EventContext, within_s: float | None, why: str, signal: str
 def handle_termination_notice(context: EventContext, node: Member, *, term_seen: bool) -> None:
     """Handle a report that the node or one of its ranks received a termination notice."""
     job = context.job
-    if job.over or not is_member(job, node.name) or job.stage in LEAVING:
+    if job.over or not is_member(job, node.name):
+        return
+    if job.stage in LEAVING and not (term_seen and _has_no_node_to_restart_on(job)):
         return
     detail = f": {node.leaving_why}" if node.leaving_why else ""
     if term_seen and node.attempt == job.attempt and job.stage in ACTIVE_STAGES:
@@ -98,6 +100,13 @@ def handle_termination_notice(context: EventContext, node: Member, *, term_seen:
             context.open_incident(FaultClass.PREEMPTION, why)
             within = min(node.leaving_in_s, context.spec.preempt.grace_s)
             restart_gracefully(context, within, why, script_saves.hold_s(context, within))
+
+
+def _has_no_node_to_restart_on(job: Job) -> bool:
+    """A scheduler's signal to all processes looks like one node's departure if it reaches an agent first."""
+    if job.stage is not Stage.RENEWING or job.shared or job.policy < Policy.V7:
+        return False
+    return all(node.leaving_in_s is not None or node.gone for node in job.nodes.values())
 
 
 def handle_suspicion(context: EventContext, event: Suspected) -> None:

@@ -14,6 +14,7 @@ from zrun.decisions.job.membership.node_faults import nodes_under_start_check
 from zrun.decisions.job.membership.nodes import is_unacknowledged
 from zrun.decisions.job.membership.placement import count_ranks
 from zrun.decisions.job.state import AttemptRecord, Job, Member, NodeAssignment
+from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import ACTIVE_STAGES, TRAINING, Stage
 from zrun.spec.job import STOP_GRACE_S
 from zrun.wire.order import End, Ending, JobOrder, LaunchPlan, Lease
@@ -75,6 +76,15 @@ def desired_state_key(job: Job) -> DesiredStateKey:
 
 def derive_desired_state(job: Job, node: Member) -> JobOrder | None:
     """Return the node's desired state, or None if it needs none. `because` is set when the state is sent."""
+    order = _derive_work(job, node)
+    is_ending = job.stage in {Stage.STOPPING, Stage.PERSISTING}
+    stay = is_ending and node.leaving_in_s is not None and job.policy >= Policy.V7
+    if order is None or order.stay == stay:
+        return order
+    return replace(order, stay=stay)
+
+
+def _derive_work(job: Job, node: Member) -> JobOrder | None:
     current = job.current
     if node.name in nodes_under_start_check(job):  # an order brings the agent the job's environment
         return JobOrder(attempt=job.attempt, why=job.reason)

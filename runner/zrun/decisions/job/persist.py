@@ -94,8 +94,9 @@ def _finish(context: EventContext, result: Persisted) -> None:
             result.attempt, result.step, result.batch, result.path, result.bytes, result.seconds
         )
         handle_checkpoint(context, saved)
+        written = f"the snapshot of step {result.step} was written to disk"
         # A failure's reason is left as it is, because the verdict has a row for what was saved.
-        saves = conclusion.saves and f"the snapshot of step {result.step} was written to disk"
+        saves = conclusion.saves and f"no final checkpoint was saved, but {written}"
         reason = conclusion.reason(saves)
     elif result.error:
         context.record("persist-failed", error=result.error)

@@ -1,0 +1,123 @@
+"""Starts a loader's processes with SIGTERM blocked, has them shield themselves, and marks the rank's own SIGTERM.
+
+A forked process is set up by a fork handler. Any other is set up as it unpickles its Process object.
+"""
+
+import multiprocessing
+import os
+import signal
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final
+
+from zrun.core.hooks.patches import Patches
+from zrun.core.host import procfs, syscalls
+from zrun.restart.loader_signals import shield
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+_SHIELDS: Final = {
+    ("torch.utils.data._utils.worker", "_worker_loop"): shield.shield_worker,
+    ("torchdata.stateful_dataloader.worker", "_worker_loop"): shield.shield_worker,
+    ("multiprocessing.managers", "_run_server"): shield.shield_manager,
+}
+"""By the module and name of the function that a process runs."""
+_UNBLOCK: Final = "import signal; signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])"
+_SET_UP: Final = """
+try:
+    import runpy
+    runpy.run_path({path!r})[{function!r}]()
+except Exception:
+    {unblock}
+"""
+
+_starting = threading.local()
+"""While this thread starts a process that gets a shield, `set_up` is the function for that."""
+_shielded: Final[dict[int, procfs.Proc]] = {}
+
+
+@dataclass(frozen=True)
+class _PickledCode:
+    code: str
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return exec, (self.code, {})
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    patches.around("BaseProcess.start", _start)
+    patches.listen(Guard("ending a loader's workers", rank.warn).wrap(_before_kill))
+    os.register_at_fork(after_in_child=_after_fork)
+
+
+def _start(original: Callable[..., Any], process: Any, /) -> Any:
+    target = getattr(process, "_target", None)
+    set_up = _SHIELDS.get((getattr(target, "__module__", ""), getattr(target, "__name__", "")))
+    if set_up is None:
+        return original(process)
+
+    code = _SET_UP.format(path=shield.__file__, function=set_up.__name__, unblock=_UNBLOCK)
+    vars(process)["_zrun_shield"] = _PickledCode(code)
+    _starting.set_up = set_up
+    try:
+        if (getattr(process, "_start_method", "fork") or multiprocessing.get_start_method()) == "forkserver":
+            result = original(process)  # it inherits the server's mask
+        else:
+            result = shield.call_with_sigterm_blocked(original, process)
+    finally:
+        _starting.set_up = None
+        del vars(process)["_zrun_shield"]
+
+    _remember(process.pid)
+    return result
+
+
+def _remember(pid: int) -> None:
+    for child in tuple(_shielded.values()):
+        if not procfs.is_alive(child):
+            _shielded.pop(child.pid, None)
+    if (stat := procfs.read_stat(pid)) is not None:
+        _shielded[pid] = stat.proc
+
+
+def _after_fork() -> None:
+    set_up = getattr(_starting, "set_up", None)
+    if set_up is None:
+        return
+    _starting.set_up = None  # the process never returns from `start`, and may fork again
+    try:
+        set_up()
+    except Exception:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
+
+
+def _before_kill(_event: str, arguments: tuple[Any, ...]) -> None:
+    pid, number = arguments
+    if number == signal.SIGTERM and (child := _shielded.get(pid)) is not None:
+        syscalls.send(pid, shield.END_SIGNAL, child.started)
+
+
+def install_fork_server(patches: Patches, _rank: RankContext) -> None:
+    """The server keeps SIGTERM blocked for good, because a loader's workers exit when their parent has gone."""
+
+    def ensure_running(original: Callable[..., Any], /, *args: Any) -> Any:
+        patches.module.resource_tracker.ensure_running()  # the tracker's start would unblock SIGTERM
+        return shield.call_with_sigterm_blocked(original, *args)
+
+    patches.around("ForkServer.ensure_running", ensure_running)
+    patches.around("spawn.get_preparation_data", _preparation_data)
+
+
+def _preparation_data(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Have the server's other children undo the block, unless the script has blocked SIGTERM itself."""
+    data = original(*args, **kwargs)
+    is_blocked = signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    if getattr(_starting, "set_up", None) is None and not is_blocked:
+        data["zrun_unblock"] = _PickledCode(_UNBLOCK)
+    return data
+
+
+def install_shm_manager(patches: Patches, _rank: RankContext) -> None:
+    """Forked workers use the manager that their rank has started."""
+    patches.around("UntypedStorage._share_filename_cpu_", shield.call_with_sigterm_blocked)

@@ -1,0 +1,34 @@
+"""A scheduler's SIGTERM reaches every process of a job. Real Slurm sends it in tests/clusters."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+from tests.e2e.conftest import SCRIPTS
+from tests.scheduler_signals import signal_all
+
+pytestmark = [pytest.mark.long, pytest.mark.cold]
+LOADERS = SCRIPTS / "signalled_loaders.py"
+
+
+def test_without_zrun_a_loader_ends_its_workers_as_the_script_expects(tmp_path, monkeypatch):
+    monkeypatch.setenv("ONLY_ENDS", "1")
+    assert subprocess.run([sys.executable, LOADERS], cwd=tmp_path, timeout=300, check=False).returncode == 0
+
+
+@pytest.mark.parametrize("youngest_first", [True, False])
+def test_loaders_of_every_kind_last_until_the_save(make_job, youngest_first):
+    job = make_job(str(LOADERS), nproc=1, every=1000, standby=True)
+    launch = job.start()
+    job.until("a step or a fault", lambda: job.status().get("step") or launch.poll() is not None)
+    assert launch.poll() is None, job.story()
+    step = job.wait_for_step(3)["step"]
+
+    signal_all(job, youngest_first=youngest_first)
+
+    assert job.finish() == 105, job.story()
+    saved = re.search(r"all ranks stopped after step (\d+) and saved it$", job.verdict["reason"])
+    assert saved, job.story()
+    assert int(saved[1]) > step
+    assert job.verdict["incidents"] == []
