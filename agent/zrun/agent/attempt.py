@@ -145,7 +145,9 @@ class Attempt:
             return {}
         child_died = CHILD_KILLED.search(str(event.get("message"))) or LOADER_GONE.search(str(event.get("traceback")))
         oom = bool(child_died) and self.memory.killed(rank, float(event.get("at") or 0.0), time.time())
-        return {"oom": oom, "full_disks": full_disks(self.disks), "shortages": self.growth.shortages(rank)}
+        places = [*self.disks, *map(Path, event.get("written_folders", ()))]
+        disks = full_disks(places, event.get("file_without_space"))
+        return {"oom": oom, "full_disks": disks, "shortages": self.growth.shortages(rank)}
 
     def write_order(self, ask: StopProposal, within_s: float, why: str) -> None:
         self.heartbeats.write_order(ask, time.time() + within_s, why)

@@ -118,6 +118,17 @@ class DamagedError(CheckpointError):
     """The checkpoint's data does not match its digest."""
 
 
+class UnreadableError(CheckpointError):
+    """The storage did not return something that a resume depends on. It ends the attempt, and nothing is given up."""
+
+    def __init__(self, message: str, hint: str = "nothing is lost; try again later") -> None:
+        super().__init__(message, hint)
+
+
+class LoadError(CheckpointError):
+    """A device or the script's code has raised while a state was loaded, which proves no damage."""
+
+
 class BadLossError(ZrunError):
     """Raised in a rank by `data.on_bad_loss` when the loss is not finite or has spiked."""
 

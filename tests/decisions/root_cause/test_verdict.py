@@ -207,6 +207,12 @@ STORIES = [
         (0,),
         because="full",
     ),
+    Story(
+        "a failed write on a disk with room",
+        [raised(0, 1.0, "RuntimeError", "unexpected pos 576 vs 534", code="write-failed", outage="storage")],
+        0,
+        F.CRASH,
+    ),
     Story("disk full, only disguised", [raised(0, 1.0, "RuntimeError", "unexpected pos 576 vs 534")], 0, F.DISK),
     Story(
         "a checkpoint error that every rank raises about rank 1",

@@ -1,5 +1,6 @@
 """The retention policy and the reasons that it gives."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -53,6 +54,17 @@ def test_incomplete_checkpoints_are_neither_counted_nor_deleted() -> None:
     }
     assert gone(decided) == {1: "overtaken: because"}
     assert set(gone(apply_policy(found, RetentionPolicy(1), ProtectedSteps(), damaged_too=True))) == {4, 3, 1}
+
+
+def test_no_higher_step_is_deleted_for_a_lower_one():
+    found = lying(10, 20, 42, s10="overtaken", s42="overtaken")
+    assert set(gone(apply_policy(found, RetentionPolicy(1), ProtectedSteps()))) == {10}
+
+
+def test_a_checkpoint_that_could_not_be_read_is_not_deleted_as_damaged():
+    newer, older = lying(1, 2, s2="corrupt")
+    found = [replace(newer, trouble=OSError(5, "Input/output error")), older]
+    assert not gone(apply_policy(found, RetentionPolicy(1), ProtectedSteps(), damaged_too=True))
 
 
 def test_a_superseded_checkpoint_is_kept_while_read_or_pinned() -> None:

@@ -1,6 +1,7 @@
-"""A transient read error loses no checkpoint, and a bad sector loses only the affected one."""
+"""A read error loses no checkpoint."""
 
 import errno
+import os
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
@@ -9,15 +10,19 @@ from typing import Any
 import pytest
 from tests.state.test_checkpointer import Folder, Job, save
 
-from zrun.core.errors import CheckpointError
+from zrun.core.errors import CheckpointError, LoadError, UnreadableError
+from zrun.core.storage import reads
 from zrun.core.storage.local import LocalDisk, LocalFile
 from zrun.formats.checkpoint.manifest import newest_complete, scan
+from zrun.formats.checkpoint.verify import verify
+from zrun.state.components.train_state import TrainState
 from zrun.state.disk import restore
+from zrun.watch.errors.outages import find_outage_of
 
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Folder:
-    monkeypatch.setattr(restore, "_PAUSE_S", 0.0)
+    monkeypatch.setattr(reads, "PAUSE_S", 0.0)
     made = Folder(tmp_path / "checkpoints")
     checkpointer = made.open()
     for step in (100, 200):
@@ -40,7 +45,7 @@ def fails(monkeypatch: pytest.MonkeyPatch) -> Fails:
         def read_into(self: LocalFile, view: memoryview, at: int) -> int:
             if len(seen) < times:
                 seen.append(at)
-                raise OSError(code, "it fails")
+                raise OSError(code, f"it fails: {os.strerror(code)}")
             return real(self, view, at)
 
         monkeypatch.setattr(LocalFile, "read_into", read_into)
@@ -65,24 +70,35 @@ def test_an_unavailable_server_does_not_select_an_older_checkpoint(folder: Folde
     assert folder.restore(Job(), attempt=4).progress.step == 200
 
 
-def test_a_read_error_counts_as_damage_if_the_next_attempt_repeats_it(folder: Folder, fails: Fails) -> None:
-    fails(errno.EIO, 2)
-    with pytest.raises(CheckpointError, match="could not be read"):
-        folder.restore(Job(), attempt=2)
-    fails(errno.EIO, 2)
-    restored = folder.restore(Job(), attempt=3)
-    assert restored.progress.step == 100
-    assert "it fails" in restored.skipped[0]["reason"]
+@pytest.mark.parametrize("code", [errno.EIO, errno.ESHUTDOWN])
+def test_a_read_error_that_every_attempt_repeats_is_an_outage_and_no_damage(folder, fails, code):
+    for attempt in (2, 3, 4):
+        fails(code, 2)
+        with pytest.raises(UnreadableError) as caught:
+            folder.restore(Job(), attempt=attempt)
+        assert find_outage_of(caught.value) == "storage"
+    assert folder.restore(Job(), attempt=5).progress.step == 200
 
 
-def test_a_successful_read_resets_the_error_count(folder: Folder, fails: Fails) -> None:
-    fails(errno.EIO, 2)
-    with pytest.raises(CheckpointError, match="could not be read"):
+def test_verifying_finds_no_damage_in_a_read_error(folder, fails):
+    fails(errno.EIO, 1)
+    result = verify(folder.path / "step-000200")
+    assert (result.ok, result.damage) == (False, [])
+
+
+def test_an_error_of_the_device_is_retried_and_selects_no_older_checkpoint(folder, monkeypatch):
+    load = TrainState.load
+    errors = [RuntimeError("CUDA error: unspecified launch failure")] * 3
+
+    def failing_load(*arguments):
+        if errors:
+            raise errors.pop()
+        load(*arguments)
+
+    monkeypatch.setattr(TrainState, "load", failing_load)
+    with pytest.raises(LoadError, match="CUDA error"):
         folder.restore(Job(), attempt=2)
     assert folder.restore(Job(), attempt=3).progress.step == 200
-    fails(errno.EIO, 2)
-    with pytest.raises(CheckpointError, match="could not be read"):
-        folder.restore(Job(), attempt=4)
 
 
 @pytest.mark.parametrize(("times", "step"), [(1, 200), (99, None)])

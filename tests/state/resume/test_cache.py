@@ -10,6 +10,7 @@ import torch
 from tests.restart.script_saves.test_saved_work import attempt
 from tests.worker.hooked import install
 
+from zrun.agent.host.health import full_disks
 from zrun.agent.launch import torchrun
 from zrun.core import env
 from zrun.core.host import file_system
@@ -27,6 +28,7 @@ from zrun.state.components.train_state import TrainState
 from zrun.state.disk.write_errors import DiskFullError
 from zrun.state.resume.cache import Cache, frugal
 from zrun.state.saves.saving import NoCheckpoints
+from zrun.watch.errors import failed_writes, report
 from zrun.watch.rank.metrics import recorder_of
 from zrun.wire.order import LaunchPlan
 
@@ -170,11 +172,11 @@ def test_a_save_of_the_framework_stands_in_only_if_the_job_names_no_interval(sta
         (PermissionError(errno.EACCES, "Permission denied"), False),
     ],
 )
-def test_a_full_disk_ends_the_cache_for_the_rest_of_the_job(start, monkeypatch, error, full):
+def test_a_full_disk_ends_the_cache_while_it_lasts(start, monkeypatch, error, full):
     job = start()
     job.save(5)
     monkeypatch.setattr(pruning, "make_control_dir", over_quota)
-    monkeypatch.setattr(room.tempfile, "TemporaryFile", over_quota)
+    monkeypatch.setattr(failed_writes.tempfile, "TemporaryFile", over_quota)
     (wrapped := RuntimeError("the save failed")).__cause__ = error
     room.make_room(wrapped)
     assert job.steps() == ([] if full else [5])
@@ -220,9 +222,10 @@ def test_the_agent_spares_one_that_was_pinned_meanwhile(start):
     assert job.steps() == [1, 3]
 
 
-def test_a_save_that_did_not_fit_is_the_last_timed_one_and_keeps_its_predecessor(start):
+def test_a_save_that_did_not_fit_stops_the_timed_ones_and_keeps_its_predecessor(start, monkeypatch):
     job = start()
     job.save(5)
+    monkeypatch.setattr(failed_writes.tempfile, "TemporaryFile", over_quota)
     job.cache.save_ended(SaveOutcome(9, None, 0.0, error=DiskFullError("disk full")))
     assert (job.steps(), job.cache.admits(covered=bool)) == ([5], False)
 
@@ -260,3 +263,57 @@ def test_a_checkpoint_with_the_users_files_outlasts_newer_ones_and_the_job(start
     job.cache.training_ended(framework_saved=True)
     assert job.steps() == [1]
     assert "step-000001 stays after the job, because zrun has not written notes in it" in capsys.readouterr().err
+
+
+def test_timed_checkpoints_resume_once_a_probe_fits(start, monkeypatch, capsys):
+    job = start()
+    for _ in range(2):
+        with monkeypatch.context() as full:
+            full.setattr(failed_writes.tempfile, "TemporaryFile", over_quota)
+            room.make_room(QUOTA)
+            assert not job.cache.admits(covered=bool)
+        assert job.cache.admits(covered=bool)
+    assert start(2).cache.admits(covered=bool)
+    assert capsys.readouterr().err.count("has room again") == 2
+
+
+def test_after_a_quota_only_a_new_launch_tries_checkpoints_that_are_larger_than_the_probe(start, monkeypatch):
+    monkeypatch.setattr(failed_writes, "PROBE_BYTES", 8)
+    job = start()
+    room.make_room(OSError(errno.EDQUOT, os.strerror(errno.EDQUOT), "final.pt"))
+    assert not job.cache.admits(covered=bool)
+    monkeypatch.setenv(env.RESTART_CAUSE, "incident 1: disk")
+    assert not start(2).cache.admits(covered=bool)
+    monkeypatch.setenv(env.RESTART_CAUSE, "asked for")
+    assert start(3).cache.admits(covered=bool)
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_a_probe_judges_a_write_that_has_failed_without_an_errno(start, monkeypatch, tmp_path, is_full):
+    class Weights:
+        def __reduce__(self):
+            raise RuntimeError("[enforce fail at inline_container.cc:664] . unexpected pos 704 vs 598")
+
+    job = start()
+    job.save(5)
+    if is_full:
+        monkeypatch.setattr(failed_writes.tempfile, "TemporaryFile", over_quota)
+    with pytest.raises(RuntimeError) as raised:
+        torch.save(Weights(), "final.pt")
+
+    fields = report.describe(raised.value)
+    if is_full:
+        assert (job.steps(), fields["outage"]) == ([], None)
+        assert full_disks([], fields["file_without_space"])[0].endswith(f"while writing {tmp_path / 'final.pt'}")
+    else:
+        assert (job.steps(), fields["outage"], fields["code"]) == ([5], "storage", "write-failed")
+        assert start(2).cache.admits(covered=bool)
+
+
+def test_a_checkpoint_that_was_passed_over_stays_until_its_step_is_reached(start):
+    start().save(42)
+    job = start(2, resumed=10)
+    job.save(20)
+    assert job.steps() == [20, 42]
+    job.save(50)
+    assert job.steps() == [50]

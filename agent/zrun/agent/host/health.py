@@ -5,6 +5,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -20,13 +21,30 @@ LIMIT_S: Final = 0.5
 """Timeout for an unresponsive file system, such as one whose server is down."""
 
 
-def full_disks(places: Iterable[Path]) -> list[str]:
-    """Describe each full file system among `places` once, by its mount point: `/data (0 bytes free of 1048576)`."""
+def full_disks(places: Iterable[Path], file_without_space: str | None = None) -> list[str]:
+    """Describe each full file system among `places` once, by its mount point: `/data (0 bytes free of 1048576)`.
+
+    If a rank knows the file for which there was no space, only that file's disk is described.
+    """
     found: list[str] = []
-    thread = threading.Thread(target=lambda: found.extend(_find_full_disks(places)), name="zrun-disks", daemon=True)
+
+    def search() -> None:
+        with suppress(OSError):
+            if file_without_space is None:
+                found.extend(_find_full_disks(places))
+            else:
+                found.append(_describe_disk_of(Path(file_without_space)))
+
+    thread = threading.Thread(target=search, name="zrun-disks", daemon=True)
     thread.start()
     thread.join(LIMIT_S)
     return list(found)
+
+
+def _describe_disk_of(file: Path) -> str:
+    """It may show free space, under a quota or after the writer has removed its file."""
+    disks = _find_full_disks([file]) or [f"{_mount_point(file)} (or a quota there)"]
+    return f"{disks[0]}, while writing {file}"
 
 
 def _find_full_disks(places: Iterable[Path]) -> list[str]:

@@ -18,8 +18,10 @@ from zrun.core import env
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.field_effects import Script
+from zrun.core.storage import reads
 from zrun.formats.checkpoint import seal
 from zrun.formats.checkpoint.added_files import describe_added
+from zrun.formats.checkpoint.deletion import SavedState, Successor, find_reason_to_keep
 from zrun.restart.resume.chooser import CheckpointList, Selection, list_steps, rename_skipped, seal_of
 from zrun.restart.resume.model_changes import ModelChanges
 from zrun.state.data.passes import length_of
@@ -173,20 +175,26 @@ class Resumable:
         self._accelerator.save_state(str(folder))
         position = [self.epoch + 1, 0] if self._batch >= (length_of(loader) or math.inf) else [self.epoch, self._batch]
         exact.saved(folder, self.step, position, writer=self._writer(), started_at=started_at)
-        self._prune()
+        try:
+            self._prune()
+        except OSError as error:
+            exact.warn(f"old checkpoints in {self._folder} could not be removed: {error}")
 
     def _prune(self) -> None:
         """Delete this job's checksummed checkpoints, except for the newest `keep` and those with added files."""
         if not self._writer():
             return
         job = env.get(env.JOB) or "local"
-        existing = [one.path for one in list_steps(self._folder, _NAME) if _job_of(one.path) == job]
-        for path in existing[self._keep :]:
-            if not (added := _find_added(path)):
+        existing = [one for one in list_steps(self._folder, _NAME) if _job_of(one.path) == job]
+        for checkpoint in existing[self._keep :]:
+            path = checkpoint.path
+            state = SavedState(checkpoint.step, changes=describe_added(_find_added(path)))
+            reason = find_reason_to_keep(state, Successor(existing[0].step))
+            if not reason:
                 shutil.rmtree(path, ignore_errors=True)
             elif path not in self._spared:
                 self._spared.add(path)
-                self._exact.warn(f"{path} is not deleted, because {describe_added(added)}")
+                self._exact.warn(f"{path} is not deleted, because {reason}")
 
     # Resume
 
@@ -217,7 +225,7 @@ class Resumable:
         settings = exact.context.settings
         if settings.resume == "never":
             return Selection(None)
-        found = list_steps(self._folder, _NAME)
+        found = reads.insist(self._folder, lambda: list_steps(self._folder, _NAME))
         job = env.get(env.JOB)
         source = CheckpointList(found, self._folder, _START_OVER_HINT)
         chosen = exact.choose(source, None if job else source, _unsealed, reader=self._writer())

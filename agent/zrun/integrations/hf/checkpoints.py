@@ -1,12 +1,13 @@
 """Lists and validates the `checkpoint-N` directories of a transformers Trainer, without unpickling anything."""
 
+import fnmatch
 import json
 import re
-import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.core.storage import reads
 from zrun.formats.script_saves.file_types import is_complete_safetensors
 from zrun.restart.resume.chooser import Candidate, list_steps
 
@@ -32,8 +33,8 @@ _SCHEDULERS: Final = ("scheduler.pt", "global_step*")
 
 
 def list_checkpoints(output: Path) -> list[Candidate]:
-    """List the checkpoints, newest first."""
-    return list_steps(output, _NAME)
+    """List the checkpoints, newest first. Raises UnreadableError."""
+    return reads.insist(output, lambda: list_steps(output, _NAME))
 
 
 def folder_of(args: Any, step: int) -> Path:
@@ -52,12 +53,13 @@ def has_only_adapter(folder: Path) -> bool:
 
 def find_defect(folder: Path, world_size: int) -> str | None:
     """Return the defect of a checkpoint without a seal, or None. Raises OSError."""
-    if (folder / _UNFINISHED).exists():
+    present = [entry.name for entry in reads.list_folder(folder)]
+    if _UNFINISHED in present:
         return "Trainer marked it as incomplete"
     ranks = ["rng_state.pth"] if world_size == 1 else [f"rng_state_{rank}.pth" for rank in range(world_size)]
     required = [(STATE,), _MODELS, _OPTIMIZERS, _SCHEDULERS, *((name,) for name in ranks)]
     for names in required:
-        if not any(next(folder.glob(name), None) for name in names):
+        if not any(fnmatch.filter(present, name) for name in names):
             return f"{' or '.join(names[:2])} is missing: the save was interrupted or has an unsupported format"
     files = filter(Path.is_file, sorted(folder.rglob("*")))
     return next(filter(None, map(_unreadable, files)), None)
@@ -70,7 +72,7 @@ def _unreadable(file: Path) -> str | None:
         case ".safetensors":
             return None if is_complete_safetensors(file) else f"{file.name} is truncated"
         case ".pt" | ".pth" | ".bin":
-            return None if zipfile.is_zipfile(file) else f"{file.name} is truncated"
+            return None if reads.is_complete_zip(file) else f"{file.name} is truncated"
         case _:
             return None
 
@@ -79,7 +81,8 @@ def _bad_json(file: Path) -> str | None:
     try:
         value = json.loads(file.read_text())
         if file.name.endswith(".index.json"):
-            absent = [name for name in sorted(set(value["weight_map"].values())) if not (file.parent / name).exists()]
+            shards = sorted(set(value["weight_map"].values()))
+            absent = [name for name in shards if not reads.exists(file.parent / name)]
             return f"{absent[0]} is missing" if absent else None
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         return f"{file.name} cannot be read: {type(error).__name__}: {error}"

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from zrun.core.hooks.layers import Layer
 from zrun.core.hooks.patches import is_on
+from zrun.core.storage import reads
 from zrun.integrations.hf import checkpoints
 from zrun.integrations.hf.plan import read_plan
 from zrun.restart.resume.call_matching import Call
@@ -221,9 +222,10 @@ def model_changes(trainer: Any) -> ModelChanges:
 def _is_finished(trainer: Any, resume: Any, max_steps: int) -> bool:
     """Return whether the checkpoint is that of the last step. Trainer has not loaded its state yet."""
     folder = checkpoints.list_checkpoints(Path(trainer.args.output_dir))[0].path if resume is True else Path(resume)
-    if not (folder / checkpoints.STATE).is_file():
+    try:
+        state = json.loads(reads.insist(folder, (folder / checkpoints.STATE).read_bytes))
+    except reads.ABSENT:
         return False  # only weights
-    state = json.loads((folder / checkpoints.STATE).read_bytes())
     if state["global_step"] >= max_steps:
         return True
     stops_early = any(type(one).__name__ == _EARLY_STOPPING for one in trainer.callback_handler.callbacks)

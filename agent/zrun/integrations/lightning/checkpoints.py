@@ -1,10 +1,10 @@
 """Lists and validates Lightning checkpoints without unpickling them, and finds loaders that cannot be resumed."""
 
 import re
-import zipfile
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.core.storage import reads
 from zrun.restart.resume.chooser import Candidate, seal_of
 from zrun.restart.script_saves.extra_saves import is_remote
 
@@ -43,10 +43,8 @@ def list_checkpoints(folders: list[Path]) -> list[Candidate]:
 
 
 def _list_dir(folder: Path) -> list[Path]:
-    try:
-        return [entry for entry in sorted(folder.glob("*.ckpt")) if not entry.is_symlink()]
-    except OSError:
-        return []
+    entries = reads.insist(folder, lambda: reads.list_folder(folder))
+    return [entry for entry in entries if entry.suffix == ".ckpt" and not entry.is_symlink()]
 
 
 def to_candidate(path: Path) -> Candidate:
@@ -57,16 +55,18 @@ def to_candidate(path: Path) -> Candidate:
 
 
 def find_defect(path: Path) -> str | None:
-    """Return the defect of a checkpoint without a seal, or None."""
-    if not path.exists():
+    """Return the defect of a checkpoint without a seal, or None. Raises OSError."""
+    if not reads.exists(path):
         return "it does not exist"
-    if (path / "latest").is_file():  # DeepSpeed writes it last, but it may be left from a save that this one replaces
-        files = list(path.glob("*/*_states.pt"))
-        return None if files and all(map(zipfile.is_zipfile, files)) else "a file of DeepSpeed is missing or truncated"
-    if path.is_dir():
-        complete = (path / ".metadata").exists() or (path / "meta.pt").exists()
+    if reads.exists(path / "latest"):  # DeepSpeed writes it last, but it may be left from a save that this one replaces
+        files = [file for folder in reads.list_folder(path) for file in reads.list_folder(folder)]
+        states = [file for file in files if file.name.endswith("_states.pt")]
+        is_complete = states and all(map(reads.is_complete_zip, states))
+        return None if is_complete else "a file of DeepSpeed is missing or truncated"
+    if reads.is_folder(path):
+        complete = reads.exists(path / ".metadata") or reads.exists(path / "meta.pt")
         return None if complete else "its metadata is missing: the save was interrupted"
-    return None if zipfile.is_zipfile(path) else "it is truncated"
+    return None if reads.is_complete_zip(path) else "it is truncated"
 
 
 def set_sampler_epoch(loaders: list[Any], epoch: int) -> None:

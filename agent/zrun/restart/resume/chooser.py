@@ -9,11 +9,13 @@ import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from zrun.core.compat import StrEnum
 from zrun.core.errors import CheckpointError
+from zrun.core.storage import reads
 from zrun.formats.checkpoint import seal
 from zrun.formats.checkpoint.seal import Seal
 
@@ -126,30 +128,36 @@ def select(
 
 
 def inspected(find_defect: DefectCheck, one: Candidate) -> Candidate:
-    """Return the candidate with its defect. One that cannot be read has a defect."""
+    """Return the candidate with its defect. Raises OSError if the storage fails, which is no defect."""
     try:
         return replace(one, defect=find_defect(one.path))
     except CheckpointError as error:
         return replace(one, defect=str(error))
-    except OSError as error:
+    except reads.ABSENT as error:
         return replace(one, defect=f"{error.filename or one.path}: {error.strerror or error}")
+
+
+def inspected_for_resume(find_defect: DefectCheck, candidate: Candidate) -> Candidate:
+    """Like `inspected`, but raises UnreadableError."""
+    return reads.insist(candidate.path, partial(inspected, find_defect, candidate))
 
 
 def seal_of(path: Path) -> Seal | None:
     """Return None if the checkpoint has no readable seal."""
     try:
-        return seal.read(path)
+        return reads.retry(partial(seal.read, path))
     except (OSError, CheckpointError):
         return None
 
 
 def list_steps(folder: Path, name: re.Pattern[str]) -> list[Candidate]:
-    """List the directories whose `name` has the step as its group, newest first. An unreadable folder has none."""
-    try:
-        entries = [(entry, name.fullmatch(entry.name)) for entry in folder.iterdir()]
-        return newest_first([Candidate(entry, int(match[1])) for entry, match in entries if match and entry.is_dir()])
-    except OSError:
-        return []
+    """List the directories whose `name` has the step as its group, newest first. Raises OSError."""
+    candidates = []
+    for entry in reads.list_folder(folder):
+        match = name.fullmatch(entry.name)
+        if match and reads.is_folder(entry):
+            candidates.append(Candidate(entry, int(match[1])))
+    return newest_first(candidates)
 
 
 def newest_first(candidates: Sequence[Candidate]) -> list[Candidate]:

@@ -29,10 +29,11 @@ from zrun.core.diagnosis.risks import ANOTHER_TRAINING, ResumeRiskError
 from zrun.core.host.private_files import write_text
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.core.strings.redact import Redactor
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart import sources
-from zrun.restart.resume import call_matching, chooser, failed_loads, renamed_weights, settings
+from zrun.restart.resume import call_matching, chooser, failed_loads, failed_restores, renamed_weights, settings
 from zrun.restart.resume.call_matching import Call
 from zrun.restart.resume.chooser import Candidate, DefectCheck, Lack, Origin, Selection
 from zrun.restart.resume.model_changes import FLAGS, NOT_RESTORED, ModelChanges
@@ -145,6 +146,8 @@ class FrameworkCheckpoints:
         """On the leader: an earlier attempt began this training, and the script asks only for its newest state."""
         self.omitted: Callable[[], list[str]] = list
         """Returns the models and buffered tensors that have changed, and that the framework does not save."""
+        self.on_failure: Callable[[Exception], None] | None = None
+        """Gets the error with which the call ends."""
         self.starting_points: set[Path] = set()
         """On the leader: the checkpoints that the script has asked for, in the first attempt and in this one."""
         self._rank = current_rank()
@@ -258,12 +261,22 @@ class FrameworkCheckpoints:
         return TrainingMatch.BEGINS if self._newest else TrainingMatch.ABANDONS
 
     def select(self, state: Candidate | None = None, *, without: Container[Path] = ()) -> Selection:
-        """On the leader: choose among this training's checkpoints, and zrun's own `state` if there is one."""
+        """On the leader: choose among this training's checkpoints, and zrun's own `state`. Raises OSError."""
         if self._tracker is None:
             return Selection(None)
         with self._tracker.paused():
             candidates = [self._candidate(path) for path in self._entries if path not in without]
             return chooser.select(candidates if state is None else [state, *candidates], (), self._inspect)
+
+    def _select_in_training(self) -> Selection:
+        """A checkpoint that cannot be read just now replaces nothing, and is not promised."""
+        try:
+            return self.select()
+        except OSError:
+            return Selection(None)
+
+    def _select_for_resume(self, state: Candidate | None, without: Container[Path] = ()) -> Selection:
+        return reads.insist(f"{self.format.framework}'s checkpoint", lambda: self.select(state, without=without))
 
     def _candidate(self, path: Path) -> Candidate:
         entry = self._entries[path]
@@ -274,7 +287,7 @@ class FrameworkCheckpoints:
     def _inspect(self, candidate: Candidate) -> Candidate:
         found = chooser.inspected(self.format.find_defect, candidate)
         if found.defect:
-            with suppress(OSError):
+            with suppress(*reads.ABSENT):
                 return replace(found, lacks=Lack.RANKS) if self.format.is_usable(found.path) else found
         return replace(found, lacks=self.format.lacks)
 
@@ -283,18 +296,20 @@ class FrameworkCheckpoints:
 
         It cannot if it lacks a part of the trained state, or if it loads only on the present number of ranks.
         """
-        chosen = self.select()
+        chosen = self._select_in_training()
         if chosen.path is None or self._candidate(chosen.path).lossy or self._has_fixed_size(chosen.path):
             return 0
         return chosen.step
 
     def _has_fixed_size(self, path: Path) -> bool:
-        with self._extras.untracked():
-            return has_fixed_size(path)
+        """Unless the storage shows otherwise, a checkpoint may not load on another number of ranks."""
+        with self._extras.untracked(), suppress(OSError):
+            return reads.retry(lambda: has_fixed_size(path))
+        return True
 
     def _judge(self, step: int) -> tuple[Path, SaveTerms] | None:
         """Return the checkpoint saved after the job's `step` and its terms, or None if a restart would not use it."""
-        chosen = self.select()
+        chosen = self._select_in_training()
         if chosen.path is None or self._rank.settings.resume == "never" or self._saved_after.get(chosen.path) != step:
             return None
         candidate = replace(self._candidate(chosen.path), lacks=chosen.lacks)
@@ -303,7 +318,7 @@ class FrameworkCheckpoints:
         return chosen.path, terms
 
     def is_visible(self, path: str) -> bool:
-        return self._stamp(path) is not None
+        return self._stamp_for_resume(path) is not None
 
     def report_omissions(self, path: str) -> None:
         """Report the objects that had changed by the time of this checkpoint, and that it does not hold."""
@@ -327,15 +342,23 @@ class FrameworkCheckpoints:
 
     def _is_unchanged(self, entry: Entry) -> bool:
         """A `saving` entry has the stamp from before a save whose end was not recorded."""
-        stamp = self._stamp(entry["path"])
+        stamp = self._stamp_for_resume(entry["path"])
         if entry["event"] == "saved":
             return stamp is not None and stamp == entry["stamp"]
         return stamp not in (None, entry["stamp"])
 
     def _stamp(self, path: str) -> list[int] | None:
         try:
-            status = Path(path, self.format.last_file).stat()
+            return reads.retry(lambda: self._read_stamp(path))
         except OSError:
+            return None
+
+    def _stamp_for_resume(self, path: str) -> list[int] | None:
+        return reads.insist(path, lambda: self._read_stamp(path))
+
+    def _read_stamp(self, path: str) -> list[int] | None:
+        status = reads.find_status(Path(path, self.format.last_file))
+        if status is None:
             return None
         return [status.st_size, status.st_mtime_ns]
 
@@ -350,13 +373,15 @@ class FrameworkCheckpoints:
 
     def _propose(self, state: Candidate | None) -> tuple[Entry | None, str]:
         assert self._tracker is not None
-        chosen = self.select(state)
+        chosen = self._select_for_resume(state)
         misfits = set(filter(self._needs_other_size, self._entries))
         if chosen.path in misfits:
-            chosen = self._replace_misfit(chosen, self.select(state, without=misfits))
+            chosen = self._replace_misfit(chosen, self._select_for_resume(state, without=misfits))
+        if state is not None and chosen.path == state.path:
+            chosen = self._avoid_failed_state(self._tracker, state, misfits) or chosen
         failed = failed_loads.of_last_attempt(self._tracker.entries, self._rank.attempt)
         failed = {path: error for path, error in failed.items() if path not in misfits}
-        if chosen.path in failed and (other := self.select(state, without={*failed, *misfits})).path is not None:
+        if chosen.path in failed and (other := self._select_for_resume(state, without={*failed, *misfits})).path is not None:
             self._rank.warn(f"passing over {chosen.path}, because loading it has raised {failed[chosen.path]}")
             chosen = other
         if state is not None and chosen.path == state.path:
@@ -385,6 +410,21 @@ class FrameworkCheckpoints:
         self._rank.warn(f"{limit}, and zrun has no recent state of its own. Resume on {entry['ranks']} ranks")
         return misfit
 
+    def _avoid_failed_state(self, tracker: Tracker, state: Candidate, misfits: set[Path]) -> Selection | None:
+        """Return the checkpoint to try, if there is one and no step has succeeded after the restore of `state`."""
+        cause = env.get(env.RESTART_CAUSE)
+        failure = failed_restores.find_failure(tracker.entries, self._rank.attempt, state.step, cause)
+        if failure is None:
+            return None
+        checkpoint = self._select_for_resume(None, without=misfits)
+        if checkpoint.path is None:
+            return None
+        self._rank.warn(
+            f"no step has succeeded after zrun restored its state of step {state.step} ({failure}), so this attempt "
+            f"tries {checkpoint.path.name}. zrun's own checkpoint stays until a save has reached its step"
+        )
+        return checkpoint
+
     def resume_from(self, checkpoint: Entry | None, *, unshared: bool) -> None:
         """Expect the framework to load the proposed `checkpoint`, and report what it lacks.
 
@@ -410,6 +450,8 @@ class FrameworkCheckpoints:
         """Note that the call of `train()` or `fit()` has raised, which may be due to the chosen checkpoint."""
         if self._is_loading and self._chosen is not None:
             failed_loads.record(self._chosen["path"], error)
+        if self.on_failure is not None:
+            self.on_failure(error)
 
     def _report_lacks(self) -> None:
         if self._chosen and self._chosen["lacks"]:
@@ -493,10 +535,10 @@ class FrameworkCheckpoints:
             return
         path, step, before = self._regular
         if names := self._extras.superseded_by(path, step):
-            with in_phase(self._rank, Phase.SAVE), self._extras.untracked():
+            with in_phase(self._rank, Phase.SAVE), self._extras.untracked(), suppress(OSError):
                 found = chooser.inspected(self.format.find_defect, Candidate(Path(path), step))
                 if self._stamp(path) != before and not found.defect:
-                    self._extras.delete(names)
+                    self._extras.delete(names, step)
                     self._regular = None
 
     def finish(self) -> None:
@@ -510,6 +552,7 @@ class FrameworkCheckpoints:
         """Let go of the script's objects, because the call is over."""
         self._model = None
         self.omitted = list
+        self.on_failure = None
 
     def _record(self, event: str, **fields: Any) -> None:
         if self._tracker is not None and not self._guard.disabled:

@@ -143,7 +143,7 @@ def _gather(value: Any, world_size: int) -> list[Any]:
 def _older_if_incomplete(candidates: list[Candidate], files: Format) -> str | None:
     """Return the newest complete candidate, if the first one is incomplete. Each rank looks for itself."""
     request = [candidate.path for candidate in candidates]
-    chosen = chooser.select(candidates, request, functools.partial(chooser.inspected, files.find_defect))
+    chosen = chooser.select(candidates, request, functools.partial(chooser.inspected_for_resume, files.find_defect))
     if chosen.path is None or not chosen.skipped:
         return None
     if (rank := current_rank()).rank == 0:

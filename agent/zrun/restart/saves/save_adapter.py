@@ -176,7 +176,7 @@ def _save_staged(
     on_any_rank(has_published)  # another meeting: no rank adds to it any more
     if has_published:
         extra_saves_of(rank).record_follow_up(staging.target)
-        supersede(adapter, staging.target)
+        supersede(adapter, staging.target, step)
     return ExtraSaveOutcome(str(staging.target), problem)
 
 
@@ -204,7 +204,7 @@ def _save_shielded(
         with contextlib.suppress(OSError):  # it is not a file that this rank can see
             if is_remote(path) or shield.is_new(Path(path)):
                 extras.record(path, step, requested=requested)
-            supersede(adapter, path)
+            supersede(adapter, path, step)
     return ExtraSaveOutcome(path, problem)
 
 
@@ -215,10 +215,10 @@ def _is_of_rank(path: str, step: int) -> bool:
     return current_rank().rank in numbers
 
 
-def supersede(adapter: SaveAdapter, path: str | Path, step: int | None = None) -> None:
+def supersede(adapter: SaveAdapter, path: str | Path, step: int) -> None:
     """Delete the extra saves that the complete checkpoint at `path` makes needless. See `superseded_by`."""
     rank = current_rank()
     extras = extra_saves_of(rank)
     if names := extras.superseded_by(path, step):
         with in_phase(rank, Phase.SAVE):
-            extras.delete(names, adapter.delete_remote if isinstance(adapter, StagedSaves) else None)
+            extras.delete(names, step, adapter.delete_remote if isinstance(adapter, StagedSaves) else None)

@@ -13,6 +13,9 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.run_dir import OWN_SAVE_REQUEST
+from zrun.core.storage import reads
+from zrun.formats.checkpoint import deletion
+from zrun.formats.checkpoint.deletion import Occasion, SavedState, Successor
 from zrun.formats.script_saves.kept_files import files_of
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves.file_events import FileEvent
@@ -73,6 +76,10 @@ class ExtraSaves:
         return any(entry["path"] == name and _is_unchanged(entry) for entry in self._entries)
 
     def find_reason_to_keep(self, path: str | Path) -> str:
+        """Return why a new save must not take the place of `path`, or "" if it may."""
+        return deletion.find_reason_to_keep(SavedState(changes=self._describe_changes(path)), Occasion.REWRITTEN)
+
+    def _describe_changes(self, path: str | Path) -> str:
         """Return "" only if `path` is an extra save that holds exactly what the program has written for zrun."""
         name = name_of(path)
         inventories = [_inventory_of(entry) for entry in self._entries if entry["path"] == name]
@@ -80,7 +87,7 @@ class ExtraSaves:
         if not known:
             return "zrun has no list of the files that it had saved there"
         try:
-            now = take_inventory(name)
+            now = reads.retry(lambda: take_inventory(name))
         except OSError as error:
             return f"its files cannot be checked: {error}"
         return "" if now in known else f"it is not as zrun had it saved: {describe_difference(known[-1], now)}"
@@ -150,23 +157,22 @@ class ExtraSaves:
         entry = {"path": name_of(path), "step": step, "series": None, "requested": False, "stamp": None, "facts": {}}
         self._entries.append(entry)
 
-    def superseded_by(self, path: str | Path, step: int | None = None) -> list[str]:
+    def superseded_by(self, path: str | Path, step: int) -> list[str]:
         """Return the extra saves that are needless once the checkpoint at `path` is complete.
 
-        Pass its `step` if the program has saved by its own schedule. It may be repeating steps after a restart.
+        Its `step` matters, because the program may be repeating steps after a restart.
         """
         newer = name_of(path)
         series = self._series_of(newer)
         found = []
         for name, entry in {entry["path"]: entry for entry in self._entries}.items():
-            is_older = step is None or entry["step"] <= step
-            is_spare = entry["series"] == series and is_older and not entry["requested"]
+            is_spare = entry["series"] == series and not deletion.find_reason_to_keep(_state_of(entry), Successor(step))
             if is_spare and name not in self._spared and not Path(newer).is_relative_to(name) and _is_unchanged(entry):
                 found.append(name)
         return found
 
-    def delete(self, names: list[str], delete_remote: Callable[[str], object] | None = None) -> None:
-        """Delete those that nobody has changed, and say which went and which stay. A failure is a warning.
+    def delete(self, names: list[str], step: int, delete_remote: Callable[[str], object] | None = None) -> None:
+        """Delete those that a save of `step` replaces, and say which went and which stay. A failure is a warning.
 
         Each vanishes at once, so that a kill leaves no part of it under its name.
         """
@@ -175,7 +181,9 @@ class ExtraSaves:
                 with self.untracked():
                     if is_remote(name) and _is_empty_prefix(name):
                         continue  # an earlier attempt has deleted it
-                    if reason := self.find_reason_to_keep(name):
+                    entry = next(entry for entry in reversed(self._entries) if entry["path"] == name)
+                    state = _state_of(entry, self._describe_changes(name))
+                    if reason := deletion.find_reason_to_keep(state, Successor(step)):
                         self._spare(name, reason)
                         continue
                     if not is_remote(name):
@@ -270,6 +278,10 @@ def _stamp_of(checkpoint: Path) -> list[Any]:
     return [str(largest.relative_to(checkpoint)), statuses[largest].st_size, statuses[largest].st_mtime_ns]
 
 
+def _state_of(entry: Entry, changes: str = "") -> SavedState:
+    return SavedState(entry["step"], is_requested=entry["requested"], changes=changes)
+
+
 def _inventory_of(entry: Entry) -> Inventory | None:
     """Releases up to 0.4.0 have recorded only the stamp, which describes all of a save only if that is one file."""
     stamp = entry["stamp"]
@@ -287,7 +299,7 @@ def _is_unchanged(entry: Entry) -> bool:
         return is_remote(entry["path"]) or os.path.lexists(entry["path"])
     inside, size, modified_ns = entry["stamp"]
     try:
-        status = Path(entry["path"], inside).lstat()
+        status = reads.retry(Path(entry["path"], inside).lstat)
     except OSError:
         return False
     return bool(status.st_size == size and status.st_mtime_ns == modified_ns)

@@ -14,6 +14,7 @@ from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.errors import ZrunError
 from zrun.core.host.file_system import is_network
 from zrun.core.ipc.heartbeat import Flag
+from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types, history, saves
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves import latest, own_errors, resume_names
@@ -76,7 +77,7 @@ class Handover:
 
     @cached_property
     def newest(self) -> Checkpoint | None:
-        return latest.newest_complete(self._saves)
+        return reads.insist("the script's checkpoint", lambda: latest.newest_complete(self._saves))
 
     def is_shared(self, attempt: int, path: Path | None = None, entries: list[Entry] | None = None) -> bool:
         """Return whether all nodes see the same ledger of that attempt, and the same `path`.

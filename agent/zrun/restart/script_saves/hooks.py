@@ -6,11 +6,14 @@ code (torch.save, safetensors) are reported by native_files.py.
 
 import os
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.errors import UnreadableError
 from zrun.core.hooks.patches import Patches
+from zrun.core.storage import reads
 from zrun.formats.script_saves.file_types import kind_of_name
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves import own_errors, shield
@@ -19,9 +22,11 @@ from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.file_events import FileEvent, Operation, real_path
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify.verification import Reload
+from zrun.watch.errors import failed_writes
 from zrun.watch.errors.report import exit_code_of
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
+from zrun.watch.script_hooks import script_hooks_of
 from zrun.watch.steps.training import training_of
 
 _OF_ENTRIES: Final = {
@@ -43,11 +48,31 @@ def installed() -> Tracker | None:
 
 
 def install(patches: Patches, rank: RankContext) -> None:
+    try:
+        _install(patches, rank)
+    except UnreadableError as error:
+        if rank.spawned:
+            raise
+        # The rank cannot report an error yet.
+        script_hooks_of(rank).preparing.insert(0, partial(_raise, error))
+
+
+def _raise(error: Exception, _arguments: list[str]) -> None:
+    raise error
+
+
+def _remember_write(event: FileEvent) -> None:
+    if event.operation is Operation.WRITE:
+        failed_writes.remember_folder(event.path.parent)
+
+
+def _install(patches: Patches, rank: RankContext) -> None:
     if folder := env.get(env.ATTEMPT_DIR):
         node_dir = Path(folder).parent
         ledger = Ledger(node_dir, rank.attempt, rank.rank, rank.warn)
         tracker = Tracker(rank, ledger, Path(env.get(env.RUN_DIR) or node_dir))
         _installed[:] = [tracker]
+        tracker.listeners.append(_remember_write)
         if rank.rank == 0:
             Announcer(rank, tracker)
         rank.step_listeners.append(tracker.step_counted)
@@ -58,7 +83,7 @@ def install(patches: Patches, rank: RankContext) -> None:
         extras.file_listeners = tracker.listeners
         if not rank.spawned:  # its rank has done this
             with Guard("the search for a save that was cut off", rank.warn):
-                tracker.output.recover()
+                reads.insist("the job's earlier output", tracker.output.recover)
                 extras.take_over(tracker.entries)
                 shield.put_back_all(tracker.entries, rank.say)
                 tracker.handover.set_aside_unfinished()

@@ -31,15 +31,18 @@ def install_safetensors(patches: Patches, _rank: RankContext) -> None:
 
 def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """`names` are the first two parameters: the value and the file."""
+    value, file = map((dict(zip(names, args, strict=False)) | kwargs).get, names)
+    write = partial(original, *args, **kwargs)
+    if isinstance(file, str | os.PathLike):
+        write = partial(room.retrying, write, file)
+
     tracker = hooks.current()
     if tracker is None:
-        return original(*args, **kwargs)
-    value, file = map((dict(zip(names, args, strict=False)) | kwargs).get, names)
+        return write()
     with tracker.paused():
         with tracker.guard:
             _report_save(tracker, value, file)
-        write = partial(original, *args, **kwargs)
-        return room.retrying(write, file) if isinstance(file, str | os.PathLike) else write()
+        return write()
 
 
 def _report_save(tracker: Tracker, value: object, file: object) -> None:

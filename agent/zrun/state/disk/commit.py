@@ -13,6 +13,7 @@ from typing import Final
 from zrun.core.host.atomic_files import fsync_folder, write_bytes
 from zrun.core.host.file_system import free_bytes
 from zrun.core.host.shared_files import FILE_MODE, make_shared_folder
+from zrun.core.storage import reads
 from zrun.core.storage.path import ObjectPath, StoragePath
 from zrun.formats.checkpoint import pruning
 from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST, Manifest, folder_name, scan
@@ -57,7 +58,7 @@ def publish(unfinished: StoragePath, manifest: Manifest, warn: Callable[[str], N
     final = directory / folder_name(manifest.step)
     reached("manifest")
     write_bytes(unfinished / MANIFEST, manifest.to_json().encode(), mode=FILE_MODE)
-    if final.exists() and not (final / MANIFEST).exists():
+    if reads.exists(final) and not reads.exists(final / MANIFEST):
         warn(f"{final.name} has no manifest; moved to {set_aside(directory, final)}")
     reached("rename")
     if not final.exists():
@@ -88,11 +89,9 @@ def recover_replaced(directory: StoragePath) -> None:
     """Put back a checkpoint whose replacement was interrupted between two renames. Raises OSError."""
     if isinstance(directory, ObjectPath):
         return
-    folder = directory / CONTROL / "replaced"
-    if folder.is_dir():
-        for entry in folder.iterdir():
-            if not (directory / entry.name).exists():
-                entry.rename(directory / entry.name)
+    for entry in reads.list_folder(directory / CONTROL / "replaced"):
+        if not reads.exists(directory / entry.name):
+            entry.rename(directory / entry.name)
 
 
 def sweep(directory: StoragePath, attempt: int, warn: Callable[[str], None] = lambda _: None) -> list[str]:

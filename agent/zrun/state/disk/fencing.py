@@ -7,10 +7,13 @@ an earlier attempt finds a higher claim and stops.
 import contextlib
 import json
 import secrets
+import time
 from dataclasses import dataclass, replace
+from functools import partial
 
 from zrun.core.diagnosis.error_codes import ErrorCode
-from zrun.core.errors import CheckpointError
+from zrun.core.errors import CheckpointError, StoreError
+from zrun.core.storage import reads
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, within
 from zrun.formats.checkpoint.manifest import CONTROL, claim_file, claimed_by, scan
@@ -61,7 +64,7 @@ def claim(directory: StoragePath, job: str, attempt: int, resumed_from: int) -> 
 
     Raises OSError, or CheckpointError if this attempt, a newer one or another run has already claimed the directory.
     """
-    existing = read_owners(directory)
+    existing = reads.retry(partial(read_owners, directory))
     owner, newest = _owner(existing), max(existing, default=0)
     if owner not in {job, None}:
         raise CheckpointError(
@@ -76,14 +79,29 @@ def claim(directory: StoragePath, job: str, attempt: int, resumed_from: int) -> 
     token = FencingToken(job, number, resumed_from, 0, by=secrets.token_hex(8))
     guarded, late = True, False
     try:
-        guarded = store.create(claim_file(directory, number), token.text())
+        guarded = _create(claim_file(directory, number), token.text())
     except FileExistsError:
         raise CheckpointError(f"attempt {number} has already claimed {directory}: is it running twice?") from None
     except OSError as error:
         if not (resumed_from and is_full(error)):
             raise
         late = True
-    return replace(token, device=store.identity(directory), unguarded=not guarded, late=late)
+    device = reads.retry(partial(store.identity, directory))
+    return replace(token, device=device, unguarded=not guarded, late=late)
+
+
+def _create(path: StoragePath, text: bytes) -> bool:
+    """Like `Storage.create`, with one retry. Without its claim, an attempt could save nothing."""
+    store = get_storage(path)
+    try:
+        return store.create(path, text)
+    except OSError as error:
+        if isinstance(error, FileExistsError | StoreError) or is_full(error):
+            raise
+    time.sleep(reads.PAUSE_S)
+    if store.exists(path) and store.read(path) == text:  # the error came after the file had its name
+        return True
+    return store.create(path, text)
 
 
 def _owner(existing: dict[int, str | None]) -> str | None:

@@ -1,23 +1,21 @@
 """Distinguishes transient read errors from permanent damage to a checkpoint.
 
-Falling back to an older checkpoint invalidates the newer one, so it is done only for permanent errors. EIO can be
-either. Rank 0 records it in a marker file, and it counts as permanent if the next attempt gets it again. A missing
-file counts as permanent if it stays missing and other ranks do not see it either.
+Falling back to an older checkpoint invalidates the newer one, so it needs proof of damage. No error of the storage is
+such proof, however often it recurs. A missing file is, if it stays missing and other ranks do not see it either.
 """
 
 import errno
-from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 from zrun.core.errors import CheckpointError, StoreError
-from zrun.core.host.atomic_files import json_bytes
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
-from zrun.formats.checkpoint.manifest import CONTROL, read_outline
+from zrun.formats.checkpoint.manifest import read_outline
 
 STORE: Final = -1
 """The error number for an object store that still fails after retries."""
+RAISED: Final = -2
+"""The error number for an exception of a device, or of the script's `load_state_dict`."""
 _PERMANENT: Final = (NotADirectoryError, IsADirectoryError)
 
 
@@ -41,25 +39,3 @@ def is_incomplete(checkpoint: StoragePath) -> bool:
         return isinstance(error, FileNotFoundError)
     except (CheckpointError, UnicodeDecodeError):
         return True
-
-
-def record(checkpoint: StoragePath, reason: str) -> None:
-    """Record a read error for the next attempt. If this fails, that attempt also treats it as transient."""
-    with suppress(OSError):
-        get_storage(checkpoint).write(_marker_path(checkpoint), json_bytes({"reason": reason}))
-
-
-def is_permanent(checkpoint: StoragePath, troubles: set[int]) -> bool:
-    """Whether an earlier attempt also failed to read this checkpoint, and the error is EIO."""
-    return troubles == {errno.EIO} and get_storage(checkpoint).exists(_marker_path(checkpoint))
-
-
-def clear(checkpoint: StoragePath) -> None:
-    """Remove the marker after a successful read."""
-    if isinstance(checkpoint, Path):
-        with suppress(OSError):
-            get_storage(checkpoint).remove(_marker_path(checkpoint))
-
-
-def _marker_path(checkpoint: StoragePath) -> StoragePath:
-    return checkpoint.parent / CONTROL / "unread" / f"{checkpoint.name}.json"

@@ -1,19 +1,21 @@
 """Restores the newest checkpoint that is compatible and intact on every rank.
 
-Each rank loads in place and verifies digests as it reads. If any rank fails, all load the next older checkpoint over
-it. Training never starts from partly loaded state: either a checkpoint loads everywhere or every rank raises.
+Each rank loads in place and verifies digests as it reads. If any rank finds damage, all load the next older checkpoint
+over it. Any other error is retried, and then ends the attempt.
+Training never starts from partly loaded state: either a checkpoint loads everywhere or every rank raises.
 """
 
 import errno
 import time
 from collections.abc import Callable, Collection
-from contextlib import suppress
+from functools import partial
 from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from zrun.core.diagnosis.error_codes import ErrorCode
-from zrun.core.errors import CheckpointError, DamagedError, StoreError
+from zrun.core.errors import CheckpointError, DamagedError, LoadError, StoreError, UnreadableError
+from zrun.core.storage import reads
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.core.strings.formatting import format_list
@@ -41,16 +43,18 @@ _FRESH_HINT: Final = "start over with --fresh, or select a checkpoint with check
 
 _MISSING_HINT: Final = "mount it, then run `zrun resume`; if they were deleted on purpose, start over with --fresh"
 
+_UNREADABLE_HINT: Final = "nothing is lost; try again later, or move its folder away to resume from an older one"
+
 _FROZEN: Final = "frozen"
 """The `--allow-changed` key for frozen tensors that a checkpoint omits."""
 
-_PAUSE_S: Final = 1.0
-"""The delay before a retry, in which a network file system may reconnect."""
 _MISSING_RETRIES: Final = 5
 """Retries, with doubling delays, while only some ranks find a file. NFS clients cache failed lookups."""
 _OWN_NAMES: Final = {"progress": "run.state"}
 _UNREPORTED_PREFIXES: Final = ("rng/", "hook/", "arrival/")
 """Keys omitted from the warning about per-rank values: rank 0's copy is either never used or always used."""
+_Outcome = tuple[str | None, set[int]]
+"""Why a read has failed, or None, and the numbers of all ranks' transient errors. It is the same on every rank."""
 
 
 class CheckpointFolder(NamedTuple):
@@ -78,6 +82,7 @@ class Restorer:
         self._warn = warn
         self._manifest: Manifest | None = None
         """The manifest of the checkpoint that was loaded last, unless it is an imported one."""
+        self._previewed: Progress | None = None
 
     def restore(
         self,
@@ -97,13 +102,9 @@ class Restorer:
         candidates, started_fresh = self._candidates(directory, given, committed, others=others)
         skipped: list[dict[str, str]] = []
         for candidate in candidates:
-            reason: str | None = candidate.reason
-            if candidate.trouble:
-                reason = self._raise_if_transient(candidate.place, reason, {candidate.trouble})
-            elif candidate.state == "complete":
-                reason = self._try(candidate, train_state, fingerprint)
+            reason = self._try(candidate, partial(self._load, candidate.place, train_state, fingerprint))
             if reason is None:
-                progress = self._finish(candidate.place, train_state)
+                progress = reads.insist(candidate.path, partial(self._finish, candidate.place, train_state))
                 return RestoreResult(progress, candidate.place, skipped, own=candidate.job == self._job)
             skipped.append({"path": candidate.path, "reason": reason})
             self._warn(f"{candidate.place.name} skipped: {reason}")
@@ -123,40 +124,59 @@ class Restorer:
         return RestoreResult(None, None, skipped)
 
     def preview(self, directory: StoragePath, given: StoragePath | None, *, others: bool) -> Progress | None:
-        """The progress in the checkpoint that `restore` tries first, if its manifest can be read."""
-        with suppress(OSError, CheckpointError, UnicodeDecodeError):
+        """Return the progress in the checkpoint that `restore` tries first, or None if no checkpoint is valid.
+
+        Raises UnreadableError on every rank if any cannot tell.
+        """
+        try:
             candidates, _ = self._candidates(directory, given, None, others=others)
-            for candidate in candidates:
-                if candidate.state == "complete":
-                    manifest = manifests.read_outline(candidate.place, rank=self._consensus.rank)
-                    with CheckpointReader(
-                        candidate.place, manifest, self._consensus.rank, self._consensus.world_size
-                    ) as source:
-                        return read_progress(manifest, source)
+        except UnreadableError:
+            raise
+        except CheckpointError:  # they are another run's, which `restore` reports
+            return None
+        for candidate in candidates:
+            if self._try(candidate, partial(self._read_progress, candidate.place)) is None:
+                return self._previewed
         return None
+
+    def _read_progress(self, path: StoragePath) -> _Outcome:
+        try:
+            manifest = manifests.read_outline(path, rank=self._consensus.rank)
+            with CheckpointReader(path, manifest, self._consensus.rank, self._consensus.world_size) as source:
+                self._previewed = read_progress(manifest, source)
+        except (OSError, CheckpointError, UnicodeDecodeError) as error:
+            return self._agree(str(error), read_errors.transient_errno(error))
+        return self._agree(None, 0)
 
     def _candidates(
         self, directory: StoragePath, given: StoragePath | None, committed: int | None, *, others: bool
     ) -> tuple[list[CheckpointFolder], bool]:
         """Return rank 0's list of checkpoints, newest first, and whether the newest attempt started from scratch."""
-        answer: list[Any] = [[], False, None]
+
+        def survey() -> list[Any]:
+            commit.recover_replaced(directory)
+            return [
+                _find_candidates(directory, given, self._job, others=others),
+                newest_resume_step(claims(directory)) == 0,
+                describe_missing(directory, committed, self._job),
+            ]
+
+        answer = None
+        problem = None
         if self._consensus.rank == 0:
             try:
-                commit.recover_replaced(directory)
-                answer = [
-                    _find_candidates(directory, given, self._job, others=others),
-                    newest_resume_step(claims(directory)) == 0,
-                    f"{message} ({_MISSING_HINT})"
-                    if (message := describe_missing(directory, committed, self._job))
-                    else None,
-                ]
+                answer = reads.retry(survey)
             except StoreError as error:
-                answer[2] = f"{error} ({error.hint})" if error.hint else str(error)
+                problem = f"{error} ({error.hint})" if error.hint else str(error)
             except OSError as error:
-                answer[2] = f"cannot list {error.filename or directory}: {error.strerror or error}"
-        listed, started_fresh, problem = self._consensus.broadcast_from_rank_zero(answer)
+                problem = f"cannot list {error.filename or directory}: {error.strerror or error}"
+        shared, problem = self._consensus.broadcast_from_rank_zero([answer, problem])
         if problem is not None:
-            raise CheckpointError(problem)
+            raise UnreadableError(problem)
+
+        listed, started_fresh, missing = shared
+        if missing:
+            raise CheckpointError(f"{missing} ({_MISSING_HINT})")
         candidates = [CheckpointFolder(*fields) for fields in listed]
         foreign = sorted({c.job for c in candidates if c.job is not None} - {self._job})
         if foreign and not others:
@@ -167,19 +187,28 @@ class Restorer:
             )
         return candidates, started_fresh
 
-    def _try(self, candidate: CheckpointFolder, train_state: TrainState, fingerprint: dict[str, Any]) -> str | None:
-        """Load a candidate. Return None, or the same reason for skipping it on every rank.
+    def _try(self, candidate: CheckpointFolder, read: Callable[[], _Outcome]) -> str | None:
+        """Have a candidate `read`. Return None, or the same reason for skipping it on every rank.
 
-        Raises CheckpointError if it is intact but incompatible, or if a read error may be transient.
+        Raises CheckpointError if it is intact but incompatible, or if an error may be transient.
         """
-        reason, errnos = self._load(candidate.place, train_state, fingerprint)
+        if candidate.trouble:
+            return self._raise_if_transient(candidate.place, candidate.reason, {candidate.trouble})
+        if candidate.state != "complete":
+            return candidate.reason
+
+        try:
+            reason, errnos = read()
+        except FrozenMissingError:  # the search for frozen weights passes over a file that it cannot read
+            time.sleep(reads.PAUSE_S)
+            reason, errnos = read()
         for retry in range(_MISSING_RETRIES):
             if not errnos or read_errors.STORE in errnos:
                 break
             if retry and (errnos != {errno.ENOENT} or self._missing_everywhere(candidate.place)):
                 break
-            time.sleep(_PAUSE_S * 2**retry)
-            reason, errnos = self._load(candidate.place, train_state, fingerprint)
+            time.sleep(reads.PAUSE_S * 2**retry)
+            reason, errnos = read()
         return self._raise_if_transient(candidate.place, reason, errnos)
 
     def _missing_everywhere(self, path: StoragePath) -> bool:
@@ -189,27 +218,13 @@ class Restorer:
         """Return `reason`, or raise CheckpointError if it is transient: a fallback would invalidate this one."""
         if errnos == {errno.ENOENT} and self._missing_everywhere(path):
             return reason
+        if errnos == {read_errors.RAISED}:
+            raise LoadError(f"{path} could not be loaded: {reason}", hint="the checkpoint is kept")
         if errnos:
-            if self._run_on_rank_zero(lambda: read_errors.is_permanent(path, errnos)):
-                return reason
-            self._run_on_rank_zero(lambda: read_errors.record(path, str(reason)))
-            raise CheckpointError(f"a checkpoint could not be read: {reason}", hint="nothing is lost; try again later")
-        if reason is None:
-            self._run_on_rank_zero(lambda: read_errors.clear(path))
+            raise UnreadableError(f"{path} could not be read: {reason}", _UNREADABLE_HINT)
         return reason
 
-    def _run_on_rank_zero(self, act: Callable[[], bool | None]) -> bool:
-        """Run `act` on rank 0 and broadcast the result. An OSError counts as False."""
-        answer = False
-        if self._consensus.rank == 0:
-            with suppress(OSError):
-                answer = bool(act())
-        return bool(self._consensus.broadcast_from_rank_zero(answer))
-
-    def _load(
-        self, path: StoragePath, train_state: TrainState, fingerprint: dict[str, Any]
-    ) -> tuple[str | None, set[int]]:
-        """Load a checkpoint. Return the failure reason, or None, and all ranks' transient error numbers."""
+    def _load(self, path: StoragePath, train_state: TrainState, fingerprint: dict[str, Any]) -> _Outcome:
         manifest, failure, mismatches = None, None, []
         trouble = 0
         try:
@@ -233,8 +248,9 @@ class Restorer:
                 train_state.load(source, skip)
         except (OSError, CheckpointError) as error:
             failure, damaged, trouble = str(error), isinstance(error, DamagedError), read_errors.transient_errno(error)
-        except Exception as error:  # from the script's load_state_dict(); the other ranks are waiting
+        except Exception as error:  # from a device or the script's load_state_dict(); the other ranks are waiting
             failure = f"{type(error).__name__}: {error}"
+            trouble = read_errors.RAISED
         reason, errnos = self._agree(failure, trouble)
         if reason is not None and not errnos:
             self._mark(path, manifest, reason, damaged=damaged)
@@ -251,7 +267,7 @@ class Restorer:
             except OSError as error:
                 self._warn(f"{path.name} is damaged, but marking it failed: {error}")
 
-    def _agree(self, failure: str | None, trouble: int) -> tuple[str | None, set[int]]:
+    def _agree(self, failure: str | None, trouble: int) -> _Outcome:
         """Combine the failure reasons and transient error numbers of all ranks."""
         seen = self._consensus.gather([failure, trouble])
         reasons = "; ".join(f"rank {rank}: {text}" for rank, (text, _) in enumerate(seen) if text is not None)
@@ -361,7 +377,7 @@ def _per_rank_names(manifest: Manifest) -> list[str]:
 def _find_candidates(
     directory: StoragePath, given: StoragePath | None, job: str, *, others: bool
 ) -> list[CheckpointFolder]:
-    """List the candidates in both locations, retrying once after a disk error or a missing file. Raises OSError.
+    """List the candidates in both locations, once more if a file is unreadable or missing. Raises OSError.
 
     With `others`, only this job's checkpoints are taken from `directory`.
     """
@@ -372,14 +388,9 @@ def _find_candidates(
             found += _scan_candidates(place)
         return found
 
-    try:
-        found = look()
-    except StoreError:
-        raise
-    except OSError:
-        found = None
-    if found is None or any(one.trouble for one in takewhile(lambda one: one.state != "complete", found)):
-        time.sleep(_PAUSE_S)
+    found = look()
+    if any(one.trouble for one in takewhile(lambda one: one.state != "complete", found)):
+        time.sleep(reads.PAUSE_S)
         found = look()
     return found
 

@@ -1,20 +1,23 @@
 """The checkpoints that zrun writes under a framework, although nobody has asked for them, are a cache."""
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.host import file_system
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.settings import RankSettings
-from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_size
-from zrun.formats.checkpoint import frozen_store, pins, pruning
+from zrun.formats.checkpoint import frozen_store, pruning
 from zrun.formats.checkpoint.added_files import describe_added, find_added
+from zrun.formats.checkpoint.deletion import Occasion, Successor
 from zrun.formats.checkpoint.manifest import CheckpointInfo, scan
-from zrun.formats.checkpoint.retention import ProtectedSteps, RetentionPolicy, apply_policy
+from zrun.formats.checkpoint.retention import ProtectedSteps, RetentionPolicy, apply_policy, find_successor
+from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.saves.save_interval import LONGEST_S
 from zrun.restart.script_saves import hooks, room
 from zrun.restart.script_saves.extra_saves import extra_saves_of
@@ -23,7 +26,8 @@ from zrun.state.components.train_state import TrainState
 from zrun.state.disk import space
 from zrun.state.disk.write_errors import DiskFullError
 from zrun.state.saves.state_saver import StateSaver
-from zrun.watch.guard import Guard
+from zrun.watch.errors import failed_writes
+from zrun.watch.guard import Guard, summarize
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.metrics import recorder_of
 from zrun.watch.steps.training import training_of
@@ -33,8 +37,9 @@ _RESERVED_COPIES: Final = 2
 _WRITTEN: Final = "cache-written"
 _REQUESTED: Final = "save-requested"
 _FULL: Final = "disk-full"
+_FREED: Final = "disk-freed"
 _DELETED: Final = "cache-deleted"
-"""The four names above are ledger events."""
+"""The five names above are ledger events."""
 _Choice = Callable[[Sequence[CheckpointInfo]], list[CheckpointInfo]]
 
 
@@ -66,7 +71,7 @@ class Cache:
     - A newer one is on disk: zrun's next, or the framework's checkpoint of the last step. Rank 0 deletes it.
     - The job has succeeded. No rank can know that, so rank 0 only marks it as disposable, and its agent deletes it.
     - The script has run out of space on the same file system. The rank that notices this deletes it, and the job writes
-      no timed one again.
+      no timed one until the disk has room again.
 
     Nothing is skipped or deleted if the job sets `checkpoint.dir` or `checkpoint.keep`, or is rolled back. A checkpoint
     that is pinned, that `zrun save` has requested, or to which someone has added files, is never deleted here. No
@@ -80,13 +85,15 @@ class Cache:
         settings = context.settings
         usual = Path(env.get(env.RUN_DIR), "checkpoints")
         self._enabled = self._directory == usual and not _sets_retention(settings) and settings.rollback_step is None
-        self._guard = Guard("deletion of zrun's own checkpoints", context.warn)
+        self._guard = Guard.calling(self._warn_of_error)
         self._tracker = hooks.current()
         self._has_room = True
         self._copies = 0
         """How many checkpoints the disk must have room for."""
         self._needed = 0
         self._events = {entry["event"] for entry in self._tracker.entries} if self._tracker is not None else set()
+        self._full = _find_full_disk(self._tracker.entries) if self._tracker is not None else None
+        """The ledger's entry for the full disk, until there is room again."""
         self._skips = self._enabled and not _sets_interval(settings)
         """A save of the framework stands in for a timed checkpoint."""
         self._awaits_first = settings.fresh  # a fresh start lasts until the first checkpoint
@@ -97,8 +104,36 @@ class Cache:
 
     @property
     def was_full(self) -> bool:
-        """Whether the disk has been full in any attempt, so that another checkpoint would be in the script's way."""
-        return self._enabled and _FULL in self._events
+        """Whether the disk has been full, and has shown no room since. Rank 0 answers for all."""
+        return self._enabled and self._context.rank == 0 and self._full is not None
+
+    def _record_full_disk(self) -> None:
+        free = file_system.free_bytes(Path(str(self._directory)))
+        self._full = {"attempt": self._context.attempt, "free": free}
+        self._record(_FULL, free=free)
+
+    def _check_full_disk(self) -> None:
+        """On rank 0: learn of a full disk that another rank has met, and find out whether it has room again."""
+        if self._tracker is not None and self._tracker.ledger.is_written:
+            with suppress(OSError):
+                self._full = _find_full_disk(self._tracker.ledger.read())
+        if self._full is None or not space.measure_after(self._needed, self._directory).fits(self._copies):
+            return
+
+        # The free space shows no quota, and a probe cannot vouch for more than its own size. So after a quota,
+        # only a new launch tries large checkpoints again.
+        size = self._needed * self._copies
+        was_quota = self._full.get("free", 0) > size
+        is_later = self._full["attempt"] < self._context.attempt
+        is_new_launch = is_later and not env.get(env.RESTART_CAUSE).startswith("incident")
+        if was_quota and size > failed_writes.PROBE_BYTES and not is_new_launch:
+            return
+        if failed_writes.lacks_space(Path(str(self._directory)), min(size, failed_writes.PROBE_BYTES)):
+            return
+
+        self._record(_FREED, reports=self._full.get("reports", 0))
+        self._full = None
+        self._context.say(f"the disk of {self._directory} has room again, so zrun resumes its timed checkpoints")
 
     def training_begins(self, state: TrainState, keep_last: int) -> None:
         """zrun's checkpoints must not be what makes the script's own save fail."""
@@ -131,6 +166,8 @@ class Cache:
 
     def admits(self, covered: Callable[[], bool] | None) -> bool:
         """Whether to write a timed checkpoint. `covered` returns whether the framework has saved since the last one."""
+        if self._enabled and self._context.rank == 0:
+            self._check_full_disk()
         if not self._has_room:  # others may have freed space since
             self._has_room = space.measure_after(self._needed, self._directory).fits(self._copies)
         all_see_it = not self._saver.checkpoints.unshared  # other nodes may not see the framework's checkpoint
@@ -152,11 +189,12 @@ class Cache:
         if not self._enabled or self._context.rank != 0:
             return
         if isinstance(outcome.error, DiskFullError):
-            self._record(_FULL)
+            self._record_full_disk()
         if (saved := outcome.saved) is None:
             return
         self._awaits_first = False
-        self._delete(_superseded)  # pruning spares the one that this attempt has resumed from
+        # Pruning spares the one that this attempt has resumed from.
+        self._delete(Successor(saved.step), _superseded)
         with self._guard:
             if _WRITTEN not in self._events and saved.step not in self._requested_steps():
                 self._record(_WRITTEN)
@@ -172,9 +210,10 @@ class Cache:
         disposable: list[int] = []
         if recorder_of(self._context).finite_loss() is not False:  # otherwise the user may need to go back
             if framework_saved and not self._saver.checkpoints.unshared:
-                self._delete()
+                with self._guard:
+                    self._delete(self._last_save())
             with self._guard:
-                disposable = [one.step for one in self._find()]
+                disposable = [one.step for one in self._find(Occasion.JOB_SUCCEEDED)]
         with self._guard:
             frozen_store.remove_unused(self._directory)
             for one in scan(self._directory, tensors=False):
@@ -182,25 +221,33 @@ class Cache:
                     self._context.say(f"{one.path} stays after the job, because {describe_added(added)}")
         self._context.note(RankEventKind.DISPOSABLE, pruned=disposable)
 
+    def _last_save(self) -> Successor:
+        """The framework's checkpoint of the last step. Only one that a resume has passed over can be ahead of it."""
+        newest = find_successor(scan(self._directory, tensors=False)) or Successor(0)
+        return Successor(max(newest.step, training_of(self._context).step))
+
+    def _warn_of_error(self, error: Exception) -> None:
+        self._context.warn(f"old checkpoints in {self._directory} could not be removed: {summarize(error)}")
+
     def _give_way(self) -> None:
-        self._record(_FULL)
+        self._record_full_disk()
         self._saver.checkpoints.abandon()  # a save in progress ends, and removes its files if it fails
-        size = self._delete()
+        size = self._delete(Occasion.DISK_FULL)
         with self._guard:
             size += frozen_store.remove_unused(self._directory)
         if size:
             self._context.warn(
                 f"the disk or the quota is full, so zrun has deleted its own checkpoint ({format_size(size)}), and "
-                "writes no more timed ones"
+                "writes no timed ones until there is room"
             )
 
-    def _delete(self, choose: _Choice = list) -> int:
+    def _delete(self, ground: Successor | Occasion, choose: _Choice = list) -> int:
         """Delete those of the chosen checkpoints that belong to the cache, and return their size."""
         size = 0
         if not self._enabled:
             return size
         with self._guard:
-            for one in self._find(choose):
+            for one in self._find(ground, choose):
                 assert one.manifest is not None
                 # Report it first: a rank that is failing may be ended during a long deletion.
                 self._context.note(RankEventKind.PRUNED, pruned=[one.step])
@@ -210,17 +257,13 @@ class Cache:
             self._record(_DELETED)
         return size
 
-    def _find(self, choose: _Choice = list) -> list[CheckpointInfo]:
-        """Return those of the chosen checkpoints that belong to the cache and are not in use. Raises OSError."""
+    def _find(self, ground: Successor | Occasion, choose: _Choice = list) -> list[CheckpointInfo]:
+        """Return those of the chosen checkpoints that belong to the cache and may go. Raises OSError."""
         if not (found := scan(self._directory, tensors=False)):
             return []
-        kept = pins.pinned(self._directory, found) | self._requested_steps()
-        store = get_storage(self._directory)
         # The checkpoints of a Session have no such key.
         cached = [one for one in choose(found) if one.manifest is not None and "training" in one.manifest.fingerprint]
-        return [
-            one for one in cached if one.step not in kept and not (store.being_read(one.path) or find_added(one.path))
-        ]
+        return pruning.select_deletable(self._directory, cached, ground, self._requested_steps())
 
     def _requested_steps(self) -> set[int]:
         entries = self._tracker.ledger.read() if self._tracker is not None else ()
@@ -234,3 +277,12 @@ class Cache:
 
 def _superseded(found: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
     return [fate.found for fate in apply_policy(found, RetentionPolicy(1), ProtectedSteps()) if not fate.keep]
+
+
+def _find_full_disk(entries: Sequence[Entry]) -> Entry | None:
+    """Return the newest report of a full disk that no probe has answered. The nodes' entries have no common order."""
+    reports = [entry for entry in entries if entry["event"] == _FULL]
+    answered = max((entry["reports"] for entry in entries if entry["event"] == _FREED), default=0)
+    if len(reports) <= answered:
+        return None
+    return reports[-1] | {"reports": len(reports)}

@@ -8,8 +8,8 @@ is left to the framework's own checkpoints.
 
 An error switches this saving off for the rest of the training. The rank then disconnects from the others, so that they
 do the same and none waits for it. The next training connects them again. Only a restore cannot fail that way: the
-framework has loaded nothing, and the tensors may be half overwritten. It ends the attempt, and the next one does
-without that state.
+framework has loaded nothing, and the tensors may be half overwritten. It ends the attempt. The state is given up only
+if it is damaged or does not fit; for other errors, see restart/resume/failed_restores.py.
 """
 
 import sys
@@ -25,11 +25,11 @@ import torch.distributed as dist
 from zrun.core import env
 from zrun.core.diagnosis.error_codes import NOT_RESTORABLE
 from zrun.core.diagnosis.risks import NOT_RESUMED, ResumeRiskError
-from zrun.core.errors import CheckpointError, describe_error
+from zrun.core.errors import CheckpointError, LoadError, UnreadableError, ZrunError, describe_error
 from zrun.core.hooks.patches import is_disabled
 from zrun.core.hooks.table import FEATURES
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
-from zrun.restart.resume import settings
+from zrun.restart.resume import failed_restores, settings
 from zrun.restart.resume.chooser import NEWEST, Candidate, Origin
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints, TrainingMatch
 from zrun.restart.resume.source import Saved
@@ -111,6 +111,11 @@ class ManagedTraining(Saver, DiskPolicy):
         """What `start` restores."""
         self._reason = NEWEST
         """Why that is preferred to the framework's checkpoint."""
+        self._offered_step = 0
+        self._unclaimed_step: int | None = None
+        """The job's step at the start, while a newer state that was passed over is still valid."""
+        self._restored_step: int | None = None
+        """The job's step in the state that `start` has restored."""
         self._generators: dict[str, Any] | None = None
         self._state: TrainState | None = None
         self._attribute_state: AttributeState | None = None
@@ -131,6 +136,7 @@ class ManagedTraining(Saver, DiskPolicy):
         if self.active and not world_size == _group_size() == self._context.world_size:
             self.step_aside("the framework does not train on all ranks together")
         if self.active:
+            checkpoints.on_failure = self._call_failed
             with self.guard:
                 self._sequence.recover()
 
@@ -185,6 +191,7 @@ class ManagedTraining(Saver, DiskPolicy):
 
         self._match = TrainingMatch(match)
         if owner == self._id and self._match is TrainingMatch.CONTINUES:
+            self._offered_step = values["step"]
             return Candidate(_STATE, values["step"], Origin.STATE, values["attempt"])
         if self._match is TrainingMatch.REPEATS:
             self._stage = _ManagedStage.OFF
@@ -285,7 +292,12 @@ class ManagedTraining(Saver, DiskPolicy):
             return
         self._checkpoints.optimizers_built({} if done else settings.of_groups(state.param_groups()), restored=False)
         self._move_to(done, done)
-        self._saver.adopt({"training": self._id}, strategy, self._context.rank)
+
+        # If the framework's older checkpoint leads to no step either, the next resume must still find zrun's state.
+        is_trial = self._offered_step > done
+        if is_trial:
+            self._unclaimed_step = self._sequence.step
+        self._saver.adopt({"training": self._id}, strategy, self._context.rank, claims=not is_trial)
         self._saver.save_initial(None)
 
     def _move_to(self, done: int, job_step: int) -> None:
@@ -309,7 +321,10 @@ class ManagedTraining(Saver, DiskPolicy):
         self._generators = rng.capture()
         self._sequence.values = restored.run_state
         self._move_to(saved.step, restored.step)
+        self._restored_step = self._sequence.step
         self._saver.save_initial(restored)
+        if context.rank == 0:
+            failed_restores.record_restore(saved.step)
         if (tracker := hooks.current()) is not None:
             tracker.resumed_elsewhere()
         message = f"resuming from zrun's state of step {saved.step}"
@@ -320,20 +335,35 @@ class ManagedTraining(Saver, DiskPolicy):
 
     @contextmanager
     def restoring(self) -> Iterator[None]:
-        """Surround code without which the resume is wrong. An error ends the attempt, and the next avoids it."""
+        """Surround code without which the resume is wrong. An error ends the attempt."""
         try:
             yield
-        except (ResumeRiskError, FrozenMissingError):  # these end the job, and keep the state
+        except (ResumeRiskError, FrozenMissingError, UnreadableError):  # these say nothing against the state
             raise
         except Exception as error:
-            may_pass = isinstance(error, CheckpointError) and error.code not in NOT_RESTORABLE
-            is_transient = (may_pass and self._training.has_restored) or consensus.is_lost_peer(error)
-            if not is_transient:
+            is_of_checkpoints = isinstance(error, CheckpointError) and not isinstance(error, LoadError)
+            if isinstance(error, CheckpointError) and error.code in NOT_RESTORABLE:
                 reject_earlier_states()
+            elif not (is_of_checkpoints and self._training.has_restored):
+                self._record_error(error)
             raise CheckpointError(
                 f"zrun could not restore its own state: {describe_error(error)}",
                 hint="the next attempt resumes from the newest state or checkpoint that is usable",
             ) from None  # the report would take the cause's code, which rules a restart out
+
+    def _record_error(self, error: Exception) -> None:
+        if consensus.is_lost_peer(error):
+            return
+        has_stepped = self._restored_step is not None and self._training.step > self._restored_step
+        with suppress(Exception):  # the error's own code may fail, and must not replace it
+            if self._saved is not None and not has_stepped:
+                failed_restores.record_error(self._saved.step, error, follows_restore=True)
+            else:
+                failed_restores.record_error(self._done, error, follows_restore=False)
+
+    def _call_failed(self, error: Exception) -> None:
+        if not isinstance(error, ZrunError):  # `restoring` has judged those that matter
+            self._record_error(error)
 
     def from_rank_zero(self, value: Any) -> Any:
         """Share a restored JSON value that only rank 0 has saved. Collective."""
@@ -386,6 +416,9 @@ class ManagedTraining(Saver, DiskPolicy):
         framework_steps_of(self._context).on_safe_point(step)
 
     def _advance(self, step: int, position: dict[str, Any]) -> None:
+        if self._unclaimed_step is not None:
+            self._saver.checkpoints.claim(self._unclaimed_step)
+            self._unclaimed_step = None
         self._done = step
         self._sequence.step = step + self._offset
         self._sequence.values = {

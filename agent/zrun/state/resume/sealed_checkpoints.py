@@ -11,7 +11,7 @@ its checkpoint, because the framework rotates and copies those.
 import functools
 import time
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -21,10 +21,11 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from zrun.core import env
-from zrun.core.errors import CheckpointError
+from zrun.core.errors import CheckpointError, UnreadableError
 from zrun.core.field_effects import Script
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase, StopKind
+from zrun.core.storage import reads
 from zrun.formats.checkpoint import seal
 from zrun.formats.checkpoint.seal import Seal
 from zrun.restart.resume import chooser, rank_files, renamed_weights
@@ -118,7 +119,7 @@ class SealedCheckpoints(Saver):
             sealed = seal.read(path)
             return find_defect(path) if sealed is None else seal.find_mismatch(path, sealed, deep=reader)
 
-        problems = self.consensus.problems(chooser.inspected(check, candidate).defect)
+        problems = self.consensus.problems(chooser.inspected_for_resume(check, candidate).defect)
         defect = "; ".join(f"rank {rank}: {text}" for rank, text in problems.items())
         return replace(candidate, defect=defect or None, seal=sealed)
 
@@ -158,7 +159,9 @@ class SealedCheckpoints(Saver):
             return
         self._models = models()
         try:
-            saved = rank_files.read(chosen.path, rank, digests[rank])
+            saved = reads.insist(chosen.path, functools.partial(rank_files.read, chosen.path, rank, digests[rank]))
+        except UnreadableError:
+            raise
         except (OSError, CheckpointError) as error:
             what = f"the module flags and non-persistent buffers of {chosen.path} cannot be restored: {error}"
             self.context.report_risk(NOT_RESTORED, what, "Copy the hidden .zrun-rank files along with a checkpoint.")
@@ -312,12 +315,15 @@ class SealedCheckpoints(Saver):
 
 
 def _foreign(paths: Iterable[Path], job: str) -> list[str]:
-    found = []
-    for path in paths:
-        with suppress(CheckpointError, OSError):  # it may be this job's, so it is reported as damaged
-            if (sealed := seal.read(path)) is None or sealed.job != job:
-                found.append(str(path))
-    return found
+    return [str(path) for path in paths if reads.insist(path, functools.partial(_is_foreign, path, job))]
+
+
+def _is_foreign(path: Path, job: str) -> bool:
+    try:
+        sealed = seal.read(path)
+    except (CheckpointError, *reads.ABSENT):  # it may be this job's, so it is reported as damaged
+        return False
+    return sealed is None or sealed.job != job
 
 
 def ddp_of(model: Any) -> list[Any]:

@@ -81,10 +81,10 @@ class NoCheckpoints:
     def agreed(self, **_: bool) -> bool:
         return True
 
-    def save(self, *_: object) -> bool:
+    def save(self, *_: object, **__: object) -> bool:
         return False
 
-    attach = adopt = initial = save_now = save_again = skip = finish = abandon = save
+    attach = adopt = claim = initial = save_now = save_again = skip = finish = abandon = save
 
 
 class CheckpointManager:
@@ -229,7 +229,7 @@ class CheckpointManager:
             resumed = progress is not None
             fits = space.check(self._train_state, self._directory, keep, resumed=resumed, warn=context.warn)
             self._retention = keep if fits and self._training.uses_session else None
-        self._claim(progress.step if progress else 0)
+        self.claim(progress.step if progress else 0)
         self.frozen.begin(restored=progress is not None, from_scratch=True)
         return found
 
@@ -239,17 +239,19 @@ class CheckpointManager:
         self._train_state = train_state
         self._stage = None
 
-    def adopt(self, fingerprint: dict[str, Any], step: int) -> None:
+    def adopt(self, fingerprint: dict[str, Any], step: int, *, claims: bool) -> None:
         """In the place of `restore`: continue from the live state, which is that of `step`. Collective."""
         self._fingerprint = fingerprint
         self._in_memory = False
         if self._stage is not None:
             self._train_state.set_stage(*self._stage)
-        self._claim(step)
+        if claims:
+            self.claim(step)
         self.frozen.set_up(self._train_state)
         self.frozen.begin(restored=False, from_scratch=step == 0)
 
-    def _claim(self, step: int) -> None:
+    def claim(self, step: int) -> None:
+        """Invalidate what earlier attempts have saved beyond `step`. Collective. Only the first call counts."""
         if not self._claimed:
             self._checkpoints.claim(step)
             self._claimed = True

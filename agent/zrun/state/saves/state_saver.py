@@ -125,10 +125,13 @@ class StateSaver(Saver):
         self._state = weakref.ref(train_state)
         self.checkpoints.attach(weakref.proxy(train_state))
 
-    def adopt(self, fingerprint: dict[str, Any], strategy: str, data_rank: int) -> None:
-        """Continue from the live state, which is already that of the position. Call it in the place of `restore`."""
+    def adopt(self, fingerprint: dict[str, Any], strategy: str, data_rank: int, *, claims: bool = True) -> None:
+        """Continue from the live state, which is already that of the position. Call it in the place of `restore`.
+
+        Without `claims`, newer states stay valid. The caller must then call `checkpoints.claim` before any save.
+        """
         self._strategy = stages.STRATEGY if self.checkpoints.detect_stages(data_rank) else strategy
-        self.checkpoints.adopt(fingerprint, self._position.step)
+        self.checkpoints.adopt(fingerprint, self._position.step, claims=claims)
 
     def restore(self, fingerprint: dict[str, Any], total: int | None, strategy: str, data_rank: int) -> Progress | None:
         """Load the newest state that matches `fingerprint`, if any. The caller then moves to its position."""

@@ -3,12 +3,17 @@
 Ranks read their own node's memory, or that of all nodes if a node was lost or ranks have moved. A snapshot is used only
 if it is at least as new as the newest checkpoint and no later attempt resumed from an earlier step. On any problem the
 job falls back to the checkpoints on disk, unless the base model was replaced, which they would not fit either.
+An error of the storage or of a device says nothing against a snapshot, and ends the attempt.
 """
 
 from collections.abc import Callable, Collection, Iterator
+from functools import partial
 from typing import Any, Final
 
-from zrun.core.errors import CheckpointError, StoreError
+from zrun.core.diagnosis.device_errors import device_error_code
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.errors import CheckpointError, LoadError, UnreadableError
+from zrun.core.storage import reads
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint.manifest import claims, newest_complete, overtaken_by
 from zrun.state.components.compatibility import find_differences
@@ -40,6 +45,8 @@ class SnapshotRestorer:
         self._gathered = gathered
         self._incomplete: list[str] = []
         self._has_checkpoint = False
+        self._load_has_raised = False
+        """The last load has ended with an error that proves no damage. The same on every rank."""
         self.overwritten = False
         """Whether a load has begun to change the training state. The same on every rank."""
 
@@ -56,6 +63,10 @@ class SnapshotRestorer:
         """
         for key, here, snapshot in self._candidates(directory):
             reason = self._try(snapshot, train_state, fingerprint, allowed)
+            if reason is not None and self._load_has_raised:
+                reason = self._try(snapshot, train_state, fingerprint, allowed)
+            if reason is not None and device_error_code(reason) not in {None, ErrorCode.DEVICE_OOM}:
+                raise LoadError(f"the snapshot of step {key.step} could not be loaded: {reason}")
             if reason is None and not isinstance(snapshot, str):
                 with self._source(snapshot) as source:
                     progress = finish_restore(source, train_state, self._warn)
@@ -105,12 +116,14 @@ class SnapshotRestorer:
         disk: dict[str, Any] = {}
         if self._consensus.rank == 0:
             try:
-                disk = {"newest": newest_complete(directory, self._job), "claims": list(claims(directory).items())}
-            except (StoreError, OSError):  # the storage may have a newer checkpoint or a superseding claim
-                disk = {"newest": None, "claims": [], "silent": True}
+                disk = reads.retry(partial(self._survey_disk, directory))
+            except OSError as error:  # the storage may have a newer checkpoint or a superseding claim
+                disk = {"error": str(error)}
         own = [offered, refused[:1], disk, self._scattered(memory)]
         reports = [report for report, _ in self._consensus.distinct(own)]
-        if reports[0][2].get("silent"):
+        if "error" in reports[0][2]:
+            if any(local or scattered for local, _, _, scattered in reports):
+                raise UnreadableError(f"{directory} could not be read: {reports[0][2]['error']}")
             return []
         self._has_checkpoint = reports[0][2]["newest"] is not None
         newest = reports[0][2]["newest"] or 0
@@ -128,6 +141,9 @@ class SnapshotRestorer:
             f"step {step}: {why}" for _, reasons, _, _ in reports for step, why in reasons if step > newest
         ]
         return sorted(chosen, key=lambda choice: (-choice[0].step, not choice[1], choice[0].age))
+
+    def _survey_disk(self, directory: StoragePath) -> dict[str, Any]:
+        return {"newest": newest_complete(directory, self._job), "claims": list(claims(directory).items())}
 
     def _assemble_across_nodes(self, memory: SnapshotIndex, key: SnapshotKey) -> Snapshot | str:
         """Assemble a snapshot from all nodes, or return why it is incomplete. All ranks must call this."""
@@ -149,6 +165,7 @@ class SnapshotRestorer:
         self, snapshot: Snapshot | str, train_state: TrainState, fingerprint: dict[str, Any], allowed: Collection[str]
     ) -> str | None:
         """Load a snapshot. Return None, or the same failure reason on every rank."""
+        self._load_has_raised = False
         failure = _defect(snapshot)
         try:
             if failure is None and not isinstance(snapshot, str):
@@ -168,9 +185,12 @@ class SnapshotRestorer:
                 sources = describe_places(source.model_files.paths)
         except Exception as error:  # the other ranks are waiting, and all can fall back to disk
             failure = str(error) or type(error).__name__
+            self._load_has_raised = not isinstance(error, CheckpointError | TimeoutError)
         if (reason := self._agree(failure)) is None:
             saved = Incomplete(f"the snapshot of step {snapshot.key.step}", snapshot.manifest, sources)
             check_frozen(self._consensus, allowed, self._warn, saved, lacking)
+        else:
+            self._load_has_raised = self._consensus.on_any_rank(self._load_has_raised)
         return reason
 
     def _source(self, snapshot: Snapshot) -> SnapshotReader:

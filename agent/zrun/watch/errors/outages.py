@@ -16,6 +16,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.diagnosis.outage import Outage
 from zrun.watch.errors import failed_requests, remote
 
@@ -111,7 +112,7 @@ def find_outage(errors: Sequence[BaseException]) -> Outage | None:
 
 def find_outage_of(error: BaseException) -> Outage | None:
     """Return the outage behind `error`, following all of its causes."""
-    return find_outage(_with_causes(error))
+    return find_outage(with_causes(error))
 
 
 def _may_be_disguised(error: BaseException) -> bool:
@@ -144,10 +145,11 @@ def _judge(facts: _Facts) -> Outage | None:
 
 def _with_hidden_causes(error: BaseException) -> list[BaseException]:
     """Return `error` after the exceptions that `raise … from None` has hidden behind it."""
-    return _with_causes(error) if error.__suppress_context__ and error.__cause__ is None else [error]
+    return with_causes(error) if error.__suppress_context__ and error.__cause__ is None else [error]
 
 
-def _with_causes(error: BaseException) -> list[BaseException]:
+def with_causes(error: BaseException) -> list[BaseException]:
+    """Return `error` after all of its causes, also the hidden ones."""
     found: list[BaseException] = []
     cause: BaseException | None = error
     while cause is not None and not any(cause is seen for seen in found):
@@ -203,7 +205,13 @@ def _system_errno(types: frozenset[str], number: object, message: str) -> int | 
         return None
     if isinstance(number, int):
         return number
-    return next((one for one in (errno.EIO, errno.ESTALE) if os.strerror(one) in message), None)
+    if device_error_code(message) is not None:  # a network adapter returns EIO too
+        return None
+
+    # A socket between ranks may also be "not connected" or shut down.
+    is_of_peer = any(name.startswith("torch.Dist") for name in types) or "gloo" in message.lower()
+    numbers = {errno.EIO, errno.ESTALE} if is_of_peer else _STORAGE
+    return next((number for number in sorted(numbers) if os.strerror(number) in message), None)
 
 
 def _status_of(error: BaseException) -> int | None:

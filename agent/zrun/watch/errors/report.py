@@ -30,7 +30,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.strings.text import shorten_strings
 from zrun.watch.device.memory_history import GpuMemoryHistory
-from zrun.watch.errors import outages, own_exit, remote, samples
+from zrun.watch.errors import failed_writes, outages, own_exit, remote, samples
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext, current_rank
 from zrun.watch.rank.sigterm import EndedByAgent
@@ -171,6 +171,7 @@ def describe(error: BaseException) -> dict[str, Any]:
         "traceback": shorten_strings(trace, LONGEST_TRACEBACK),
         "exit_code": exit_code_of(error),
         "outage": outages.find_outage(errors),
+        **failed_writes.describe(errors),
         **_error_details(root),
         **samples.describe(errors),
     }

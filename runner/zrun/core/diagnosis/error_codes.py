@@ -17,6 +17,7 @@ class ErrorCode(StrEnum):
     COMMAND_FAILED = "command-failed"
     LAUNCHER_PER_RANK = "launcher-per-rank"
     DISK_FULL = "disk-full"
+    WRITE_FAILED = "write-failed"
     SAVE_CUT_OFF = "save-cut-off"
     SHIM_DIED = "keeper-died"
     STORE_LOST = "store-lost"

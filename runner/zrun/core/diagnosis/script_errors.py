@@ -5,11 +5,12 @@ import signal
 import traceback
 
 from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.core.errors import UnreadableError
 
 
 def is_for_script(error: Exception) -> bool:
-    """Return whether the error is a refusal of `checkpoint.strict`, or comes from a signal handler of the script."""
-    if isinstance(error, ResumeRiskError):
+    """Return whether the error must end a resume that would be wrong, or comes from a signal handler of the script."""
+    if isinstance(error, ResumeRiskError | UnreadableError):
         return True
     handlers = set()
     for number in signal.valid_signals():

@@ -172,6 +172,8 @@ class RankEventFields(TypedDict, total=False):
     thread: str
     failed_ranks: list[int]
     changed_keys: list[str]
+    file_without_space: str
+    written_folders: list[str]
     # Losses
     value: str
     lasts_after: int | None

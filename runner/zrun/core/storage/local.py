@@ -11,7 +11,7 @@ from typing import Final
 
 from zrun.core.host import atomic_files, file_system
 from zrun.core.host.shared_files import FILE_MODE, make_shared_folder
-from zrun.core.storage import read_lock
+from zrun.core.storage import read_lock, reads
 from zrun.core.storage.path import StoragePath
 from zrun.core.storage.protocol import NewFile, OpenFolder, Result
 
@@ -81,13 +81,12 @@ class LocalDisk:
     """Implements Storage for a mounted file system. Operations are not retried."""
 
     def folders(self, place: StoragePath) -> list[str]:
-        path = _path(place)
-        return sorted(entry.name for entry in path.iterdir() if entry.is_dir()) if path.is_dir() else []
+        return [entry.name for entry in reads.list_folder(_path(place)) if reads.is_folder(entry)]
 
     def files(self, place: StoragePath) -> dict[str, int]:
         path = _path(place)
         found: dict[str, int] = {}
-        for entry in path.iterdir() if path.is_dir() else ():
+        for entry in reads.list_folder(path):
             with contextlib.suppress(FileNotFoundError):  # deleted concurrently, or a dangling symlink
                 status = entry.stat()
                 if stat.S_ISREG(status.st_mode):
@@ -95,7 +94,7 @@ class LocalDisk:
         return found
 
     def exists(self, place: StoragePath) -> bool:
-        return _path(place).exists()
+        return reads.exists(_path(place))
 
     def read(self, place: StoragePath) -> bytes:
         return _path(place).read_bytes()

@@ -147,6 +147,8 @@ def is_disk_full(failure: Failure) -> bool:
     """Return whether a full disk caused the failure, including the obscure errors of torch's file writer."""
     if failure.code == ErrorCode.DISK_FULL:
         return True
+    if failure.code == ErrorCode.WRITE_FAILED:  # it has no errno; an outage means that the rank's probe has fitted
+        return bool(failure.full_disks) and not failure.outage
     if failure.kind is FailureKind.SIGNALED and failure.signal == "SIGBUS":
         return bool(failure.full_disks)  # a mapped file that cannot grow
     if failure.kind not in {FailureKind.RAISED, FailureKind.EXITED, FailureKind.LAUNCH}:

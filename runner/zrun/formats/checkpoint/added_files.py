@@ -34,5 +34,7 @@ def find_added(folder: StoragePath) -> list[str]:
 
 
 def describe_added(names: list[str]) -> str:
-    """Return the reason why a folder with these names stays."""
+    """Return the reason why a folder with these names stays, or "" without any."""
+    if not names:
+        return ""
     return f"zrun has not written {format_list(names, 3)} in it"

@@ -9,7 +9,7 @@ import re
 import secrets
 import shutil
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +19,7 @@ from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import ObjectPath, StoragePath
 from zrun.formats.checkpoint import frozen_store, pins, retention
 from zrun.formats.checkpoint.added_files import describe_added, find_added
+from zrun.formats.checkpoint.deletion import Occasion, SavedState, Successor, find_reason_to_keep
 from zrun.formats.checkpoint.manifest import (
     CONTROL,
     MANIFEST,
@@ -55,12 +56,34 @@ def plan_pruning(
         # An attempt that started from scratch also claims step 0, which needs no protection.
         resumed_from={base} if (base := newest_resume_step(claimed)) else set(),
     )
-    return [_spare_added(fate) for fate in retention.apply_policy(found, keep, needed, damaged_too=damaged_too)]
+    return retention.apply_policy(found, keep, needed, damaged_too=damaged_too, changes_of=_describe_changes)
 
 
-def _spare_added(fate: RetentionDecision) -> RetentionDecision:
-    added = [] if fate.keep else find_added(fate.found.path)
-    return replace(fate, keep=True, reason=describe_added(added), has_added_files=True) if added else fate
+def _describe_changes(checkpoint: CheckpointInfo) -> str:
+    return describe_added(find_added(checkpoint.path))
+
+
+def select_deletable(
+    directory: StoragePath,
+    proposed: Sequence[CheckpointInfo],
+    ground: Successor | Occasion | None,
+    requested: Collection[int] = (),
+) -> list[CheckpointInfo]:
+    """Return those that may be deleted on this `ground`. The user has `requested` some steps. Raises OSError."""
+    pinned = pins.pinned(directory, proposed)
+    deletable = []
+    for checkpoint in proposed:
+        state = SavedState(
+            checkpoint.step,
+            is_readable=checkpoint.trouble is None,
+            is_being_read=get_storage(directory).being_read(checkpoint.path),
+            is_pinned=checkpoint.step in pinned,
+            is_requested=checkpoint.step in requested,
+            changes=_describe_changes(checkpoint),
+        )
+        if not find_reason_to_keep(state, ground):
+            deletable.append(checkpoint)
+    return deletable
 
 
 def delete(directory: StoragePath, decided: Sequence[RetentionDecision]) -> list[RetentionDecision]:
@@ -70,12 +93,10 @@ def delete(directory: StoragePath, decided: Sequence[RetentionDecision]) -> list
 
 
 def remove_steps(directory: StoragePath, steps: Collection[int]) -> None:
-    """Delete the checkpoints of these steps, except those that are pinned or being read. Raises OSError."""
-    found = [one for one in scan(directory, tensors=False) if one.step in steps]
-    pinned = pins.pinned(directory, found)
-    for one in found:
-        if one.step not in pinned:
-            remove(directory, one.path)
+    """Delete the cached checkpoints of these steps, because the job has succeeded. Raises OSError."""
+    proposed = [checkpoint for checkpoint in scan(directory, tensors=False) if checkpoint.step in steps]
+    for checkpoint in select_deletable(directory, proposed, Occasion.JOB_SUCCEEDED):
+        remove(directory, checkpoint.path)
     frozen_store.remove_unused(directory)
 
 
@@ -105,23 +126,23 @@ def remove(directory: StoragePath, entry: StoragePath) -> bool:
 
 
 def drop(directory: StoragePath, entry: StoragePath, warn: Callable[[str], object] = lambda _: None) -> bool:
-    """Free a checkpoint's name by moving it to the trash, even if it is being read.
+    """Move an unfinished save, or one whose step was saved again, to the trash, even if it is being read.
 
     Its files are deleted only when it has no readers. One with added files is set aside instead, with a warning, and
     the result is False. An object store reuses no name, so there it stays in its place. Raises OSError.
     """
-    added = find_added(entry)
+    reason = find_reason_to_keep(SavedState(changes=describe_added(find_added(entry))), Occasion.REWRITTEN)
     place = entry
     if isinstance(directory, Path) and isinstance(entry, Path):
-        if added:
+        if reason:
             place = set_aside(directory, entry)
         else:
             _empty(_move_to_trash(directory, entry))
-    elif not added:
+    elif not reason:
         get_storage(entry).remove_all(entry)
-    if added:
-        warn(f"an outdated checkpoint is kept as {place}, because {describe_added(added)}")
-    return not added
+    if reason:
+        warn(f"an outdated checkpoint is kept as {place}, because {reason}")
+    return not reason
 
 
 def set_aside(directory: Path, entry: Path) -> Path:

@@ -3,10 +3,11 @@
 Ranks use it after each save, and the command line uses it for pruning.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from zrun.formats.checkpoint.deletion import Occasion, SavedState, Successor, find_reason_to_keep
 from zrun.formats.checkpoint.manifest import CheckpointInfo
 
 BEFORE_BAD_LOSS: Final = 2
@@ -44,26 +45,56 @@ class RetentionDecision:
 
 
 def apply_policy(
-    found: Sequence[CheckpointInfo], keep: RetentionPolicy, needed: ProtectedSteps, *, damaged_too: bool = False
+    found: Sequence[CheckpointInfo],
+    keep: RetentionPolicy,
+    needed: ProtectedSteps,
+    *,
+    damaged_too: bool = False,
+    changes_of: Callable[[CheckpointInfo], str] = lambda _: "",
 ) -> list[RetentionDecision]:
     """Decide on each of `found`, which must be sorted newest first. A save at a preemption is not special.
 
     Only complete checkpoints count towards the policy. Partial and corrupt ones are kept for inspection unless
-    `damaged_too` is set.
+    `damaged_too` is set. `changes_of` describes the files that someone has added to a checkpoint.
     """
     complete = [f for f in found if f.state == "complete"]
     newest = {id(f): place for place, f in enumerate(complete)}
     healthy = {id(f) for f in _before_bad_loss(complete)}
     decided: list[RetentionDecision] = []
-    for one in found:
-        wanted = _protection_reason(one, needed)
-        if not wanted and one.state == "complete":
-            wanted = _retention_reason(one.step, newest[id(one)], keep)
-            wanted = wanted or ("from before the loss was non-finite" if id(one) in healthy else "")
-        elif not wanted and one.state in {"partial", "corrupt"} and not damaged_too:
-            wanted = f"{one.state}, kept for inspection"
-        decided.append(RetentionDecision(one, bool(wanted), wanted or _deletion_reason(one, keep)))
+    for checkpoint in found:
+        ground: Successor | Occasion | None = find_successor(found)
+        wanted = ""
+        if checkpoint.state == "complete":
+            wanted = _retention_reason(checkpoint.step, newest[id(checkpoint)], keep)
+            if checkpoint.step in needed.resumed_from:
+                wanted = "the newest attempt resumed from it"
+            elif not wanted and id(checkpoint) in healthy:
+                wanted = "from before the loss was non-finite"
+        elif damaged_too:
+            ground = Occasion.USER_COMMAND
+        elif checkpoint.state != "overtaken":
+            wanted = f"{checkpoint.state}, kept for inspection"
+
+        state = SavedState(
+            checkpoint.step,
+            is_readable=checkpoint.trouble is None,
+            is_being_read=checkpoint.step in needed.being_read,
+            is_pinned=checkpoint.step in needed.pinned,
+            changes="" if wanted else changes_of(checkpoint),
+        )
+        reason = wanted
+        if not wanted or state.is_pinned or state.is_being_read:
+            reason = find_reason_to_keep(state, ground)
+        if reason:
+            decided.append(RetentionDecision(checkpoint, True, reason, has_added_files=reason == state.changes))
+        else:
+            decided.append(RetentionDecision(checkpoint, False, _deletion_reason(checkpoint, keep)))
     return decided
+
+
+def find_successor(found: Sequence[CheckpointInfo]) -> Successor | None:
+    """Return the first complete checkpoint of `found`, which must be sorted newest first."""
+    return next((Successor(checkpoint.step) for checkpoint in found if checkpoint.state == "complete"), None)
 
 
 def _before_bad_loss(complete: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
@@ -78,16 +109,6 @@ def _before_bad_loss(complete: Sequence[CheckpointInfo]) -> list[CheckpointInfo]
     if False in losses:
         return list(complete[len(losses) - losses[::-1].index(False) :][:BEFORE_BAD_LOSS])
     return []
-
-
-def _protection_reason(one: CheckpointInfo, needed: ProtectedSteps) -> str:
-    if one.step in needed.being_read:
-        return "being read"
-    if one.step in needed.pinned:
-        return "pinned"
-    if one.step in needed.resumed_from and one.state == "complete":
-        return "the newest attempt resumed from it"
-    return ""
 
 
 def _retention_reason(step: int, place: int, keep: RetentionPolicy) -> str:

@@ -17,6 +17,7 @@ from typing import Any, Final
 from zrun.core.errors import CheckpointError
 from zrun.core.host.atomic_files import fsync_folder, write_bytes
 from zrun.core.host.shared_files import FILE_MODE
+from zrun.core.storage import reads
 from zrun.formats.checkpoint import digest as digests
 
 FORMAT: Final = 1
@@ -54,7 +55,7 @@ class Seal:
 
 def seal_path(checkpoint: Path) -> Path:
     """Return the path of a checkpoint's seal."""
-    if checkpoint.is_dir():
+    if reads.is_folder(checkpoint):
         return checkpoint / _IN_FOLDER
     return checkpoint.with_name(f".{checkpoint.name}{_SIDECAR_SUFFIX}")
 
@@ -93,10 +94,13 @@ def read(checkpoint: Path) -> Seal | None:
 
 
 def find_mismatch(checkpoint: Path, seal: Seal, *, deep: bool) -> str | None:
-    """Describe the first mismatch with the seal, or return None. Compares sizes, and with `deep` also digests."""
+    """Describe the first mismatch with the seal, or return None. Compares sizes, and with `deep` also digests.
+
+    Raises OSError if the storage fails.
+    """
     try:
         for file in seal.files:
-            path = checkpoint / file.path if checkpoint.is_dir() else checkpoint
+            path = checkpoint / file.path if reads.is_folder(checkpoint) else checkpoint
             try:
                 size = path.stat().st_size
             except FileNotFoundError:
@@ -104,12 +108,12 @@ def find_mismatch(checkpoint: Path, seal: Seal, *, deep: bool) -> str | None:
             if size != file.bytes:
                 return f"{file.path} has {size} bytes, not {file.bytes}"
         if deep:
-            paths = [checkpoint / file.path if checkpoint.is_dir() else checkpoint for file in seal.files]
+            paths = [checkpoint / file.path if reads.is_folder(checkpoint) else checkpoint for file in seal.files]
             with ThreadPoolExecutor(_THREADS) as pool:
                 for file, whole in zip(seal.files, pool.map(_is_intact, paths, seal.files), strict=True):
                     if not whole:
                         return f"{file.path}: digest mismatch: the data is corrupt"
-    except OSError as error:
+    except reads.ABSENT as error:
         return f"{error.filename or checkpoint}: {error.strerror or error}"
     except ValueError as error:  # unknown digest algorithm
         return f"its checksums cannot be verified: {error}"
@@ -124,7 +128,7 @@ def remove_orphans(folder: Path) -> None:
 
 
 def _files(checkpoint: Path) -> list[Path]:
-    if not checkpoint.is_dir():
+    if not reads.is_folder(checkpoint):
         return [checkpoint]
     return sorted(file for file in checkpoint.rglob("*") if file.is_file() and file != seal_path(checkpoint))
 

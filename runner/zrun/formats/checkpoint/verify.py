@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.errors import CheckpointError, StoreError
+from zrun.core.storage import reads
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.core.storage.protocol import MAX_OPEN_FILES, OpenFile, OpenFolder, read_blocks
@@ -32,6 +33,17 @@ Piece = tuple[str, str, Chunk]
 """(tensor, dtype, chunk)"""
 
 
+class _ReadProblem(str):
+    """A problem that is an error of the storage, and so proves no damage."""
+
+    __slots__ = ()
+
+
+def _describe(name: str, error: Exception) -> str:
+    text = f"{name}: {error}"
+    return _ReadProblem(text) if isinstance(error, OSError) and not isinstance(error, reads.ABSENT) else text
+
+
 @dataclass(frozen=True, slots=True)
 class VerifyResult:
     """The result of `verify`. The checkpoint is intact if `problems` is empty."""
@@ -44,6 +56,11 @@ class VerifyResult:
     @property
     def ok(self) -> bool:
         return not self.problems
+
+    @property
+    def damage(self) -> list[str]:
+        """The problems that prove the checkpoint corrupt."""
+        return [problem for problem in self.problems if not isinstance(problem, _ReadProblem)]
 
 
 def cores() -> int:
@@ -65,7 +82,7 @@ def verify(folder: StoragePath, on_bytes: Advance | None = None, threads: int | 
         except StoreError:
             raise
         except (OSError, CheckpointError, UnicodeDecodeError) as error:
-            return VerifyResult(folder, None, 0, [f"{MANIFEST}: {error}"])
+            return VerifyResult(folder, None, 0, [_describe(MANIFEST, error)])
         pool = stack.enter_context(ThreadPoolExecutor(threads or cores(), "zrun-verify"))
         advance = serialize_callback(on_bytes)
         unread: dict[str, str] = {}
@@ -97,7 +114,7 @@ def _read_index(place: OpenFolder, problems: dict[str, str], shard: ShardFile) -
     except CheckpointError as error:
         problem = str(error)
     except OSError as error:
-        problem = f"{shard.path}: {error}"
+        problem = _describe(shard.path, error)
     problems[shard.path] = problem
     return None
 
@@ -159,7 +176,7 @@ def _open_file(place: OpenFolder, shard: ShardFile) -> tuple[OpenFile | None, st
     except StoreError:
         raise
     except OSError as error:
-        return None, f"{shard.path}: {error.strerror or error}"
+        return None, _describe(shard.path, error)
     return file, "" if file.bytes == shard.bytes else f"{shard.path} has {file.bytes} bytes, not {shard.bytes}"
 
 
@@ -186,7 +203,7 @@ def _verify_header(file: OpenFile, shard: ShardFile, chunks: list[Piece], advanc
     except StoreError:
         raise
     except (OSError, ValueError) as error:
-        return [f"{shard.path}: {error}"]
+        return [_describe(shard.path, error)]
     return [f"{shard.path}: digest mismatch outside its tensors"]
 
 
@@ -198,7 +215,7 @@ def _verify_chunks(file: OpenFile, shard: ShardFile, batch: list[Piece], advance
         except StoreError:
             raise
         except (OSError, ValueError) as error:
-            return [*problems, f"{shard.path}: {name}: {error}"]
+            return [*problems, _describe(f"{shard.path}: {name}", error)]
         if not right:
             problems.append(f"{shard.path}: {name}: digest mismatch in bytes {chunk.start} to {chunk.end}")
     return problems

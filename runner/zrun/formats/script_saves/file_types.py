@@ -2,13 +2,13 @@
 
 import math
 import re
-import zipfile
 from collections.abc import Mapping
 from enum import IntEnum, IntFlag
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.errors import CheckpointError
+from zrun.core.storage import reads
 from zrun.formats.checkpoint.safetensors import parse_header
 
 _STATE_SUFFIXES: Final = {".pt", ".pth", ".ckpt", ".safetensors", ".distcp"}
@@ -93,17 +93,24 @@ def is_temporary(path: Path) -> bool:
 
 
 def is_complete(path: Path) -> bool:
-    """Return False for a missing or truncated file. A file of unknown format only has to be non-empty."""
+    """Return False for a missing or truncated file. A file of unknown format only has to be non-empty.
+
+    A file that cannot be read counts as complete. The script's own load then fails, and no older save is used.
+    """
     try:
-        if path.suffix == ".safetensors":
-            return is_complete_safetensors(path)
-        if path.suffix == ".distcp":
-            return path.with_name(".metadata").exists()
-        with path.open("rb") as file:
-            magic = file.read(2)
-        return zipfile.is_zipfile(path) if magic == b"PK" else bool(magic)
-    except OSError:
-        return False
+        return reads.retry(lambda: _has_its_end(path))
+    except OSError as error:
+        return not isinstance(error, reads.ABSENT)
+
+
+def _has_its_end(path: Path) -> bool:
+    if path.suffix == ".safetensors":
+        return is_complete_safetensors(path)
+    if path.suffix == ".distcp":
+        return reads.exists(path.with_name(".metadata"))
+    with path.open("rb") as file:
+        magic = file.read(2)
+    return reads.is_complete_zip(path) if magic == b"PK" else bool(magic)
 
 
 def is_complete_safetensors(path: Path) -> bool:

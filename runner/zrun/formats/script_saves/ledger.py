@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.host.private_files import open_append
+from zrun.core.storage import reads
 
 _NAME: Final = "saved-work.jsonl"
 
@@ -57,8 +58,11 @@ class Ledger:
     def read(self) -> list[Entry]:
         """Return the entries of every node that shares the run directory, oldest attempt first."""
         entries = []
-        for path in sorted({self.node_dir / _NAME, *self.node_dir.parent.glob(f"node-*/{_NAME}")}):
-            for line in path.read_bytes().splitlines() if path.exists() else ():
+        nodes = [folder for folder in reads.list_folder(self.node_dir.parent) if folder.name.startswith("node-")]
+        for folder in sorted({self.node_dir, *nodes}):
+            if not reads.exists(folder / _NAME):
+                continue
+            for line in (folder / _NAME).read_bytes().splitlines():
                 try:
                     entries.append(json.loads(line))
                 except ValueError:
@@ -66,5 +70,8 @@ class Ledger:
         return sorted(entries, key=lambda entry: entry["attempt"])
 
     def earlier(self) -> list[Entry]:
-        """Return the entries of earlier attempts."""
-        return [entry for entry in self.read() if entry["attempt"] < self.attempt] if self.attempt > 1 else []
+        """Return the entries of earlier attempts, which a resume depends on. Raises UnreadableError."""
+        if self.attempt <= 1:
+            return []
+        entries = reads.insist("zrun's record of the job's saves", self.read)
+        return [entry for entry in entries if entry["attempt"] < self.attempt]

@@ -99,8 +99,10 @@ def verify(where: str | None, step: int | None, as_json: bool) -> int:
     results: list[dict[str, Any]] = []
     with progress_bar("verifying", sum(f.manifest.bytes for f in chosen if f.manifest)) as advance:
         for one in chosen:
-            problems = checking.verify(one.path, advance).problems
-            _record_verification(one, problems)
+            result = checking.verify(one.path, advance)
+            problems = result.problems
+            if result.ok or result.damage:
+                _record_verification(one, result.damage)
             results.append({**to_row(one), "ok": not problems, "problems": problems})
     if as_json:
         console.put_json(results)

@@ -70,7 +70,7 @@ def unpin(step: int, where: str | None, as_json: bool) -> int:
     metavar="AGE",
     help="Delete files left by failed saves once they have been unmodified for this long.",
 )
-@click.option("--damaged", is_flag=True, help="Also delete partial and corrupt checkpoints.")
+@click.option("--damaged", is_flag=True, help="Also delete partial, corrupt and all overtaken checkpoints.")
 @json_option
 def prune(
     where: str | None, dry_run: bool, last: int | None, every: int | None, older_than: str, damaged: bool, as_json: bool

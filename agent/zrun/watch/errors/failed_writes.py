@@ -1,0 +1,146 @@
+"""Finds out whether a write of the script has failed for lack of space. Only an errno or a probe can say that.
+
+torch and NumPy report a failed write without its errno, so their messages may as well mean that the storage is away.
+"""
+
+import errno
+import os
+import re
+import resource
+import tempfile
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.outage import Outage
+
+PROBE_BYTES: Final = 64 << 20
+"""A failed write may have freed its last blocks, or its whole file, so one byte would often fit."""
+_PROBE_BLOCK: Final = 1 << 20
+_PROBE_WITHIN_S: Final = 10.0
+_NO_SPACE: Final = re.compile(r"\[errno (28|122)\]|no space left|disk quota", re.IGNORECASE)
+"""ENOSPC and EDQUOT, of which native code passes on only the text."""
+_WITHOUT_ERRNO: Final = re.compile(
+    r"unexpected pos \d+ vs|pytorchstreamwriter failed writing|iostream error|\d+ requested and \d+ written",
+    re.IGNORECASE,
+)
+_SHARED_MEMORY: Final = re.compile(r"</torch_|shared memory", re.IGNORECASE)
+_FINDING: Final = "_zrun_failed_write"
+_REMEMBERED_FOLDERS: Final = 16
+_written_folders: dict[str, None] = {}
+
+
+@dataclass(frozen=True, slots=True)
+class FailedWrite:
+    file: Path | None
+    is_full: bool
+    """An errno or a probe beside the file has shown a lack of space."""
+
+
+def remember_folder(folder: Path) -> None:
+    """Note where the script writes, because the error of a write to an open file names no path."""
+    _written_folders.pop(str(folder), None)
+    _written_folders[str(folder)] = None
+    for name in list(_written_folders)[:-_REMEMBERED_FOLDERS]:
+        _written_folders.pop(name, None)
+
+
+def examine(errors: Sequence[BaseException], target: object = None) -> FailedWrite | None:
+    """Return the write in a chain of exceptions that a lack of space may have failed, if there is one.
+
+    `target` is the path that the script was writing, if the caller knows it. The error keeps the answer.
+    """
+    for error in errors:
+        if target is None and _FINDING in vars(error):
+            return FailedWrite(*vars(error)[_FINDING])
+
+    suspects = [error for error in errors if _NO_SPACE.search(str(error)) and not _SHARED_MEMORY.search(str(error))]
+    is_full = bool(suspects)
+    if not is_full:
+        suspects = [error for error in errors if _WITHOUT_ERRNO.search(str(error))]
+    if not suspects:
+        return None
+
+    file = _find_file(suspects, target)
+    if not is_full and file is not None:
+        if _has_reached_size_limit(file):
+            return None
+        is_full = lacks_space(file.parent)
+    vars(suspects[0])[_FINDING] = (file, is_full)  # plain values, because the script may pickle its error
+    return FailedWrite(file, is_full)
+
+
+def describe(errors: Sequence[BaseException]) -> dict[str, Any]:
+    """Return the fields that a failed write adds to an error report."""
+    try:
+        write = examine(errors)
+    except Exception:  # an exception's own code may fail, and must not cost the report
+        return {}
+    if write is None:
+        return {}
+    if write.file is not None and write.is_full:
+        return {"file_without_space": str(write.file)}
+
+    fields: dict[str, Any] = {"written_folders": list(_written_folders)}
+    if write.is_full or any(isinstance(error, OSError) and error.errno for error in errors):
+        return fields
+    fields["code"] = ErrorCode.WRITE_FAILED
+    if write.file is not None:
+        fields["outage"] = Outage.STORAGE
+    return fields
+
+
+def lacks_space(folder: Path, size: int = PROBE_BYTES) -> bool:
+    """Return whether a probe of `size` bytes fails for lack of space. Another error, or no answer, proves nothing."""
+    refused = threading.Event()
+
+    def probe() -> None:
+        try:
+            _write_probe(nearest_existing(folder), size)
+        except OSError as error:
+            if error.errno in {errno.ENOSPC, errno.EDQUOT}:
+                refused.set()
+
+    thread = threading.Thread(target=probe, name="zrun-space-probe", daemon=True)
+    thread.start()
+    thread.join(_PROBE_WITHIN_S)
+    return refused.is_set()
+
+
+def nearest_existing(path: Path) -> Path:
+    """Raises OSError."""
+    absolute = path.absolute()
+    return next(place for place in (absolute, *absolute.parents) if place.exists())
+
+
+def _write_probe(folder: Path, size: int) -> None:
+    block = os.urandom(min(size, _PROBE_BLOCK))  # zeros would take no space on a file system that compresses
+    with tempfile.TemporaryFile(dir=folder) as file:
+        for _ in range(0, size, _PROBE_BLOCK):
+            file.write(block)
+        file.flush()
+        os.fsync(file.fileno())  # NFS reports a full disk only now
+
+
+def _find_file(errors: Sequence[BaseException], target: object) -> Path | None:
+    """A writer may stage its file elsewhere, so the error's own file comes first."""
+    names: list[object] = []
+    for error in errors:
+        if isinstance(error, OSError):
+            names += [error.filename2, error.filename]  # a failed copy or move names its source first
+    for name in (*names, target):
+        if isinstance(name, str | bytes | os.PathLike):
+            return Path(os.path.realpath(os.fsdecode(name)))
+    return None
+
+
+def _has_reached_size_limit(file: Path) -> bool:
+    """No wait and no deletion helps against `ulimit -f`."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
+    with suppress(OSError):
+        return limit != resource.RLIM_INFINITY and file.stat().st_size >= limit
+    return False
