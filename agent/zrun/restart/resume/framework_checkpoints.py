@@ -302,10 +302,8 @@ class FrameworkCheckpoints:
         return chosen.step
 
     def _has_fixed_size(self, path: Path) -> bool:
-        """Unless the storage shows otherwise, a checkpoint may not load on another number of ranks."""
-        with self._extras.untracked(), suppress(OSError):
-            return reads.retry(lambda: has_fixed_size(path))
-        return True
+        with self._extras.untracked():
+            return has_fixed_size(path)
 
     def _judge(self, step: int) -> tuple[Path, SaveTerms] | None:
         """Return the checkpoint saved after the job's `step` and its terms, or None if a restart would not use it."""
@@ -381,9 +379,11 @@ class FrameworkCheckpoints:
             chosen = self._avoid_failed_state(self._tracker, state, misfits) or chosen
         failed = failed_loads.of_last_attempt(self._tracker.entries, self._rank.attempt)
         failed = {path: error for path, error in failed.items() if path not in misfits}
-        if chosen.path in failed and (other := self._select_for_resume(state, without={*failed, *misfits})).path is not None:
-            self._rank.warn(f"passing over {chosen.path}, because loading it has raised {failed[chosen.path]}")
-            chosen = other
+        if chosen.path in failed:
+            other = self._select_for_resume(state, without={*failed, *misfits})
+            if other.path is not None:
+                self._rank.warn(f"passing over {chosen.path}, because loading it has raised {failed[chosen.path]}")
+                chosen = other
         if state is not None and chosen.path == state.path:
             return None, chosen.reason
         for skipped in chosen.skipped:

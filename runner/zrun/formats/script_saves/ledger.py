@@ -43,8 +43,7 @@ class Ledger:
         while True:
             try:
                 line = self._unwritten.popleft()
-                with os.fdopen(open_append(self.node_dir / _NAME), "ab") as file:
-                    file.write(line)
+                self._write(line)
             except IndexError:
                 return
             except OSError as error:
@@ -54,6 +53,18 @@ class Ledger:
                     self._warn = None  # once is enough
                     warn(f"zrun cannot write {self.node_dir / _NAME} ({error}), so a restart may miss the next saves")
                 return
+
+    def _write(self, line: bytes) -> None:
+        """Try twice, because this may be the attempt's last entry. Raises OSError."""
+        try:
+            self._write_once(line)
+        except OSError:
+            self._write_once(line)
+
+    def _write_once(self, line: bytes) -> None:
+        with os.fdopen(open_append(self.node_dir / _NAME), "ab", buffering=0) as file:
+            while line:
+                line = line[file.write(line) :]
 
     def read(self) -> list[Entry]:
         """Return the entries of every node that shares the run directory, oldest attempt first."""
