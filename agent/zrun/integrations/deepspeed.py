@@ -4,6 +4,7 @@ The general hooks miss them: ZeRO steps its inner optimizer once per group and o
 `engine.eval()` bypasses `Module.eval`.
 """
 
+import weakref
 from functools import partial
 from typing import Any, Final
 
@@ -22,6 +23,8 @@ class _EngineOptimizer:
 
     def __init__(self, engine: Any) -> None:
         self.param_groups = [{"params": [one for one in engine.module.parameters() if one.requires_grad]}]
+        self.zrun_engine = weakref.ref(engine)
+        """Leads the checks of a resume to the real optimizer's state and rates."""
 
 
 def install(patches: Patches, rank: RankContext) -> None:

@@ -64,13 +64,14 @@ class ModuleIndex:
         return found
 
     @cached_property
-    def _pending_dtypes(self) -> dict[int, torch.dtype]:
+    def pending_dtypes(self) -> dict[int, torch.dtype]:
+        """By the id of a tensor, the dtype to which an engine is going to cast it."""
         adapters = self.adapters.values()
-        return {id(parameter): dtype for adapter in adapters for parameter, dtype in adapter.pending_casts()}
+        return {id(tensor): dtype for adapter in adapters for tensor, dtype in adapter.pending_casts()}
 
     def describe(self, parameter: torch.Tensor) -> tuple[tuple[int, ...], torch.dtype]:
         """Return the shape and dtype of a whole parameter as it is saved, even if an engine has partitioned it."""
-        pending = self._pending_dtypes.get(id(parameter))
+        pending = self.pending_dtypes.get(id(parameter))
         for tensor, segment in self.segments.get(id(parameter), ()):
             return tuple(segment.shape), pending or tensor.dtype
         return tuple(parameter.shape), pending or parameter.dtype

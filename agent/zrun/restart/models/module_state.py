@@ -27,13 +27,18 @@ class NonPersistentBuffers:
     """
 
     def __init__(self, model: ModuleIndex) -> None:
-        self._unchanged = {name: _signature(buffer) for name, buffer in _buffers(model).items()}
+        self._unchanged: dict[str, list[object]] = {}
+        """The signatures that count as initial. An engine's cast is no change, because a restart repeats it."""
+        for name, buffer in _buffers(model).items():
+            self._unchanged[name] = [_signature(buffer)]
+            if buffer is not None and id(buffer) in model.pending_dtypes:
+                self._unchanged[name].append(_signature(buffer.to(model.pending_dtypes[id(buffer)])))
 
     def changed(self, model: ModuleIndex) -> dict[str, torch.Tensor | None]:
         """The buffers that have changed at any call so far. Synchronizes with the device."""
         buffers = _buffers(model)
         self._unchanged = {
-            name: initial for name, initial in self._unchanged.items() if _signature(buffers.get(name)) == initial
+            name: initial for name, initial in self._unchanged.items() if _signature(buffers.get(name)) in initial
         }
         return {name: buffer for name, buffer in buffers.items() if name not in self._unchanged}
 

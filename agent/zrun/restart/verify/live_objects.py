@@ -29,9 +29,44 @@ def optimized(of: Iterable[Any]) -> dict[str, Any]:
     return {str(position): tensor for position, tensor in enumerate(tensors.values())}
 
 
+def adapter_behind(optimizer: Any) -> Any:
+    """Return the adapter of an engine, given the engine or what stands for it in the count of steps. Otherwise None."""
+    from zrun.watch.objects.engines.registry import adapter_of  # it imports torch
+
+    reference = vars(optimizer).get("zrun_engine")
+    return adapter_of(optimizer if reference is None else reference())
+
+
+def real_optimizer(optimizer: Any) -> Any:
+    """Return the optimizer that an engine owns, or any other optimizer as it is."""
+    adapter = adapter_behind(optimizer)
+    return optimizer if adapter is None else adapter.optimizer()
+
+
+def master_weights(optimizer: Any) -> list[Any]:
+    """Return the copies that an engine updates in the place of the parameters."""
+    adapter = adapter_behind(optimizer)
+    if adapter is None or adapter.unsupported():
+        return []
+    return [partition.tensor for group in adapter.master_weights() for partition in group]
+
+
+def weights_of(model: Any, *, trained_only: bool = False) -> dict[str, Any]:
+    """Return this rank's part of each parameter of a ModuleIndex, from where a snapshot reads it."""
+    weights = {}
+    for name, parameter in model.parameters.items():
+        if trained_only and not parameter.requires_grad:
+            continue
+        weights[name] = parameter
+        for partition, segment in model.segments.get(id(parameter), ()):
+            if partition is not local_part(parameter):  # the parameter is a placeholder
+                weights[name] = local_part(partition).detach().flatten()[segment.offset :][: segment.length]
+    return weights
+
+
 def local_part(tensor: Any) -> Any:
-    """Return this rank's shard of a tensor of ZeRO-3 or of a DTensor, and any other tensor as it is."""
-    for attribute in ("ds_tensor", "_local_tensor"):
+    """Return this rank's shard of a tensor of ZeRO-3, FSDP1 or FSDP2, and any other tensor as it is."""
+    for attribute in ("ds_tensor", "_local_shard", "_local_tensor"):
         if (part := getattr(tensor, attribute, None)) is not None:
             tensor = part
     return tensor

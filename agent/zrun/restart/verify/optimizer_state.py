@@ -17,21 +17,42 @@ class Sample(TypedDict):
 
 
 def take(optimizers: Iterable[Any], limit: int | None = _MAX_TENSORS) -> Sample:
-    """Sample the state of the optimizers, and their rates.
+    """Sample the state of the optimizers or engines, and their rates. Master weights count as state.
 
     The rates of a wrapped optimizer are left out, because its wrapper may pass them on only during the step.
     """
-    from zrun.restart.models.nested_optimizers import with_nested
+    optimizers = list(optimizers)
+    # Not an even stride over the state as it is, which could meet only the step counts.
+    tensors = sorted(_state_tensors(optimizers), key=lambda tensor: tensor.ndim)
+    tensors += [master for optimizer in optimizers for master in live_objects.master_weights(optimizer)]
 
-    nested = with_nested({str(index): one for index, one in enumerate(optimizers)})
-    holders = [getattr(one, "optim", one) for one in nested.values()]  # ZeroRedundancyOptimizer
-    states = [state for one in holders for state in getattr(one, "state", {}).values()]
-    values = [value for state in states if isinstance(state, dict) for value in state.values()]
-    # Not an even stride over `values`, which could meet only the step counts.
-    tensors = sorted((value for value in values if hasattr(value, "ndim")), key=lambda value: value.ndim)
-    groups = [getattr(one, "param_groups", ()) for name, one in nested.items() if name[-1].isdigit()]
+    groups = [getattr(one, "param_groups", ()) for name, one in _with_nested(optimizers).items() if name[-1].isdigit()]
     rates = [[float(group.get("lr") or 0) for group in of_one] for of_one in groups if of_one]
     return Sample(state=digests.take({str(index): one for index, one in enumerate(tensors)}, limit), rates=rates)
+
+
+def _with_nested(optimizers: list[Any]) -> dict[str, Any]:
+    from zrun.restart.models.nested_optimizers import with_nested
+
+    return with_nested({str(index): live_objects.real_optimizer(one) for index, one in enumerate(optimizers)})
+
+
+def _state_tensors(optimizers: list[Any]) -> list[Any]:
+    holders = [getattr(one, "optim", one) for one in _with_nested(optimizers).values()]  # ZeroRedundancyOptimizer
+    states = [state for holder in holders for state in getattr(holder, "state", {}).values()]
+    values = [value for state in states if isinstance(state, dict) for value in state.values()]
+    return [value for value in values if hasattr(value, "ndim")]
+
+
+def _can_read_moments(optimizers: list[Any]) -> bool:
+    """False if the optimizers have more state than counters, and a sample has none of it, as if it is quantized."""
+    moments = [tensor for tensor in _state_tensors(optimizers) if tensor.ndim]
+    return not moments or any(digests.readable_part(tensor) is not None for tensor in moments)
+
+
+def _is_blank(sample: Sample) -> bool:
+    """Whether there is nothing to compare with. Up to 0.5.0, every sample of a DeepSpeed engine was like this."""
+    return not sample["state"] and not any(map(any, sample["rates"]))
 
 
 def compare_with_save(recorded: Sample, stepped: list[Any], *, is_own: bool, has_final_rates: bool) -> list[Result]:
@@ -40,9 +61,13 @@ def compare_with_save(recorded: Sample, stepped: list[Any], *, is_own: bool, has
     Unless the sample `is_own`, it is another rank's, and may be of another shard. Unless it `has_final_rates`, a
     scheduler may have stepped after it.
     """
-    live = take(stepped, None)
+    if _is_blank(recorded):
+        return []
+    optimizers = stepped
+    live = take(optimizers, None)
     if not live["rates"] or _differences(recorded, live):  # others have not stepped yet
-        live = take([*stepped, *live_objects.optimizers()], None)
+        optimizers = [*stepped, *live_objects.optimizers()]
+        live = take(optimizers, None)
     unsure = set() if has_final_rates and is_own else {Risk.LEARNING_RATE_DIFFERS}
     if not is_own and live["state"]:
         unsure.add(Risk.OPTIMIZER_DIFFERS)
@@ -50,21 +75,21 @@ def compare_with_save(recorded: Sample, stepped: list[Any], *, is_own: bool, has
     certain = {risk: what for risk, what in found.items() if risk not in unsure}
     if not live["rates"] or (found and not certain):
         return []
-    return _results(certain, hint_for(Risk.OPTIMIZER_DIFFERS))
+    return _results(certain, optimizers, hint_for(Risk.OPTIMIZER_DIFFERS))
 
 
 def compare_with_restore(recorded: Sample, optimizers: list[Any], *, after_hooks: bool) -> list[Result]:
     """Compare the optimizers with their sample from zrun's restore. Only the start hooks must not change them."""
     found = _differences(recorded, take(optimizers, None))
-    if not optimizers or (Risk.OPTIMIZER_DIFFERS in found and not after_hooks):
+    if _is_blank(recorded) or (Risk.OPTIMIZER_DIFFERS in found and not after_hooks):
         return []
-    return _results(found if after_hooks else {}, "Set up the optimizer only at step 0.")
+    return _results(found if after_hooks else {}, optimizers, "Set up the optimizer only at step 0.")
 
 
-def _results(differences: dict[Risk, str], hint: str) -> list[Result]:
-    return [FoundRisk(risk, f"after the resume, {what}", hint) for risk, what in differences.items()] or [
-        Agreed.OPTIMIZER
-    ]
+def _results(differences: dict[Risk, str], optimizers: list[Any], hint: str) -> list[Result]:
+    if differences:
+        return [FoundRisk(risk, f"after the resume, {what}", hint) for risk, what in differences.items()]
+    return [Agreed.OPTIMIZER] if _can_read_moments(optimizers) else []
 
 
 def _differences(recorded: Sample, live: Sample) -> dict[Risk, str]:

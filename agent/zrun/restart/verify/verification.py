@@ -151,7 +151,7 @@ class Verifier:
         """Record the TrainState that zrun has just restored."""
         with self.guard, self.paused():
             optimizers = optimizer_state.take(state.optimizers.values())
-            self._restored = weakref.ref(state), digests.take(state.parameters()), optimizers
+            self._restored = weakref.ref(state), digests.take(_weights_of(state)), optimizers
             if not self._training.uses_session:  # it measures its steps
                 self.repeats = RepeatedSteps(self._rank, step, {}, range(self._rank.attempt - 1, 0, -1)[:3])
 
@@ -293,7 +293,7 @@ class Verifier:
         if (state := reference()) is None:
             return
         with self.guard:
-            trained = {name: one for name, one in state.parameters().items() if one.requires_grad}
+            trained = _weights_of(state, trained_only=True)
             result = digests.compare(digest, digests.take(trained, limit=None))
             if result.different and after_hooks:
                 self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=False)
@@ -349,7 +349,7 @@ class Verifier:
         risks = self._rank.count_risks()
         self._conclude(resume, reference, result)
         if comparable and not result.different and reference.optimizer is not None:
-            stepped = list(self._weights.optimizers)
+            stepped = list(self._weights.optimizers) or self._weights.engines()
             is_own = self._weights.is_own(reference)
             self._report(
                 optimizer_state.compare_with_save(
@@ -412,6 +412,15 @@ class Verifier:
         hint += " To leave resuming to the script, set checkpoint.resume to never."
         self._rank.report_risk(WEIGHTS_NOT_RESTORED, what, hint)
         raise ResumeRiskError(what, hint)
+
+
+def _weights_of(state: Any, *, trained_only: bool = False) -> Tensors:
+    """Return this rank's weights in a TrainState."""
+    return {
+        f"{component}/{name}": tensor
+        for component, model in state.indexes().items()
+        for name, tensor in live_objects.weights_of(model, trained_only=trained_only).items()
+    }
 
 
 def verifier_of(rank: RankContext) -> Verifier:

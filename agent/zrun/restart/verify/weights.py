@@ -35,7 +35,12 @@ class Weights:
         """Return the parameters that are being trained."""
         if self.model is None:
             return self._parameters()
-        return {name: tensor for name, tensor in self._parameters().items() if tensor.requires_grad}
+        return live_objects.weights_of(_index(self.model), trained_only=True)
+
+    def engines(self) -> list[Any]:
+        """Return the model's engines that own an optimizer."""
+        adapters = () if self.model is None else _index(self.model).adapters.values()
+        return [adapter.engine for adapter in adapters if adapter.optimizer() is not None]
 
     def take(self) -> Digest:
         return digests.take(self.trained())
@@ -93,7 +98,7 @@ class Weights:
 
     def _parameters(self) -> Tensors:
         model = self.model
-        return live_objects.optimized(self.optimizers) if model is None else _index(model).parameters
+        return live_objects.optimized(self.optimizers) if model is None else live_objects.weights_of(_index(model))
 
     def _replicated(self) -> set[int]:
         """Return the ids of the parameters that DDP keeps equal on all ranks."""

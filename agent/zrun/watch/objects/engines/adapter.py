@@ -75,12 +75,12 @@ class EngineAdapter:
         """Yield the partitions that hold the data of sharded parameters."""
         return ()
 
-    def pending_casts(self) -> Iterable[tuple[nn.Parameter, torch.dtype]]:
-        """Yield the parameters that the engine's first forward pass will cast, each with its new dtype."""
+    def pending_casts(self) -> Iterable[tuple[torch.Tensor, torch.dtype]]:
+        """Yield the parameters and buffers that the engine's first forward pass will cast, each with its new dtype."""
         return ()
 
     def apply_casts(self) -> None:
-        """Make the `pending_casts` now. Called before each save and each load."""
+        """Make the parameters' `pending_casts` now. Called before each save and each load."""
 
     def optimizer(self) -> Optimizer | None:
         """Return the torch optimizer that the engine owns."""

@@ -63,7 +63,13 @@ class Fsdp1Adapter(EngineAdapter):
         elif self._handle.uses_sharded_strategy:  # the optimizer holds each parameter's view of the flat shard
             yield from (Partition(one.parameter, [replace(one, offset=0)]) for one in segments)
 
-    def pending_casts(self) -> Iterator[tuple[nn.Parameter, torch.dtype]]:
+    def pending_casts(self) -> Iterator[tuple[torch.Tensor, torch.dtype]]:
+        yield from self._stale_parameters()
+        dtype = self.engine.mixed_precision.buffer_dtype
+        if dtype is not None and self.engine._is_root is None:  # no forward pass has initialized it
+            yield from ((buffer, dtype) for buffer in self.engine.buffers() if buffer.is_floating_point())
+
+    def _stale_parameters(self) -> Iterator[tuple[nn.Parameter, torch.dtype]]:
         # For mixed precision, Accelerate casts only the flat parameter. The originals keep the old memory until a
         # forward pass writes them back and makes them views again.
         flat = self._flat
@@ -73,7 +79,7 @@ class Fsdp1Adapter(EngineAdapter):
         yield from ((parameter, dtype) for parameter in flat._params or () if parameter.dtype != dtype)
 
     def apply_casts(self) -> None:
-        if any(self.pending_casts()):
+        if any(self._stale_parameters()):
             self._handle._writeback_orig_params()
             self._handle._use_sharded_views()
 
