@@ -207,3 +207,42 @@ def test_what_systems_set_does_not_count():
         "KUBERNETES_SERVICE_HOST=a WEB_SERVICE_HOST=a WEB_SERVICE_PORT=1 WEB_PORT=a WEB_PORT_80_TCP_ADDR=a WEB_SIZE=1"
     )
     assert counting(dict(one.split("=") for one in given.split())) == {"WEB_SIZE": "1"}
+
+
+def variable(name, text, nodes=""):
+    value = Reader(Path.cwd(), {"SLURM_JOB_NODELIST": nodes}, time.time()).value(text, name, by_command=False)
+    return Identity("", [value]).hidden("job")
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "expected"),
+    [
+        ("launch --ip gpu09 --lr 1", "launch --ip r1-n7 --lr 1", "same"),
+        ("launch --ip gpu09 --lr 1", "launch --ip r1-n7 --lr 2", "different"),
+        ("launch --ip 127.0.0.2 -m", "launch --ip 127.0.0.3 -m", "same"),
+        ("gpu09 gpu10 gpu17", "r1-n7 r2-n7 big", "same"),
+        ("gpu09:8,gpu10:8", "r1-n7:8,r2-n7:8", "same"),
+        ("srun -w gpu[09-10,17]", "srun -w r[1-2]-n[7],big", "same"),
+        ("http://gpu17:8000/v1", "http://big:8000/v1", "same"),
+        ("out/gpu09", "out/r1-n7", "moved"),
+        ("--server gpu09", "--server big", "different"),
+        ("--server gpu11", "--server r1-n7", "different"),
+        ("gpu091", "r1-n71", "different"),
+    ],
+)
+def test_a_resubmission_may_name_its_own_nodes(before, now, expected):
+    assert relation(variable("CMD", before, "gpu[09-10,17]"), variable("CMD", now, "r[1-2]-n[7],big")) == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "before", "now", "expected"),
+    [
+        ("LD_LIBRARY_PATH", "/site", "/site:/site", "same"),
+        ("PYTHONPATH", "src:/lib:", "src:/lib:src:/lib:", "same"),
+        ("PYTHONPATH", "/a:/b", "/b:/a:/b", "different"),
+        ("PYTHONPATH", "/a", "/a:/b", "different"),
+        ("WIDTHS", "64:32", "64:64:32", "different"),
+    ],
+)
+def test_a_search_path_may_repeat_its_entries(name, before, now, expected):
+    assert relation(variable(name, before), variable(name, now)) == expected

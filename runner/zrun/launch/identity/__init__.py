@@ -4,6 +4,8 @@ They are the same if their settings, their words and their variables are. Only t
 differ, because nobody chooses them:
 
 - a port, or the address at which the job's processes meet;
+- the names of the nodes that Slurm has allocated;
+- the repeated entries of a search path;
 - the time at which the command was given;
 - the name of a temporary file or folder, if its content is the same.
 

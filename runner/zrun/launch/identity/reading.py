@@ -13,10 +13,14 @@ from typing import Final
 
 from zrun.core.strings import moments
 from zrun.launch.identity import contents
+from zrun.launch.identity.allocation import Allocation
 from zrun.launch.identity.values import Value, digest
 
 _PORT: Final = re.compile(r"""((?<![a-z])port["']?\s*[=:\s]\s*["']?)\d{4,5}(?![\w.])""", re.IGNORECASE)
 _ADDRESS: Final = re.compile(r"(?<![\w.-])(?P<scheme>tcp://)?(?P<host>[\w.-]+|\[[\da-f:]+\]):\d{4,5}(?![\w.])")
+_IP_ADDRESS: Final = re.compile(r"(?<![\w.])\d{1,3}(\.\d{1,3}){3}(?![\w.])")
+_NAMED_AFTER_NODE: Final = re.compile(r"(?<!/)[/_.-]<node|<node[^>]*>[/_.-]")
+"""A node's name as a part of a longer one, which may be that of a result."""
 _DESCRIPTORS: Final = ("/dev/fd/", "/proc/self/fd/")
 _SHARED_ROOT: Final = Path("/tmp")  # noqa: S108 - nothing is written there
 _TEMPORARY: Final = "<temporary>"
@@ -47,6 +51,8 @@ class Reader:
         name = socket.gethostname()
         machines = (variables.get("MASTER_ADDR"), variables.get("SLURM_JOB_NODELIST"))
         self._machines = {"localhost", name, name.partition(".")[0], *filter(None, machines)}
+        self._node_list = variables.get("SLURM_JOB_NODELIST", "")
+        self._allocation = Allocation(self._node_list)
 
     def words(self, words: Sequence[str], *, by_command: bool) -> list[Value]:
         options = (before if before.startswith("-") else "" for before in ("", *words))
@@ -57,15 +63,17 @@ class Reader:
 
         With `by_command`, the command has chosen the value while it ran, so it may have written a file of that name.
         """
-        head, equals, last = text.rpartition("=")
+        head, equals, last = _without_repeated_entries(text, name).rpartition("=")
         with suppress(OSError, ValueError):  # then it is no path
             if last and (file := self._as_file(last, by_command=by_command)) is not None:
                 return Value(text, head + equals + file.shape, file.content, file.is_written, file.is_place)
+
         shape = self._without_ports(f"{name}={head}{equals}{'<machine>' if self._is_machine(last) else last}")
+        shape = self._without_nodes(shape.removeprefix(f"{name}="))
         timeless = moments.mask_times(shape, self._earliest, self._latest)
         if timeless == shape or self._is_input(last):
-            return Value(text, shape.removeprefix(f"{name}="))
-        return Value(text, timeless.removeprefix(f"{name}="), is_place=True)
+            return Value(text, shape, is_place=bool(_NAMED_AFTER_NODE.search(shape)))
+        return Value(text, timeless, is_place=True)
 
     def has_date(self, text: str) -> bool:
         """Whether the text holds a day on which the command has run."""
@@ -134,6 +142,13 @@ class Reader:
 
         return _ADDRESS.sub(mask, _PORT.sub(r"\1<port>", text))
 
+    def _without_nodes(self, text: str) -> str:
+        """A batch script may export a whole command line, with the name or the address of its first node in it."""
+        if not self._node_list:
+            return text
+        text = _IP_ADDRESS.sub(lambda address: "<machine>" if self._is_machine(address[0]) else address[0], text)
+        return self._allocation.mask(text)
+
     def _is_machine(self, name: str) -> bool:
         """Whether the name is that of this machine or of its allocation."""
         if name in self._machines:
@@ -144,3 +159,10 @@ class Reader:
                 probe.bind((name, 0))  # possible only with one of this machine's own addresses
             return True
         return False
+
+
+def _without_repeated_entries(text: str, name: str) -> str:
+    """A search path grows each time that a batch script submits itself, but only an entry's first place matters."""
+    if name.endswith("PATH") or name == "LD_PRELOAD":
+        return ":".join(dict.fromkeys(text.split(":")))
+    return text

@@ -11,7 +11,7 @@ _PREFIXES: Final = (
     # schedulers
     *("SLURM_", "SLURMD_", "SRUN_", "SBATCH_", "SALLOC_", "PBS_", "SGE_", "LSB_", "LSF_", "_CONDOR_", "AWS_BATCH_"),
     # launchers
-    *("ZRUN_", "PET_", "TORCHELASTIC_", "PMI_", "PMIX_", "OMPI_", "PRTE_", "I_MPI_", "HYDRA_LAUNCHER_"),
+    *("ZRUN_", "PET_", "TORCHELASTIC_", "PMI_", "PMIX_", "OMPI_", "PRTE_", "I_MPI_", "HYDRA_LAUNCHER_", "PALS_"),
     # containers and services
     *("KUBERNETES_", "ENROOT_", "APPTAINER_", "SINGULARITY_", "SYSTEMD_"),
     # devices and networks

@@ -1,0 +1,42 @@
+"""Finds the names of a Slurm allocation's nodes in a text. A resubmitted job gets other nodes. Pure."""
+
+import re
+from typing import Final
+
+_ENTRY: Final = re.compile(r"(?:[^,\[\]]|\[[^\]]*\])+")
+_RANGES: Final = re.compile(r"\[(\d{1,6}(?:-\d{1,6})?(?:,\d{1,6}(?:-\d{1,6})?)*)\]")
+
+
+class Allocation:
+    """The nodes of a list such as `gpu[01-03,17],big1`. Without Slurm, the list is empty."""
+
+    def __init__(self, node_list: str) -> None:
+        names = [name for entry in _ENTRY.findall(node_list) for name in _expand(entry)]
+        # A node keeps its position, so that the members of a sweep over the nodes stay apart.
+        self._masks = {name: f"<node {position}>" for position, name in enumerate(names)}
+        if len(names) > 1:
+            self._masks[node_list] = "<nodes>"
+            self._masks[",".join(names)] = "<nodes>"
+
+        longest_first = sorted(self._masks, key=len, reverse=True)
+        self._pattern = re.compile(rf"(?<![a-zA-Z0-9])({'|'.join(map(re.escape, longest_first))})(?![a-zA-Z0-9])")
+
+    def mask(self, text: str) -> str:
+        if not self._masks:
+            return text
+        return self._pattern.sub(lambda name: self._masks[name[0]], text)
+
+
+def _expand(entry: str) -> list[str]:
+    ranges = _RANGES.search(entry)
+    if ranges is None:
+        return [entry]
+
+    prefix = entry[: ranges.start()]
+    suffixes = _expand(entry[ranges.end() :])
+    names = []
+    for span in ranges[1].split(","):
+        first, _, last = span.partition("-")
+        for number in range(int(first), int(last or first) + 1):
+            names += [f"{prefix}{number:0{len(first)}}{suffix}" for suffix in suffixes]
+    return names
