@@ -12,12 +12,14 @@ from zrun.core.errors import UsageError
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.formats.metrics.losses import LOSS
 from zrun.restart.losses import LossMonitor, NoLossMonitor
+from zrun.restart.resume.settings import of_groups
 from zrun.restart.script_saves.hooks import session_begins
 from zrun.state.audit.session import Audit, NoAudit
 from zrun.state.components import rng
 from zrun.state.components.progress import Progress
 from zrun.state.data.loader import Loader, Share
 from zrun.state.saves.state_saver import StateSaver
+from zrun.state.session import optimizer_settings
 from zrun.state.session.components import Components
 from zrun.state.session.feeder import Feeder
 from zrun.state.session.run_state import RunState
@@ -116,7 +118,11 @@ class Loop:
         settings = context.settings
         if settings.on_bad_loss != "off":
             self._losses = LossMonitor(context, self.rank, self._world_size)
+
+        built = of_groups(self.train_state.param_groups())
         restored = self.saver.restore(fingerprint, total, strategy, self._rng.rank)
+        optimizer_settings.check(context, built, of_groups(self.train_state.param_groups()) if restored else None)
+
         if restored is not None:
             self.step = restored.step
             context.data_position_unknown = self.feeder.source is None and restored.step > 0
