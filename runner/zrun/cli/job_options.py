@@ -10,8 +10,9 @@ from zrun.cli.options import env_file_option
 from zrun.cli.output import console
 from zrun.core import env
 from zrun.core.strings.redact import looks_secret
+from zrun.launch.job_file_record import JobFileRecord
 from zrun.spec.job import JobSpec
-from zrun.spec.load import load_job
+from zrun.spec.load import load_job, read_source
 from zrun.spec.syntax.env_file import read_env_files
 
 
@@ -33,6 +34,20 @@ def load_with_env_files(file: Path, env_files: Sequence[Path], **options: Any) -
     if stored := [name for name in from_files if name in spec.env and looks_secret(name)]:
         console.say(f"zrun: warning: {', '.join(stored)} will be stored with the run; list secrets under `secrets`")
     return spec
+
+
+def describe_additions(
+    file: Path,
+    spec: JobSpec,
+    arguments: Sequence[str],
+    overrides: Sequence[str],
+    variables: Sequence[str],
+    env_files: Sequence[Path],
+) -> JobFileRecord:
+    """Return what the command line and this shell have added to the job file."""
+    names = [variable.partition("=")[0] for variable in variables]
+    names += read_env_files([path for path in env_files if path.is_file()], env.snapshot())  # a pipe is empty by now
+    return JobFileRecord.of(spec, read_source(file).text, arguments, overrides, names)
 
 
 def forward_options(variables: Sequence[str], env_files: Sequence[Path], overrides: Sequence[str]) -> tuple[str, ...]:

@@ -47,6 +47,9 @@ class StoredSpec(TypedDict):
 
     name: str
     run: list[str]
+    workdir: str
+    seed: int
+    allow_changed: list[str]
     env: dict[str, str]
     secrets: list[str]
     labels: dict[str, str]

@@ -3,8 +3,9 @@
 The decision is pure. It sees a `LaunchRequest` and the earlier runs of that name. past_runs.py supplies those, and
 looks each fact up only when it is asked for.
 
-A job file, or a command with `--name`, continues the newest run of its name. Any other command continues, in order: the
-run that Slurm requeued, the run that `--resume` asks for, and its own last run if that is unfinished and unedited.
+A job file, or a command with `--name`, continues the unfinished run that has its own arguments, or else the newest run
+of its training. Any other command continues, in order: the run that Slurm requeued, the run that `--resume` asks for,
+and its own last run if that is unfinished and unedited.
 A run that only resembles the command is named in a message, with the option that would continue it.
 """
 
@@ -99,6 +100,16 @@ class Match:
         return f"other values of {', '.join(self.changed[:_MOST_NAMED])}" if self.changed else "another release"
 
 
+class Relation(Enum):
+    """What an earlier run is to a launch that recognizes its runs by their name."""
+
+    SAME = auto()
+    CHANGED = auto()
+    """It is the same training, with other arguments."""
+    OTHER = auto()
+    """It may be another training, such as another member of a sweep."""
+
+
 class PastRun(Protocol):
     """What is known of an earlier run."""
 
@@ -131,6 +142,12 @@ class PastRun(Protocol):
         """None for another command's run."""
 
     @property
+    def relation(self) -> Relation: ...
+    @property
+    def differences(self) -> str:
+        """How the launch's arguments differ from the run's; "" if they do not."""
+
+    @property
     def refusal(self) -> str:
         """Why it has failed as soon as it was continued unasked, if it has: its ranks found other settings."""
 
@@ -154,6 +171,7 @@ class RunChoice:
         requeued: Slurm has killed every process of the previous launch.
         unasked: The run continues only because the command is the same.
         earlier_attempts: How many attempts the run made before it had this directory.
+        warning: Says how the launch differs from the run that it continues.
 
     """
 
@@ -163,6 +181,7 @@ class RunChoice:
     requeued: bool = False
     unasked: bool = False
     earlier_attempts: int = 0
+    warning: str = ""
 
 
 _NEW: Final = RunChoice(None, "")
@@ -173,17 +192,49 @@ def choose_run(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
 
     Raises UsageError if the run that would continue is live, or if `--resume` cannot be honoured.
     """
-    if request.on_cluster:
-        return _choose_on_cluster(request, runs[0]) if runs and not request.fresh else _NEW
+    choice = _choose(request, runs)
+    run = next((run for run in runs if run.folder == choice.folder), None)
+
+    # A command that has been recognized differs only in what nobody has chosen, such as a port.
+    is_recognized = run is not None and run.match is not None and run.match.is_exact
+    if run is None or choice.done or is_recognized or not run.differences:
+        return choice
+    return replace(choice, warning=describe_changes(run))
+
+
+def _choose(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
     if request.resume:
         return _choose_by_id(request, runs, request.resume)
     of_task = runs_of_task(request.slurm, runs)
     if request.source is Source.COMMAND:
         return _choose_by_command(request, of_task)
+
     choice = _choose_by_name(request, of_task if request.slurm else runs)
-    if choice.folder is None and request.resume is not None and of_task:
-        return _resume_on_request(request, of_task[0])
-    return choice
+    if choice.folder is not None or request.resume is None or not of_task:
+        return choice
+    if run := last_of_training(of_task):
+        return _resume_on_request(request, run)
+    return _choose_on_request(request, [], of_task)
+
+
+def last_of_training(runs: Sequence[PastRun]) -> PastRun | None:
+    """Return the run that a launch with a name continues, provided that it has not ended for good."""
+    same = next((run for run in runs if run.relation is Relation.SAME), None)
+    if same is not None and is_unfinished(same):
+        return same
+    return next((run for run in runs if run.relation is not Relation.OTHER), None)
+
+
+def is_unfinished(run: PastRun) -> bool:
+    """Whether the run is live, or was interrupted from outside."""
+    return run.state not in _ENDED_FOR_GOOD
+
+
+def describe_changes(run: PastRun) -> str:
+    return (
+        f"this launch differs from the last one of {run.job}: {run.differences}. "
+        "Whatever a checkpoint restores, such as the learning rate, keeps its saved value; --fresh starts over"
+    )
 
 
 def runs_of_task(slurm: SlurmJob | None, runs: Sequence[PastRun]) -> list[PastRun]:
@@ -203,13 +254,22 @@ def describe_resume(saved: SavedWork, note: str = "") -> str:
 
 def _choose_by_name(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
     slurm = request.slurm
-    for run in runs:
-        if slurm and run.slurm and slurm.requeued_since(run.slurm):
-            return _resume_requeued(run, slurm)
-    if request.fresh or not runs:
-        return _NEW
     of_allocation = [run for run in runs if slurm and run.slurm and run.slurm.id == slurm.id]
-    newest = (of_allocation or runs)[0]
+    if slurm and (requeued := _find_requeued_by_name(slurm, of_allocation)):
+        return _resume_requeued(requeued, slurm)
+    if request.fresh:
+        return _NEW
+
+    with_key = [run for run in runs if request.once and run.once_key == request.once]
+    if with_key and not last_of_training(runs):  # the key says that this is the same launch
+        return _choose_on_cluster(request, with_key[0])
+
+    newest = last_of_training(of_allocation) or last_of_training(runs)
+    if newest is None:
+        return _explain_other_trainings(runs)
+    if request.on_cluster:
+        return _choose_on_cluster(request, newest)
+
     job = newest.job
     if newest.state in _ENDED_FOR_GOOD:
         how = f"`zrun resume {job}`" if request.source is Source.JOB_FILE else f"--resume={job}"
@@ -221,6 +281,24 @@ def _choose_by_name(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoic
             f"follow it with `zrun logs -f {job}`, stop it with `zrun stop {job}`, or pass --fresh",
         )
     return _resume_unfinished(newest)
+
+
+def _find_requeued_by_name(slurm: SlurmJob, of_allocation: Sequence[PastRun]) -> PastRun | None:
+    """A requeue runs the same batch script again. That script may hold a sweep, or draw a random tag."""
+    interrupted = [run for run in of_allocation if run.slurm and slurm.requeued_since(run.slurm)]
+    if run := last_of_training(interrupted):
+        return run
+    if len(of_allocation) == len(interrupted) == 1 and interrupted[0].state != JobState.SUCCEEDED:
+        return interrupted[0]
+    return None
+
+
+def _explain_other_trainings(runs: Sequence[PastRun]) -> RunChoice:
+    run = next((run for run in runs if is_unfinished(run) and not run.is_live), None)
+    if run is None:
+        return _NEW
+    why = f"{run.job} did not finish, but this launch differs from it: {run.differences}"
+    return RunChoice(None, f"{why}; starting a new run (--resume={run.job} would continue that one)")
 
 
 def _choose_on_cluster(request: LaunchRequest, newest: PastRun) -> RunChoice:

@@ -63,8 +63,7 @@ def changed_variables(folder: RunFolder, spec: JobSpec) -> list[str]:
     if record is None or record.identity is None:
         return []
     now = Invocation.of(spec, env.snapshot(), time.time()).identity.hidden(folder.job)
-    changed = Identity("", [], now.variables).compare(Identity("", [], record.identity.variables))
-    return list(changed.variables) if changed else []
+    return list(now.changed_variables(record.identity))
 
 
 def withdraw(folder: RunFolder) -> None:

@@ -1,25 +1,21 @@
-"""Looks up what `choose_run` asks about earlier runs, in their directories or in a coordinator's list."""
+"""Looks up what `choose_run` asks about earlier runs, in their directories."""
 
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Any
 
 from zrun.client.lookup import coordinator_responds, is_supervised, read_address
 from zrun.client.stored import read_state, read_verdict
-from zrun.core.errors import UsageError
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.launch import runs
-from zrun.launch.choice import LaunchRequest, Match, RunChoice, choose_run
+from zrun.launch.choice import Match, Relation
 from zrun.launch.supervisor.slurm_job import SlurmJob
-from zrun.spec.job import JobSpec
 
 
 @dataclass(frozen=True)
 class StoredRun:
-    """A run in a directory, as a job file sees it. same_command.py adds what a command compares."""
+    """A run in a directory, by itself. job_file.py and same_command.py add how a launch compares with it."""
 
     folder: RunFolder
 
@@ -64,6 +60,14 @@ class StoredRun:
         return None
 
     @property
+    def relation(self) -> Relation:
+        return Relation.SAME
+
+    @property
+    def differences(self) -> str:
+        return ""
+
+    @property
     def refusal(self) -> str:
         return ""
 
@@ -74,55 +78,3 @@ class StoredRun:
     @property
     def deleted(self) -> list[str]:
         return []
-
-
-@dataclass(frozen=True)
-class ClusterRun(StoredRun):
-    """A run that a standalone coordinator lists. Its directory may be on another machine."""
-
-    status: dict[str, Any]
-
-    @classmethod
-    def of(cls, status: dict[str, Any]) -> "ClusterRun":
-        return cls(RunFolder(Path(str(status["run_dir"]))), status)
-
-    @property
-    def job(self) -> str:
-        return str(self.status["job"])
-
-    @property
-    def state(self) -> str:
-        return str(self.status["state"])
-
-    @property
-    def is_live(self) -> bool:
-        return self.state not in FINAL
-
-
-@dataclass(frozen=True)
-class JobFile:
-    """A job file about to be launched."""
-
-    runs_dir: Path
-    spec: JobSpec
-    slurm: SlurmJob | None = None
-    fresh: bool = False
-    resume: str | None = None
-
-    def choose(self) -> RunChoice:
-        return choose_for_job_file(self.runs_dir, self.spec.name, fresh=self.fresh, slurm=self.slurm)
-
-
-def choose_for_job_file(runs_dir: Path, name: str, *, fresh: bool, slurm: SlurmJob | None) -> RunChoice:
-    """Choose the run of a job file that is launched here. Raises UsageError if it is live."""
-    request = LaunchRequest(name, str(runs_dir), fresh=fresh, slurm=slurm)
-    return choose_run(request, [StoredRun(folder) for folder in runs.find_runs(runs_dir, name)])
-
-
-def find_resumable(runs_dir: Path, name: str) -> str | None:
-    """Return the id of the run that a launch would resume or find live, or None if it would start a new one."""
-    try:
-        folder = choose_for_job_file(runs_dir, name, fresh=False, slurm=None).folder
-    except UsageError:
-        folder = runs.find_runs(runs_dir, name)[0]  # it is live
-    return folder.job if folder else None

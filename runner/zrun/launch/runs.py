@@ -2,9 +2,10 @@
 
 import fcntl
 import os
+import re
 import secrets
 import subprocess
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -89,6 +90,15 @@ def edited_sources(folder: RunFolder) -> list[str]:
     recorded = sources.read(sources.locate(folder.root, 0))
     edited = sources.edited(recorded, sources.digests(recorded))
     return [file for file in edited if not folder.result_mark(file).exists()]
+
+
+def mentioned_variables(folder: RunFolder, names: Collection[str]) -> set[str]:
+    """Return those of the variables that the run's modules and settings files mention."""
+    if not names:
+        return set()
+    mention = re.compile(rf"\b({'|'.join(map(re.escape, names))})\b")
+    files = sources.read(sources.locate(folder.root, 0))
+    return {name for file in files for name in mention.findall(read_or_empty(Path(file)))}
 
 
 def was_killed_by_slurm(folder: RunFolder) -> bool:

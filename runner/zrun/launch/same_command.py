@@ -8,7 +8,6 @@ ones fails the run before it restores anything. The command is then repeated, an
 
 import fcntl
 import os
-import re
 import sys
 import time
 from collections.abc import Callable, Iterable
@@ -25,7 +24,6 @@ from zrun.client.stored import read_spec
 from zrun.core import env, sources
 from zrun.core.errors import UsageError
 from zrun.core.host.private_files import read_plain, write_text
-from zrun.core.host.procfs import read_or_empty
 from zrun.core.host.shared_files import make_shared_folder
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
@@ -34,10 +32,11 @@ from zrun.formats.checkpoint import manifest
 from zrun.formats.script_saves import output_folders
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import command_record, runs
-from zrun.launch.choice import LaunchRequest, Match, PastRun, RunChoice, Source, choose_run, runs_of_task
+from zrun.launch.choice import LaunchRequest, Match, PastRun, Relation, RunChoice, Source, choose_run, runs_of_task
 from zrun.launch.command_record import CommandRecord
 from zrun.launch.identity import old_records
 from zrun.launch.identity.invocation import Invocation, settings_of
+from zrun.launch.identity.job_changes import list_changes
 from zrun.launch.identity.values import Differences, digest
 from zrun.launch.past_runs import StoredRun
 from zrun.launch.supervisor import backend, slurm_job
@@ -230,11 +229,19 @@ class CommandRun(StoredRun):
         slurm = self.command.slurm
         if slurm is None or not slurm.restarts or not self.command.invocation.dated.issuperset(changed.words):
             return False
-        if not changed.variables:
-            return True
-        mention = re.compile(rf"\b({'|'.join(map(re.escape, changed.variables))})\b")
-        files = sources.read(sources.locate(self.folder.root, 0))
-        return not any(mention.search(read_or_empty(Path(file))) for file in files)
+        return not runs.mentioned_variables(self.folder, changed.variables)
+
+    @property
+    def relation(self) -> Relation:
+        """With `--name`, the user has said that all runs of that name are one training."""
+        return Relation.CHANGED if self.differences else Relation.SAME
+
+    @cached_property
+    def differences(self) -> str:
+        changes = list_changes(read_spec(self.folder), self.command.spec)
+        if self.match is not None:
+            changes += [f"another value of {name}" for name in self.match.changed]
+        return ", ".join(changes)
 
     @property
     def is_live(self) -> bool:

@@ -465,7 +465,8 @@ JOB: Final = Block(
         Field(
             "name",
             JOB_NAME,
-            "The job's name. A launch resumes the last run of this name if that run was interrupted or preempted.",
+            "The job's name. A launch resumes an unfinished run of this name "
+            "(docs/reference/job-files.md#launching-again).",
         ),
         Field(
             "nodes",

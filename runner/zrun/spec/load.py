@@ -67,7 +67,7 @@ def load_job(
     """
     caller = environment.snapshot() if caller_env is None else caller_env
     caller = {**caller, **(env_file or {})}
-    source = _source(path)
+    source = read_source(path)
     problems = Problems(paths())
     root = _root(source, problems)
     given = variables(env, caller, problems)
@@ -121,7 +121,7 @@ def _to_error(path: Path | str, problems: Problems, redactor: Redactor) -> SpecE
     return SpecError(message, "`zrun schema` prints every field with its default", rendered)
 
 
-def _source(path: Path) -> Source:
+def read_source(path: Path) -> Source:
     """Read the file as text, or raise SpecError."""
     name = shorten(str(path))
     try:

@@ -20,10 +20,10 @@ from zrun.core.run_dir import RunFolder
 from zrun.formats.checkpoint.manifest import Manifest
 from zrun.launch import runs
 from zrun.launch.choice import RunChoice
-from zrun.launch.past_runs import choose_for_job_file
+from zrun.launch.job_file import JobFile
 from zrun.launch.supervisor import start, supervision
 from zrun.launch.supervisor.slurm_job import SlurmJob
-from zrun.spec.job import Checkpoint
+from zrun.spec.job import Checkpoint, JobSpec
 
 MakeRun = Callable[..., RunFolder]
 Captured = pytest.CaptureFixture[str]
@@ -47,7 +47,7 @@ def lock(folder: RunFolder) -> Iterator[None]:
 
 
 def choose(folder: RunFolder, *, fresh: bool = False, slurm: SlurmJob | None = None) -> RunChoice:
-    return choose_for_job_file(folder.root.parent, "gpt2", fresh=fresh, slurm=slurm)
+    return JobFile(folder.root.parent, JobSpec("gpt2", ["train.py"]), fresh=fresh, slurm=slurm).choose()
 
 
 @pytest.mark.parametrize("state", ["SUCCEEDED", "FAILED", "STOPPED"])

@@ -12,8 +12,9 @@ from tests.cli.launcher.test_slurm import AWAY, GONE, scontrol
 from zrun.cli.launcher import allocation, slurm
 from zrun.client.slurm_commands import FORGOTTEN
 from zrun.core.errors import Exit, ZrunError
-from zrun.launch.past_runs import choose_for_job_file
+from zrun.launch.job_file import JobFile
 from zrun.launch.supervisor import batch_host, slurm_job
+from zrun.spec.job import JobSpec
 
 CANCELLED = "JobId=7 JobState=COMPLETING Reason=None Restarts=0"
 
@@ -45,7 +46,9 @@ def test_next_job_gives_up_the_old_nodes_only_if_slurm_ended_them(tmp_path, monk
     scontrol(tmp_path, monkeypatch, answer)
     folder = make_run("gpt2-0000aa", state="RUNNING")
     folder.slurm_job.write_text("7 0\n")
-    choice = choose_for_job_file(folder.root.parent, "gpt2", fresh=False, slurm=slurm_job.SlurmJob("8"))
+    choice = JobFile(
+        folder.root.parent, JobSpec("gpt2", ["train.py"]), fresh=False, slurm=slurm_job.SlurmJob("8")
+    ).choose()
     assert (choice.folder, choice.requeued) == (folder, fenced)
 
 

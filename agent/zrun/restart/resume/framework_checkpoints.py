@@ -25,15 +25,24 @@ import torch
 from zrun.core import env
 from zrun.core.compat import StrEnum
 from zrun.core.diagnosis import user_code
-from zrun.core.diagnosis.risks import ANOTHER_TRAINING, ResumeRiskError
+from zrun.core.diagnosis.risks import ANOTHER_TRAINING, UNFINISHED_TRAINING, ResumeRiskError
 from zrun.core.host.private_files import write_text
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage import reads
 from zrun.core.strings.redact import Redactor
+from zrun.formats import other_runs
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart import sources
-from zrun.restart.resume import call_matching, chooser, failed_loads, failed_restores, renamed_weights, settings
+from zrun.restart.resume import (
+    call_matching,
+    chooser,
+    failed_loads,
+    failed_restores,
+    renamed_weights,
+    settings,
+    unfinished_runs,
+)
 from zrun.restart.resume.call_matching import Call
 from zrun.restart.resume.chooser import Candidate, DefectCheck, Lack, Origin, Selection
 from zrun.restart.resume.model_changes import FLAGS, NOT_RESTORED, ModelChanges
@@ -229,7 +238,21 @@ class FrameworkCheckpoints:
         write_text(mark, edits)
         what = f"this is another training than the one that was interrupted: {edits}"
         hint = "The same command now starts a new run. To continue the old one, add --resume."
-        self._rank.report_risk(ANOTHER_TRAINING, what, hint)
+        self._end_job(ANOTHER_TRAINING, what, hint)
+
+    def _give_way_to_unfinished_run(self, optimizer_settings: Mapping[str, str]) -> None:
+        """Fail a job file's new run if it is about to repeat an interrupted training. Its launch then resumes that."""
+        if self._tracker is None or self._guard.disabled or self._rank.rank != 0:
+            return
+        folder = RunFolder(Path(env.get(env.RUN_DIR)))
+        if job := unfinished_runs.find_run_of(self._call, optimizer_settings, folder):
+            other_runs.write_match(folder, job)
+            what = f"this is the training that {job} has not finished, with the same output folder"
+            hint = f"Launch again with --resume={job} to continue it, or with --fresh to start over."
+            self._end_job(UNFINISHED_TRAINING, what, hint)
+
+    def _end_job(self, risk: str, what: str, hint: str) -> NoReturn:
+        self._rank.report_risk(risk, what, hint)
         time.sleep(_KILLED_WITHIN_S)
         raise ResumeRiskError(what, hint)  # no coordinator has answered
 
@@ -471,6 +494,7 @@ class FrameworkCheckpoints:
         with self._guard:  # a load overwrites the groups, but not the defaults
             defaults = settings.of_groups((getattr(one, "defaults", {}) for one in optimizers), "optimizer")
             self.optimizers_built(defaults, restored=bool(chosen))
+            self._give_way_to_unfinished_run(defaults)
         if chosen.get("flags"):
             self._model = model()
             self._model.restore(chosen["flags"])

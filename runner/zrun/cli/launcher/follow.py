@@ -455,8 +455,8 @@ class Viewer:
             written = written | {"hint": verdict["hint"]}
         if self.gives_way is None or not self.gives_way():
             self._print_verdict(verdict)
-        if self.as_json:
-            console.put_json(written)
+            if self.as_json:
+                console.put_json(written)
         if folder is not None and self.owner:
             if self._supervisor is not None and self._supervisor.poll() is None:
                 self._supervisor.terminate()

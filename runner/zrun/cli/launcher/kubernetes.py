@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
@@ -33,6 +33,9 @@ from zrun.decisions.job.membership.placement import HOST, WAIT_EXPIRED, WORKLOAD
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.schema import JobStatus
 from zrun.launch import runs
+from zrun.launch.choice import describe_changes, last_of_training
+from zrun.launch.job_file import JobFile
+from zrun.launch.job_file_record import JobFileRecord
 from zrun.launch.start.plan_check import check_plan
 from zrun.launch.supervisor.main import zrun
 from zrun.spec.job import JobSpec, spec_to_dict
@@ -46,14 +49,18 @@ NODE_WAIT_S: Final = 1800.0
 WATCH_S: Final = 10.0
 
 
-def run_pod(spec: JobSpec, parent: Path, address: str, workload: str, *, fresh: bool) -> int:
-    """Return the job's result, or PREEMPTED to have the pod replaced. `parent` holds the run directories."""
+def run_pod(job_file: JobFile, address: str, workload: str) -> int:
+    """Return the job's result, or PREEMPTED to have the pod replaced."""
     index = env.get("JOB_COMPLETION_INDEX")
     if not (index and address and workload):
         raise UsageError(
             "--on kubernetes runs only inside the pods that `zrun render` generates",
             "submit the job with `zrun render --to job FILE -- --image=IMAGE | kubectl apply -f -`",
         )
+    if job_file.resume is not None:
+        raise UsageError("--resume cannot be used with --on kubernetes", "a pod resumes a preempted run by itself")
+
+    spec = job_file.spec
     placement = replace(spec.placement, labels={**spec.placement.labels, WORKLOAD: workload})
     spec = replace(spec, placement=replace(placement, wait_s=placement.wait_s or NODE_WAIT_S))
     node = Workload(spec.name, workload).node(index)
@@ -62,7 +69,7 @@ def run_pod(spec: JobSpec, parent: Path, address: str, workload: str, *, fresh: 
     with Client(address, token_from_env(), timeout_s=30.0) as client:
         with suppress(ZrunError):  # the predecessor's faults may be those of another machine
             client.call("POST", f"/api/nodes/{node}/clear")
-        submitter = Submitter(client, spec, parent, fresh)
+        submitter = Submitter(client, spec, job_file.runs_dir, job_file.fresh, job_file.additions)
         return run_beside_agent(agent, submitter.follow if index == "0" else submitter.watch)
 
 
@@ -110,6 +117,7 @@ class Submitter:
     spec: JobSpec
     parent: Path
     fresh: bool
+    additions: JobFileRecord = field(default_factory=JobFileRecord)
 
     def follow(self) -> int:
         retrying = Retrying(
@@ -147,14 +155,23 @@ class Submitter:
             elif state == JobState.PREEMPTED:
                 self._resume(own)
             return own, True
-        last = next((run for run in earlier if run.verdict.exists()), None)
-        if last is not None and not self.fresh and self._wait_until_resumable(last):
-            self._resume(last)
-            return last, True
+
+        job_file = JobFile(self.parent, self.spec, additions=self.additions)
+        submitted = [run for run in job_file.past_runs() if run.folder.verdict.exists()]
+        last = last_of_training(submitted)
+        if last is not None and not self.fresh and self._wait_until_resumable(last.folder):
+            if last.differences:
+                console.say(f"zrun: warning: {describe_changes(last)}")
+            self._resume(last.folder)
+            return last.folder, True
+        if last is None and submitted:
+            console.say(f"zrun: {submitted[0].job} is another training: {submitted[0].differences}")
+
         runs.check_checkpoints(self.spec.checkpoint, self.spec.name, None, fresh=self.fresh)
         folder = runs.make_folder(self.parent, self.spec.name)
         check_plan(self.spec, folder, here=False)
         runs.write_job(folder, spec_to_dict(self.spec), to_yaml(self.spec))
+        self.additions.write(folder)
         self._submit(folder)
         return folder, False
 
@@ -194,6 +211,7 @@ class Submitter:
         spec = spec_to_dict(self.spec)
         self.client.send_command(run.job, "resume", {"options": {"spec": spec}, "secrets": self._secrets()})
         runs.write_job(run, spec, to_yaml(self.spec))
+        self.additions.write(run)
         console.say(f"zrun: {run.job}: resuming in {run.root}")
 
     def _submit(self, run: RunFolder) -> None:

@@ -5,6 +5,7 @@ from zrun.core.diagnosis.risks import (
     DIFFERING_PART,
     LOOP_NOT_CAPTURED,
     NOT_RESUMED,
+    UNFINISHED_TRAINING,
     WEIGHTS_NOT_RESTORED,
 )
 from zrun.decisions.events import ProtectionReported, RiskReported
@@ -13,7 +14,11 @@ from zrun.decisions.job.context import EventContext
 from zrun.decisions.transitions import ACTIVE_STAGES
 from zrun.wire.risks import should_add
 
-_FATAL = {WEIGHTS_NOT_RESTORED: "the resume did not restore the weights", ANOTHER_TRAINING: "the settings have changed"}
+_FATAL = {
+    WEIGHTS_NOT_RESTORED: "the resume did not restore the weights",
+    ANOTHER_TRAINING: "the settings have changed",
+    UNFINISHED_TRAINING: "its training has an unfinished run",
+}
 
 
 def handle_protection(context: EventContext, event: ProtectionReported) -> None:
@@ -26,7 +31,8 @@ def handle_protection(context: EventContext, event: ProtectionReported) -> None:
 def handle_risk(context: EventContext, event: RiskReported) -> None:
     """Do not rely on the rank's ResumeRiskError: a script can catch it, and at exit it changes nothing."""
     job, attempt = context.job, context.job.current
-    if event.risk.code != ANOTHER_TRAINING and should_add(event.risk, job.resume_risks):  # it ends before any resume
+    ends_before_resume = event.risk.code in (ANOTHER_TRAINING, UNFINISHED_TRAINING)
+    if not ends_before_resume and should_add(event.risk, job.resume_risks):
         job.resume_risks.append(event.risk)
     if attempt is None or attempt.number != event.attempt:
         return

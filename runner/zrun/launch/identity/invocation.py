@@ -56,12 +56,7 @@ class Invocation:
         if caller is not None:
             above = Reader(caller.workdir, given, began).words(caller.words, by_command=False)
         words = [*above, *reader.words(spec.run, by_command=caller is not None)]
-        secrets = select_secrets(spec, given)
-        variables = {
-            ascii(name)[1:-1]: reader.value(text, name, by_command=caller is not None and name in caller.added)
-            for name, text in hide_variables(counting(given), secrets).items()
-            if name not in spec.secret_names
-        }
+        variables = read_variables(reader, spec, given, caller.added if caller else frozenset())
         place = None if caller is None else [str(caller.workdir), len(above)]
         return cls(
             Identity(digest([place, *settings_of(spec, given)]), words, variables),
@@ -77,6 +72,18 @@ class Invocation:
         """Return the files that the command has written, and whose contents are part of the identity."""
         values = (*self.identity.words, *self.identity.variables.values())
         return {workdir / value.text.rpartition("=")[2] for value in values if value.is_written}
+
+
+def read_variables(
+    reader: Reader, spec: JobSpec, given: Mapping[str, str], by_command: frozenset[str] = frozenset()
+) -> dict[str, Value]:
+    """Read the variables that count. `by_command` names those that a command has set while it ran."""
+    secrets = select_secrets(spec, given)
+    return {
+        ascii(name)[1:-1]: reader.value(text, name, by_command=name in by_command)
+        for name, text in hide_variables(counting(given), secrets).items()
+        if name not in spec.secret_names
+    }
 
 
 def settings_of(spec: JobSpec, variables: Mapping[str, str]) -> list[object]:

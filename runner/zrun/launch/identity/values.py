@@ -81,9 +81,13 @@ class Identity(msgspec.Struct, frozen=True):
         shared = {
             name: (now, earlier.variables[name]) for name, now in self.variables.items() if name in earlier.variables
         }
-        changed = {name for name, (now, before) in shared.items() if not now.is_same(before)}
         return Differences(
             tuple(position for position, (now, before) in enumerate(words) if not now.is_same(before)),
-            tuple(sorted(changed | (self.variables.keys() ^ earlier.variables.keys()))),
+            self.changed_variables(earlier),
             any(now.has_moved(before) for now, before in (*words, *shared.values())),
         )
+
+    def changed_variables(self, earlier: "Identity") -> tuple[str, ...]:
+        shared = self.variables.keys() & earlier.variables.keys()
+        changed = {name for name in shared if not self.variables[name].is_same(earlier.variables[name])}
+        return tuple(sorted(changed | (self.variables.keys() ^ earlier.variables.keys())))

@@ -1,16 +1,21 @@
 """Submits a job file's run to a standing coordinator, or resumes it there."""
 
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from zrun.client import registry
 from zrun.client.lookup import Target, connect, read_json
 from zrun.core import env
 from zrun.core.errors import ZrunError
 from zrun.core.run_dir import RunFolder
+from zrun.core.states import FINAL
 from zrun.core.stdio import say
+from zrun.formats import other_runs
 from zrun.launch import runs
-from zrun.launch.choice import LaunchRequest, choose_run
-from zrun.launch.past_runs import ClusterRun, JobFile
+from zrun.launch.choice import choose_run
+from zrun.launch.job_file import JobFile, JobFileRun
 from zrun.launch.start.plan_check import check_plan
 from zrun.spec.job import JobSpec, keep_seeding, spec_to_dict
 from zrun.spec.write import to_yaml
@@ -19,26 +24,50 @@ if TYPE_CHECKING:
     from zrun.client.http import Client
 
 
+@dataclass(frozen=True)
+class ClusterRun(JobFileRun):
+    """A run that a standing coordinator lists. Its directory may be on another machine."""
+
+    status: dict[str, Any]
+
+    @property
+    def job(self) -> str:
+        return str(self.status["job"])
+
+    @property
+    def state(self) -> str:
+        return str(self.status["state"])
+
+    @property
+    def is_live(self) -> bool:
+        return self.state not in FINAL
+
+
 def submit_run(job_file: JobFile, address: str, *, attach: bool, once: str) -> tuple[Target, bool]:
-    """Return the run to follow, and whether it may have had attempts before. Raises ZrunError.
+    """Return the run to follow, and whether it has had attempts before. Raises ZrunError.
 
     See `LaunchRequest` for `attach` and `once`.
     """
     spec = job_file.spec
     with connect(address, timeout_s=30.0) as client:
-        earlier = [ClusterRun.of(status) for status in client.jobs() if status["name"] == spec.name]
-        request = LaunchRequest(spec.name, address, fresh=job_file.fresh, on_cluster=True, attach=attach, once=once)
+        statuses = [status for status in client.jobs() if status["name"] == spec.name]
+        earlier = [ClusterRun(RunFolder(Path(str(status["run_dir"]))), job_file, status) for status in statuses]
+        earlier = [run for run in earlier if not other_runs.read_match(run.folder)]
+        request = replace(job_file.request(), place=address, slurm=None, on_cluster=True, attach=attach, once=once)
         choice = choose_run(request, earlier)
         if choice.message:
             say(f"zrun: {choice.message}")
+        if choice.warning:
+            say(f"zrun: warning: {choice.warning}")
 
         if choice.folder is None:
             folder = _create_run(job_file)
             job = _submit(client, spec, folder, fresh=job_file.fresh)
+            job_file.record(folder, is_new=True)
             say(f"zrun: {job}: submitted to {address}")
         else:
             folder = choice.folder
-            job = earlier[0].job
+            job = next(run.job for run in earlier if run.folder == folder)
             if not choice.done:
                 _resume(client, job_file, job, folder)
         _print_join_hint(client, spec.nodes_min, address)
@@ -46,7 +75,7 @@ def submit_run(job_file: JobFile, address: str, *, attach: bool, once: str) -> t
     runs.write_once_key(folder, once)
     registry.register(job, spec.name, folder.root, coordinator=address)
     local_folder = folder if folder.root.is_dir() else None
-    return Target(job, spec.name, local_folder, address), bool(earlier) and not job_file.fresh
+    return Target(job, spec.name, local_folder, address), choice.folder is not None
 
 
 def _create_run(job_file: JobFile) -> RunFolder:
@@ -62,6 +91,11 @@ def _resume(client: "Client", job_file: JobFile, job: str, folder: RunFolder) ->
     runs.check_checkpoints(spec.checkpoint, spec.name, job, fresh=job_file.fresh)
     secrets = env.select(spec.secret_names)
     client.send_command(job, "resume", {"options": {"spec": spec_to_dict(spec)}, "secrets": secrets})
+
+    if folder.root.is_dir():
+        with suppress(ZrunError):  # the job is already running, so follow it anyway
+            runs.write_job(folder, spec_to_dict(spec), to_yaml(spec))
+        job_file.record(folder, is_new=False)
 
 
 def _print_join_hint(client: "Client", required: int, address: str) -> None:

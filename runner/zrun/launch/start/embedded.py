@@ -1,9 +1,10 @@
 """Prepares a run that gets a supervisor and a coordinator of its own. Job files and commands both come here."""
 
+import shutil
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from zrun.client import registry
@@ -18,10 +19,11 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.core.stdio import say
 from zrun.core.strings.secret_references import reveal_variables
+from zrun.formats import other_runs
 from zrun.launch import runs, same_command
 from zrun.launch.choice import RunChoice
+from zrun.launch.job_file import JobFile
 from zrun.launch.observer import RunObserver, has_unfinished_launch
-from zrun.launch.past_runs import JobFile
 from zrun.launch.rollback import rollback_options
 from zrun.launch.same_command import Command
 from zrun.launch.start.plan_check import check_plan
@@ -80,6 +82,8 @@ def prepare_run(
         _store_job(spec, folder, backend, token)
         if isinstance(origin, Command):
             origin.record(folder, unasked=choice.unasked)
+        else:
+            origin.record(folder, is_new=choice.folder is None)
         _register(spec, folder, observer)
 
         _print_notices(spec, folder, backend)
@@ -98,6 +102,8 @@ def _choose_run(origin: Origin) -> RunChoice:
     choice = _unless_foreign(origin.choose(), is_asked=origin.resume is not None)
     if choice.message:
         say(f"zrun: {choice.message}")
+    if choice.warning:
+        say(f"zrun: warning: {choice.warning}")
     return choice
 
 
@@ -174,6 +180,18 @@ def _describe_start(spec: JobSpec, origin: Origin, choice: RunChoice) -> str:
     return "a new run"
 
 
+def hand_over(job_file: JobFile, folder: RunFolder) -> JobFile | None:
+    """If the failed run in `folder` has given way to an unfinished one, remove it and return the launch of that one."""
+    job = other_runs.read_match(folder)
+    if not job:
+        return None
+
+    say(f"zrun: the script has begun the training of {job}, so that run continues in place of {folder.job}")
+    if not any((folder.root / "preserved").glob("*")):  # those are the user's files
+        shutil.rmtree(folder.root, ignore_errors=True)
+    return replace(job_file, resume=job)
+
+
 def prepare_resume(folder: RunFolder, spec: dict[str, Any], rollback: dict[str, Any], *, fenced: str = "") -> None:
     """Prepare to resume a run. Raises UsageError if its previous supervisor does not exit.
 
@@ -183,6 +201,7 @@ def prepare_resume(folder: RunFolder, spec: dict[str, Any], rollback: dict[str, 
     if not wait_for_end(folder):
         raise UsageError(f"the previous supervisor of {folder.job} is still running", f"see {folder.supervisor_log}")
     folder.unasked.unlink(missing_ok=True)
+    other_runs.forget_match(folder)
     folder.launches.unlink(missing_ok=True)
     changed = spec != read_json(folder.spec_json)
     interrupted = read_state(folder) not in FINAL

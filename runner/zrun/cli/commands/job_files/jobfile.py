@@ -14,7 +14,7 @@ from zrun.core.errors import SpecError, UsageError, ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.ids import dns_label, to_job_name
 from zrun.core.strings.secret_references import reveal_variables
-from zrun.launch import past_runs, runs
+from zrun.launch import runs
 
 
 @click.command()
@@ -24,7 +24,9 @@ from zrun.launch import past_runs, runs
 @json_option
 def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], as_json: bool) -> int:
     """Validate FILE (default: job.yaml) as launch would, and summarize the job."""
+    from zrun.cli.job_options import describe_additions
     from zrun.decisions.hang.timeout_conflicts import check_job_timeouts
+    from zrun.launch.job_file import JobFile
     from zrun.spec.job import spec_to_dict
     from zrun.spec.load import load_job
     from zrun.spec.syntax.env_file import read_env_files
@@ -33,7 +35,8 @@ def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], a
     try:
         from_files = read_env_files(env_files, env.snapshot())
         spec = load_job(file, overrides=overrides, env_file=from_files, on_this_machine=True, notify=_notify)
-        resumed_job = past_runs.find_resumable(default_runs_folder(file.parent), spec.name)
+        additions = describe_additions(file, spec, arguments=(), overrides=overrides, variables=(), env_files=env_files)
+        resumed_job = JobFile(default_runs_folder(file.parent), spec, additions=additions).find_resumable()
         runs.check_checkpoints(
             spec.checkpoint,
             spec.name,

@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 
 from zrun.cli.commands.job_files.render import find_executable
-from zrun.cli.job_options import forward_options, job_options, load_with_env_files
+from zrun.cli.job_options import describe_additions, forward_options, job_options, load_with_env_files
 from zrun.cli.launcher import inherited
 from zrun.cli.launcher.allocation import code_for_slurm, default_target, fit_to_allocation, select_backend
 from zrun.cli.launcher.follow import Viewer
@@ -26,12 +26,13 @@ from zrun.core import env, support
 from zrun.core.errors import Exit, UsageError
 from zrun.core.states import JobState
 from zrun.decisions.hang.timeout_conflicts import check_job_timeouts
+from zrun.formats import other_runs
 from zrun.launch import command_record
+from zrun.launch.job_file import JobFile
 from zrun.launch.node_access import JoinWatch
 from zrun.launch.observer import RunObserver, has_only_launched
-from zrun.launch.past_runs import JobFile
 from zrun.launch.start.cluster import submit_run
-from zrun.launch.start.embedded import Origin, PreparedRun, prepare_run
+from zrun.launch.start.embedded import Origin, PreparedRun, hand_over, prepare_run
 from zrun.launch.stop_requests import to_numbers
 from zrun.launch.streams.layout import Layout
 from zrun.launch.supervisor import slurm_job
@@ -65,7 +66,16 @@ class LaunchOptions:
     observer: RunObserver = field(default_factory=RunObserver)
 
 
-@click.command()
+class _WithOptionalResume(click.Command):
+    """`--resume` takes a value only after `=`. click would take the job file for one."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        end = args.index("--") if "--" in args else len(args)
+        options = ["--resume=" if word == "--resume" else word for word in args[:end]]
+        return super().parse_args(ctx, [*options, *args[end:]])
+
+
+@click.command(cls=_WithOptionalResume)
 @click.argument("file", type=FILE)
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @click.option("-d", "--detach", is_flag=True, help="Run in the background and print the job id.")
@@ -73,6 +83,11 @@ class LaunchOptions:
 @click.option("--observe", is_flag=True, help="Only report crashes and hangs; kill, restart, seed and save nothing.")
 @click.option("--capture-loop", is_flag=True, help="Experimental: save and resume a plain loop with all its variables.")
 @click.option("--fresh", is_flag=True, help="Start a new run instead of resuming.")
+@click.option(
+    "--resume",
+    metavar="[=JOB]",
+    help="Also resume a run that was stopped or has failed. --resume=JOB resumes that run, even with other arguments.",
+)
 @allow_changed_option
 @click.option(
     "--on",
@@ -108,6 +123,7 @@ def launch(
     observe: bool,
     capture_loop: bool,
     fresh: bool,
+    resume: str | None,
     allow_changed: tuple[str, ...],
     on: str | None,
     agents: str | None,
@@ -123,6 +139,9 @@ def launch(
 
     Arguments after -- are appended to the script's arguments.
     """
+    if fresh and resume is not None:
+        raise UsageError("--fresh contradicts --resume", "keep one of the two")
+
     overrides = (*overrides, "observe=true") if observe else overrides
     overrides = (*overrides, "checkpoint.capture_loop=true") if capture_loop else overrides
     spec = load_with_env_files(
@@ -149,6 +168,7 @@ def launch(
             *forward_options(variables, env_files, overrides),
             *(f"--allow-changed={key}" for key in allow_changed),
             *(["--fresh"] if fresh else []),
+            *([f"--resume={resume}"] if resume is not None else []),
             *(["--agents", agents] if agents else []),
             *(["--agent-zrun", agent_zrun] if agent_zrun else []),
             *(["--run-dir", str(run_dir.absolute())] if run_dir else []),
@@ -162,12 +182,13 @@ def launch(
         console.say(f"zrun: warning: {text}")
 
     runs_dir = choose_runs_folder(file.absolute().parent, run_dir)
-    job_file = JobFile(runs_dir, spec, slurm_job.from_env(), fresh=fresh)
+    additions = describe_additions(file, spec, arguments, overrides, variables, env_files)
+    job_file = JobFile(runs_dir, spec, slurm_job.from_env(), fresh=fresh, resume=resume, additions=additions)
     address = coordinator or env.get(env.COORDINATOR)
     if on == "kubernetes":
         from zrun.cli.launcher.kubernetes import run_pod
 
-        return run_pod(spec, runs_dir, address, once, fresh=fresh)
+        return run_pod(job_file, address, once)
     if address:
         target, continued = submit_run(job_file, address, attach=attach, once=once)
         return Viewer(target, owner=False, as_json=as_json, detach=detach, continued=continued).run()
@@ -201,6 +222,8 @@ def launch_embedded(spec: JobSpec, origin: Origin, options: LaunchOptions) -> in
 
     join_watch = JoinWatch(run.spec, options.join_timeout_s) if backend.port else None
     code = _follow(run, origin, backend, join_watch, options)
+    if code == Exit.FAILED and isinstance(origin, JobFile) and (successor := hand_over(origin, run.folder)):
+        return launch_embedded(spec, successor, options)
 
     if read_state(run.folder) == JobState.SUCCEEDED:
         command_record.withdraw(run.folder)
@@ -238,7 +261,9 @@ def _follow(
 
 def _gives_way(origin: Origin, run: PreparedRun) -> bool:
     """Whether another run tells the outcome: that of a launch below this job, or the next one of this command."""
-    if isinstance(origin, JobFile) or run.spec.nodes_max > 1:
+    if isinstance(origin, JobFile):
+        return bool(other_runs.read_match(run.folder))
+    if run.spec.nodes_max > 1:
         return False
     return has_only_launched(run.folder) or (run.choice.unasked and origin.was_refused())
 

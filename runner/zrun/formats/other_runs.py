@@ -1,0 +1,55 @@
+"""The files through which a job file's new run finds out that its training is that of an unfinished run.
+
+The launch offers the unfinished runs that it has left alone. A rank takes that list at its first training, and notes
+the run that matches, if any. See launch/job_file.py.
+"""
+
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from typing import Final
+
+from zrun.core.host.private_files import read_plain, write_text
+from zrun.core.host.procfs import read_or_empty
+from zrun.core.run_dir import RunFolder
+
+_OFFER: Final = "other-runs.json"
+_MATCH: Final = "same-training-as"
+
+
+@dataclass(frozen=True, slots=True)
+class OtherRun:
+    """A run in the same runs directory. With `is_edited`, only an edit of the job file sets the new run apart."""
+
+    job: str
+    is_edited: bool
+
+
+def offer(folder: RunFolder, runs: Sequence[OtherRun]) -> None:
+    if runs:
+        with suppress(OSError):  # the launch has said how to continue those runs
+            write_text(folder.root / _OFFER, json.dumps([asdict(run) for run in runs]))
+
+
+def take_offer(folder: RunFolder) -> list[OtherRun]:
+    """Return the offered runs only once, because a run that has begun to train must not give way any more."""
+    try:
+        entries = json.loads(read_plain(folder.root / _OFFER))
+        (folder.root / _OFFER).unlink()
+    except (OSError, ValueError):
+        return []
+    return [OtherRun(**entry) for entry in entries]
+
+
+def write_match(folder: RunFolder, job: str) -> None:
+    write_text(folder.root / _MATCH, job)
+
+
+def read_match(folder: RunFolder) -> str:
+    """Return the id of the run to which this one has given way, or ""."""
+    return read_or_empty(folder.root / _MATCH)
+
+
+def forget_match(folder: RunFolder) -> None:
+    (folder.root / _MATCH).unlink(missing_ok=True)

@@ -1,0 +1,216 @@
+"""A job file's side of `choose_run`: compares a launch with the runs of its name, and records it.
+
+An edit of the file changes a training, whereas the command line selects one, as in a sweep. So a run belongs to another
+training if it was launched with other arguments, or if an edit has replaced its script, settings file or output folder.
+
+Other arguments may be harmless, but only the script can tell. The launch starts a new run, which leaves the old one
+untouched. If Trainer or Lightning then begins the old run's training, a rank ends the new run, and the launch continues
+the old one (formats/other_runs.py).
+"""
+
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+
+from zrun.client.stored import read_launches, read_spec, read_verdict
+from zrun.core import sources
+from zrun.core.host.trust import why_foreign
+from zrun.core.run_dir import RunFolder
+from zrun.formats import other_runs
+from zrun.launch import finished_launches, job_file_record, runs
+from zrun.launch.choice import (
+    LaunchRequest,
+    Relation,
+    RunChoice,
+    choose_run,
+    is_unfinished,
+    last_of_training,
+    runs_of_task,
+)
+from zrun.launch.identity.job_changes import list_changes
+from zrun.launch.identity.values import Identity
+from zrun.launch.job_file_record import JobFileRecord
+from zrun.launch.past_runs import StoredRun
+from zrun.launch.supervisor.slurm_job import SlurmJob
+from zrun.spec.job import JobSpec
+
+
+@dataclass(frozen=True)
+class JobFile:
+    """A job file about to be launched.
+
+    Attributes:
+        resume: The id given with `--resume`; empty without one, and None without the option.
+        additions: What the command line and the shell add to the file.
+
+    """
+
+    runs_dir: Path
+    spec: JobSpec
+    slurm: SlurmJob | None = None
+    fresh: bool = False
+    resume: str | None = None
+    additions: JobFileRecord = field(default_factory=JobFileRecord)
+
+    def request(self) -> LaunchRequest:
+        return LaunchRequest(self.spec.name, str(self.runs_dir), fresh=self.fresh, resume=self.resume, slurm=self.slurm)
+
+    def choose(self) -> RunChoice:
+        """Raises UsageError if `--resume` cannot be honoured, or if the training's run is live."""
+        return choose_run(self.request(), self.past_runs())
+
+    def past_runs(self) -> list["JobFileRun"]:
+        """Return the runs of the job's name, newest first, without those that have given way to another."""
+        folders = runs.find_runs(self.runs_dir, self.spec.name)
+        return [JobFileRun(folder, self) for folder in folders if not other_runs.read_match(folder)]
+
+    def find_resumable(self) -> str | None:
+        """Return the id of the run that the launch would resume or find live, or None if it would start a new one."""
+        run = last_of_training(self.past_runs())
+        return run.job if run is not None and is_unfinished(run) else None
+
+    def record(self, folder: RunFolder, *, is_new: bool) -> None:
+        """Record this launch, and tell a new run's ranks which unfinished trainings they may turn out to be."""
+        self.additions.write(folder)
+        if not is_new or self.fresh or self.spec.observe:
+            return
+
+        earlier = self.past_runs()
+        of_task = runs_of_task(self.slurm, earlier)
+        last_writers: dict[str, JobFileRun] = {}
+        for run in earlier:
+            if run.output_folder:
+                last_writers.setdefault(run.output_folder, run)
+
+        candidates = [
+            other_runs.OtherRun(run.job, is_edited=not run.has_other_additions)
+            for run in last_writers.values()
+            if run in of_task and is_unfinished(run) and not why_foreign(run.folder.root)
+        ]
+        other_runs.offer(folder, candidates)
+
+
+@dataclass(frozen=True)
+class JobFileRun(StoredRun):
+    """An earlier run, as a job file sees it."""
+
+    job_file: JobFile
+
+    @cached_property
+    def relation(self) -> Relation:
+        if not self.differences:
+            return Relation.SAME
+        if not (read_verdict(self.folder)["attempts"] or self.is_live):
+            return Relation.CHANGED  # it has never started, so it has nothing to lose
+        if set(self.job_file.spec.allow_changed) - set(read_spec(self.folder)["allow_changed"]):
+            return Relation.CHANGED  # whoever adds that option asks for a resume despite a change
+        if self.has_other_additions or self._has_replaced_file():
+            return Relation.OTHER
+        return Relation.CHANGED
+
+    @cached_property
+    def differences(self) -> str:
+        changes = list_changes(read_spec(self.folder), self.job_file.spec)
+        changes += [f"another value of {name}" for name in sorted(self._changed_in_shell)]
+        return ", ".join(changes)
+
+    @cached_property
+    def output_folder(self) -> str:
+        """That of Trainer or Lightning; "" for any other script."""
+        return next((path for path, kind in self._sources.items() if kind == sources.OUTPUT), "")
+
+    @property
+    def has_other_additions(self) -> bool:
+        """Whether the run was launched with other arguments, or other values of variables that select a training."""
+        before = self._record
+        if before is None:
+            return False
+        now = self.job_file.additions
+
+        words = Identity("", now.identity.words).hidden(self.folder.job).compare(Identity("", before.identity.words))
+        if words is None or words.words:
+            return True
+
+        passed = self._changed_variables & (before.passed | now.passed)
+        knows_all_code = bool(self._sources) and self.job_file.spec.run[0].endswith(".py")
+        if knows_all_code:  # then a variable that it does not mention is meant for a library, as for debugging
+            passed = runs.mentioned_variables(self.folder, passed)
+        if passed or self._changed_variables & before.referenced & now.referenced:
+            return True
+
+        # A shell's variable may have changed by itself. So it counts only if a rank can still recognize the training.
+        return bool(self.output_folder and self._changed_in_shell)
+
+    @cached_property
+    def _record(self) -> JobFileRecord | None:
+        return job_file_record.read(self.folder)
+
+    @cached_property
+    def _sources(self) -> dict[str, str]:
+        return sources.read(sources.locate(self.folder.root, 0))
+
+    @cached_property
+    def _changed_variables(self) -> set[str]:
+        if self._record is None:
+            return set()
+        now = self.job_file.additions.identity.hidden(self.folder.job)
+        return set(now.changed_variables(self._record.identity))
+
+    @cached_property
+    def _changed_in_shell(self) -> set[str]:
+        """The variables that the ranks inherit with another value, and that the job's own code mentions."""
+        if self._record is None:
+            return set()
+        in_both = self._record.identity.variables.keys() & self.job_file.additions.identity.variables.keys()
+        inherited = in_both - self.job_file.spec.env.keys()
+        return runs.mentioned_variables(self.folder, self._changed_variables & inherited)
+
+    def _has_replaced_file(self) -> bool:
+        """Whether an edit has taken away the name of the run's script, of a settings file or of its output."""
+        before = read_spec(self.folder)
+        spec = self.job_file.spec
+        inserted = self._record.inserted if self._record else frozenset()
+        written = [word for position, word in enumerate(before["run"]) if position not in inserted]
+        old_values = _values([*written, *before["env"].values()])
+        new_values = _values([*spec.run, *spec.env.values()])
+
+        new_paths = {_locate(spec.workdir, value) for value in new_values}
+        inputs, saves = self._used_files()
+        for value in old_values - new_values:
+            path = _locate(spec.workdir, value)
+            if path in new_paths or Path(spec.workdir).is_relative_to(path):
+                continue
+            is_used = path.suffix == ".sh" or path in inputs or any(file.is_relative_to(path) for file in saves)
+            if is_used and path.exists():  # otherwise it was only renamed
+                return True
+            if Path(self.output_folder) not in new_paths and self._is_output_named_after(value):
+                return True
+        return False
+
+    def _used_files(self) -> tuple[set[Path], set[Path]]:
+        """Return the code and settings that the run and its launches have read, and what their scripts have saved."""
+        launches = [RunFolder(self.folder.root.parent / job) for job in read_launches(self.folder)]
+        inputs: set[Path] = set()
+        saves: set[Path] = set()
+        for folder in (self.folder, *launches):
+            inputs.update(map(Path, sources.read(sources.locate(folder.root, 0))))
+            files = map(Path, finished_launches.saved_files(folder))
+            saves.update(file for file in files if not file.is_relative_to(folder.root))
+        return inputs, saves
+
+    def _is_output_named_after(self, value: str) -> bool:
+        """A script may build its folder from an argument, as in out/lr-0.1. If this errs, a rank will find that out."""
+        name = self.output_folder.removeprefix(self.job_file.spec.workdir)
+        is_part = re.search(rf"(?<![\d.]){re.escape(value)}(?![a-zA-Z\d.])", name)
+        return bool(is_part) and Path(self.output_folder).exists()
+
+
+def _values(words: Sequence[str]) -> set[str]:
+    return {word.rpartition("=")[2] for word in words} - {""}
+
+
+def _locate(workdir: str, value: str) -> Path:
+    return Path(os.path.normpath(Path(workdir, value)))

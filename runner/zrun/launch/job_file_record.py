@@ -1,0 +1,80 @@
+"""job-file.json: what the last launch of a run has added to its job file. A sweep's members differ in that."""
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from zrun.core import env
+from zrun.core.host import atomic_files
+from zrun.core.run_dir import RunFolder
+from zrun.core.strings.secret_references import hide
+from zrun.launch.identity.invocation import read_variables
+from zrun.launch.identity.reading import Reader
+from zrun.launch.identity.values import Identity
+from zrun.spec.job import JobSpec
+from zrun.spec.syntax.variables import REFERENCE
+
+_FILE: Final = "job-file.json"
+_TRAINING_FIELDS: Final = ("run", "seed", "workdir", "env", "checkpoint.dir")
+"""With `--set`, these select a training. The other fields say how zrun runs it."""
+_OF_THE_INSTALLATION: Final = frozenset({"PYTHONPATH", "LD_LIBRARY_PATH"})
+
+
+class JobFileRecord(msgspec.Struct, frozen=True):
+    """It is stored with digests, because values may be secret.
+
+    Attributes:
+        identity: The words after `--`, some of `--set`, and the variables of the shell and the command line.
+        passed: The variables that the command line sets.
+        referenced: The variables that the file expands.
+        inserted: The positions in `run` of the words that the file does not spell out.
+
+    """
+
+    identity: Identity = Identity("", [])
+    passed: frozenset[str] = frozenset()
+    referenced: frozenset[str] = frozenset()
+    inserted: frozenset[int] = frozenset()
+
+    @classmethod
+    def of(
+        cls, spec: JobSpec, text: str, arguments: Sequence[str], overrides: Sequence[str], variables: Sequence[str]
+    ) -> "JobFileRecord":
+        """Describe the launch of the job file `text`. `variables` names those of `-e` and `--env-file`."""
+        words = list(arguments)
+        names = set(variables)
+        for override in sorted(overrides):
+            path = override.partition("=")[0].strip()
+            if path.startswith("env."):
+                names.add(path.removeprefix("env."))
+            elif path in _TRAINING_FIELDS:
+                words.append(override)
+
+        secrets = env.select(spec.secret_names)
+        passed = {name: value for name, value in spec.env.items() if name in names}
+        reader = Reader(Path(spec.workdir), env.snapshot(), time.time())
+        identity = Identity(
+            settings="",
+            words=reader.words([hide(word, secrets) for word in words], by_command=False),
+            variables=read_variables(reader, spec, env.snapshot() | passed),
+        )
+
+        referenced = frozenset(reference["plain"] or reference["braced"] for reference in REFERENCE.finditer(text))
+        inserted = frozenset(position for position, word in enumerate(spec.run) if word.rpartition("=")[2] not in text)
+        return cls(identity, frozenset(passed), referenced - _OF_THE_INSTALLATION, inserted)
+
+    def write(self, folder: RunFolder) -> None:
+        hidden = msgspec.structs.replace(self, identity=self.identity.hidden(folder.job))
+        with suppress(OSError):  # the run is then recognized like one of release 0.5.0, which kept no record
+            atomic_files.write_bytes(folder.root / _FILE, msgspec.json.encode(hidden, order="sorted"))
+
+
+def read(folder: RunFolder) -> JobFileRecord | None:
+    try:
+        return msgspec.json.decode((folder.root / _FILE).read_bytes(), type=JobFileRecord)
+    except (OSError, msgspec.DecodeError):
+        return None
