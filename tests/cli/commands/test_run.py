@@ -2,15 +2,20 @@
 
 import socket
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
+from zrun.cli.commands.running import torchrun_form
+from zrun.cli.commands.running.run import read_request
 from zrun.cli.launcher.join import _check_same_job
 from zrun.cli.main import main
 from zrun.core.errors import UsageError
 from zrun.launch import rendezvous
+from zrun.launch.command_form import Form
 from zrun.spec.job import JobSpec
+from zrun.spec.launchers import installed_torchrun
 from zrun.spec.load import load_job
 from zrun.spec.write import to_yaml
 
@@ -103,3 +108,27 @@ def test_an_operators_pod_without_a_token_or_a_volume_refuses_before_it_waits(ca
     for rank in "01":
         assert main(["--node-rank", rank, "train.py"]) == 4
         assert "valueFrom: {secretKeyRef:" in capsys.readouterr().err
+
+
+def test_the_installed_torchruns_options_are_read_as_its_parser_has_them():
+    from torch.distributed.run import get_args_parser
+
+    actions = [action for action in get_args_parser()._actions if action.option_strings and action.dest != "help"]
+    assert installed_torchrun.read_options() == {action.dest.replace("_", "-"): action.nargs == 0 for action in actions}
+
+
+@pytest.mark.parametrize("start", [["--dry-run"], ["run", "--dry-run", "torchrun"]])
+def test_an_option_of_a_newer_torchrun_is_accepted_and_named(capsys, monkeypatch, start):
+    source = "p.add_argument('--new-flag', action=check_env); p.add_argument('--new-size', '--new_size', action=env)"
+    monkeypatch.setattr(installed_torchrun, "read_source", lambda: source)
+    assert main([*start, "--new_size", "3", "--exit-barrier-timeout", "9", "--new-flag", "train.py"]) == 0
+    said = capsys.readouterr().err
+    assert all(f"ignoring --{name}" in said for name in ("new-size", "new-flag", "exit-barrier-timeout"))
+    assert main([*start, "--new-typo", "train.py"]) == 2
+
+
+def test_the_option_for_a_line_prefix_wins_over_its_variable(monkeypatch):
+    monkeypatch.setenv("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE", "unused")
+    pairs, program = torchrun_form.parse(["--tee=3", "--log_line_prefix_template=${hostname} ${rank}:", "train.py"])
+    layout = read_request(Form.RANKS, dict(pairs), pairs, program).layout
+    assert layout.prefix_of(SimpleNamespace(rank=5, local_rank=0)) == f"{socket.gethostname()} 5:"

@@ -49,8 +49,9 @@ def read_layout(options: Mapping[str, str], ranks: int, shown: frozenset[int]) -
         [not shown or rank in shown for rank in range(ranks)],
         log_dir,
         options.get("role", "default"),
-        env.get(PREFIX_VARIABLE),
+        options.get("log-line-prefix-template") or env.get(PREFIX_VARIABLE),
         {name: _split_filters(text) for name, text in given.items() if text},
+        socket.gethostname(),
     )
 
 

@@ -1,6 +1,5 @@
 """Works out what torchrun would tell the ranks of a command: the store's address and port, the role and the run id."""
 
-import importlib.util
 import re
 import socket
 from collections.abc import Mapping
@@ -15,6 +14,7 @@ from zrun.cli.output import console
 from zrun.core import env
 from zrun.launch.rendezvous import DEFAULT_PORTS, Rendezvous, local_addresses, split_endpoint
 from zrun.spec.job import JobSpec, Torchrun
+from zrun.spec.launchers import installed_torchrun
 from zrun.spec.launchers.torchrun import read_integer
 
 OPTIONS: Final = (
@@ -70,10 +70,8 @@ def _read_signals(text: str) -> tuple[str, ...]:
 
 def _has_default_port() -> bool:
     """Whether the installed torchrun uses 29500 on one node. Newer ones behave as with --standalone."""
-    with suppress(OSError, ImportError, ValueError):
-        if (torch := importlib.util.find_spec("torch")) and torch.origin:
-            return b"args.master_port is None" not in (Path(torch.origin).parent / "distributed/run.py").read_bytes()
-    return False
+    source = installed_torchrun.read_source()
+    return bool(source) and "args.master_port is None" not in source
 
 
 def _if_local(host: str) -> str:

@@ -8,7 +8,14 @@ from typing import Final
 
 from zrun.core.ipc.console import STDERR, STDOUT, Channel, Source
 
-OPTIONS: Final = ("log-dir", "redirects", "tee", "duplicate-stdout-filters", "duplicate-stderr-filters")
+OPTIONS: Final = (
+    "log-dir",
+    "redirects",
+    "tee",
+    "log-line-prefix-template",
+    "duplicate-stdout-filters",
+    "duplicate-stderr-filters",
+)
 PREFIX_VARIABLE: Final = "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"
 NAMES: Final = {STDOUT: "stdout", STDERR: "stderr"}
 _SELECTION: Final = re.compile(r"[0-3]|\d{1,9}:[0-3](,\d{1,9}:[0-3])*", re.ASCII)
@@ -38,6 +45,7 @@ class Layout:
     prefix: str = ""
     filters: Mapping[str, list[str]] = field(default_factory=dict)
     """Stream name -> texts. Lines that are teed and contain one are also written to filtered_NAME.log."""
+    hostname: str = ""
 
     def _entry(self, local_rank: int) -> int:
         """Ranks that the script has added to its job are treated like the last one."""
@@ -67,7 +75,9 @@ class Layout:
 
     def prefix_of(self, source: Source) -> str:
         template = Template(self.prefix or "[${role_name}${local_rank}]:")
-        return template.safe_substitute(role_name=self.role, rank=source.rank, local_rank=source.local_rank)
+        return template.safe_substitute(
+            role_name=self.role, rank=source.rank, local_rank=source.local_rank, hostname=self.hostname
+        )
 
     def channels(self, terminals: set[int], *, merged: bool) -> list[list[Channel]]:
         """Choose each rank's channels, given which of our streams are terminals and whether both are one file."""

@@ -1,11 +1,13 @@
 """What each option of torchrun means to zrun, on the command line and in `run`. Does not import torch."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
 from zrun.spec.field_types import units
 from zrun.spec.job import Budgets
+from zrun.spec.launchers import installed_torchrun
 from zrun.spec.launchers.translation import LOCAL_RANK, OptionParser, Translation
 from zrun.spec.syntax.problem import Wrong, quoted
 
@@ -29,9 +31,12 @@ RENDEZVOUS: Final = (
 _LOGS: Final = "every rank's output is stored in the run directory; see `zrun logs`"
 _IGNORED: Final = {
     **dict.fromkeys(RENDEZVOUS, "zrun connects the ranks itself, on a free port"),
-    **dict.fromkeys(("log-dir", "redirects", "tee", "logs-specs", "local-ranks-filter"), _LOGS),
+    **dict.fromkeys(
+        ("log-dir", "redirects", "tee", "logs-specs", "local-ranks-filter", "log-line-prefix-template"), _LOGS
+    ),
     **dict.fromkeys(("duplicate-stdout-filters", "duplicate-stderr-filters"), "use `zrun logs --grep`"),
     "monitor-interval": "zrun notices a rank's exit immediately",
+    "exit-barrier-timeout": "zrun waits for the ranks of all nodes; see watchdog.exit",
     "start-method": "every rank is a new process",
     "run-path": "the script runs as __main__ in any case",
     "event-log-handler": "see `zrun events`",
@@ -46,6 +51,7 @@ PARSER: Final = OptionParser(
     tuple(dict.fromkeys((*_FIELDS, *_IGNORED, *_FLAGS, "shutdown-timeout"))),
     _FLAGS,
     {"-m": "module", "-r": "redirects", "-t": "tee"},
+    advice={"print-completion": "it starts no job: give it to torchrun itself, or see `zrun completion`"},
 )
 VARIABLES: Final = {
     f"PET_{name.upper().replace('-', '_')}": name for name in PARSER.names if name not in _WITHOUT_VARIABLE
@@ -64,10 +70,28 @@ def options_from_environment(environment: Mapping[str, str]) -> dict[str, str]:
     return options
 
 
+def parse_with_installed(
+    parser: OptionParser, words: list[str], notify: Callable[[str], None]
+) -> tuple[list[tuple[str, str]], list[str]]:
+    """Like `parser.parse`, but leave out, with a warning, the options that only the installed torchrun knows."""
+    with suppress(Wrong):
+        return parser.parse(words)
+
+    installed = installed_torchrun.read_options()
+    newer = [name for name in installed if name not in parser.names and name not in PARSER.advice]
+    flags = [name for name in newer if installed[name]]
+    pairs, program = replace(parser, names=(*parser.names, *newer), flags=(*parser.flags, *flags)).parse(words)
+
+    for name in dict(pairs):
+        if name in newer:
+            notify(f"warning: ignoring --{name}: this option of torchrun is newer than zrun")
+    return [(name, value) for name, value in pairs if name not in newer], program
+
+
 def translate(result: Translation, words: list[str], *, legacy: bool = False) -> None:
     """Translate the words after `torchrun`, or with `legacy` after `torch.distributed.launch`."""
     parser = replace(PARSER, names=(*PARSER.names, "use-env"), flags=(*_FLAGS, "use-env")) if legacy else PARSER
-    pairs, program = parser.parse(words)
+    pairs, program = parse_with_installed(parser, words, result.notices.append)
     options = dict(pairs)
     extra = [f"--local-rank={LOCAL_RANK}"] if legacy and "use-env" not in options else []
     apply_options(result, options, program, extra)

@@ -64,7 +64,7 @@ def run(ctx: click.Context) -> int:
     """  # noqa: D301 - click needs the backspace character
     options: dict[str, str] = {}
     try:
-        pairs, program = torchrun_form.PARSER.parse(ctx.args)
+        pairs, program = torchrun_form.parse(ctx.args)
         says_run = not ctx.meta.get("run is implied")
         form = choose_form(dict(pairs), program, env.snapshot(), says_run=says_run)
         # The PET_* variables of a whole command are meant for its own launcher.

@@ -52,7 +52,7 @@ PARSER: Final = replace(
     flags=(*torchrun.PARSER.flags, *_OWN_FLAGS),
     short={**torchrun.PARSER.short, "-h": "help"},
     optional=("resume",),
-    advice=other_options.ADVICE,
+    advice={**other_options.ADVICE, **torchrun.PARSER.advice},
 )
 _PASSED_ON: Final = ("fresh", *_RESUMING, "name", "rank-prefix", TYPED)
 _LONGEST_TYPED: Final = 2000
@@ -69,6 +69,11 @@ class Request:
     meeting: rendezvous.Rendezvous | None
     ranks: LocalRanks
     layout: Layout | None
+
+
+def parse(words: list[str]) -> tuple[list[tuple[str, str]], list[str]]:
+    """Return the options in front of the program, and the program. Raises Wrong."""
+    return torchrun.parse_with_installed(PARSER, words, lambda text: console.say(f"zrun: {text}"))
 
 
 def read_command(given: dict[str, str], overrides: list[str], program: list[str], command: Translation) -> Request:
