@@ -26,7 +26,7 @@ from zrun.core import env
 from zrun.core.errors import Exit, SpecError, UsageError, ZrunError
 from zrun.core.host.trust import read_own
 from zrun.core.interpreters import is_installed_apart
-from zrun.core.ipc.command_folder import CommandContext, CommandFolder, Launch
+from zrun.core.ipc.command_folder import NOTIFYING_JOB, CommandContext, CommandFolder, Launch
 from zrun.core.resume_advice import TYPED
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.redact import Redactor
@@ -119,8 +119,7 @@ def _read_launch(launch: Launch, context: CommandContext) -> Request:
         program[0] = "python"
     if "rank-prefix" in context.options or context.fields["secrets"]:
         options["rank-prefix"] = "1"
-    if TYPED in context.options:
-        options[TYPED] = context.options[TYPED]
+    options |= {name: context.options[name] for name in (TYPED, NOTIFYING_JOB) if name in context.options}
     declared = f"secrets={json.dumps(context.fields['secrets'])}"
     request = torchrun_form.read_command(options, [declared], program, command)
     return replace(request, spec=_inherit(request.spec, context.fields, launch))

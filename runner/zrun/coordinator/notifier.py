@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
+from zrun.coordinator.launch_messages import LaunchMessages, notifying_job
 from zrun.coordinator.webhook import DeliveryResult, build_body, deliver
 from zrun.core.host.private_files import read_plain
 from zrun.core.lenient_json import parse_objects
@@ -41,6 +42,7 @@ class Notifier:
         self._done: dict[str, float | None] = {}
         """Finished jobs with nothing left to send -> their end time."""
         self._last = False
+        self._launch_messages = LaunchMessages(cluster)
 
     async def run(self) -> None:
         """Send notifications until cancelled."""
@@ -64,7 +66,8 @@ class Notifier:
     def poll(self) -> bool:
         """Start the deliveries that are due. Returns whether any is in flight."""
         for job in self._cluster.jobs.values():
-            if not job.spec.notify or (job.state.over and self._done.get(job.id, -1.0) == job.state.ended_at):
+            is_done = job.state.over and self._done.get(job.id, -1.0) == job.state.ended_at
+            if is_done or not (job.spec.notify or notifying_job(job)):
                 continue
             try:
                 self._poll_job(job)
@@ -73,11 +76,16 @@ class Notifier:
         return bool(self._in_flight)
 
     def _poll_job(self, job: JobRecord) -> None:
+        messages = list_notifications(job.state, self._cluster.clock.now())
+        if notifying_job(job):
+            self._launch_messages.append(job, messages)
+            return
+
         sent = self._sent.get(job.id)
         if sent is None:
             sent = self._sent[job.id] = _read_sent(job)
         left = False
-        for message in list_notifications(job.state, self._cluster.clock.now()):
+        for message in (*self._launch_messages.read(job), *messages):
             wanted = {message.on, _INCLUDED_IN.get(message.on)}
             for secret in dict.fromkeys(rule.url_secret for rule in job.spec.notify if wanted & {*rule.on}):
                 if (message.key, secret) in sent:

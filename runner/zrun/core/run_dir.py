@@ -94,6 +94,11 @@ class RunFolder:
         return self.root / "messages.jsonl"
 
     @property
+    def launch_messages(self) -> Path:
+        """The notifications of the launches below the job's command, one JSON line each, for this job to send."""
+        return self.root / "launch-messages.jsonl"
+
+    @property
     def journal(self) -> Path:
         return self.root / "journal.db"
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
-from zrun.core.ipc.command_folder import CommandContext
+from zrun.core.ipc.command_folder import NOTIFYING_JOB, CommandContext
 from zrun.core.run_dir import RunFolder
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.wire.order import LaunchPlan
@@ -32,6 +32,8 @@ INHERITED_FIELDS: Final = (
     "disable_hooks",
     "max_duration_s",
     "secrets",
+    "labels",
+    "notify",
 )
 """The fields of a command's job that also apply to each of its launches."""
 _ZRUNS_VARIABLES: Final = ("PYTHONPATH", "PYTHONHOME", "XDG_STATE_HOME", env.DRILL)
@@ -60,6 +62,8 @@ def describe_command(spec: JobSpec, plan: LaunchPlan, folder: RunFolder, job: st
     context = replace(command_context(spec, folder.root.parent, given), job=job, is_job_file=spec.torchrun is None)
     if context.is_job_file and plan.attempt > 1:
         context.options["resume"] = ""
+    if context.fields.pop("notify"):  # the command does not get the URLs, so its launches cannot have them either
+        context.options[NOTIFYING_JOB] = job
     if plan.nnodes > 1:  # the nodes may share no file system
         context.own_variables[env.TOKEN] = hashlib.sha256(f"launches {plan.key}".encode()).hexdigest()
     is_script = spec.run[0] == "-m" or spec.run[0].endswith(".py")

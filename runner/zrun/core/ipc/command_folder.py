@@ -24,6 +24,8 @@ from zrun.core.host.procfs import Proc
 
 OUTCOME_FILE: Final = "command-status"
 """In the run directory of a job whose rank was the host. It holds the command's exit status, if that has launched."""
+NOTIFYING_JOB: Final = "notifying-job"
+"""Among a launch's options: the job above it that sends its notifications."""
 _SAME_INTERRUPT_S: Final = 0.5
 """One Ctrl-C reaches several processes, and each passes it on. Within this time they count as one."""
 

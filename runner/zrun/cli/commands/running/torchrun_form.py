@@ -22,6 +22,7 @@ from zrun.core.errors import UsageError
 from zrun.core.host.ports import free_port
 from zrun.core.ids import to_job_name
 from zrun.core.interpreters import default_python
+from zrun.core.ipc.command_folder import NOTIFYING_JOB
 from zrun.core.resume_advice import TYPED
 from zrun.core.strings.scrubber import find_secrets
 from zrun.launch import rendezvous
@@ -54,7 +55,7 @@ PARSER: Final = replace(
     optional=("resume",),
     advice={**other_options.ADVICE, **torchrun.PARSER.advice},
 )
-_PASSED_ON: Final = ("fresh", *_RESUMING, "name", "rank-prefix", TYPED)
+_PASSED_ON: Final = ("fresh", *_RESUMING, "name", "rank-prefix", TYPED, NOTIFYING_JOB)
 _LONGEST_TYPED: Final = 2000
 _TASK_WAIT_S: Final = 10
 """The default of `placement.wait` under srun, which never starts a dead task again."""
