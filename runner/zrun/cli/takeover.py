@@ -165,6 +165,8 @@ def _run(request: Request, folder: CommandFolder, context: CommandContext) -> in
         part.activity = _describe(request.spec)
         if not part.is_first:  # the first node says so in the line with which it starts the job
             console.say(f"zrun: {part.activity}")
+        elif context.launch_warning:
+            console.say(f"zrun: warning: {context.launch_warning}", "yellow")
         if part.is_first and part.pass_over():
             return Exit.DONE
         code = torchrun_form.start(replace(request, spec=part.spec), part.command(), node, part)

@@ -16,11 +16,16 @@ def limited_entries(spec: JobSpec) -> list[str]:
     """
     if spec.observe:
         return []
-    fields = list(_set_fields(JOB, spec, ""))
+    fields = set_fields(spec)
     if spec.checkpoint.memory_every == "off":  # that is what a script without snapshots gets
         fields.remove("checkpoint.memory_every")
     entries = [_entry_for(path, spec) for path in fields]
     return [entry for entry in entries if EFFECTS.get(entry, ALWAYS) is not ALWAYS]
+
+
+def set_fields(spec: JobSpec) -> list[str]:
+    """Return the dotted names of the fields that differ from their defaults."""
+    return list(_set_fields(JOB, spec, ""))
 
 
 def _entry_for(path: str, spec: JobSpec) -> str:

@@ -66,6 +66,9 @@ def describe_command(spec: JobSpec, plan: LaunchPlan, folder: RunFolder, job: st
         context.options[NOTIFYING_JOB] = job
     if plan.nnodes > 1:  # the nodes may share no file system
         context.own_variables[env.TOKEN] = hashlib.sha256(f"launches {plan.key}".encode()).hexdigest()
+    if not spec.once_per_node and (spec.placement.spares or spec.nodes_min < spec.nodes_max):
+        warning = "placement.spares and a range of nodes do not apply to this launch, which keeps its nodes"
+        context = replace(context, launch_warning=warning)
     is_script = spec.run[0] == "-m" or spec.run[0].endswith(".py")
     users = {name: given[name] for name in env.FROM_LAUNCHER if name in given}
     told = {

@@ -56,6 +56,7 @@ class CommandContext:
         job: The job whose rank is the host, if any.
         is_job_file: That job comes from a job file, so its launches belong to this one run of it.
         is_spare_copy: Another rank on this node runs the same command, and its launches are the ones that run.
+        launch_warning: What the job loses if its script turns out to launch.
 
     """
 
@@ -74,6 +75,7 @@ class CommandContext:
     nodes: Nodes | None = None
     host_pid: int = 0
     slurm_step: str = ""
+    launch_warning: str = ""
 
     @property
     def disable_hooks(self) -> list[str]:

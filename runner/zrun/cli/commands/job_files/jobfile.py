@@ -27,6 +27,7 @@ def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], a
     from zrun.cli.job_options import describe_additions
     from zrun.decisions.hang.timeout_conflicts import check_job_timeouts
     from zrun.launch.job_file import JobFile
+    from zrun.launch.start.unused_fields import Way, find_unused
     from zrun.spec.job import spec_to_dict
     from zrun.spec.load import load_job
     from zrun.spec.syntax.env_file import read_env_files
@@ -49,12 +50,13 @@ def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], a
             problems = error.problems if isinstance(error, SpecError) else ()
             console.put_json({"file": str(file), "error": str(error), "hint": error.hint, "problems": problems})
         raise
-    for text in check_job_timeouts(spec):
+    unused = find_unused(spec, Way.UNKNOWN)
+    for text in (*unused, *check_job_timeouts(spec)):
         console.say(f"zrun: warning: {text}", "yellow")
     for text in inherited.check_unexpanded(spec.env, env.snapshot()):
         console.say(f"zrun: {text}", "yellow")
     if as_json:
-        console.put_json({"file": str(file), "spec": spec_to_dict(spec), "not_in_force": []})
+        console.put_json({"file": str(file), "spec": spec_to_dict(spec), "not_in_force": unused})
         return 0
     nodes = str(spec.nodes_min) if spec.nodes_min == spec.nodes_max else f"{spec.nodes_min}:{spec.nodes_max}"
     run = shorten(shlex.join(spec.run))

@@ -33,6 +33,7 @@ from zrun.launch.node_access import JoinWatch
 from zrun.launch.observer import RunObserver, has_only_launched
 from zrun.launch.start.cluster import submit_run
 from zrun.launch.start.embedded import Origin, PreparedRun, hand_over, prepare_run
+from zrun.launch.start.unused_fields import Way, find_unused
 from zrun.launch.stop_requests import to_numbers
 from zrun.launch.streams.layout import Layout
 from zrun.launch.supervisor import slurm_job
@@ -158,7 +159,12 @@ def launch(
         console.put_json(spec_to_dict(spec)) if as_json else console.put(to_yaml(spec).rstrip())
         return Exit.DONE
     on = on or ("local" if agents else default_target(spec))
-    agents_have_own_zrun = agent_zrun or on == "kubernetes" or coordinator or env.get(env.COORDINATOR)
+    address = coordinator or env.get(env.COORDINATOR)
+    allocated = slurm_job.node_count() if on == "slurm" else 0
+    for text in find_unused(spec, _find_way(on, agents, address), allocated):
+        console.say(f"zrun: warning: {text}", "yellow")
+
+    agents_have_own_zrun = agent_zrun or on == "kubernetes" or address
     if not agents_have_own_zrun:
         spec = with_active_python(spec, env.snapshot())
     if on == "slurm" and slurm_job.from_env() is None:
@@ -184,7 +190,6 @@ def launch(
     runs_dir = choose_runs_folder(file.absolute().parent, run_dir)
     additions = describe_additions(file, spec, arguments, overrides, variables, env_files)
     job_file = JobFile(runs_dir, spec, slurm_job.from_env(), fresh=fresh, resume=resume, additions=additions)
-    address = coordinator or env.get(env.COORDINATOR)
     if on == "kubernetes":
         from zrun.cli.launcher.kubernetes import run_pod
 
@@ -194,6 +199,16 @@ def launch(
         return Viewer(target, owner=False, as_json=as_json, detach=detach, continued=continued).run()
     options = LaunchOptions(detach=detach, as_json=as_json, on=on, agents=agents, agent_zrun=agent_zrun)
     return launch_embedded(spec, job_file, options)
+
+
+def _find_way(on: str, agents: str | None, coordinator: str) -> Way:
+    if on == "kubernetes":
+        return Way.KUBERNETES
+    if on == "slurm" and (slurm_job.from_env() is None or agents):  # zrun's own batch script passes --agents
+        return Way.SBATCH
+    if on == "local" and not (agents or coordinator):
+        return Way.LOCAL
+    return Way.GIVEN_NODES
 
 
 def choose_runs_folder(project: Path, run_dir: Path | None) -> Path:

@@ -17,7 +17,9 @@ from zrun.core.resume_advice import TYPED
 from zrun.launch.command_form import Form, choose_form
 from zrun.launch.observer import RunObserver
 from zrun.launch.same_command import Command
+from zrun.launch.start.unused_fields import Way, find_unused, find_unused_in_front
 from zrun.launch.supervisor import slurm_job
+from zrun.spec.job import JobSpec
 from zrun.spec.launchers import torchrun
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.syntax.problem import Wrong, quoted
@@ -105,6 +107,7 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
         descriptors.offer(program)
         in_front.pass_on_ignored_signals()
     request = read_request(form, options, pairs, program)
+    _warn_of_unused_fields(form, request.spec, pairs)
     if "dry-run" in options:
         console.put(to_yaml(request.spec).rstrip())
         return Exit.DONE
@@ -131,6 +134,19 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
     if form is Form.COMMAND and code == status == Exit.INTERRUPTED:
         in_front.die_of_interrupt()
     return status
+
+
+def _warn_of_unused_fields(form: Form, spec: JobSpec, pairs: list[tuple[str, str]]) -> None:
+    fields = [value.partition("=")[0].strip().replace("-", "_") for name, value in pairs if name == "set"]
+    if not fields:  # torchrun's own options mean what they do there
+        return
+
+    if form is Form.LAUNCHER:
+        warnings = find_unused_in_front(fields)
+    else:
+        warnings = find_unused(spec, Way.LOCAL if spec.nodes_max == 1 else Way.GIVEN_NODES)
+    for text in warnings:
+        console.say(f"zrun: warning: {text}", "yellow")
 
 
 def _read_step(options: dict[str, str]) -> int | None:
