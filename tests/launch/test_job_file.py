@@ -159,6 +159,7 @@ def test_a_requeued_sweep_goes_on_where_it_was(project, monkeypatch):
     second = project.launch("-- 2")
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
     assert (project.launch("-- 1"), project.code) == (None, 0)
+    assert (project.launch(f"--resume={first.job} -- 1"), project.code) == (None, 0)
     assert project.launch("-- 2", state="SUCCEEDED") == second
     assert project.launch("-- 3") not in (first, second, None)
 

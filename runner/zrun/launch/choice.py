@@ -414,6 +414,9 @@ def _choose_on_request(
 
 def _choose_by_id(request: LaunchRequest, runs: Sequence[PastRun], job: str) -> RunChoice:
     if run := next((run for run in runs if run.job == job), None):
+        slurm = request.slurm
+        if request.source is Source.JOB_FILE and slurm and run.slurm and slurm.requeued_since(run.slurm):
+            return _resume_requeued(run, slurm)  # the option has stayed in the batch script
         return _resume_on_request(request, run)
     hint = "`zrun ls` lists the runs; give the same script, --name and --run-dir as then"
     raise UsageError(f"--resume: {job} is not a run of {request.name} in {request.place}", hint)

@@ -9,6 +9,7 @@ import msgspec
 
 from zrun.cli.commands.running import torchrun_form
 from zrun.cli.commands.running.run import read_request
+from zrun.cli.output import console
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.drill.runs import DrillRequest
@@ -43,7 +44,7 @@ class Words:
 def split(words: list[str]) -> Words | None:
     """Return None if the words name a job file, or nothing. Raises UsageError."""
     try:
-        pairs, program = _PARSER.parse(words)
+        pairs, program = torchrun.parse_with_installed(_PARSER, words, lambda text: console.say(f"zrun: {text}"))
     except Wrong as wrong:
         raise UsageError(wrong.message, wrong.suggestion) from None
     if not program or _is_job_file(Path(program[0])):
