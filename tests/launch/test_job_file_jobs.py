@@ -1,8 +1,9 @@
 """Real jobs of job files that are launched again with a change."""
 
+from tests.clusters.conftest import slurm
 from tests.e2e.conftest import make_job
 
-__all__ = ["make_job"]
+__all__ = ["make_job", "slurm"]
 
 RECORD = """
 import os, signal, sys, time, torch
@@ -59,6 +60,16 @@ def test_trainer_resumes_with_an_argument_that_leaves_its_training_alone(make_jo
     assert list(run_dir.parent.iterdir()) == [run_dir]
     assert "`25` in place of `50`" in job.output()
     assert "FAILED" not in job.output()
+
+
+def test_a_new_run_gives_way_on_two_nodes_of_slurm(make_job, slurm):
+    job = make_job("train.py", extra="preempt: {grace: 40s}\n", env={"SLURM_CONF": slurm.env["SLURM_CONF"]})
+    (job.folder / "train.py").write_text(RECORD + TRAINER)
+    assert job.run("--", "50") == 105, job.story()
+
+    assert job.run("--on", "slurm", "--set", "nodes=2", "--set", "nproc_per_node=1", "--", "25") == 0, job.story()
+    assert steps_of(job) == list(range(1, 101))
+    assert [len(attempt["nodes"]) for attempt in job.verdict["attempts"]] == [1, 2]
 
 
 def test_a_session_says_that_an_edited_rate_has_no_effect(make_job):

@@ -5,17 +5,25 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
+from tests.clusters.conftest import slurm
 from tests.e2e.conftest import make_job
 
-__all__ = ["make_job"]
+__all__ = ["make_job", "slurm"]
 pytestmark = pytest.mark.cold
 
 NOTIFY = "[{on: [restarted, failed, succeeded], url_secret: CHAT_URL}]"
+RESTART = "{rules: [{match: {regex: data set}, do: fail}]}"
 TRAIN = """
-import os, signal
+import os, signal, time, torch
 assert "CHAT_URL" not in os.environ
 if os.environ["ZRUN_ATTEMPT"] == "1":
     os.kill(os.getpid(), signal.SIGKILL)
+
+optimizer = torch.optim.SGD([weight := torch.ones(1, requires_grad=True)], lr=0.1)
+while not os.path.exists("notified"):
+    weight.sum().backward()
+    optimizer.step()
+    time.sleep(0.1)
 raise ValueError("no such data set")
 """
 TOOL = "import subprocess; subprocess.run(['torchrun', 'train.py'])"
@@ -36,22 +44,37 @@ def chat():
         server.shutdown()
 
 
-@pytest.mark.parametrize("form", ["shell script", "tool", "in front"])
-def test_the_failure_of_a_launch_is_reported_with_its_cause(make_job, chat, form):
+@pytest.fixture
+def job(make_job, chat):
     job = make_job("train.py", env={"CHAT_URL": f"http://127.0.0.1:{chat.server_port}/private"})
     (job.folder / "train.py").write_text(TRAIN)
     (job.folder / "train.sh").write_text("torchrun train.py || true\n")
     (job.folder / "tool.py").write_text(TOOL)
-    run = "tool.py\nonce_per_node: true" if form == "tool" else "bash train.sh"
-    (job.folder / "job.yaml").write_text(f"name: toy\nrun: {run}\nnotify: {NOTIFY}\nrestart: {{max_restarts: 1}}\n")
+    (job.folder / "job.yaml").write_text(f"name: toy\nrun: bash train.sh\nnotify: {NOTIFY}\nrestart: {RESTART}\n")
+    return job
 
-    if form == "in front":
-        job.in_background("--max-restarts=1", "--set", f"notify={NOTIFY}", "bash", "train.sh")
-    else:
-        job.start()
+
+def check_messages(job, chat, expected):
+    job.until("the message of the restart", lambda: chat.texts, 90)
+    (job.folder / "notified").touch()
     assert job.finish() == 0, job.output()
 
-    expected = ["SIGKILL", "no such data set"] if form == "in front" else ["SIGKILL", "no such data set", "SUCCEEDED"]
     assert len(chat.texts) == len(expected), (chat.texts, job.output())
     assert all(part in text for part, text in zip(expected, chat.texts, strict=True)), chat.texts
     assert not [file for file in job.folder.glob("runs/**/*.json*") if job.env["CHAT_URL"] in file.read_text()]
+
+
+def test_a_tool(job, chat):
+    job.start("--set", "run=tool.py", "--set", "once_per_node=true")
+    check_messages(job, chat, ["SIGKILL", "no such data set", "SUCCEEDED"])
+
+
+def test_a_shell_script_on_two_nodes(job, chat, slurm):
+    job.env["SLURM_CONF"] = slurm.env["SLURM_CONF"]
+    job.start("--on", "slurm", "--set", "nodes=2", "--set", "preempt.grace=40s")
+    check_messages(job, chat, ["SIGKILL", "no such data set", "SUCCEEDED"])
+
+
+def test_a_shell_script_without_a_job_file(job, chat):
+    job.in_background("--set", f"restart={RESTART}", "--set", f"notify={NOTIFY}", "bash", "train.sh")
+    check_messages(job, chat, ["SIGKILL", "no such data set"])

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from zrun.agent.launch.command import INHERITED_FIELDS
+from zrun.agent.launch.command import INHERITED_FIELDS, command_context
 from zrun.cli.commands.running import launch
 from zrun.cli.main import main
 from zrun.launch.start.unused_fields import Way, find_unused
@@ -75,3 +75,9 @@ def test_each_field_reaches_the_launches_of_a_command_or_applies_to_the_command_
     process = {"run", "workdir", "setup", "env", "python", "active_python", "launcher", "once_per_node", "torchrun"}
     nodes = {"nodes_min", "nodes_max", "nproc_per_node", "resources", "placement", "image", "slurm"}
     assert set(JobSpec.__struct_fields__) - set(INHERITED_FIELDS) == process | nodes | {"name", "version", "plan"}
+
+
+def test_a_tools_launches_get_its_labels_and_its_choice_of_torchrun():
+    spec = load_job(write("once_per_node: true, launcher: torchrun, labels: {team: a}"))
+    fields = command_context(spec, Path("runs"), {}).fields
+    assert (fields["labels"], fields["standby"]["enabled"]) == ({"team": "a"}, False)

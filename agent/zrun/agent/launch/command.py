@@ -43,6 +43,8 @@ _ZRUNS_VARIABLES: Final = ("PYTHONPATH", "PYTHONHOME", "XDG_STATE_HOME", env.DRI
 def command_context(spec: JobSpec, runs: Path, given: Mapping[str, str]) -> CommandContext:
     """Return what the launches of a command need to know. `given` is the environment in which it was typed."""
     fields = spec_to_dict(spec)
+    if spec.launcher == "torchrun":  # this has the same effect, and lets a launch keep its own `launcher: exec`
+        fields["standby"]["enabled"] = False
     own = {name: env.snapshot().get(name) for name in _ZRUNS_VARIABLES}
     return CommandContext(
         words=spec.run,

@@ -41,7 +41,7 @@ def find_unused(spec: JobSpec, way: Way, allocated: int = 0) -> list[str]:
 
 def find_unused_in_front(fields: Sequence[str]) -> list[str]:
     """Return the warnings for `--set` in front of a launcher. There is no job then, apart from the launches."""
-    used = {name.removesuffix("_s") for name in INHERITED_FIELDS}
+    used = {name.removesuffix("_s") for name in INHERITED_FIELDS} | {"launcher"}
     unused = [field for field in fields if field.partition(".")[0] not in used]
     return _describe(list(fields), [(unused, "zrun runs this command as it is; use a job file")])
 
@@ -53,11 +53,9 @@ def _by_run(spec: JobSpec) -> Iterator[Rule]:
             "the launches of a shell script or a tool keep their nodes; put the training script in `run`",
         )
         yield (_RANGE,), "a launch below a shell script or a tool keeps the size that it starts with"
-        if spec.launcher == "torchrun":
-            yield ("launcher",), "the command runs once per node; standby.enabled turns the standbys off"
         if spec.nproc_per_node != 1:
             yield ("nproc_per_node",), "the command's own launcher sets the number of ranks"
-    elif spec.launcher == "torchrun" or (spec.launcher == "exec" and not spec.may_launch):
+    if spec.launcher == "torchrun" or (spec.launcher == "exec" and not spec.may_launch):
         yield ("standby.max_memory", "standby.paced"), f"a job with `launcher: {spec.launcher}` gets no standbys"
     if spec.numa_binding != "off":
         yield ("standby.max_memory", "standby.paced"), "a job with numa_binding gets no standbys"
