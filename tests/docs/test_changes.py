@@ -32,6 +32,7 @@ PARTS_OF = {
     "ZrunCallback": "trainer-callback lightning-callback batch-seeding",
     "--capture-loop": "loop-capture loop-passes",
     "checkpoint.memory_overlap": "snapshot-overlap",
+    "loader-signals": "fork-server-signals shm-manager-signals",
     "zrun drill": "drill",
 }
 """The features that the page describes under the name by which a user asks for them."""

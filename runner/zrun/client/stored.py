@@ -57,6 +57,7 @@ class StoredSpec(TypedDict):
     nodes_max: Annotated[int, IfAbsent(1)]
     nproc_per_node: int | str | None
     observe: bool
+    stop_grace_s: float
     checkpoint: StoredCheckpoint
     preempt: StoredPreempt
     placement: StoredPlacement

@@ -13,6 +13,7 @@ from msgspec import structs
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.slowness import check_stragglers
+from zrun.coordinator.stop_deadline import check_deadline, find_new_deadline
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RowFlag
 from zrun.decisions.events import Suspected, Suspended
@@ -85,6 +86,8 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     same = watch.detector is not None and watch.attempt == current.number
     detector = watch.detector if same and watch.detector else watch.begin(watchdog, current.number, now)
     rows = {row.rank: row for rows in by_node.values() for row in rows}
+    reports = [report for node in by_node if (report := cluster.table.nodes[node].job(job.id)) is not None]
+    check_deadline(cluster, job, rows.values(), reports)
     if job.state.stage in LEAVING and any(row.phase is not Phase.STEP for row in rows.values()):
         # Ranks save and exit at different times. That resembles a hang but must not be interrupted.
         _clear_suspicion(cluster, job, "some ranks have left the training step")
@@ -94,7 +97,6 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     age = {rank: max(0.0, cluster.silence.now - cluster.table.nodes[node].heard) for rank, node in nodes.items()}
     names = {rank: name for node in by_node for rank, name in cluster.table.nodes[node].phase_names(job.id).items()}
     standings = {rank: at for node in by_node for rank, at in cluster.table.nodes[node].standings(job.id).items()}
-    reports = [report for node in by_node if (report := cluster.table.nodes[node].job(job.id)) is not None]
     errors = {int(rank): text for one in reports for rank, text in one.communicator_errors.items() if rank.isdecimal()}
     detector.stages = {int(rank): own for one in reports for rank, own in one.stages.items() if rank.isdecimal()}
     detector.waiting = {int(rank): how for one in reports for rank, how in one.waiting.items() if rank.isdecimal()}
@@ -143,6 +145,8 @@ def _is_healthy(cluster: Cluster, job: JobRecord, current: AttemptRecord) -> boo
     """Return whether the vectorized check lets a large attempt skip the full one."""
     watch, now = job.watch, cluster.clock.now()
     if watch.detector is None or watch.attempt != current.number or now - watch.looked_at >= FULL_CHECK_S:
+        return False
+    if find_new_deadline(job) is not None:
         return False
     nodes = [cluster.table.nodes.get(node) for node in current.nodes]
     blocks = [seen.block(job.id, current.number) for seen in nodes if seen is not None and seen.connected]

@@ -259,7 +259,10 @@ class Suspended(_Event, frozen=True, tag="Suspended"):
 
 
 class Command(_Event, frozen=True, tag="Command"):
-    """A request (`stop`, `stop_now`, `preempt`, `restart`, `resume`, `save`) or a notice (`fenced`, `relaunched`)."""
+    """A request (`stop`, `stop_now`, `preempt`, `restart`, `resume`, `save`) or a notice.
+
+    The notices are `fenced`, `relaunched` and `save_too_slow`.
+    """
 
     what: str
     who: str = ""

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from zrun.core.errors import Exit
+from zrun.decisions.final_save import SaveTimes
 from zrun.decisions.views.schema import JobStatus
 
 Request = tuple[str, dict[str, Any]]
@@ -26,9 +27,25 @@ def can_save(status: JobStatus) -> bool:
     return any(rank["can_save"] for node in status["nodes"] for rank in node["ranks"])
 
 
-def describe(request: Request, *, saves: bool) -> str:
+def read_save_times(status: JobStatus) -> SaveTimes | None:
+    """Return the measured times of a save, or None if zrun does not save for the job's script when it stops."""
+    if not can_save(status):
+        return None
+    on_disk = [checkpoint for checkpoint in status["checkpoints"] if checkpoint["tier"] != "memory"]
+    save_s = on_disk[-1]["seconds"] if on_disk else None
+    return SaveTimes(status["step_s"] or 0.0, save_s or 0.0)
+
+
+def describe(request: Request, times: SaveTimes | None, grace_s: float) -> str:
+    """Promise no save that does not fit. If a scheduler cuts the grace period short, promise only a measured one."""
     what, body = request
-    sending = f"sending SIG{body.get('signal', 'TERM')} to the script"
-    if what == "preempt":
-        return f"preempting: {'saving' if saves else sending}, then exiting with code {int(Exit.PREEMPTED)}"
-    return "stopping after a save" if saves else f"stopping: {sending}"
+    exiting = f"exiting with code {int(Exit.PREEMPTED)}"
+    if times is None:
+        sending = f"sending SIG{body.get('signal', 'TERM')} to the script"
+        return f"preempting: {sending}, then {exiting}" if what == "preempt" else f"stopping: {sending}"
+
+    left_s = min(grace_s, body.get("killed_in_s", grace_s))
+    if not times.fits(left_s) or (left_s < grace_s and not times.save_s):
+        doing = "preempting" if what == "preempt" else "stopping"
+        return f"{doing}: the {left_s:.0f} s left may not be enough for a save"
+    return f"preempting: saving, then {exiting}" if what == "preempt" else "stopping after a save"

@@ -28,7 +28,7 @@ def test_the_agent_is_kept_only_if_it_can_reach_the_same_journal(folder, monkeyp
     monkeypatch.setattr(join._Job, "is_live", lambda _: False)
     old = join._Job(folder.job, "http://first:1", "old", folder.root, "at noon")
     new, ended = join._Job(folder.job, "http://first:2", "new", folder.root, submitted), []
-    agent = SimpleNamespace(poll=iter([None, None, 0]).__next__, terminate=lambda: ended.append(True))
+    agent = SimpleNamespace(poll=iter([None, None, 0]).__next__, send_signal=ended.append)
     display, signals = SimpleNamespace(show_new_lines=bool), SimpleNamespace(wait=lambda _: [])
     old.publish(folder)
     join._follow(agent, old, (RunFolder(folder.root / place),), display, signals, frozenset(), lambda: new)

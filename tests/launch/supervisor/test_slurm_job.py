@@ -127,3 +127,21 @@ def test_a_node_requeues_only_a_running_job_from_which_slurm_has_removed_the_bat
     monkeypatch.setattr(batch_host, "run", run)
     batch_host.requeue_if_lost(slurm_job.SlurmJob("7", task="2"))
     assert [command[2] for command in commands if command[1] == "requeue"] == requeued
+
+
+@pytest.mark.parametrize(
+    ("state", "config", "expected"),
+    [
+        ("COMPLETING", "KillWait    = 45 sec", 45),
+        ("RUNNING TimeLimit=01:00:00 RunTime=00:59:00", "KillWait = 45 sec", 105),
+        ("RUNNING TimeLimit=01:00:00 RunTime=01:05:00", "KillWait = 45 sec", None),
+        ("RUNNING TimeLimit=UNLIMITED", "KillWait = 45 sec", None),
+        ("COMPLETING", "", None),
+    ],
+)
+def test_the_kill_comes_kill_wait_after_the_end_of_the_job(tmp_path, monkeypatch, state, config, expected):
+    scontrol(tmp_path, monkeypatch, (f"JobId=7 JobState={state}", 0), (config, 0))
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr(slurm_job, "URGENT_S", 60.0)
+    monkeypatch.setattr(slurm_job, "time", SimpleNamespace(monotonic=lambda: 0.0))
+    assert slurm_job.seconds_until_kill() == expected

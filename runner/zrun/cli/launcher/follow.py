@@ -3,6 +3,7 @@
 The job does not depend on the viewer: killing it is equivalent to closing the terminal.
 """
 
+import math
 import os
 import re
 import signal
@@ -31,13 +32,14 @@ from zrun.core.host.syscalls import send
 from zrun.core.resume_advice import TYPED, repeat_command
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, FaultClass, JobState
+from zrun.decisions.final_save import SaveTimes
 from zrun.decisions.views.account import describe_skipped, is_notable, without_cause
 from zrun.decisions.views.decoding import StatusView, decode_status, last_incident
 from zrun.decisions.views.schema import IncidentSummary
 from zrun.launch import command_record, stop_requests
 from zrun.launch.node_access import JoinWatch
 from zrun.launch.signal_queue import SignalQueue
-from zrun.launch.supervisor import pid1, slurm_job
+from zrun.launch.supervisor import backend, pid1, slurm_job
 from zrun.launch.supervisor.guest import GuestSupervisor
 from zrun.launch.supervisor.start import StartedSupervisor, explain_failure, wait_for_coordinator, wait_for_end
 from zrun.launch.supervisor.supervision import living_children
@@ -96,7 +98,7 @@ class Viewer:
     _supervisor: StartedSupervisor | None = None
     _client: "Client | None" = None
     _pending_request: stop_requests.Request | None = None
-    _saves: bool = False
+    _save_times: SaveTimes | None = None
     _interrupts: int = 0
     _unreachable_since: float | None = None
     _last_state: tuple[str, str] = ("", "")
@@ -208,7 +210,7 @@ class Viewer:
             if answer is None:
                 continue
             status = decode_status(answer)
-            self._saves = stop_requests.can_save(status)
+            self._save_times = stop_requests.read_save_times(status)
             self._show(status, now)
             watch = self.join_watch if status["state"] == JobState.PENDING else None
             if watch and (why := watch.reason_to_stop(self._get_client(), now)):
@@ -259,9 +261,21 @@ class Viewer:
         """Announce a signal once, although it may come twice, or reach a launch below this job too."""
         is_repeated = request == self._last_request
         self._pending_request = self._last_request = request
-        self._send_request()  # first, because the look for a launch blocks on a stalled run directory
+        self._send_request()  # first, because Slurm or a stalled run directory may delay the rest
+
+        what, body = request
+        if not self._interrupts and (killed_in_s := slurm_job.seconds_until_kill()) is not None:
+            request = self._pending_request = (what, body | {"killed_in_s": killed_in_s})
+            self._send_request()
+
         if not is_repeated and (self.target.folder is None or not running_launch(self.target.folder)):
-            self._print_message(message.format(stop_requests.describe(request, saves=self._saves)))
+            self._print_message(message.format(stop_requests.describe(request, self._save_times, self._grace_s(what))))
+
+    def _grace_s(self, what: str) -> float:
+        """The time that the job itself allows for a request. It is unknown without a run directory."""
+        spec = read_spec(self.target.folder)
+        grace_s = spec["preempt"]["grace_s"] if what == "preempt" else spec["stop_grace_s"]
+        return grace_s or math.inf
 
     def _send_request(self) -> None:
         """Send the pending request. It is retried at each poll until the coordinator accepts it."""
@@ -452,6 +466,9 @@ class Viewer:
         record = command_record.read(folder.root) if folder and verdict["state"] == JobState.PREEMPTED else None
         if record is not None and record.has_twin:  # the command alone does not say which run it means
             verdict["hint"] = repeat_command(self.target.job, len(verdict["nodes"]))
+            written = written | {"hint": verdict["hint"]}
+        if folder is not None and verdict["state"] == JobState.PREEMPTED and backend.read(folder).is_slurm_job_file:
+            verdict["hint"] = "the job resumes by itself if Slurm requeues it; otherwise submit it again"
             written = written | {"hint": verdict["hint"]}
         if self.gives_way is None or not self.gives_way():
             self._print_verdict(verdict)

@@ -47,7 +47,7 @@ def submit(asked: RenderRequest, folder: Path, *, detach: bool, as_json: bool) -
         raise UsageError(done.stderr.strip() or f"sbatch exited with {done.returncode}", hint)
     job, _, cluster = done.stdout.strip().partition(";")
     where = f"-M {cluster} " if cluster else ""
-    console.say(f"zrun: Slurm job {job}; `scancel {where}{job}` stops it after a save")
+    console.say(f"zrun: Slurm job {job}; `scancel {where}{job}` stops it, with only Slurm's KillWait for a save")
     if detach:
         console.put_json({"slurm_job": job}) if as_json else console.put(job)
         return Exit.DONE

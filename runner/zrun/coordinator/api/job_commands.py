@@ -37,6 +37,8 @@ def _check_signal(name: str | None) -> str | None:
 class _SignalBody(RequestBody):
     signal: Annotated[str | None, AfterValidator(_check_signal)] = None
     """What a script gets if zrun does not save for it; TERM by default."""
+    killed_in_s: Annotated[float | None, Field(ge=0, le=1e9)] = None
+    """When a scheduler is expected to kill the job. zrun plans its save by that, but does not enforce it."""
 
 
 class StopBody(_SignalBody):
@@ -100,4 +102,4 @@ def job_commands_router(commands: Commands) -> APIRouter:
 
 
 def _options(body: _SignalBody | None) -> dict[str, Any]:
-    return {"signal": body.signal} if body and body.signal else {}
+    return body.model_dump(include={"signal", "killed_in_s"}, exclude_none=True) if body else {}

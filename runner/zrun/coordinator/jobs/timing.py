@@ -107,6 +107,10 @@ class WatchdogState:
     """Describes a conflict between timeouts, if there is one."""
     timed_at: float = -math.inf
     """When the time accounts were last read."""
+    judged_deadline: float | None = None
+    """The deadline of a stop that has been compared with the time of its save."""
+    stop_steps: dict[int, int] = field(default_factory=dict)
+    """By attempt, the step at which that save is expected."""
     _slowness: tuple[int, SlownessWatch] | None = None
 
     def slowness_of(self, attempt: int) -> SlownessWatch:

@@ -4,6 +4,7 @@ A stop takes effect immediately if no worker can be alive. Otherwise it stays pe
 """
 
 import math
+from dataclasses import replace
 from typing import Final
 
 from zrun.core.states import FaultClass
@@ -39,18 +40,22 @@ def handle_command(context: EventContext, command: Command) -> None:
             _request_stop(
                 context, PendingStop("stop", End.SAVE, spec.stop_grace_s, f"stop requested{who}", signal=signal)
             )
+            _expect_kill(context, command)
         case "stop_now":
             _request_stop(
                 context, PendingStop("stop", End.KILL, KILL_S, f"immediate stop requested{who}", by_force=True)
             )
         case "preempt":
             preempt(context, command.within_s, f"preemption requested{who}", signal)
+            _expect_kill(context, command)
         case "restart":
             _restart(context, f"restart requested{who}")
         case "resume":
             _resume(context, command, who)
         case "save":
             _save(context, who)
+        case "save_too_slow":
+            _skip_final_save(context, str(command.options.get("why")))
         case "relaunched":
             handle_relaunch(context)
         case "fenced":
@@ -79,6 +84,27 @@ def preempt(context: EventContext, within_s: float | None, why: str, signal: str
     _request_stop(context, PendingStop("preempt", End.SAVE, within, why, signal=signal, hold_s=hold_s))
 
 
+def _expect_kill(context: EventContext, command: Command) -> None:
+    """Note the scheduler's deadline, and stop waiting for a save of the script that would come after it."""
+    job = context.job
+    killed_in_s = command.options.get("killed_in_s")
+    if killed_in_s is None or job.current is None or job.pending_stop is None:
+        return
+    job.current.killed_at = context.now + killed_in_s
+    if job.pending_stop.hold_s > killed_in_s and not script_saves.hold_s(context, killed_in_s):
+        job.pending_stop = replace(job.pending_stop, hold_s=0.0)
+
+
+def _skip_final_save(context: EventContext, why: str) -> None:
+    """Kill the ranks, which leaves the rest of the time for writing their snapshot (persist.py)."""
+    job = context.job
+    request = job.pending_stop
+    if job.stage is not Stage.STOPPING or request is None or any(node.stopped_at is not None for node in members(job)):
+        return
+    job.pending_stop = replace(request.as_kill(), why=f"{request.why}; {why}")
+    context.set_reason(job.pending_stop.why)
+
+
 def handle_termination_notice(context: EventContext, node: Member, *, term_seen: bool) -> None:
     """Handle a report that the node or one of its ranks received a termination notice."""
     job = context.job
@@ -93,6 +119,8 @@ def handle_termination_notice(context: EventContext, node: Member, *, term_seen:
         if job.shared and job.stage not in ACTIVE_STAGES:
             return  # the job has no workers there, and the next attempt may get another node
         why = f"{node.name} leaves within {node.leaving_in_s:g} s{detail}"
+        if node.leaving_in_s >= context.spec.preempt.grace_s - GUARD_S:  # that is our own limit, not the scheduler's
+            why = f"{node.name} was told to shut down{detail}"
         all_leave = outages.is_waiting(job) and all(member.leaving_in_s is not None for member in members(job))
         if len(job.current.assignments) == 1 or all_leave or forbids_restarts(job):
             preempt(context, node.leaving_in_s, why)

@@ -172,7 +172,8 @@ def _describe_final_save(context: EventContext, attempt: AttemptRecord) -> str:
         return f"the last save failed ({failed[-1]['error']}), {last}"
     if stops:
         return f"the ranks on {', '.join(late)} did not stop with the others at step {min(stops)}, {last}"
-    if own_checkpoint_step(job) is not None:
+    was_expected = attempt.protection is not None and attempt.protection.saver == "zrun" and not attempt.state_refused
+    if own_checkpoint_step(job) is not None or (was_expected and job.script_save is not None):
         return f"no final checkpoint was saved, {last}"
     if job.pending_stop is not None and job.pending_stop.signal != "TERM" and job.script_save is None:
         return f"the script got SIG{job.pending_stop.signal}, and {last}"

@@ -161,6 +161,8 @@ class AttemptRecord(_AssignmentCache):
     restore_s: float | None = None
     first_step_s: float | None = None
     """From the end of the restore until `started_at`."""
+    killed_at: float | None = None
+    """During a stop, when a scheduler is expected to kill the attempt."""
     skipped: list[dict[str, str]] = field(default_factory=list)
     """Checkpoints that were skipped when resuming."""
     completed: int = 0

@@ -41,6 +41,11 @@ class Backend:
     address: str = ""
     """The address that the coordinator publishes if it listens on all, instead of the host's name."""
 
+    @property
+    def is_slurm_job_file(self) -> bool:
+        """Whether zrun calls srun itself, instead of running below it."""
+        return self.term_stops and bool(self.agents)
+
     def agents_command(self, run_dir: str, zrun: Callable[..., list[str]]) -> list[str]:
         """Return the command that starts the agents. `zrun` builds the command line of a zrun subcommand."""
         if self.hosts:

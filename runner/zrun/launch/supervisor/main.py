@@ -207,7 +207,7 @@ def main() -> int:
         descriptors.serve(offer)
     run_dir = str(folder.root)
     way = backend.read(folder)
-    if way.term_stops and way.agents:
+    if way.is_slurm_job_file:
         slurm_job.prepare_srun()
     return Supervisor(
         folder,

@@ -119,9 +119,31 @@ def request_for_term() -> str:
     return "stop" if cancelled else "preempt"
 
 
+def seconds_until_kill() -> float | None:
+    """Call at a signal. Return `KillWait` plus any time that the job has left, or None if Slurm names no end."""
+    began = time.monotonic()
+    job = from_env()
+    if job is None:
+        return None
+
+    facts = describe(job.id, timeout_s=URGENT_S)
+    left_s = 0.0 if facts.get("JobState") == "COMPLETING" else _seconds_to_limit(facts)
+    if left_s is None or not 0 <= left_s < math.inf:  # OverTimeLimit lets a job run past its limit
+        return None
+
+    config = run("scontrol", "show", "config", timeout_s=URGENT_S).stdout
+    kill_wait = re.search(r"^KillWait\s*=\s*(\d+)", config, re.MULTILINE)
+    if kill_wait is None:
+        return None
+    return max(0.0, left_s + int(kill_wait[1]) - (time.monotonic() - began))
+
+
 def seconds_left() -> float | None:
     """Return the time until the enclosing job's limit, which may be infinite, or None if Slurm does not say."""
-    facts = describe(env.get("SLURM_JOB_ID"), timeout_s=URGENT_S)
+    return _seconds_to_limit(describe(env.get("SLURM_JOB_ID"), timeout_s=URGENT_S))
+
+
+def _seconds_to_limit(facts: dict[str, str]) -> float | None:
     if facts.get("TimeLimit") == "UNLIMITED":
         return math.inf
     try:  # unlike EndTime, these depend on no time zone, time format or clock

@@ -1,0 +1,69 @@
+"""Compares a stopping job's measured times with its deadline, and journals that its save would come too late."""
+
+from collections.abc import Collection, Sequence
+
+from zrun.coordinator.cluster.cluster import Cluster
+from zrun.coordinator.jobs.record import JobRecord
+from zrun.core.ipc.heartbeat import Phase
+from zrun.core.ipc.rows import RankRow
+from zrun.decisions.events import Command
+from zrun.decisions.final_save import SaveTimes
+from zrun.decisions.job.state import AttemptRecord, Job
+from zrun.decisions.transitions import Stage
+from zrun.wire.order import End
+from zrun.wire.report import JobReport
+
+
+def find_new_deadline(job: JobRecord) -> float | None:
+    """Return the time by which a stopping job must have saved, unless that has been judged already."""
+    state = job.state
+    is_to_save = state.stage is Stage.STOPPING and state.pending_stop is not None and state.pending_stop.how is End.SAVE
+    if not is_to_save or state.current is None or job.spec.observe:
+        return None
+    deadline = min(filter(None, (state.gone_by, state.current.killed_at)), default=None)
+    return None if deadline == job.watch.judged_deadline else deadline
+
+
+def check_deadline(cluster: Cluster, job: JobRecord, rows: Collection[RankRow], reports: Sequence[JobReport]) -> None:
+    """Decide once for each deadline. A scheduler that warns first sets a second, earlier one."""
+    state = job.state
+    watch = job.watch
+    deadline = find_new_deadline(job)
+    if deadline is None or state.current is None or not rows:
+        return
+
+    step = max(row.step for row in rows)
+    stop_step = watch.stop_steps.setdefault(state.attempt, step + 1)
+    may_be_saving = any(row.phase not in {Phase.STEP, Phase.EVAL} for row in rows)
+    if may_be_saving or not _has_unsaved_snapshot(state, reports):
+        return
+    watch.judged_deadline = deadline
+
+    now = cluster.clock.now()
+    checkpoint = state.newest_checkpoint
+    times = SaveTimes(
+        step_s=_step_s(state.current, rows, now),
+        save_s=checkpoint.seconds if checkpoint else 0.0,
+        write_s=checkpoint.seconds - checkpoint.blocked_s if checkpoint else 0.0,
+        nodes=len(state.current.nodes),
+        further_steps=max(0, stop_step - step),
+    )
+    left_s = max(0.0, deadline - now)
+    if times.calls_for_snapshot(left_s):
+        why = f"a save would take up to {times.longest_s:.0f} s, with {left_s:.0f} s left"
+        cluster.emit(job.id, Command("save_too_slow", options={"why": why}))
+
+
+def _has_unsaved_snapshot(state: Job, reports: Sequence[JobReport]) -> bool:
+    snapshot_step = min((report.memory.step if report.memory else 0 for report in reports), default=0)
+    checkpoint = state.newest_checkpoint
+    return snapshot_step > (checkpoint.step if checkpoint else 0)
+
+
+def _step_s(attempt: AttemptRecord, rows: Collection[RankRow], now: float) -> float:
+    """Return the last step's time or the average, whichever is less, so that one slow step costs no save."""
+    last_s = max(row.step_s for row in rows)
+    steps = max(row.step for row in rows) - (attempt.first_step or 0) - 1
+    if attempt.started_at is None or steps < 1:
+        return last_s
+    return min(last_s, (now - attempt.started_at) / steps)

@@ -1,0 +1,36 @@
+"""Decides from measured times whether a stopping job can still save, or should write the snapshot that it has."""
+
+from dataclasses import dataclass
+from typing import Final
+
+WRITER_START_S: Final = 10.0
+"""The time to kill the ranks, and for the snapshot's writer to import torch."""
+
+
+@dataclass(frozen=True, slots=True)
+class SaveTimes:
+    """A time that has not been measured is zero."""
+
+    step_s: float
+    save_s: float
+    write_s: float = 0.0
+    """The part of `save_s` in which the nodes only wrote, all at once."""
+    nodes: int = 1
+    further_steps: int = 1
+    """The steps between the current one and the save."""
+
+    @property
+    def longest_s(self) -> float:
+        """The time until the save is on disk, if the current step has just begun."""
+        return (1 + self.further_steps) * self.step_s + self.save_s
+
+    def fits(self, left_s: float) -> bool:
+        return self.longest_s <= left_s
+
+    def calls_for_snapshot(self, left_s: float) -> bool:
+        """Whether the save may not fit, and the snapshot has the better chance. One node writes that for all."""
+        if self.fits(left_s):
+            return False
+        snapshot_s = WRITER_START_S + self.nodes * self.write_s
+        shortest_s = self.longest_s - self.step_s
+        return snapshot_s <= left_s or snapshot_s < shortest_s
