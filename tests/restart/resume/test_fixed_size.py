@@ -7,10 +7,10 @@ import pytest
 from tests.restart.resume.test_auto_resume import FILES, attempt, install, restart
 
 from zrun.integrations.lightning.checkpoints import find_defect
+from zrun.restart.fixed_size import SizeTerms
 from zrun.restart.resume.call_matching import Call
 from zrun.restart.resume.chooser import Candidate, Origin
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
-from zrun.restart.saves.fixed_size import SizeTerms
 
 __all__ = ["attempt", "install", "restart"]
 PARTITION = "tag/bf16_zero_pp_rank_0_mp_rank_00_optim_states.pt"

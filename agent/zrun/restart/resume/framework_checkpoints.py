@@ -34,6 +34,7 @@ from zrun.core.strings.redact import Redactor
 from zrun.formats import other_runs
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart import sources
+from zrun.restart.fixed_size import SizeTerms, has_fixed_size
 from zrun.restart.resume import (
     call_matching,
     chooser,
@@ -46,7 +47,6 @@ from zrun.restart.resume import (
 from zrun.restart.resume.call_matching import Call
 from zrun.restart.resume.chooser import Candidate, DefectCheck, Lack, Origin, Selection
 from zrun.restart.resume.model_changes import FLAGS, NOT_RESTORED, ModelChanges
-from zrun.restart.saves.fixed_size import SizeTerms, has_fixed_size
 from zrun.restart.script_saves import hooks, staging
 from zrun.restart.script_saves.announcements import FrameworkTerms, SaveTerms
 from zrun.restart.script_saves.extra_saves import extra_saves_of

@@ -13,7 +13,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.formats.script_saves import file_types, saves
 from zrun.formats.script_saves.ledger import Entry
-from zrun.restart.saves.fixed_size import SizeTerms, has_fixed_size
+from zrun.restart.fixed_size import SizeTerms, has_fixed_size
 from zrun.restart.script_saves import latest, shield
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.tracker import FinishedSaves, Tracker
