@@ -5,6 +5,8 @@ import itertools
 import os
 import shutil
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -336,3 +338,33 @@ def test_the_values_of_a_resume_option_come_first():
     failure = SetUpFailure(named=frozenset({OUT}), may_be_option=True)
     state = RetryState(RetryStage.SUSPECTED)
     assert retries.after_failure(state, failure) == state
+
+
+@pytest.mark.parametrize("is_guard", [False, True])
+def test_an_error_that_changes_with_zruns_argument_renames_nothing(restart, is_guard):
+    with_checkpoint(restart(1))
+    for number in range(2, 12):
+        restart(number)
+        value = resume_option()
+        code = hooks.refusal(GUARD if is_guard else ValueError(f"cannot load {value} from out")).code
+        if code is not ErrorCode.OPTION_REFUSED:
+            break
+    assert code is (ErrorCode.SET_UP_RETRIED if is_guard else ErrorCode.OPTION_EXHAUSTED)
+
+
+def test_nodes_take_turns_although_their_locks_do_not_see_each_other(tmp_path, monkeypatch):
+    monkeypatch.setattr(output_folders.locks, "lock", lambda *_: None)
+    ledgers = [Ledger(tmp_path / f"run/node-{node}", 3, node) for node in range(8)]
+    for ledger in ledgers:
+        ledger.node_dir.mkdir(parents=True)
+    out = tmp_path / "out"
+    for number in range(200):
+        write(out / f"{number}.pt")
+
+    with ThreadPoolExecutor(len(ledgers)) as pool:
+        assert sum(pool.map(partial(output_folders.set_aside, out), ledgers)) == 1
+        out.mkdir()
+        (tmp_path / "run/output-aside-3.claim").symlink_to("node-5")  # as a killed rank leaves it
+        messages = pool.map(partial(output_folders.put_back, output_folders.place_of(out, ledgers[0]), out), ledgers)
+        assert sum(map(bool, messages)) == 1
+    assert len(list(out.iterdir())) == 200

@@ -179,6 +179,11 @@ class Handover:
         return self._refuse(ZrunError, text, has_read=has_read)
 
     @property
+    def filled_arguments(self) -> str:
+        """The resume option as zrun has filled it in, or ""."""
+        return self._filled
+
+    @property
     def has_another_value(self) -> bool:
         """Whether zrun has filled in the option, and a restart could try another value."""
         return bool(self._filled) and self._count > 1 and not self._try.last

@@ -19,7 +19,7 @@ RAISED: Final = "raised"
 
 def record(ledger: Ledger, error: BaseException, untracked: Callable[[], AbstractContextManager[None]]) -> None:
     """Wait for the write only while the storage answers, because the error is not reported yet."""
-    digest = _digest(error)
+    digest = digest_of(error)
 
     def write() -> None:
         with untracked():
@@ -32,10 +32,10 @@ def record(ledger: Ledger, error: BaseException, untracked: Callable[[], Abstrac
 
 def is_recorded(entries: Sequence[Entry], error: BaseException) -> bool:
     digests = {entry["digest"] for entry in entries if entry["event"] == RAISED}
-    return bool(digests) and _digest(error) in digests
+    return bool(digests) and digest_of(error) in digests
 
 
-def _digest(error: BaseException) -> str:
+def digest_of(error: BaseException) -> str:
     """Identify the message and the calls. The text of a line stays the same when an edit moves it."""
     calls = [(frame.name, frame.line) for frame in traceback.extract_tb(error.__traceback__)]
     return hashlib.sha256(ascii((traceback.format_exception_only(error), calls)).encode()).hexdigest()[:16]

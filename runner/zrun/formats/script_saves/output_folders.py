@@ -2,14 +2,15 @@
 
 The ledger names a folder's place before the rename, and every later step is one rename too. So whoever finds that place
 finishes the work after a kill: a rank, the agent once the ranks have gone, or the next attempt. They take turns, by a
-lock in the run directory.
+lock and a claim in the run directory.
 """
 
 import fcntl
 import os
 import secrets
+import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +24,8 @@ _BACK: Final = "output-back"
 """The two names above are ledger events."""
 _LOCK: Final = "output-aside.lock"
 """It exists only in a job that has set a folder aside."""
+_CLAIM_WAIT_S: Final = 60.0
+_CLAIM_POLL_S: Final = 0.05
 
 
 def place_of(folder: Path, ledger: Ledger) -> Path:
@@ -96,6 +99,40 @@ def _merge(place: Path, path: Path, displaced: Sequence[Path], yields: Callable[
 
 @contextmanager
 def _turn(ledger: Ledger) -> Iterator[None]:
+    """Exclude every other process. Raises OSError.
+
+    A lock ends with its process, but may hold only within a node, as under Lustre's `localflock`. So its holder also
+    creates a file, the claim. That is named for the attempt, so that a lost node's claim does not stop the next one.
+    """
+    claim = ledger.node_dir.parent / f"output-aside-{ledger.attempt}.claim"
+    deadline = time.monotonic() + _CLAIM_WAIT_S
+    while time.monotonic() < deadline:
+        with _locked(ledger):
+            if _take_claim(claim, ledger.node_dir.name):
+                try:
+                    yield
+                finally:
+                    with suppress(OSError):
+                        claim.unlink()
+                return
+        time.sleep(_CLAIM_POLL_S)
+    raise TimeoutError(f"another node has not released {claim}")
+
+
+def _take_claim(claim: Path, node: str) -> bool:
+    try:
+        claim.symlink_to(node)  # one operation creates it and names its owner
+    except FileExistsError:
+        with suppress(FileNotFoundError):
+            return claim.readlink().name == node  # then its owner has died, since the caller has the lock
+        return False
+    except OSError:
+        pass  # the lock must do: the files have to return even on a full disk, or one without links
+    return True
+
+
+@contextmanager
+def _locked(ledger: Ledger) -> Iterator[None]:
     path = ledger.node_dir.parent / _LOCK
     handle = open_append(path)
     try:

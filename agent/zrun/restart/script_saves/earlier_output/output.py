@@ -19,6 +19,7 @@ from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves import file_types, output_folders
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Entry, Ledger
+from zrun.restart.script_saves import own_errors
 from zrun.restart.script_saves.earlier_output import retries
 from zrun.restart.script_saves.earlier_output.own_folders import CREATED, OwnFolders
 from zrun.restart.script_saves.earlier_output.retries import RetryStage, RetryState, SetUpFailure
@@ -32,7 +33,10 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
 _FAILED: Final = "set-up-failed"
-"""A ledger event: the `stage` and the `folders` for the next attempt, and the `checkpoint` that this one was given."""
+"""A ledger event: the `stage` and the `folders` for the next attempt, and the `checkpoint` that this one was given.
+
+It may have the `arguments` that zrun had filled in, and the digest of the `error`.
+"""
 _PASSED: Final = frozenset({"stepped", "session", "training"})
 """The ledger events that show a set-up to have passed."""
 _MAX_CREATED: Final = 1000
@@ -162,7 +166,7 @@ class EarlierOutput:
         self.is_over = True
         failure = self._describe(error, is_exit=succeeded or (error is not None and report.is_own_exit(error)))
         following = retries.after_failure(self._state, failure)
-        self._propose(following)
+        self._propose(following, error)
         if failure.would_start_over and (failure.named or failure.says_exists or failure.is_exit):
             self._rank.warn(
                 f"the script has ended before it trained, perhaps because {_names(failure.folders)} exists. zrun does "
@@ -208,14 +212,36 @@ class EarlierOutput:
             is_exit=is_exit,
             has_loaded=self._resumption.has_resumed(),
             may_be_option=handover.has_another_value,
+            is_from_argument=error is not None and self._is_from_argument(error),
             needed=frozenset(filter(Path.exists, self._resumption.checkpoints) if needs_files else ()),
         )
 
-    def _propose(self, following: RetryState) -> None:
+    def _is_from_argument(self, error: BaseException) -> bool:
+        """A script that refuses its folder does so in the same way whatever zrun passes to it."""
+        passed = self._handover.passed
+        if passed is None:
+            return False
+        arguments = self._handover.filled_arguments
+        with_others = {entry["error"] for entry in self._failures if entry.get("arguments", arguments) != arguments}
+        if with_others:
+            return own_errors.digest_of(error) not in with_others
+
+        # With nothing to compare, go by whether the error quotes the path, unless that may be the output folder.
+        is_output = passed.path == passed.folder and passed.number is None
+        return not is_output and any(passed.path in _summary(cause) for cause in report.chain(error))
+
+    def _propose(self, following: RetryState, error: BaseException | None = None) -> None:
         passed = self._handover.passed
         given = None if passed is None else _with_paths(asdict(passed), self.home_of)
         folders = sorted(map(str, following.folders))
-        self._ledger.append(_FAILED, stage=following.stage, folders=folders, checkpoint=given)
+        self._ledger.append(
+            _FAILED,
+            stage=following.stage,
+            folders=folders,
+            checkpoint=given,
+            arguments=self._handover.filled_arguments,
+            error=None if error is None else own_errors.digest_of(error),
+        )
 
 
 def _with_paths(checkpoint: dict[str, Any], change: Callable[[Path], Path]) -> dict[str, Any]:

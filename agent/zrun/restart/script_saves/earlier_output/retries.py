@@ -53,6 +53,8 @@ class SetUpFailure:
     """The script has read its checkpoint."""
     may_be_option: bool = False
     """zrun has filled in the script's resume option, and has another value to try."""
+    is_from_argument: bool = False
+    """The error depends on the checkpoint that zrun has passed."""
     needed: frozenset[Path] = frozenset()
     """The checkpoints that only the script itself can find, so that it would start over without them."""
 
@@ -77,7 +79,7 @@ def after_failure(state: RetryState, failure: SetUpFailure) -> RetryState:
     points_at_output = failure.says_exists or bool(failure.named)
     if not failure.folders or failure.would_start_over or (failure.has_loaded and not points_at_output):
         return RetryState()
-    if failure.may_be_option and not failure.says_exists:
+    if (failure.may_be_option or failure.is_from_argument) and not failure.says_exists:
         return RetryState(RetryStage.SUSPECTED)
     if points_at_output or failure.is_exit or state.stage is RetryStage.SUSPECTED:
         return RetryState(RetryStage.ASIDE, failure.folders)
