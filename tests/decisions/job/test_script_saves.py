@@ -8,8 +8,10 @@ from tests.decisions.playbook import (
     asks,
     committed,
     fails,
+    goes_on,
     heard,
     killed,
+    raised,
     running,
     spec_of,
     started,
@@ -129,3 +131,10 @@ def test_an_attempt_without_a_step_is_not_productive(unwatched, steps):
     spent = time_by_cause(job, play.now, 0)
     assert (round(spent["unseen"]), spent.get("train", 0), spent.get("again", 0)) == (100, 0, 0)
     assert format_attempt(verdict["attempts"][0]).startswith(f"attempt 1: finished, {steps}")
+
+
+@pytest.mark.parametrize(("saved_step", "is_over"), [(50, False), (40, True)])
+def test_a_newer_checkpoint_is_progress_even_without_a_new_step(saved_step, is_over):
+    play = fails(running().given(saved(40), verified(1, 57)), 1, raised(1, step=58), step=57)
+    goes_on(play.given(After(5)), 2, resumed=30).given(ScriptSaved(2, ScriptSave(saved_step, "/out/newest")))
+    assert fails(play.given(verified(2, 57)), 2, raised(1, step=58), step=57).job.over == is_over

@@ -223,6 +223,8 @@ class AttemptRecord(_AssignmentCache):
     """Nodes whose agent has not reported since a new launch took over the unfinished job."""
     superseded: bool = False
     """It was already ending when that launch came, so it cannot end the job; see relaunch.py."""
+    has_newer_save: bool = False
+    """The script has finished a checkpoint of a higher step than any before."""
 
     @property
     def reached(self) -> int:
@@ -468,6 +470,8 @@ class Job:
     checkpoints: list[CheckpointRecord] = field(default_factory=list)
     script_save: ScriptSaved | None = None
     script_saved_at: float = 0.0
+    best_saved_step: int = 0
+    """The highest step of a checkpoint that the script has finished."""
     save_failures: list[dict[str, Any]] = field(default_factory=list)
     resume_risks: list[ResumeRisk] = field(default_factory=list)
     bad_losses: list[BadLossRecord] = field(default_factory=list)

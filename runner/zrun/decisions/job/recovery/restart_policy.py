@@ -316,8 +316,8 @@ def remaining_budgets(job: Job) -> dict[str, int]:
 
 
 def made_progress(attempt: AttemptRecord) -> bool:
-    """Return whether the attempt got further than every earlier one."""
-    return attempt.completed > attempt.best_before
+    """Return whether the attempt got further than every earlier one, or has left a newer checkpoint."""
+    return attempt.completed > attempt.best_before or attempt.has_newer_save
 
 
 def _describe_exclusion(newcomers: Sequence[str]) -> str:

@@ -11,6 +11,7 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.decisions.events import ScriptSaved
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.state import AttemptRecord, Job
+from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import TRAINING
 from zrun.decisions.views.schema import SavedStatus
 
@@ -55,6 +56,10 @@ def has_loaded_since(attempt: AttemptRecord, save: ScriptSaved) -> bool:
 def handle_script_save(context: EventContext, event: ScriptSaved) -> None:
     job = context.job
     job.script_save, job.script_saved_at = event, context.now
+    if event.save.step > job.best_saved_step and not event.save.is_export:
+        job.best_saved_step = event.save.step
+        if job.policy >= Policy.V7 and job.current is not None and event.attempt == job.attempt:
+            job.current.has_newer_save = True
     if job.pending_stop is not None:
         job.pending_stop = replace(job.pending_stop, hold_s=0.0)
 
