@@ -88,8 +88,8 @@ def test_the_answer_names_what_is_missing_and_how_the_script_resumes():
 @pytest.mark.parametrize(
     ("events", "option"),
     [
-        ([protected()], "--capture-loop"),
-        ([protected(), saved(20, resumable=False, is_export=True)], "--capture-loop"),
+        ([protected()], "a Session or a save adapter"),
+        ([protected(), saved(20, resumable=False, is_export=True)], "a Session or a save adapter"),
         ([protected(), saved(20, resumable=False, arguments="--go {checkpoint}")], "restart.args: '--go {checkpoint}'"),
         ([ZRUN], "zrun save"),
     ],

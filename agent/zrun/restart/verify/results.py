@@ -4,7 +4,7 @@ from enum import Enum
 from typing import Final, NamedTuple
 
 from zrun.core.compat import StrEnum
-from zrun.core.diagnosis.risks import CAPTURE_ADVICE
+from zrun.core.diagnosis.risks import SESSION_ADVICE
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.rank.context import RankContext
@@ -77,8 +77,8 @@ class FoundRisk(NamedTuple):
         """Report the risk. Raises ResumeRiskError with `checkpoint.strict`."""
         hint = self.hint or hint_for(self.risk)
         is_plain_loop = training_of(rank).source is StepSource.OPTIMIZERS and not rank.has_flag(Flag.STOPS_AT_STEP)
-        if self.risk in _OF_OWN_RESUME and is_plain_loop and not rank.settings.capture_loop:
-            hint = f"{hint.rstrip('.')}. {CAPTURE_ADVICE}"
+        if self.risk in _OF_OWN_RESUME and is_plain_loop:
+            hint = f"{hint.rstrip('.')}. {SESSION_ADVICE}"
         rank.report_risk(self.risk.value, self.what, hint)
 
 

@@ -14,7 +14,7 @@ from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.spec.job import JobSpec
 from zrun.wire.report import Protection, ScriptSave
 
-_CAPTURE: Final = "With --capture-loop, which is experimental, zrun tries to save the loop itself."
+_INTEGRATE: Final = "With a Session or a save adapter in the script, zrun can save the training."
 _NOT_IN_STATE: Final = {
     "state-not-saved": "some attributes",
     "state-unsavable": "some objects",
@@ -117,7 +117,7 @@ def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
     protection = next((one.protection for one in reversed(job.attempts) if one.protection), None) or Protection()
     save = job.script_save.save if job.script_save is not None else None
     use = use_of_script_save(job, job.script_save) if job.script_save is not None else None
-    may_capture = protection.loop == "plain" and not spec.checkpoint.capture_loop
+    is_plain = protection.loop == "plain"
     advice = ""
     is_saving = protection.saver == "zrun" and job.current is not None and not job.current.state_refused
     if is_saving and not (job.over and save is not None):
@@ -129,7 +129,7 @@ def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
         obstacle = Obstacle.NEVER
     elif save is not None and save.is_export:
         obstacle = Obstacle.EXPORT
-        advice = _CAPTURE if may_capture else ""
+        advice = _INTEGRATE if is_plain else ""
     elif use is Use.REFUSED:
         obstacle = Obstacle.NOT_ACCEPTED
     elif save is not None:
@@ -140,7 +140,7 @@ def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
         advice = "If the script can resume by itself, make its command do so."
     else:
         obstacle = Obstacle.NO_CHECKPOINT
-        advice = _CAPTURE if may_capture and not spec.restart.args else ""  # with those, the user expects a save
+        advice = _INTEGRATE if is_plain and not spec.restart.args else ""  # with those, the user expects a save
     return ResumePoint(ResumeKind.START, path=save.path if save else "", obstacle=obstacle, advice=advice)
 
 
