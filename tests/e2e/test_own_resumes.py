@@ -105,3 +105,13 @@ def test_a_load_after_a_warm_up_is_a_resume(make_job):
     assert (second["resumed_step"], second["resume_verified"]) == (3 + 10, True)
     assert job.verdict["incidents"][0]["steps_lost"] in (2, 3)
     assert (job.folder / "weights").read_text() == undisturbed_weights()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("writer", ["thread", "process"])
+def test_a_resume_from_an_async_save_continues_its_steps_and_is_verified(make_job, writer):
+    job = make_job(f"{SCRIPTS / 'unedited/async_saves.py'} {writer}")
+    assert job.run() == 0, job.story()
+    starts = [(attempt["first_step"], attempt["resume_verified"]) for attempt in job.verdict["attempts"]]
+    assert starts == [(1, None), (21, True)], job.story()
+    assert job.verdict["resume_risks"] == []

@@ -230,7 +230,7 @@ def test_nothing_is_claimed_about_what_cannot_be_known(start):
     thread = threading.Thread(target=first.save)  # a later step may be over by the time that it writes
     thread.start()
     thread.join()
-    assert start(2).load(without="1.").train(2).save().outcome == ([], [], [])
+    assert start(2).load(without="1.").train(2).save().outcome == ([3], [], [])
     assert start(3, rank=1, world_size=2).load(without="1.").train().outcome[2] == []  # it may hold another shard
 
 

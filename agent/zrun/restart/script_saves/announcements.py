@@ -8,11 +8,14 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from functools import cached_property
 from pathlib import Path
+from typing import Final
 
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.formats.script_saves import file_types, saves
+from zrun.formats.script_saves.history import SaveId
 from zrun.formats.script_saves.ledger import Entry
+from zrun.formats.script_saves.separate_saves import narrow
 from zrun.restart.fixed_size import SizeTerms, has_fixed_size
 from zrun.restart.script_saves import latest, shield
 from zrun.restart.script_saves.extra_saves import extra_saves_of
@@ -20,7 +23,10 @@ from zrun.restart.script_saves.tracker import FinishedSaves, Tracker
 from zrun.watch.guard import Guard
 from zrun.watch.rank import sigterm
 from zrun.watch.rank.context import RankContext
-from zrun.watch.steps.training import training_of
+from zrun.watch.steps.training import StepSource, training_of
+
+_MAX_AWAITED: Final = 4
+"""Of the saves that are still being written. One that has failed never ends."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +47,10 @@ def announce(
     """A preemption may wait `next_s` for the next save, unless zrun or the script's handler can save at once."""
     if rank.rank == 0 and rank.heartbeat is not None:
         obeys = rank.heartbeat.has_flag(Flag.STOPS_AT_STEP)
-        next_s = 0.0 if obeys or sigterm.scripts_handler(signal.SIGTERM) else next_s
+        # A captured loop may be refused at the very stop. The agent waits only if the ranks no longer obey by then.
+        is_captured = rank.settings.capture_loop and training_of(rank).source is StepSource.OPTIMIZERS
+        if (obeys and not is_captured) or sigterm.scripts_handler(signal.SIGTERM):
+            next_s = 0.0
         place = str(path if "://" in str(path) else Path(path).absolute())
         fields = asdict(terms or SaveTerms())
         with extra_saves_of(rank).untracked():
@@ -59,7 +68,7 @@ class FrameworkTerms:
 
 
 class Announcer:
-    """Follows rank 0's ledger, and announces a save that the training thread has written once training has continued.
+    """Follows rank 0's ledger, and announces a save once training has continued and its files are complete.
 
     It announces what a restart would use, so it passes over a save that holds less than an earlier one, such as a copy
     of the best model. A script that ends or is stopped may not get that far. Its last save is checked at its exit, as
@@ -70,7 +79,10 @@ class Announcer:
         self._rank = rank
         self._tracker = tracker
         self._entries: list[Entry] = []
-        """Since the last finished save."""
+        """Since the oldest save that is not over. Any thread may add one."""
+        self._judged: set[SaveId] = set()
+        """The saves in these entries that are over."""
+        self._awaits_files = False
         self._saved_at = time.monotonic()
         self._newest: saves.Save | None = None
         """The last save that was announced."""
@@ -78,32 +90,56 @@ class Announcer:
         guard = Guard("the report of the script's saves", rank.warn)
         tracker.ledger.listeners.append(guard.wrap(self._follow))
         rank.pollers.append(rank.part(SizeTerms).poll)
+        rank.pollers.append(guard.wrap(self._poll))
         atexit.register(guard.wrap(self._at_exit))
 
     def _follow(self, entry: Entry) -> None:
         if entry["event"] == "stepped":
             self._saved_at = time.monotonic()
         self._entries.append(entry)
-        if entry["event"] != "continued":
-            return
-        found = saves.replay(self._entries)
-        self._entries = [one for one in self._entries if one.get("step", 0) > entry["step"]]
-        for save in found:
-            if save.finished and save.state_files and not training_of(self._rank).announces_saves:
-                self._finished(save)
+        if entry["event"] == "continued":
+            self._review()
+
+    def _poll(self, at_boundary: bool) -> None:
+        if at_boundary and self._awaits_files:
+            with self._tracker.paused():
+                self._review()
+
+    def _review(self) -> None:
+        """Announce the saves that have ended, and forget the entries that no other save needs."""
+        entries = tuple(self._entries)
+        recent = saves.replay(entries)
+        awaited = []
+        for save in recent:
+            if save.id in self._judged:
+                continue
+            if not save.finished or _is_being_written(save):
+                awaited.append(save)
+                continue
+            self._judged.add(save.id)
+            if save.state_files and not training_of(self._rank).announces_saves:
+                self._finished(narrow(save, recent))
+
+        awaited = [save for save in awaited[-_MAX_AWAITED:] if self._newest is None or save.id > self._newest.id]
+        self._awaits_files = any(save.finished for save in awaited)
+        first_step = min((save.id.step for save in awaited), default=training_of(self._rank).step)
+        self._entries[: len(entries)] = [entry for entry in entries if entry.get("step", 0) >= first_step]
+        self._judged = {save for save in self._judged if save.step >= first_step}
 
     def _finished(self, save: saves.Save) -> None:
         earlier = self._newest or self._loaded
-        if earlier is not None and latest.holds_less(save, earlier):
+        if earlier is not None and (save.id < earlier.id or latest.holds_less(save, earlier)):
             return
-        if save.foreground:
-            interval_s = time.monotonic() - self._saved_at
-            self._saved_at += interval_s
-            self._newest = save
-            count = self._tracker.finished_saves.count + 1
-            self._tracker.finished_saves = FinishedSaves(count, self._saved_at, interval_s)
-            path = os.path.commonpath(save.state_files)
-            self._announce(save.id.step, path, interval_s, is_export=latest.is_export(save))
+        if not save.foreground and self._rank.part(FrameworkTerms).judge is not None:
+            return  # a framework finds its checkpoint by the exact step
+
+        interval_s = time.monotonic() - self._saved_at
+        self._saved_at += interval_s
+        self._newest = save
+        count = self._tracker.finished_saves.count + 1
+        self._tracker.finished_saves = FinishedSaves(count, self._saved_at, interval_s)
+        path = os.path.commonpath(save.state_files)
+        self._announce(save.id.step, path, interval_s, is_export=latest.is_export(save))
 
     @cached_property
     def _loaded(self) -> saves.Save | None:
@@ -170,3 +206,13 @@ class Announcer:
             if replaced and all(map(file_types.is_complete, replaced)):
                 terms = SaveTerms(resumable=False, is_export=latest.is_export(found[-1]))
                 announce(self._rank, found[-1].id.step, os.path.commonpath(replaced), terms=terms)
+
+
+def _is_being_written(save: saves.Save) -> bool:
+    """Whether a thread is still at work on the save. That the training has continued says nothing about it."""
+    if save.foreground:
+        return False
+    files = [path for path, kind in save.files.items() if kind is file_types.Kind.STATE]
+    if files and not save.state_files:
+        return True
+    return any(file_types.is_temporary(path) or not file_types.is_complete(path) for path in files)

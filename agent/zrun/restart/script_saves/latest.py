@@ -13,6 +13,7 @@ from typing import Final
 from zrun.formats.script_saves import file_types, kept_files
 from zrun.formats.script_saves.file_types import Holds
 from zrun.formats.script_saves.saves import OCCASIONAL, Save, extra_files, missing, pattern
+from zrun.formats.script_saves.separate_saves import narrow
 
 _NEWEST: Final = 8
 _CHECKED_FILES: Final = 8
@@ -72,7 +73,7 @@ def _without_extras(save: Save, saves: Sequence[Save]) -> Save:
 
 def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
     """Prefer saves that hold the most of the training, and take the best model only if there is no other."""
-    saves = [_without_extras(save, saves) for save in saves]
+    saves = [narrow(_without_extras(save, saves), saves) for save in saves]
     usable = [save for save in reversed(saves) if save.state_files and not save.damaged]
     most = max(filter(None, map(_contents, usable)), key=lambda holds: (holds & Holds.WEIGHTS, holds), default=None)
     usable = [save for save in usable if most is None or _contents(save) in (None, most)]

@@ -1,7 +1,7 @@
-"""Reports the files that native code reads or writes, which raises no Python audit event."""
+"""Reports the files that native code or another process reads or writes, which raises no Python audit event."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any
 
@@ -27,6 +27,32 @@ def install_safetensors(patches: Patches, _rank: RankContext) -> None:
     patches.around("serialize_file", partial(_save, ("tensor_dict", "filename")))
     if (tracker := hooks.current()) is not None and tracker.resumption.awaits_read:
         patches.replace("safe_open", _reporting_reads)
+
+
+def install_dcp(patches: Patches, _rank: RankContext) -> None:
+    if (tracker := hooks.installed()) is not None:
+        patches.observe("async_save", partial(_async_save, tracker), tracker.guard)
+
+
+def _async_save(tracker: Tracker, /, *_args: Any, **kwargs: Any) -> Generator[None, Any, None]:
+    place = kwargs.get("checkpoint_id") or getattr(kwargs.get("storage_writer"), "path", None)
+    folder = real_path(place)
+    if not tracker.active or folder is None or "://" in str(place):
+        return
+    with tracker.paused():
+        save = tracker.begin_async_save(folder)
+    if save is None:
+        return
+
+    def on_done(future: Any) -> None:
+        with tracker.guard, tracker.paused():
+            tracker.end_async_save(save, succeeded=not future.cancelled() and future.exception() is None)
+
+    response, error = yield
+    if error is None:
+        getattr(response, "upload_completion", response).add_done_callback(on_done)
+    else:
+        tracker.end_async_save(save, succeeded=False)
 
 
 def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

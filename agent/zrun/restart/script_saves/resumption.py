@@ -6,7 +6,7 @@ from typing import Final
 
 from zrun.core.diagnosis.risks import NOT_RESUMED, ResumeRiskError
 from zrun.formats.script_saves import file_types, history, saves
-from zrun.formats.script_saves.history import Files, SaveId
+from zrun.formats.script_saves.history import Files, SavedFile, SaveId
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves.handover import Handover
 from zrun.restart.verify.references import References
@@ -49,6 +49,8 @@ class Resumption:
         self._workers_stepped = False
         self._read: dict[SaveId | None, str] = {}
         """The saves that this process has read while that could be a resume, each with one of its files."""
+        self._background_step = 0
+        """The highest step among those of them that were written in the background."""
         self._names = {saves.pattern(path.name) for path in self.checkpoints}
         self._read_foreign = False
         """The script has read a file that is named like this job's checkpoints, but is none of them."""
@@ -95,12 +97,19 @@ class Resumption:
     def read(self, path: Path, place: Path) -> None:
         """`place` is where the file is, which differs from its `path` while its folder is renamed."""
         file = self._earlier.get(path) if self.awaits_read and path in self.checkpoints else None
-        if file is not None and file.save not in self._read and file_types.is_complete(place):
+        if file is not None and self._is_news(file) and file_types.is_complete(place):
+            if file.save is None:
+                self._background_step = file.step
             self._read[file.save] = str(path)
             self._resumed |= not self.stepped
-            self._ledger.append("read" if self.stepped else "resumed", path=str(path), save=file.save)
+            self._ledger.append(
+                "read" if self.stepped else "resumed", path=str(path), save=file.save, saved_step=file.step
+            )
         elif file is None and self._handover.passed is not None and saves.pattern(path.name) in self._names:
             self._read_foreign = True
+
+    def _is_news(self, file: SavedFile) -> bool:
+        return file.save not in self._read or (file.save is None and file.step > self._background_step)
 
     def expect(self, checkpoint: Path, reload: Reload | None) -> None:
         found = [file.save for path, file in self._earlier.items() if file.save and path.is_relative_to(checkpoint)]
@@ -133,9 +142,19 @@ class Resumption:
             self._unconfirmed = resume
             return None
         self._unconfirmed = None
+        if resume is None or not resume.candidates:
+            self._continue_unchecked()
         if self.stepped:
             self._confirm()
         return resume
+
+    def _continue_unchecked(self) -> None:
+        """Count on from the newest save that was read, when there is no record of its weights to compare with."""
+        reads = [entry for entry in self._of_attempt() if entry["event"] in {"resumed", "read"}]
+        step = max((entry.get("saved_step", 0) for entry in reads), default=0)
+        attempts = {file.attempt for file in self.checkpoints.values() if file.step == step}
+        if attempts and all(map(self._handover.is_shared, attempts)):  # otherwise the nodes could count differently
+            optimizer_steps_of(self._rank).continue_from(step, after_warm_up=self.stepped)
 
     def _resume(self, source: str, found: list[SaveId], *, by_zrun: bool, reload: Reload | None = None) -> Resume:
         candidates = {save: reference for save in found if (reference := self._references.read(save))}

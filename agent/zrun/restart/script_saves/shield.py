@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
-from zrun.formats.script_saves import file_types, kept_files
+from zrun.formats.script_saves import file_types, history, kept_files
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.script_saves.extra_saves import ExtraSaves, name_of
 from zrun.restart.script_saves.file_events import FileEvent, Operation
@@ -181,7 +181,8 @@ def put_back_all(earlier: list[Entry], say: Callable[[str], object]) -> None:
 
 
 def without_undone(entries: list[Entry]) -> list[Entry]:
-    """Drop the file operations of the forced saves that were undone, since the earlier files are back."""
+    """Drop the file operations of forced saves and set-ups that were undone, since the earlier files are back."""
+    entries = history.without_put_back(entries)
     undone = _undone(entries)
     return [entry for entry in entries if entry["event"] not in _OPERATIONS or _save_of(entry) not in undone]
 

@@ -18,12 +18,14 @@ from typing import Any, Final
 from zrun.core.run_dir import RunFolder
 from zrun.formats.script_saves import file_types, history, kept_files
 from zrun.formats.script_saves.file_types import Holds, Kind
-from zrun.formats.script_saves.history import SaveId
+from zrun.formats.script_saves.history import SavedFile, SaveId
 from zrun.formats.script_saves.kept_files import files_of
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves import shield, staging
 from zrun.restart.script_saves.appends import Appends
+from zrun.restart.script_saves.async_saves import AsyncSave, AsyncSaves
 from zrun.restart.script_saves.earlier_output.output import EarlierOutput
+from zrun.restart.script_saves.earlier_output.removed_saves import NOT_PRESERVED, RemovedSaves
 from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.last_healthy import LastHealthySave
@@ -35,7 +37,6 @@ from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
-NOT_PRESERVED: Final = "checkpoint-not-preserved"
 _MAX_LOGS: Final = 100
 
 
@@ -85,6 +86,8 @@ class Tracker:
         self._uncounted = UncountedSaves(rank, ledger, self.entries)
         self._training.protection.has_loaded = self._has_loaded
         self.output = EarlierOutput(rank, ledger, self.entries, self.handover, self.resumption)
+        self._removed = RemovedSaves(rank, ledger, self.entries)
+        self._async_saves = AsyncSaves()
         self.open_save = OpenSave(rank)
         self.finished_saves = FinishedSaves()
         self.listeners: list[Callable[[FileEvent], object]] = [
@@ -198,16 +201,31 @@ class Tracker:
                 self._record(moved, file_types.kind_of_name(moved), known=known)
                 continue
             self.ledger.append(
-                "moved", path=str(path), target=str(moved), step=self._training.step, new=not moved.exists()
+                "moved", path=str(path), target=str(moved), step=self._step_of(moved), new=not moved.exists()
             )
 
     def _remove(self, root: Path) -> None:
         self._keep_last_healthy(root, in_place=False)
+        may_return = self._removed.is_watching and not self.resumption.stepped
         for path in map(staging.final_name, files_of(root)) if self.earlier or self._written else ():
+            if may_return and self._keep_for_restore(path, root):
+                continue
             if path in self.earlier or path in self._written:
                 self._protect(path, root, in_place=False)
                 self._written.pop(path, None)
                 self.ledger.append("removed", path=str(path), step=self._training.step)
+
+    def _keep_for_restore(self, path: Path, root: Path) -> bool:
+        """Keep a file that the set-up removes, if it is part of a save. Return whether it is."""
+        file = self.earlier.get(path) or self._removed.find_neighbour(path)
+        if file is None or not file.kind or path in self._written or self._removed.has(path) or not path.is_file():
+            return False
+        if self.earlier.pop(path, None) is not None:
+            self.ledger.append("removed", path=str(path), step=self._training.step, in_set_up=True)
+        place = self._keep(path, file, root, "is being removed by the script's set-up", in_place=False)
+        if place is not None:
+            self._removed.kept(path, place, file)
+        return True
 
     def _record(self, path: Path, kind: Kind, *, known: bool, holds: Holds | None = None) -> None:
         if not self._is_tracked(path):
@@ -216,14 +234,32 @@ class Tracker:
             kind = Kind.AUXILIARY
         trained = self.resumption.stepped or (kind is Kind.STATE and self.resumption.workers_have_stepped())
         if kind and (trained or known or (kind is Kind.STATE and file_types.is_named_checkpoint(path))):
-            self._written[path] = save = self._current_save()
+            in_flight = self._find_async_save(path)
+            self._written[path] = save = in_flight.id if in_flight else self._current_save()
             new = not path.exists()
             self._append_part("written", path, kind=kind, setup=not trained, save=save, new=new, holds=holds)
-            if save is not None and self.resumption.stepped and kind is Kind.STATE:
+            if in_flight is not None:
+                in_flight.has_files = True
+            elif save is not None and self.resumption.stepped and kind is Kind.STATE:
                 self._state_folder = path.parent
-                self._verifier.saving(save, filter(None, self._written.values()))
+                self._record_weights(save)
             if self._state_folder is not None:
                 self.open_save.file_opened()
+
+    def _record_weights(self, save: SaveId) -> None:
+        self._verifier.saving(save, self._saves_with_files())
+
+    def _saves_with_files(self) -> Iterator[SaveId]:
+        yield from self._async_saves.ids()
+        yield from filter(None, tuple(self._written.values()))  # a copy, because another thread may be writing
+
+    def _find_async_save(self, path: Path) -> AsyncSave | None:
+        """What the training thread writes meanwhile belongs to its own step."""
+        return None if self._training.in_training_thread() else self._async_saves.find(path)
+
+    def _step_of(self, path: Path) -> int:
+        in_flight = self._find_async_save(path)
+        return in_flight.id.step if in_flight else self._training.step
 
     def _is_tracked(self, path: Path) -> bool:
         staged = staging.current()
@@ -231,7 +267,7 @@ class Tracker:
         return not is_scratch and not any(map(path.is_relative_to, self.ignored))
 
     def _append_part(self, event: str, path: Path, **fields: Any) -> None:
-        self._saved_after.add(step := self._training.step)
+        self._saved_after.add(step := self._step_of(path))
         self.ledger.append(event, path=str(path), step=step, **fields)
 
     def before_update(self, _optimizer: object) -> None:
@@ -245,7 +281,8 @@ class Tracker:
             return
         self._state_folder = None
         self.open_save.training_continues()
-        for step in [step for step in tuple(self._saved_after) if step < self._training.step]:
+        in_flight = {save.step for save in self._async_saves.ids()}
+        for step in sorted(step for step in self._saved_after - in_flight if step < self._training.step):
             self._saved_after.discard(step)
             if self.active:
                 with self.guard, self.paused():
@@ -256,6 +293,32 @@ class Tracker:
             return self.resumption.loaded_save
         return SaveId(self.rank.attempt, self._training.step) if self._training.in_training_thread() else None
 
+    # dcp.async_save
+
+    def begin_async_save(self, folder: Path) -> AsyncSave | None:
+        """Call before the state is staged. Returns None if the save is not followed."""
+        if not (self.resumption.stepped and self._training.in_training_thread() and self._is_tracked(folder)):
+            return None
+        self.resumption.end_warm_up(for_save=True)
+        save = self._async_saves.begin(SaveId(self.rank.attempt, self._training.step), folder)
+        self._make_folder(folder)
+        self._record_weights(save.id)
+        return save
+
+    def end_async_save(self, save: AsyncSave, *, succeeded: bool) -> None:
+        """Call from any thread. The files that another process has written are recorded only now."""
+        try:
+            if not succeeded:
+                self._saved_after.discard(save.id.step)  # so that it never counts as finished
+            elif not save.has_files and self.rank.rank == 0:
+                for path in sorted(files_of(save.folder)):
+                    self.earlier.pop(path, None)
+                    self._record(path, file_types.kind_of_name(path), known=False)
+            elif not save.has_files:
+                self._written[save.folder / ".metadata"] = save.id  # keeps this rank's record of its weights
+        finally:
+            self._async_saves.end(save)
+
     # Resuming
 
     def set_up_passed(self) -> None:
@@ -265,8 +328,12 @@ class Tracker:
                 self.output.set_up_passed()
 
     def resumed_elsewhere(self) -> None:
-        """Note that zrun has restored its own state, so that the script needs none of its files."""
+        """Note that zrun has restored its own state, and put back the saves that the set-up has removed."""
         self.resumption.resumed_elsewhere()
+        with self.guard, self.paused():
+            if returned := self._removed.put_back(self._training.step):
+                files = history.replay(shield.without_undone(self.ledger.read()))
+                self.earlier.update({path: files[path] for path in returned if path in files})
 
     def step_counted(self, _step: int) -> None:
         """After the first step of this process, decide whether the script has resumed."""
@@ -296,20 +363,24 @@ class Tracker:
         file = self.earlier.pop(path, None)
         if file is None or not path.is_file() or (file.kind and self.resumption.has_resumed()):
             return
+        self._keep(path, file, root, "was never loaded" if file.kind else "is being replaced", in_place=in_place)
+
+    def _keep(self, path: Path, file: SavedFile, root: Path, fate: str, *, in_place: bool) -> Path | None:
+        """Keep an earlier attempt's file in the store, and return its place."""
         name = kept_files.name_in(file.attempt, self._original_paths.pop(path, path), self._workdir)
         targets = kept_files.places(self._backup_dir, name, root.parent)
         try:
             backup = kept_files.keep(path, targets, *kept_files.means_against(in_place=in_place))
         except OSError as error:
             if not file.kind:
-                return
+                return None
             self.rank.report_risk(
                 NOT_PRESERVED,
                 f"{path} of attempt {file.attempt} is being replaced and could not be preserved: {error}",
                 "Free some disk space. Set checkpoint.strict to stop the job before a checkpoint is lost.",
             )
-            return
-        fate = "was never loaded" if file.kind else "is being replaced"
+            return None
         if fate not in self._announced or backup != targets[0]:
             self._announced.add(fate)
             self.rank.warn(f"{path} of attempt {file.attempt} {fate}. It is preserved as {backup}")
+        return backup

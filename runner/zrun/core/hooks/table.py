@@ -452,6 +452,15 @@ _TORCH: Final = (
         (Hook("save", "Reports the phase `save`"),),
     ),
     Feature(
+        "dcp-files",
+        ("torch.distributed.checkpoint.state_dict_saver",),
+        "restart.script_saves.native_files:install_dcp",
+        "a save of `async_save` gets the step at which its writing begins, and is not seen if a process writes it",
+        (Hook("async_save", "Gives the save the step of the call, and notes when it is complete"),),
+        needs=("checkpoint-tracking",),
+        layer=Layer.RESTART,
+    ),
+    Feature(
         "dcp-save",
         ("torch.distributed.checkpoint.state_dict_saver",),
         "watch.pytorch.saves:install_phases",

@@ -201,7 +201,10 @@ def _request_stop(context: EventContext, request: PendingStop) -> None:
     job.pending_stop = request
     _cancel_fault_timers(context)
     context.set_timer(STOP, request.within_s + GUARD_S)
-    held = f"; SIGTERM waits up to {request.hold_s:.0f} s for the script's next save" if request.hold_s >= 1 else ""
+    held = ""
+    may_save = job.script_save is not None and job.script_save.save.obeys  # the hold is then only a fallback
+    if request.hold_s >= 1 and not may_save:
+        held = f"; SIGTERM waits up to {request.hold_s:.0f} s for the script's next save"
     context.transition(Stage.STOPPING, request.why + held)
 
 

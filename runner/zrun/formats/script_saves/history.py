@@ -3,10 +3,13 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from zrun.formats.script_saves.file_types import Kind, is_temporary
 from zrun.formats.script_saves.ledger import Entry
+
+PUT_BACK: Final = "put-back"
+"""A ledger event: `path` is as before the set-up of the attempt `removed_in` removed it."""
 
 
 class SaveId(NamedTuple):
@@ -24,6 +27,8 @@ class SavedFile:
     kind: Kind
     save: SaveId | None = None
     """None if the file was written before the first step or in the background, so that its weights are unknown."""
+    step: int = 0
+    """The steps that were complete when its writing began."""
 
 
 Files = dict[Path, SavedFile]
@@ -39,7 +44,8 @@ def replay(entries: Sequence[Entry]) -> Files:
             case "written":
                 known = files.pop(path := Path(entry["path"]), None)
                 if known or not (entry["setup"] and has_steps):
-                    files[path] = SavedFile(entry["attempt"], entry["rank"], Kind(entry["kind"]), save_of(entry))
+                    kind = Kind(entry["kind"])
+                    files[path] = SavedFile(entry["attempt"], entry["rank"], kind, save_of(entry), entry.get("step", 0))
             case "logged" if has_steps:
                 files[Path(entry["path"])] = SavedFile(entry["attempt"], entry["rank"], Kind.OTHER)
             case "moved":
@@ -49,6 +55,16 @@ def replay(entries: Sequence[Entry]) -> Files:
             case "removed":
                 files.pop(Path(entry["path"]), None)
     return files
+
+
+def without_put_back(entries: Sequence[Entry]) -> list[Entry]:
+    """Drop the removals in a set-up that zrun has undone."""
+    undone = {(entry["removed_in"], entry["path"]) for entry in entries if entry["event"] == PUT_BACK}
+
+    def is_undone(entry: Entry) -> bool:
+        return entry["event"] == "removed" and "in_set_up" in entry and (entry["attempt"], entry["path"]) in undone
+
+    return [entry for entry in entries if not is_undone(entry)]
 
 
 def save_of(entry: Entry) -> SaveId | None:

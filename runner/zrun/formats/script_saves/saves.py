@@ -36,9 +36,13 @@ class Save:
     """The ranks that went on to complete another step."""
     world_size: int | None = None
     foreground: bool = True
-    """It was written by the training thread, so all of it belongs to one step."""
-    damaged: bool = False
-    """A later operation has replaced or removed some of its state."""
+    """The training thread has written it or called `dcp.async_save`, so all of it belongs to one step."""
+    lost: set[Path] = field(default_factory=set)
+    """The state files that a later operation has replaced or removed."""
+
+    @property
+    def damaged(self) -> bool:
+        return bool(self.lost)
 
     @property
     def finished(self) -> bool:
@@ -72,7 +76,8 @@ def replay(entries: Sequence[Entry]) -> list[Save]:
 
     def release(path: Path, by: Save | None) -> None:
         if (owner := owners.pop(path, None)) is not None:
-            owner.damaged |= owner is not by and path in owner.state_files
+            if owner is not by and path in owner.state_files:
+                owner.lost.add(path)
             del owner.files[path]
             if owner is by:
                 owner.layout.discard(path)

@@ -1,0 +1,93 @@
+"""Puts back the saves that a restarted set-up has removed, once zrun has restored a state that may refer to them."""
+
+import os
+from collections.abc import Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import Final
+
+from zrun.formats.script_saves import history, kept_files
+from zrun.formats.script_saves.history import Files, SavedFile
+from zrun.formats.script_saves.ledger import Entry, Ledger
+from zrun.watch.rank.context import RankContext
+
+NOT_PRESERVED: Final = "checkpoint-not-preserved"
+_KEPT: Final = "set-up-removed"
+"""A ledger event: the file `path` of the save after `saved_step` is kept at `place`."""
+
+
+class RemovedSaves:
+    """Acts in the set-up of a job that has trained under Trainer or Lightning. A captured loop has its own means.
+
+    The tracker keeps each removed file in the store, and calls `kept`. That goes to the ledger, because the attempt may
+    be killed before it restores. After a restore, each rank puts back what it has removed. An attempt that trains
+    without one leaves the files in the store for good.
+    """
+
+    def __init__(self, rank: RankContext, ledger: Ledger, entries: Sequence[Entry]) -> None:
+        self.is_watching = any(entry["event"] == "training" for entry in entries)
+        """False once the set-up is over."""
+        self._rank = rank
+        self._ledger = ledger
+        self._entries = entries
+        self._kept_now: set[Path] = set()
+
+        last_trained = max((entry["attempt"] for entry in entries if entry["event"] == "stepped"), default=0)
+        self._kept = [
+            entry
+            for entry in entries
+            if entry["event"] == _KEPT
+            and entry["attempt"] > last_trained
+            and entry["rank"] % rank.world_size == rank.rank
+        ]
+
+    def has(self, path: Path) -> bool:
+        """Whether this attempt has kept the file. The removal of a tree is reported again for each of its files."""
+        return path in self._kept_now
+
+    def find_neighbour(self, path: Path) -> SavedFile | None:
+        """For an untracked file in a folder that a save has made, such as a tokenizer's, return a file of that save."""
+        folders = self._save_folders
+        return next((folders[folder] for folder in path.parents if folder in folders), None)
+
+    @cached_property
+    def _save_folders(self) -> Files:
+        made = {Path(entry["path"]) for entry in self._entries if entry["event"] == "made"}
+        files = history.checkpoints(history.replay(self._entries))
+        return {path.parent: file for path, file in files.items() if path.parent in made}
+
+    def kept(self, path: Path, place: Path, file: SavedFile) -> None:
+        fields = {"path": str(path), "place": str(place), "saved_step": file.step}
+        self._kept_now.add(path)
+        self._ledger.append(_KEPT, **fields)
+        self._kept.append({"attempt": self._rank.attempt, **fields})
+
+    def put_back(self, step: int) -> list[Path]:
+        """Return the files that are back. The saves after `step` stay in the store: the training makes them again."""
+        self.is_watching = False
+        returned = []
+        while self._kept:
+            entry = self._kept.pop()
+            if entry["saved_step"] <= step and self._move_back(Path(entry["place"]), Path(entry["path"])):
+                self._ledger.append(history.PUT_BACK, path=entry["path"], removed_in=entry["attempt"])
+                returned.append(Path(entry["path"]))
+
+        if returned:
+            where = os.path.commonpath([path.parent for path in returned])
+            self._rank.say(f"the saves that the script's set-up had removed are back in {where}")
+        return returned
+
+    def _move_back(self, place: Path, path: Path) -> bool:
+        if os.path.lexists(path):  # another rank was first, or the set-up has written it again
+            return False
+        try:
+            kept_files.keep(place, [path], kept_files.move, kept_files.copy)
+            place.unlink(missing_ok=True)
+        except OSError as error:
+            self._rank.report_risk(
+                NOT_PRESERVED,
+                f"the script's set-up has removed {path}, and zrun could not put it back: {error}",
+                f"Copy it from {place} before the script needs it.",
+            )
+            return False
+        return True

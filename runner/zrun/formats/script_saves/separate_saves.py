@@ -1,0 +1,80 @@
+"""Finds the checkpoint among several saves that follow one step, such as a periodic one, a best one and an export.
+
+A checkpoint is the smallest folder with weights and one optimizer state. All that lies outside it must be dispensable.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from zrun.formats.script_saves.file_types import Holds
+from zrun.formats.script_saves.saves import OCCASIONAL, Save, pattern
+
+
+def narrow(save: Save, saves: Sequence[Save]) -> Save:
+    """Return `save` with only the files of its checkpoint, or unchanged if they may all belong together."""
+    if len({path.parent for path in (*save.files, *save.lost)}) < 2:
+        return save
+    files = save.state_files
+    optimizer_folders = dict.fromkeys(path.parent for path in files if _has_optimizer(save, path))
+    weight_folders = {folder for path in files if _has_weights(save, path) for folder in path.parents}
+    if not optimizer_folders or not weight_folders:
+        return save
+
+    roots = list(dict.fromkeys(_find_root(folder, weight_folders, save) for folder in optimizer_folders))
+    if len(set(map(pattern, roots))) < len(roots):  # a folder for each rank
+        return save
+    root = min(roots, key=lambda folder: (bool(OCCASIONAL.search(folder.name)), -len(folder.parts)))
+    if _is_part_of_larger(root, save, saves) or not _is_rest_dispensable(root, save):
+        return save
+
+    inside = {path: kind for path, kind in save.files.items() if path.is_relative_to(root)}
+    return replace(save, files=inside, lost={path for path in save.lost if path.is_relative_to(root)})
+
+
+def _has_optimizer(save: Save, path: Path) -> bool:
+    return path.suffix == ".distcp" or Holds.OPTIMIZER in save.holds.get(path, Holds(0))
+
+
+def _has_weights(save: Save, path: Path) -> bool:
+    """zrun does not see the tensors of these two formats."""
+    return path.suffix in {".distcp", ".safetensors"} or Holds.WEIGHTS in save.holds.get(path, Holds(0))
+
+
+def _find_root(optimizer_folder: Path, weight_folders: set[Path], save: Save) -> Path:
+    root = next(folder for folder in (optimizer_folder, *optimizer_folder.parents) if folder in weight_folders)
+    if root.parent / "latest" in save.layout:  # DeepSpeed is given the directory above its files
+        return root.parent
+    return root
+
+
+def _is_part_of_larger(root: Path, save: Save, saves: Sequence[Save]) -> bool:
+    """Whether the script has made a folder above `root` for this save alone, as in step-20/actor."""
+    made = {folder for other in saves for folder in other.folders}
+    if root in made:
+        return False
+    parent = next((folder for folder in root.parents if folder in made), None)
+    if parent is None:
+        return False
+    return not any(path.is_relative_to(parent) for other in saves if other.id != save.id for path in other.files)
+
+
+def _is_rest_dispensable(root: Path, save: Save) -> bool:
+    """Whether the files outside `root` are a further save: weights, and at most a copy of the optimizer's state."""
+    files = save.state_files
+    outside = [path for path in (*files, *save.lost) if not path.is_relative_to(root)]
+    if not any(_has_weights(save, path) for path in outside):
+        return False
+
+    originals = {path.name: path for path in files if path.is_relative_to(root)}
+    for path in outside:
+        if _has_optimizer(save, path) and (path in save.lost or not _is_copy(path, originals.get(path.name))):
+            return False
+    return True
+
+
+def _is_copy(path: Path, original: Path | None) -> bool:
+    try:
+        return original is not None and path.stat().st_size == original.stat().st_size
+    except FileNotFoundError:
+        return False
