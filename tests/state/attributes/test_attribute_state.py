@@ -282,3 +282,25 @@ def test_an_owner_is_freed_without_the_garbage_collector():
 def test_checkpoints_keep_the_first_name_of_the_class():
     _, values = TrainState(extras={"attributes": follow(Callback())}).flatten()
     assert [kind for key, kind in values.items() if key.startswith("kind/")] == ["Holdings"]
+
+
+@pytest.mark.extended
+def test_metrics_continue_wherever_they_are_kept(risks):
+    from torchmetrics import CatMetric, MaxMetric, MeanMetric, MetricCollection, SumMetric
+
+    def make():
+        callback = Callback(best=MaxMetric(), plain={"seen": CatMetric()}, several=MetricCollection([MeanMetric()]))
+        return callback, nn.ModuleDict({"total": SumMetric()})
+
+    def update(callback, model, value):
+        metrics = [callback.best, callback.plain["seen"], callback.several["MeanMetric"], model["total"]]
+        for metric in metrics:
+            metric.update(torch.tensor([value]))
+        return [metric.compute().tolist() for metric in metrics]
+
+    first, second = make(), make()
+    held = follow(*first)
+    update(*first, 5.0)
+    restore(held, *second)
+    assert update(*second, 1.0) == [5.0, [5.0, 1.0], 3.0, 6.0]
+    assert risks == []

@@ -32,7 +32,9 @@ def find_attributes(trainer: Any, loaders: list[Any], known: list[Any]) -> Attri
     data = [getattr(loader, "dataset", None) for loader in loaders]
     # A DataLoader is known by its class. Listing it would keep its persistent workers alive after a reload.
     other_loaders = [loader for loader in loaders if not isinstance(loader, DataLoader)]
-    return Attributes(owners, [*known, *other_loaders, *data], ["on_load_checkpoint"], _LIGHTNINGS_OWN)
+    return Attributes(
+        owners, [*known, *other_loaders, *data], ["on_load_checkpoint"], _LIGHTNINGS_OWN, knows_metrics=True
+    )
 
 
 class HookState:

@@ -137,6 +137,7 @@ class _Names:
 class Attributes:
     """The attributes of `owners()`, without the `known` objects and `known_paths`, which other components save.
 
+    With `knows_metrics`, another component also saves the states of the metrics inside the known models.
     `load_hooks` names the methods in which an owner restores itself from the framework's checkpoint. What is learned
     about a class is kept only here, because its methods may refer to the model, which must not outlive the training.
     """
@@ -147,10 +148,13 @@ class Attributes:
         known: Iterable[Any],
         load_hooks: Collection[str],
         known_paths: Collection[str] = (),
+        *,
+        knows_metrics: bool = False,
     ) -> None:
         self.owners = owners
         self._load_hooks = load_hooks
         self._known_paths = known_paths
+        self._knows_metrics = knows_metrics
         self._exemptions = Exemptions()
         self._known = {id(one): one for one in known if one is not None}
         self.optimizers = [
@@ -185,10 +189,14 @@ class Attributes:
         is_module = isinstance(owner, nn.Module)
         found = {}
         attributes = names.shared | attributes_of(owner)
-        for key in filter(self._named.__contains__, attributes) if is_module else attributes:
-            value = attributes[key]
-            if is_module:  # wrappers and engines put attributes of their own on any module
-                counts = bool(names.script) or type(value) in digests.SCALARS
+        is_saved_elsewhere = self._knows_metrics and id(owner) in self._known
+        declared = _metric_states(owner) if is_module and not is_saved_elsewhere else ()
+        for key, value in attributes.items():
+            if key in declared:
+                counts = True
+            elif is_module:  # wrappers and engines put attributes of their own on any module
+                is_named = key in self._named or key in names.script
+                counts = is_named and (bool(names.script) or type(value) in digests.SCALARS)
             else:
                 counts = key not in names.framework or holds_tensors(value)
             if counts and not self.is_exempt(f"{path}.{key}", owner) and not self.is_known(value):
@@ -264,6 +272,8 @@ class AttributeSurvey(Walker):
     def items(self, found: Found) -> list[tuple[Any, Any]] | None:
         """Follow a container only if it may lead to an owner, and either whole or not at all."""
         container = found.value
+        if self._is_further_module(found):
+            return list(container.named_children()) or None
         if not isinstance(container, (list, tuple, dict, deque)) or not _may_hold_objects(container):
             return None
         return items_of(container) if len(container) <= min(found.budget, self.max_items) else []
@@ -272,7 +282,10 @@ class AttributeSurvey(Walker):
         source = self._source
         owner = found.value
         is_root = found.holder is None
-        if not is_root and not source.is_owner(owner):
+        if self._is_further_module(found) and (_metric_states(owner) or is_user_module(type(owner).__module__)):
+            if self._is_late(found.path, owner):
+                return None
+        elif not is_root and not source.is_owner(owner):
             is_saved_whole = isinstance(owner, (nn.Module, *CONTAINERS)) or is_generator(owner)
             if _is_watched(owner) and not is_saved_whole and not source.is_known(owner):
                 self.opaque[found.path] = owner
@@ -286,6 +299,12 @@ class AttributeSurvey(Walker):
                 self.attributes[path] = Found(path, owner, self.budget, found, SELF)
         self.owners[found.path] = found
         return source.of(found.path, owner)
+
+    def _is_further_module(self, found: Found) -> bool:
+        """Whether it is a module outside the models. Its parameters and buffers are saved with its holder."""
+        return (
+            found.holder is not None and isinstance(found.value, nn.Module) and not self._source.is_known(found.value)
+        )
 
     def sample(self, container: Any, budget: int) -> list[tuple[Any, Any]]:
         first = next(digests.leaves(items_of(container, 1)[0][1]), None) if container else None
@@ -330,6 +349,12 @@ class AttributeSurvey(Walker):
         with suppress(Exception):
             length = len(value)
         return _digest_of_buffer(value), length, public
+
+
+def _metric_states(module: nn.Module) -> tuple[str, ...]:
+    """Return the attributes that a metric of torchmetrics declares as its state. Its state_dict() omits them."""
+    attributes = vars(module)
+    return (*attributes.get("_defaults", ()), "_update_count") if "_update_count" in attributes else ()
 
 
 def owner_of(found: Found) -> Any:

@@ -129,7 +129,7 @@ class Walker:
         inside = []
         depth = found.depth + 1
         if items is not None:
-            if len(items) < len(found.value):
+            if not isinstance(found.value, torch.nn.Module) and len(items) < len(found.value):
                 self.cut[found.path] = found.value
             share = found.budget // max(len(items), 2)
             for position, (key, item) in enumerate(items):
