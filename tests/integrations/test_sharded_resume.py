@@ -65,6 +65,7 @@ def test_a_zero_job_without_a_state_of_zrun_waits_for_another_node(lose_a_node):
     assert job.finish() == 0, job.story()
     _, second = job.verdict["attempts"]
     assert (second["nodes"], second["resumed_from"]["step"]) == (["a", "c"], 8)
+    assert risks(job) == set()
 
 
 def test_a_zero_job_that_saves_often_shrinks_from_a_timed_checkpoint(lose_a_node):

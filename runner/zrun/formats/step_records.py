@@ -29,8 +29,10 @@ class Part(StrEnum):
     SAMPLES = "samples"
     GENERATORS = "generators"
     RATES = "rates"
+    SCALER = "scaler"
     LOSSES = "losses"
     WEIGHTS = "weights"
+    MOMENTS = "moments"
 
 
 Value = float | int | str | list[str]

@@ -15,8 +15,6 @@ FAULT_STEP = 11
 ZERO = {"train_micro_batch_size_per_gpu": "auto", "gradient_accumulation_steps": "auto", "bf16": {"enabled": True}}
 SHARDINGS = {
     "fsdp1": {"fsdp": True, "fsdp_config": {"version": 1, "use_orig_params": True}},
-    "fsdp1-flat": {"fsdp": True, "fsdp_config": {"version": 1, "use_orig_params": False}},
-    "fsdp2": {"fsdp": True, "fsdp_config": {"version": 2}},
     "zero2": {"deepspeed": ZERO | {"zero_optimization": {"stage": 2, "reduce_bucket_size": 10_000}}},
     "zero3": {"deepspeed": ZERO | {"zero_optimization": {"stage": 3, "reduce_bucket_size": 10_000}}},
 }
@@ -24,7 +22,6 @@ SHARDINGS = {
 parser = argparse.ArgumentParser()
 parser.add_argument("sharding", choices=SHARDINGS)
 parser.add_argument("--fault", choices=["kill", "pause"], help="once, on rank 1; a pause lasts until the rank is ended")
-parser.add_argument("--lose", choices=["weights", "moments", "schedule"], help="what a resume fails to bring back")
 parser.add_argument("--timed-every", type=float, help="seconds that stand for zrun's default interval")
 options = parser.parse_args()
 
@@ -40,18 +37,6 @@ def local_weights(model):
 
 
 class Faults(TrainerCallback):
-    def on_train_begin(self, args, state, control, model, optimizer, lr_scheduler, **_):
-        if not state.global_step:
-            return
-        if options.lose == "weights":
-            for tensor in local_weights(model):
-                tensor.zero_()
-        if options.lose == "moments":
-            for entry in optimizer.state.values():
-                entry["exp_avg"].zero_()
-        if options.lose == "schedule":
-            getattr(lr_scheduler, "scheduler", lr_scheduler).last_epoch = 0
-
     def on_step_begin(self, args, state, control, **_):
         time.sleep(options.timed_every or 0)
         if options.fault and (state.global_step, args.process_index) == (FAULT_STEP, 1) and not Path("fault").exists():

@@ -94,6 +94,34 @@ def test_a_rank_that_did_not_save_may_have_another_shard_but_not_none(start, par
     assert results(second.train()) == ([], risks)
 
 
+def follow_schedule(attempt, steps, *, done):
+    """The rate falls to a tenth after the scheduler's 20th step."""
+    for count in range(done, done + steps):
+        set_rate(attempt, 0.001 if count < 20 else 0.0001).train()
+    return attempt
+
+
+@pytest.mark.parametrize("split", [False, True], ids=["one optimizer", "two"])
+@pytest.mark.parametrize(
+    ("done", "risks"), [(10, []), (0, ["the learning rate of step 21 is 0.001 instead of 0.0001"])]
+)
+def test_the_rate_of_every_repeated_step_is_compared(start, monkeypatch, split, done, risks):
+    monkeypatch.setattr("zrun.restart.verify.learning_rates._WRITE_EVERY_S", 0)
+    first = save(follow_schedule(adam(start(1), split=split), 10, done=0))
+    follow_schedule(first, 15, done=10)
+    assert results(follow_schedule(load(adam(start(2), split=split)), 15, done=done))[1] == risks
+
+
+def test_moments_that_cannot_be_read_are_not_verified(start):
+    def quantize(attempt):
+        for parameter in attempt.model.parameters():
+            attempt.optimizers[0].state[parameter]["moment"] = torch.full([4], attempt.rank.attempt, dtype=torch.uint8)
+        return attempt
+
+    save(quantize(start(1)).train(3)).train()
+    assert results(quantize(load(start(2))).train()) == (["data"], [])
+
+
 ORDER = list(range(12))
 
 

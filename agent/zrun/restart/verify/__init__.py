@@ -5,5 +5,6 @@ kind of record, and returns `results.Result`s:
 
     weights             a digest from each save (stored by `references`), or from zrun's own restore
     optimizer_state     a sample from the same moments
+    learning_rates      the rates of every update
     repeated_steps      the record of each step that is repeated, from `step_recorder` and the record of batches
 """

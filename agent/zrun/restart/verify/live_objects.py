@@ -39,6 +39,8 @@ def adapter_behind(optimizer: Any) -> Any:
 
 def real_optimizer(optimizer: Any) -> Any:
     """Return the optimizer that an engine owns, or any other optimizer as it is."""
+    if isinstance(optimizer, sys.modules["torch"].optim.Optimizer):  # this runs in every step
+        return optimizer
     adapter = adapter_behind(optimizer)
     return optimizer if adapter is None else adapter.optimizer()
 

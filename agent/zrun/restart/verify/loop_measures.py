@@ -1,4 +1,4 @@
-"""Measures a plain loop's step just before its update, without making the host wait for the device."""
+"""Measures a step just before its update, without making the host wait for the device."""
 
 import random
 from typing import Any, Final
@@ -6,18 +6,65 @@ from typing import Any, Final
 import torch
 
 from zrun.formats.step_records import Part
+from zrun.restart.verify import live_objects
+from zrun.restart.verify.digests import readable_part
 from zrun.watch.objects import digests
 from zrun.watch.objects.global_states import device_generators, numpy_random
 from zrun.watch.objects.shards import local_of
-from zrun.watch.pytorch.backward_loss import latest_loss
+from zrun.watch.pytorch.backward_loss import latest_loss, used_scalers
 
 _SAMPLED_PARAMETERS: Final = 16
+_SAMPLED_OF_STATE: Final = 3
+
+
+def measure_torch_generators() -> dict[str, Any]:
+    generators = {"cpu": torch.default_generator} | dict(enumerate(device_generators()))
+    return {f"torch {name}": digests.checksum(generator.get_state()) for name, generator in generators.items()}
+
+
+def measure_scaler(optimizer: Any) -> dict[str, Any]:
+    """Return the state of a dynamic loss scale. Of several scalers, one may be left from an earlier training."""
+    if (adapter := live_objects.adapter_behind(optimizer)) is not None:
+        return dict(adapter.state_dict().get("loss_scale", {}))
+    scalers = used_scalers()
+    if len(scalers) != 1:
+        return {}
+    return {name: getattr(scalers[0], name) for name in ("_scale", "_growth_tracker")}
+
+
+def measure_state(optimizer: Any) -> dict[Part, dict[str, Any]]:
+    """Return the magnitudes of a few weights and of their moments.
+
+    The names have the shapes, so that nothing is compared after a change of the sharding.
+    """
+    weights = list(live_objects.optimized([optimizer]).values())
+    magnitudes = {name: _magnitude([weight]) for name, weight in _choose(weights).items()}
+
+    state = getattr(live_objects.real_optimizer(optimizer), "state", {})
+    moments = {}
+    for name, weight in _choose(live_objects.master_weights(optimizer) or weights).items():
+        entry = state.get(weight)
+        values = entry.values() if isinstance(entry, dict) else ()
+        moments[name] = _magnitude([value for value in values if torch.is_tensor(value) and value.ndim])
+    return {Part.WEIGHTS: magnitudes, Part.MOMENTS: moments}
+
+
+def _choose(tensors: list[Any]) -> dict[str, Any]:
+    filled = [tensor for tensor in tensors if live_objects.local_part(tensor).numel()]
+    return {
+        f"{index} of {len(filled)} {tuple(live_objects.local_part(filled[index]).shape)}": filled[index]
+        for index in range(0, len(filled), len(filled) // _SAMPLED_OF_STATE + 1)
+    }
+
+
+def _magnitude(tensors: list[Any]) -> Any:
+    parts = [part for part in map(readable_part, tensors) if part is not None]
+    return sum((digests.sample_of(part).float().abs().sum() for part in parts), 0.0)
 
 
 def measure_draws_and_loss() -> dict[Part, dict[str, Any]]:
     """Return a checksum of each global generator, and the scalar of the step's last backward pass."""
-    generators = {"cpu": torch.default_generator} | dict(enumerate(device_generators()))
-    states = {f"torch {name}": digests.checksum(one.get_state()) for name, one in generators.items()}
+    states = measure_torch_generators()
     states["python"] = hash(random.getstate()[1])
     if (numpy := numpy_random()) is not None:
         states["numpy"] = digests.sampled_digest(numpy.get_state(legacy=False))

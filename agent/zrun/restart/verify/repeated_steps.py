@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
+from zrun.core.ipc.events import RankEventKind
 from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.records import RankRecord
 from zrun.formats.step_records import Part, StepComparison, StepRecord, Tolerances, compare
@@ -18,6 +19,11 @@ STEPS: Final = 3
 HOST_TOLERANCE: Final = 1e-3
 DEVICE_TOLERANCE: Final = 2e-2
 """More than two units in the last place of bfloat16."""
+_STATE_TOLERANCE: Final = 1e-5
+"""For sums of values that are restored exactly."""
+_STATE_PARTS: Final = (Part.SCALER, Part.WEIGHTS, Part.MOMENTS)
+"""They are those of the save only until the first update."""
+_STATE_HINT: Final = "Check that no callback resets a part of the training's state in its first step."
 _ORDER_HINT: Final = (
     "Make each epoch's order depend only on a seed and the epoch's number, not on the epochs before it, and on a "
     "resume skip the batches that it has already used."
@@ -107,6 +113,9 @@ class RepeatedSteps:
         step = f"after the resume, step {found.step}"
         if found.causes[0] is Part.GENERATORS:
             return FoundRisk(Risk.GENERATORS_DIFFER, f"{step} drew other random numbers than before")
+        if found.causes[0] is Part.SCALER:
+            hint = "Save and load the state_dict() of the scaler."
+            return FoundRisk(Risk.OPTIMIZER_DIFFERS, "after the resume, the loss scaler's state is not as before", hint)
         if found.causes[0] is not Part.SAMPLES:
             return FoundRisk(Risk.LOSS_DIFFERS, f"{step} has another loss than before", _LOSS_HINT)
         passes = self._batches.passes
@@ -142,14 +151,10 @@ class ScriptSteps(RepeatedSteps):
     def __init__(
         self, rank: RankContext, resumed: int, records: dict[int, StepRecord], attempts: Sequence[int], tolerance: float
     ) -> None:
-        records = {step: records[step] for step in range(resumed + 1, resumed + STEPS + 1) if step in records}
+        records = _first_steps(records, resumed)
         super().__init__(rank, resumed, records, attempts)
-        self.tolerances = {Part.LOSSES: tolerance}
-        states = [record.parts.pop(Part.GENERATORS, {}) for record in records.values()]
-        self._knows_draws = len(states) > 1
-        idle = {name for one, following in pairwise(states) for name in one if one[name] == following.get(name)}
-        for record, state in zip(records.values(), states if self._knows_draws else (), strict=False):
-            record.parts[Part.GENERATORS] = {name: state[name] for name in state.keys() - idle}
+        self.tolerances = {Part.LOSSES: tolerance, Part.SCALER: _STATE_TOLERANCE}
+        self._knows_draws = len(records) > 1
 
     def judge(self, found: StepComparison) -> Result | None:
         has_loss = Part.LOSSES in found.compared
@@ -157,3 +162,51 @@ class ScriptSteps(RepeatedSteps):
         if is_identical or not has_loss:
             found.changes = [change for change in found.changes if change.part is not Part.GENERATORS]
         return super().judge(found) if found.changes or is_identical or (has_loss and self._knows_draws) else None
+
+
+class FrameworkRepeats(RepeatedSteps):
+    """After a resume under Trainer or Lightning. zrun does not see their loss, so it compares what the loss depends on.
+
+    The weights and moments count only `from_own_state`. Those of the framework's checkpoint have a check of their own,
+    which allows for a save in 16 bits.
+    """
+
+    def __init__(
+        self,
+        rank: RankContext,
+        resumed: int,
+        records: dict[int, StepRecord],
+        attempts: Sequence[int],
+        *,
+        from_own_state: bool,
+    ) -> None:
+        super().__init__(rank, resumed, _first_steps(records, resumed), attempts)
+        self.tolerances = dict.fromkeys(_STATE_PARTS if from_own_state else [Part.SCALER], _STATE_TOLERANCE)
+
+    def judge(self, found: StepComparison) -> Result | None:
+        if Part.WEIGHTS in found.causes:
+            self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=False)
+            return FoundRisk(Risk.WEIGHTS_DIFFER, "after the resume, the first update has other weights", _STATE_HINT)
+        if Part.MOMENTS in found.causes:
+            what = "after the resume, the first update has another momentum or other state of the optimizer"
+            return FoundRisk(Risk.OPTIMIZER_DIFFERS, what, _STATE_HINT)
+
+        # Other draws are no news if the batches may have another size, or if the resume is known not to be exact.
+        if Part.SAMPLES not in found.compared or self._rank.has_risk(Risk.INEXACT_RESUME):
+            found.changes = [change for change in found.changes if change.part is not Part.GENERATORS]
+        return super().judge(found)
+
+
+def _first_steps(records: dict[int, StepRecord], resumed: int) -> dict[int, StepRecord]:
+    """Return the records of the first steps, with only those generators that each of them has drawn from."""
+    records = {step: records[step] for step in range(resumed + 1, resumed + STEPS + 1) if step in records}
+    for step, record in records.items():
+        for part in _STATE_PARTS if step > resumed + 1 else ():
+            record.parts.pop(part, None)
+
+    states = [record.parts.pop(Part.GENERATORS, {}) for record in records.values()]
+    idle = {name for state, following in pairwise(states) for name in state if state[name] == following.get(name)}
+    if len(states) > 1:
+        for record, state in zip(records.values(), states, strict=True):
+            record.parts[Part.GENERATORS] = {name: state[name] for name in state.keys() - idle}
+    return records

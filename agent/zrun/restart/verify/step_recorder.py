@@ -72,6 +72,10 @@ class StepRecorder:
                         records.setdefault(line["step"], StepRecord(line["step"])).add(line["parts"])
         return records
 
+    def rates_file(self, attempt: int) -> Path | None:
+        """Return where `LearningRates` keeps its record of an attempt."""
+        return None if self._run is None else self._run.step_records(attempt) / f"rates-{self._name}"
+
     def close(self) -> None:
         for writer in self._writers.values():
             writer.close()

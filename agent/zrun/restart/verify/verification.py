@@ -13,11 +13,19 @@ from zrun.core.hooks import optimizer_steps
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.formats.script_saves.history import SaveId
-from zrun.formats.step_records import StepRecord
+from zrun.formats.step_records import Part, StepRecord
 from zrun.restart.verify import digests, live_objects, optimizer_state
 from zrun.restart.verify.digests import Digest, DigestComparison
+from zrun.restart.verify.learning_rates import LearningRates
 from zrun.restart.verify.references import Reference, References
-from zrun.restart.verify.repeated_steps import DEVICE_TOLERANCE, HOST_TOLERANCE, STEPS, RepeatedSteps, ScriptSteps
+from zrun.restart.verify.repeated_steps import (
+    DEVICE_TOLERANCE,
+    HOST_TOLERANCE,
+    STEPS,
+    FrameworkRepeats,
+    RepeatedSteps,
+    ScriptSteps,
+)
 from zrun.restart.verify.results import Agreed, FoundRisk, Result, Risk, hint_for
 from zrun.restart.verify.step_recorder import StepRecorder
 from zrun.restart.verify.weights import Tensors, Weights, describe
@@ -57,7 +65,8 @@ class Verifier:
 
     There are three ways to record. `saving` is for a checkpoint of the script or its framework. `restored` is for
     zrun's own state, which was read under checksums, so that its record is taken just after the restore.
-    `record_steps` is for the steps of a plain loop that follow a save. A DataLoader's samples are always on record.
+    `record_steps` is for the steps that follow either kind of save. A DataLoader's samples are always on record, and
+    the learning rates are from the first save on.
 
     "When training continues" is the same point in both attempts: the start of the next step if a framework has given
     its model to `use_model`, and otherwise the start of the next optimizer step. The digest of a save is taken again at
@@ -83,6 +92,9 @@ class Verifier:
         self._weights = Weights(rank)
         self.repeats: RepeatedSteps | None = None
         """Compares the steps after the resume."""
+        self.rates: LearningRates | None = None
+        self._saved_step = -1
+        """The step of the newest save or resume. The next update still sees its state."""
         self._to_record: dict[int, bool] = {}
         """The coming steps that get a record, and whether they follow a checkpoint."""
         self._is_recording = False
@@ -114,6 +126,9 @@ class Verifier:
             self._loaded = None
             self._restored = None
             self.repeats = None
+            self._to_record.clear()
+            if self.rates is not None:
+                self.rates.stop_comparing()
         if self.guard.disabled:
             return
         with self.guard, self.paused():
@@ -144,7 +159,7 @@ class Verifier:
                 self._open = save, self._new_reference(digest)
                 self.references.write(*self._open)
                 self.references.keep_only({save, *kept})
-                if self._training.source is StepSource.OPTIMIZERS:
+                if self._training.source is StepSource.OPTIMIZERS or self._weights.model is not None:
                     self.record_steps(after_checkpoint=True)
 
     def restored(self, state: Any, step: int) -> None:
@@ -155,8 +170,27 @@ class Verifier:
             if not self._training.uses_session:  # it measures its steps
                 self.repeats = RepeatedSteps(self._rank, step, {}, range(self._rank.attempt - 1, 0, -1)[:3])
 
+    def framework_restored(self, save: SaveId) -> None:
+        """After `restored`: compare a framework's next steps with those of the attempt that has saved the state."""
+        with self.guard, self.paused():
+            records = self.recorder.read(save.attempt, save.step)
+            attempts = range(save.attempt, self._rank.attempt)[:3]
+            self.repeats = FrameworkRepeats(self._rank, save.step, records, attempts, from_own_state=True)
+            self._saved_step = save.step
+            self._follow_rates(save)
+
+    def _follow_rates(self, resumed_from: SaveId | None = None) -> None:
+        if self._rank.rank != 0:
+            return
+        if self.rates is None:
+            self.rates = LearningRates(self.recorder, self._rank.attempt)
+        if resumed_from is not None:
+            self.rates.expect(resumed_from.attempt, resumed_from.step)
+
     def record_steps(self, *, after_checkpoint: bool) -> None:
-        """Record the next steps of a plain loop, because its state has just been saved."""
+        """Record the next steps, because the training's state has just been saved."""
+        self._saved_step = self._training.step
+        self._follow_rates()
         for step in range(self._training.step + 1, self._training.step + STEPS + 1):
             self._to_record[step] = after_checkpoint or self._to_record.get(step, False)
 
@@ -165,17 +199,29 @@ class Verifier:
         measured = StepRecord(step)
         is_compared = self.repeats is not None and step in self.repeats.records
         if step in self._to_record or is_compared:
-            from zrun.restart.verify import loop_measures  # it imports torch
-
-            parts = loop_measures.measure_draws_and_loss()
-            if self._rank.settings.capture_loop:
-                parts |= loop_measures.measure_rates_and_weights(optimizer)
+            parts = self._take_measures(step, optimizer)
             self.recorder.listener = lambda record: measured.add(record.parts if record.step == step else {})
             self.recorder.add(step, parts, after_checkpoint=self._to_record.pop(step, False))
             self._is_recording = True
         if self._is_recording:
             self._is_recording = not self.recorder.flush(wait=is_compared)
         return measured
+
+    def _take_measures(self, step: int, optimizer: Any) -> dict[Part, dict[str, Any]]:
+        from zrun.restart.verify import loop_measures  # it imports torch
+
+        sees_saved_state = step == self._saved_step + 1 and not optimizer_steps.is_late(optimizer)
+        if self._training.source is StepSource.FRAMEWORK:
+            parts = {Part.GENERATORS: loop_measures.measure_torch_generators()}
+            if sees_saved_state:
+                parts |= loop_measures.measure_state(optimizer)
+        else:
+            parts = loop_measures.measure_draws_and_loss()
+            if self._rank.settings.capture_loop:
+                return parts | loop_measures.measure_rates_and_weights(optimizer)
+        if sees_saved_state:
+            parts[Part.SCALER] = loop_measures.measure_scaler(optimizer)
+        return parts
 
     def _new_reference(self, digest: Digest) -> Reference:
         swaps = any(hasattr(optimizer, "eval") for optimizer in self._weights.optimizers)  # schedule-free optimizers
@@ -238,7 +284,7 @@ class Verifier:
             self._continue_from_state(optimizer, is_new_stage=is_new_stage)
         if (
             optimizer is not None
-            and (self._to_record or self._is_recording or self.repeats)
+            and (self._to_record or self._is_recording or self.repeats or self.rates)
             and not self.guard.disabled
         ):
             with self.guard:
@@ -268,7 +314,12 @@ class Verifier:
 
     def _follow_step(self, optimizer: Any) -> None:
         """Record and compare the step that `optimizer` is about to complete."""
-        if self._steps.may_complete_step(optimizer) and not is_capturing():
+        completes_step = self._steps.may_complete_step(optimizer)
+        if self.rates is not None:
+            step = self._training.step + 1 if completes_step else self._training.step
+            self._report(self.rates.add(step, live_objects.real_optimizer(optimizer), at_once=step in self._to_record))
+
+        if completes_step and (self._to_record or self._is_recording or self.repeats) and not is_capturing():
             measured = self._measure(self._training.step + 1, optimizer)
             if self.repeats is not None and self.repeats.is_due(measured.step):
                 with self.paused():
@@ -360,10 +411,16 @@ class Verifier:
             self.repeats = self._repeats_after(save, reference, is_as_saved=self._rank.count_risks() == risks)
 
     def _repeats_after(self, save: SaveId, reference: Reference, *, is_as_saved: bool) -> RepeatedSteps:
-        """Unless the state `is_as_saved`, another loss would be no news."""
+        """Unless the state `is_as_saved`, another loss or rate would be no news."""
         attempts = range(save.attempt, self._rank.attempt)[:3]
-        if self._training.source is not StepSource.OPTIMIZERS or not is_as_saved:
+        if not is_as_saved:
             return RepeatedSteps(self._rank, save.step, {}, attempts)
+        self._saved_step = save.step
+        self._follow_rates(save)
+        if self._training.source is not StepSource.OPTIMIZERS:
+            records = self.recorder.read(save.attempt, save.step)
+            return FrameworkRepeats(self._rank, save.step, records, attempts, from_own_state=False)
+
         on_host = all(one.is_cpu for one in live_objects.optimized(self._weights.optimizers).values())
         is_unrounded = set(self._weights.take().values()) <= set(reference.saved.values())  # by a save in 16 bits
         # If the weights changed after the save, the forward pass may have done that, for another batch than now.

@@ -29,6 +29,7 @@ from zrun.core.errors import CheckpointError, LoadError, UnreadableError, ZrunEr
 from zrun.core.hooks.patches import is_disabled
 from zrun.core.hooks.table import FEATURES
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
+from zrun.formats.script_saves.history import SaveId
 from zrun.restart.resume import failed_restores, settings
 from zrun.restart.resume.chooser import NEWEST, Candidate, Origin
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints, TrainingMatch
@@ -249,6 +250,8 @@ class ManagedTraining(Saver, DiskPolicy):
         sequence = self._sequence
         self._due_at = self._done
         sequence.cache.training_begins(state, sequence.settings.keep_last)
+        verifier = verifier_of(self._context)
+        state.on_capture = lambda *_: verifier.record_steps(after_checkpoint=False)
         self._saver.start_snapshots(None)
         self._saver.policy = self
         self._saver.after_snapshot = self._snapshot_frameworks_save
@@ -318,6 +321,7 @@ class ManagedTraining(Saver, DiskPolicy):
                 f"zrun's state of step {saved.step} turned out to be unusable",
                 hint="the next attempt resumes from the one before it",
             )
+        verifier_of(context).framework_restored(SaveId(restored.run_state["attempt"], restored.step))
         self._generators = rng.capture()
         self._sequence.values = restored.run_state
         self._move_to(saved.step, restored.step)
@@ -459,7 +463,10 @@ class ManagedTraining(Saver, DiskPolicy):
         self._sequence.cache.requested(self._training.step)
 
     def save(self, request: StopKind, *, last: bool) -> SaveStatus:
-        return self._saver.save(request, last=last)
+        status = self._saver.save(request, last=last)
+        if status is SaveStatus.SAVED:
+            verifier_of(self._context).record_steps(after_checkpoint=True)
+        return status
 
     def on_any_rank(self, own: bool) -> bool:
         return self._saver.on_any_rank(own)

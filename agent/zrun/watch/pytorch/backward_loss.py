@@ -178,7 +178,10 @@ class BackwardLoss:
         return {_SCALED if self._uses_scaler() else BACKWARD_LOSS: root}
 
     def _uses_scaler(self) -> bool:
-        return bool(self._scalers) and any(getattr(scaler, "_scale", None) is not None for scaler in self._scalers)
+        return bool(self._scalers) and bool(self.used_scalers())
+
+    def used_scalers(self) -> list[Any]:
+        return [scaler for scaler in self._scalers if getattr(scaler, "_scale", None) is not None]
 
     def _end_later_update(self) -> None:
         """End the sum of an update that has not completed a step, because another optimizer had done that."""
@@ -234,6 +237,11 @@ _installed: list[BackwardLoss] = []
 def latest_loss() -> torch.Tensor | None:
     """Return the scalar of the last backward pass, if a plain loop has made one for the coming update."""
     return _installed[0].latest if _installed else None
+
+
+def used_scalers() -> list[Any]:
+    """Return the live GradScalers that have scaled a loss."""
+    return _installed[0].used_scalers() if _installed else []
 
 
 def install(patches: Patches, rank: RankContext) -> None:

@@ -176,6 +176,9 @@ class RankContext:
         """Return how many different risks this rank has reported."""
         return len(self._risks)
 
+    def has_risk(self, code: str) -> bool:
+        return any(reported == code for reported, _ in self._risks)
+
     def has_flag(self, flag: Flag) -> bool:
         return self.heartbeat is not None and self.heartbeat.has_flag(flag)
 

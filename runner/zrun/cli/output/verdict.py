@@ -374,6 +374,8 @@ def format_origin(attempt: AttemptSummary, before: AttemptSummary | None = None)
         is_clean = before is not None and has_stopped and before["completed_step"] == resumed["step"]
         parts: Mapping[str, bool | None] = attempt["resume_checks"] or {"weights": attempt["resume_verified"]}
         checks = describe_checks(parts, after_clean_stop=is_clean)
+        if resumed["step"] and attempt["first_step"] and not checks:
+            checks = ", not checked"
         text = f", from step {resumed['step']} ({resumed['tier']}){checks}"
     if names := [one["path"].rpartition("/")[2] for one in attempt["skipped"]]:
         text += f", skipped unusable {format_list(names, 1)}"

@@ -1,0 +1,103 @@
+"""Records the learning rates of every update, and compares those of the steps that a resume repeats.
+
+A lost scheduler may show only long after the resume, because the optimizer's own state brings the first rate back.
+The file has JSON lines such as `{"updates": [[7, [0.001, 0.01]]]}`: a step, and the rate of each group.
+"""
+
+import math
+import time
+from collections import defaultdict
+from contextlib import suppress
+from numbers import Real
+from typing import Any, Final
+
+from zrun.core.host.private_files import read_plain
+from zrun.core.lenient_json import parse_objects
+from zrun.formats.step_records import StepWriter
+from zrun.restart.verify.repeated_steps import HOST_TOLERANCE
+from zrun.restart.verify.results import FoundRisk, Result, Risk, hint_for
+from zrun.restart.verify.step_recorder import StepRecorder
+
+_FILE_BYTES: Final = 1 << 20
+_WRITE_EVERY_S: Final = 0.2
+_MAX_GROUPS: Final = 8
+_MAX_UPDATES_PER_STEP: Final = 4
+
+
+class LearningRates:
+    """Follows the updates of rank 0, from the first save or resume on.
+
+    `add` collects each update's rates, and writes those of fast steps together. After `expect`, it also compares them
+    with an earlier attempt's, until the first difference.
+    """
+
+    def __init__(self, recorder: StepRecorder, attempt: int) -> None:
+        self._recorder = recorder
+        path = recorder.rates_file(attempt)
+        self._writer = None if path is None else StepWriter(path, _FILE_BYTES)
+        self._unwritten: list[tuple[int, list[float]]] = []
+        self._written_at = -math.inf
+        self._step = 0
+        self._updates_in_step = 0
+        self._expected: dict[int, list[list[float]]] = {}
+        """By step, the rates of each of its updates that has not been repeated yet."""
+
+    def expect(self, attempt: int, resumed: int) -> None:
+        """Compare the steps after `resumed` with those of `attempt`."""
+        path = self._recorder.rates_file(attempt)
+        self._expected = defaultdict(list)
+        for file in path.parent.glob(f"{path.name}*") if path is not None else ():
+            with suppress(OSError):
+                lines = parse_objects(read_plain(file).splitlines())
+                for step, rates in (update for line in lines for update in line["updates"]):
+                    if step > resumed:
+                        self._expected[step].append(rates)
+
+    def stop_comparing(self) -> None:
+        self._expected = {}
+
+    def add(self, step: int, optimizer: Any, *, at_once: bool) -> list[Result]:
+        """Call before each update. `at_once` writes it without delay."""
+        self._updates_in_step = self._updates_in_step + 1 if step == self._step else 1
+        self._step = step
+        if self._updates_in_step > _MAX_UPDATES_PER_STEP:
+            return []
+
+        rates = []
+        for group in getattr(optimizer, "param_groups", ())[:_MAX_GROUPS]:
+            rate: Any = group.get("lr")
+            if isinstance(rate, (float, Real)) or getattr(rate, "is_cpu", False):  # the host must not wait for a device
+                rates.append(float(rate))
+        self._unwritten.append((step, rates))
+        if at_once or time.monotonic() - self._written_at >= _WRITE_EVERY_S:
+            self._write()
+        return self._compare(step, rates) if self._expected.get(step) else []
+
+    def _write(self) -> None:
+        if self._writer is not None:
+            with suppress(OSError):  # a resume is then checked less
+                self._writer.write({"updates": self._unwritten})
+        self._unwritten = []
+        self._written_at = time.monotonic()
+
+    def _compare(self, step: int, rates: list[float]) -> list[Result]:
+        """The order of a step's updates does not matter, but each earlier update accounts for only one."""
+        differences = [_find_difference(rates, earlier) for earlier in self._expected[step]]
+        if "" in differences:
+            del self._expected[step][differences.index("")]
+            return []
+
+        self.stop_comparing()
+        what = f"after the resume, the learning rate of step {step} is {differences[0]}"
+        return [FoundRisk(Risk.LEARNING_RATE_DIFFERS, what, hint_for(Risk.OPTIMIZER_DIFFERS))]
+
+    def close(self) -> None:
+        if self._writer is not None:
+            self._writer.close()
+
+
+def _find_difference(rates: list[float], earlier: list[float]) -> str:
+    for rate, earlier_rate in zip(rates, earlier, strict=False):
+        if not math.isclose(rate, earlier_rate, rel_tol=HOST_TOLERANCE):
+            return f"{rate:.7g} instead of {earlier_rate:.7g}"
+    return ""
