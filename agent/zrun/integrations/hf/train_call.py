@@ -16,6 +16,7 @@ from zrun.core.hooks.patches import is_on
 from zrun.core.storage import reads
 from zrun.integrations.hf import checkpoints
 from zrun.integrations.hf.plan import read_plan
+from zrun.restart.resume import strict_lookups
 from zrun.restart.resume.call_matching import Call
 from zrun.restart.resume.chooser import Candidate
 from zrun.restart.resume.framework_checkpoints import Format, FrameworkCheckpoints, describe
@@ -127,6 +128,8 @@ class TrainCall:
             return own_state
         if isinstance(resume, str):
             self._checkpoints.report_omissions(resume)
+            if current_rank().attempt > 1 and is_on("checkpoint-lookups"):
+                stack.enter_context(strict_lookups.until_first_step(current_rank(), resume))
         self._resume = resume
         return resume
 

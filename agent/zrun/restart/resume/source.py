@@ -6,6 +6,7 @@ among their sealed checkpoints themselves, because every rank verifies those, an
 
 import functools
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -13,6 +14,7 @@ from typing import Any, Protocol
 import torch.distributed as dist
 
 from zrun.core import env
+from zrun.core.errors import UnreadableError
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.resume import chooser
 from zrun.restart.resume.chooser import Candidate
@@ -115,7 +117,8 @@ def choose_source(
         return ResumeSource(checkpoint=choice.checkpoint["path"], is_of_job=True)
 
     if requested is not None and rank.heartbeat is not None:
-        with Guard("checkpoint validation", rank.warn):
+        # If zrun cannot read it, the framework loads what the script has asked for, as without zrun.
+        with Guard("checkpoint validation", rank.warn), suppress(UnreadableError):
             return ResumeSource(checkpoint=_older_if_incomplete(requested(), checkpoints.format))
     return ResumeSource()
 

@@ -86,7 +86,7 @@ def _install(patches: Patches, rank: RankContext) -> None:
                 reads.insist("the job's earlier output", tracker.output.recover)
                 extras.take_over(tracker.entries)
                 shield.put_back_all(tracker.entries, rank.say)
-                tracker.handover.set_aside_unfinished()
+                reads.retry(tracker.handover.set_aside_unfinished)
                 tracker.output.set_aside()
         patches.listen(_audit)
 

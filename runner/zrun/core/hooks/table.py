@@ -631,6 +631,14 @@ _LIBRARIES: Final = (
         layer=Layer.RESTART,
     ),
     Feature(
+        "checkpoint-lookups",
+        ("os",),
+        None,
+        "after an error of the storage, a restarted Trainer may go on without its optimizer or its step",
+        _hooks("path.isfile path.isdir", "While a restarted Trainer loads, takes no error for a missing file"),
+        layer=Layer.RESTART,
+    ),
+    Feature(
         "trainer-retention",
         _TRAINER,
         "integrations.hf.hooks:install_retention",

@@ -12,6 +12,8 @@ from itertools import product
 from pathlib import Path
 from typing import Final
 
+from zrun.core.storage import reads
+
 STORE: Final = "preserved"
 FALLBACK: Final = ".zrun-preserved"
 _BLOCK_BYTES: Final = 1 << 20
@@ -76,7 +78,7 @@ def means_against(*, in_place: bool) -> tuple[Means, ...]:
 def put_back(place: Path, path: Path, displaced: Sequence[Path]) -> None:
     """Move `place` to `path`, and what is in the way to one of the places `displaced`. Raises OSError."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    if os.path.lexists(path):
+    if reads.exists(path, follow_links=False):
         if any(map(os.path.lexists, displaced)):
             raise FileExistsError(f"{path} is in the way, and its place {displaced[0]} is taken")
         keep(path, displaced, move)

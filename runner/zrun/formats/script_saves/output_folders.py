@@ -16,6 +16,7 @@ from typing import Final
 
 from zrun.core.host import locks
 from zrun.core.host.private_files import open_append
+from zrun.core.storage import reads
 from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.ledger import Ledger
 
@@ -52,10 +53,10 @@ def set_aside(folder: Path, ledger: Ledger) -> bool:
 
 def left_aside(ledger: Ledger) -> dict[Path, Path]:
     """Return the folder of each place that exists, and that is of the ledger's attempt or an earlier one."""
-    if not (ledger.node_dir.parent / _LOCK).exists():
+    if not reads.exists(ledger.node_dir.parent / _LOCK):
         return {}
     entries = [entry for entry in ledger.read() if entry["event"] == _ASIDE and entry["attempt"] <= ledger.attempt]
-    return {Path(entry["place"]): Path(entry["path"]) for entry in entries if os.path.lexists(entry["place"])}
+    return {Path(entry["place"]): Path(entry["path"]) for entry in entries if reads.exists(Path(entry["place"]))}
 
 
 def put_back(place: Path, folder: Path, ledger: Ledger, yields: Callable[[Path], bool] = lambda _: False) -> str:
@@ -70,7 +71,7 @@ def put_back(place: Path, folder: Path, ledger: Ledger, yields: Callable[[Path],
     name = Path(f"displaced-{ledger.attempt}-{secrets.token_hex(3)}")
     stores = kept_files.places(ledger.node_dir.parent / kept_files.STORE, name, folder.parent)
     with _turn(ledger):
-        if not os.path.lexists(place):
+        if not reads.exists(place):
             return ""
         ledger.append(_BACK, place=str(place))
         _merge(place, folder, [store / folder.name for store in stores], yields)

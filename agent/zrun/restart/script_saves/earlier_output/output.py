@@ -13,8 +13,9 @@ from zrun.core import env
 from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.risks import ResumeRiskError
-from zrun.core.errors import ZrunError
+from zrun.core.errors import UnreadableError, ZrunError
 from zrun.core.ipc.heartbeat import Flag
+from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves import file_types, output_folders
 from zrun.formats.script_saves.file_types import Kind
@@ -118,7 +119,10 @@ class EarlierOutput:
                         "this job's earlier attempts in it. The files move back when training resumes"
                     )
             except OSError as error:
-                self._rank.warn(f"zrun cannot rename {folder} for the script's set-up: {error}")
+                what = f"zrun cannot rename {folder} for the script's set-up: {error}"
+                if find_outage_of(error) is not None:  # another refusal would count as proof that no rename helps
+                    raise UnreadableError(what) from None
+                self._rank.warn(what)
         given = next(filter(None, (one["checkpoint"] for one in self._failures)), None)
         if self.is_aside and given is not None:
             self._handover.newest = Checkpoint(**_with_paths(given, self.locate))
@@ -136,10 +140,12 @@ class EarlierOutput:
 
     def _put_back(self, place: Path, folder: Path, yields: Callable[[Path], bool]) -> None:
         try:
-            if message := output_folders.put_back(place, folder, self._ledger, yields):
+            if message := reads.retry(lambda: output_folders.put_back(place, folder, self._ledger, yields)):
                 self._rank.say(message)
         except OSError as error:
             what = f"zrun cannot move the job's earlier output from {place} back to {folder}: {error}"
+            if find_outage_of(error) is not None:  # the next attempt finishes the work
+                raise UnreadableError(what) from None
             raise ResumeRiskError(what, "Move its files back, and resume the job.") from error
 
     def _refusal_of_start_over(self, ignored: Path) -> ZrunError | None:

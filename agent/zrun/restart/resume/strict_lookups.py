@@ -1,0 +1,49 @@
+"""Keeps a framework from taking a file that it could not read for one that its checkpoint lacks.
+
+Trainer asks `os.path.isfile` before it loads its optimizer, its step and its generators. That answers "no" after any
+error, and Trainer then trains on without them.
+"""
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from stat import S_ISDIR, S_ISREG
+from typing import Any
+
+from zrun.core.hooks import patches
+from zrun.core.storage import reads
+from zrun.watch.rank.context import RankContext
+
+
+@contextmanager
+def until_first_step(rank: RankContext, checkpoint: str) -> Iterator[None]:
+    """Check each "no" for a path in `checkpoint`. The lookup raises UnreadableError if the storage keeps failing."""
+    hooks = patches.acquire("checkpoint-lookups")
+    if hooks is None:
+        yield
+        return
+
+    def checking(has_kind: Callable[[int], bool]) -> Callable[..., bool]:
+        def look_up(original: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
+            answer = original(*args, **kwargs)
+            path = args[0] if args else None
+            if answer or not isinstance(path, str) or not Path(path).is_relative_to(checkpoint):
+                return answer
+            status = reads.insist(path, lambda: reads.find_status(Path(path)))
+            return status is not None and has_kind(status.st_mode)
+
+        return look_up
+
+    def end(_step: int = 0) -> None:
+        hooks.remove()
+        with suppress(ValueError):  # it has ended before
+            rank.step_listeners.remove(end)
+
+    hooks.around("path.isfile", checking(S_ISREG), on=os.path)
+    hooks.around("path.isdir", checking(S_ISDIR), on=os.path)
+    rank.step_listeners.append(end)
+    try:
+        yield
+    finally:
+        end()
