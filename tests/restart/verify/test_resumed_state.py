@@ -122,6 +122,14 @@ def test_moments_that_cannot_be_read_are_not_verified(start):
     assert results(quantize(load(start(2))).train()) == (["data"], [])
 
 
+def test_a_rank_whose_shards_are_empty_needs_no_state(start):
+    """FSDP1 can leave all of a small adapter on other ranks."""
+    save(adam(start(1, world_size=2)).train(3)).train()
+    second = load(start(2, rank=1, world_size=2), parts=1)
+    second.optimizers = [torch.optim.Adam([torch.nn.Parameter(torch.empty(0))])]
+    assert results(second.train()) == ([], [])
+
+
 ORDER = list(range(12))
 
 

@@ -69,13 +69,19 @@ def compare_with_save(recorded: Sample, stepped: list[Any], *, is_own: bool, has
         optimizers = [*stepped, *live_objects.optimizers()]
         live = take(optimizers, None)
     unsure = set() if has_final_rates and is_own else {Risk.LEARNING_RATE_DIFFERS}
-    if not is_own and live["state"]:
+    if not is_own and (live["state"] or _has_only_empty_shards(stepped)):
         unsure.add(Risk.OPTIMIZER_DIFFERS)
     found = _differences(recorded, live)
     certain = {risk: what for risk, what in found.items() if risk not in unsure}
     if not live["rates"] or (found and not certain):
         return []
     return _results(certain, optimizers, hint_for(Risk.OPTIMIZER_DIFFERS))
+
+
+def _has_only_empty_shards(optimizers: list[Any]) -> bool:
+    """Such a rank rightly has no state. FSDP1 can leave all of a small adapter on the other ranks."""
+    parameters = live_objects.optimized(optimizers).values()
+    return bool(parameters) and not any(live_objects.local_part(parameter).numel() for parameter in parameters)
 
 
 def compare_with_restore(recorded: Sample, optimizers: list[Any], *, after_hooks: bool) -> list[Result]:
