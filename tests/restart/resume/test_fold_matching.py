@@ -9,6 +9,7 @@ import torch
 
 from zrun.restart.resume.call_matching import Call, TrainingRecord, follow_edits, is_same_folder, match
 from zrun.restart.resume.framework_checkpoints import describe
+from zrun.restart.resume.settings import SHAPES
 
 
 @pytest.mark.parametrize(
@@ -143,3 +144,26 @@ def test_a_trial_that_may_be_another_one_is_not_matched(before, now, interrupted
 def test_output_folders_may_differ_only_in_the_time(before, now, expected):
     calls = (Call(time.strftime(folder), "train.py:1", "") for folder in (now, before))
     assert is_same_folder(*calls, time.time()) == expected
+
+
+def sharded_call(model, ranks, rate="0.1", *, whole_shapes=True):
+    shards = f"{model}/{ranks}"
+    settings = {SHAPES: shards, "hparams.lr": rate}
+    whole = model if whole_shapes else ""
+    return Call("out", "train.py:9", f"{shards} {rate}", in_loop=True, settings=settings, whole_shapes=whole)
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "continues"),
+    [
+        (sharded_call("small", 2), sharded_call("small", 3), True),
+        (sharded_call("small", 2), sharded_call("large", 3), False),
+        (sharded_call("small", 2), sharded_call("small", 3, rate="0.2"), False),
+        (sharded_call("small", 2, whole_shapes=False), sharded_call("small", 2), True),  # as 0.5.0 recorded it
+    ],
+)
+def test_a_sharded_model_is_the_same_on_any_number_of_ranks(before, now, continues):
+    earlier = [TrainingRecord("first", before, settings=before.settings)]
+    call = follow_edits(now, earlier)
+    assert (match(call, earlier, ())[0] is not None) == continues
+    assert (call.settings == before.settings) == continues

@@ -1,15 +1,17 @@
 """Resumes an unedited Lightning Trainer: from zrun's own state, or else from this job's newest complete checkpoint."""
 
+import hashlib
 import inspect
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from zrun.core.hooks.patches import Patches, is_on
 from zrun.integrations.lightning import checkpoints, moved_folder
+from zrun.restart.models.module import index_module
 from zrun.restart.resume.call_matching import Call
 from zrun.restart.resume.chooser import Lack
 from zrun.restart.resume.framework_checkpoints import Format, FrameworkCheckpoints, describe
@@ -176,4 +178,15 @@ def _describe(trainer: Any, requested: Any) -> Call:
     ]
     arguments = {name: getattr(trainer, name, None) for name in _ARGUMENTS}
     hyperparameters = {"hparams": module.hparams, "datamodule": getattr(trainer.datamodule, "hparams", None)}
-    return describe(directory, module, rates, requested, arguments | hyperparameters)
+    call = describe(directory, module, rates, requested, arguments | hyperparameters)
+    if getattr(trainer.strategy, "strategy_name", None) == "fsdp":
+        # Lightning restores after FSDP1 has replaced the parameters with this rank's flat shards.
+        with Guard("the resume on another number of ranks", current_rank().warn):
+            call = replace(call, whole_shapes=_digest_whole_shapes(trainer.strategy.model))
+    return call
+
+
+def _digest_whole_shapes(model: Any) -> str:
+    index = index_module(model)
+    shapes = sorted((name, index.describe(parameter)[0]) for name, parameter in index.parameters.items())
+    return hashlib.sha256(repr(shapes).encode()).hexdigest()[:16]

@@ -37,6 +37,8 @@ class Call:
     """torch's. It is random unless the script sets it, so only an equal one means something."""
     lines: str = ""
     """A digest of the text of those lines of the site. It survives an edit that only moves them."""
+    whole_shapes: str = ""
+    """A digest of the whole parameters' shapes, if those in `signature` and `settings` are of one rank's shards."""
 
     @property
     def timeless(self) -> str:
@@ -94,9 +96,23 @@ def replay(entries: Sequence[Entry], rank: int) -> list[TrainingRecord]:
 
 
 def follow_edits(call: Call, earlier: Sequence[TrainingRecord]) -> Call:
-    """Return `call` with the site that it had in an earlier attempt, if an edit has moved its lines since."""
+    """Return `call` as an earlier attempt recorded it, if its lines have moved or the number of ranks has changed."""
+    call = _with_earlier_shards(call, earlier)
     same = [one.call.site for one in earlier if call.lines and one.call.lines == call.lines]
     return replace(call, site=same[0]) if same else call
+
+
+def _with_earlier_shards(call: Call, earlier: Sequence[TrainingRecord]) -> Call:
+    """The shapes of a model's shards depend on the number of ranks, so keep the digests that it was first given."""
+    same_model = [training.call for training in earlier if training.call.whole_shapes == call.whole_shapes]
+    if not call.whole_shapes or not same_model:
+        return call
+
+    settings = call.settings | {SHAPES: same_model[0].settings[SHAPES]}
+    for earlier_call in same_model:
+        if earlier_call.settings == settings:  # they include the hyperparameters of the signature
+            return replace(call, settings=settings, signature=earlier_call.signature)
+    return replace(call, settings=settings)
 
 
 def match(
