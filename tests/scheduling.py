@@ -14,7 +14,7 @@ import pytest
 
 
 def _starts_jobs(item):
-    folders = ("stories", "e2e", "transparency", "clusters", "integrations", "device", "null_gpu")
+    folders = ("stories", "combinations", "e2e", "transparency", "clusters", "integrations", "device", "null_gpu")
     return item.nodeid.startswith(tuple(f"tests/{folder}/" for folder in folders))
 
 
