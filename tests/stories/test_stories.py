@@ -2,6 +2,7 @@
 
 Each row of PLOTS runs with the scripts that it names, and checker.py judges every event of every story. An attempt's
 imports cost more than all else, so add an event to an existing row unless it needs other options or settings.
+tests/combinations has the ordinary faults of sharded jobs on GPUs and on two nodes.
 """
 
 from itertools import combinations
@@ -41,7 +42,7 @@ UNSHARED = {"nodes": 2, "shared": False}
 
 PLOTS = [
     # name, events, options, the scripts in CI, the other scripts
-    ("undisturbed", [], {}, "trainer", "lightning loop session"),
+    ("undisturbed", [], {}, "", "trainer lightning loop session"),
     ("chain", [*KILL_THEN_HANG, LoseEverything(), Preempt()], {}, "trainer", ""),
     ("chain", [*KILL_THEN_HANG, *FAULT_IN_RECOVERY, Preempt()], {}, "lightning loop", ""),
     ("chain", [*KILL_THEN_HANG, *SIGTERM_THEN_LOSS, *OWN_PROCESSES], {}, "session", ""),
@@ -50,7 +51,7 @@ PLOTS = [
     ("second-chain", [KillEarly(), LoseEverything(), *FAULT_IN_RECOVERY], {}, "", "session"),
     ("kill-before-the-first-save", [KillEarly()], {}, "", "trainer lightning"),
     # A resume from Lightning's checkpoint may be inexact, which would hide a wrong one elsewhere in a chain.
-    ("everything-lost", [LoseEverything()], {}, "lightning", ""),
+    ("everything-lost", [LoseEverything()], {}, "", "lightning"),
     ("sigterm-then-everything-lost", SIGTERM_THEN_LOSS, {}, "", "lightning"),
     ("outage", [Outage()], {}, "", "trainer lightning loop session"),
     ("pairs-with-the-supervisor", WITH_SUPERVISOR, {}, "", "session"),
@@ -59,16 +60,12 @@ PLOTS = [
     ("save-then-kill", [Save(), Kill()], {}, "", "adapter trainer lightning"),
     ("sigterm", [Preempt()], {}, "adapter", ""),
     # Nodes
-    ("two-nodes", [Kill()], TWO_NODES, "", "trainer lightning loop session"),
     ("two-nodes-sigterm", [Preempt()], TWO_NODES, "", "trainer lightning loop session adapter"),
     ("two-nodes-outage", [Outage()], TWO_NODES, "", "session"),
     ("each-node-lost", [LoseNode(0), LoseNode(1)], TWO_NODES, "", "trainer lightning session"),
     ("unshared-first-node-lost", [LoseNode(0), LookFromSecondNode()], UNSHARED, "", "trainer"),
     ("unshared", UNSHARED_FAULTS, UNSHARED, "", "trainer lightning session"),
     # GPUs
-    ("null-gpu", [Kill()], GPU, "", "loop session"),
-    ("null-gpu-two-nodes", [Kill(), Preempt()], GPU | TWO_NODES, "", "fsdp"),
-    ("null-gpu-two-nodes", [Kill()], GPU | TWO_NODES, "trainer", ""),
     ("unshared", [Kill()], GPU | UNSHARED, "", "fsdp"),
     ("blocking-snapshots", [Snapshots(overlap=False), Kill()], GPU, "", "trainer lightning session_fsdp"),
     ("overlapped-snapshots", [Snapshots(overlap=True), Kill()], GPU, "", "trainer lightning session_fsdp"),
