@@ -198,3 +198,13 @@ def test_credentials_are_neither_printed_nor_recorded(project):
     project.launch("-e MY_TOKEN=second-private -- --api-key second-private --lr 2")
     assert "another value of MY_TOKEN" in project.said
     assert "-private" not in project.said + (run.root / "job-file.json").read_text()
+
+
+def test_a_submission_to_slurm_prints_the_differences_at_once(project, monkeypatch):
+    monkeypatch.setattr("zrun.cli.launcher.slurm.submit", lambda *_, **__: 0)
+    run = project.launch()
+    project.launch("--on slurm -- --fold 2")
+    assert f"with `--fold 2`; starting a new run (--resume={run.job}" in project.said
+    project.edit("train.py --lr 2")
+    project.launch("--on slurm")
+    assert f"differs from the last one of {run.job}: with `--lr 2`" in project.said

@@ -1,5 +1,7 @@
 """Real jobs of job files that are launched again with a change."""
 
+import json
+
 from tests.clusters.conftest import slurm
 from tests.e2e.conftest import make_job
 
@@ -66,10 +68,13 @@ def test_a_new_run_gives_way_on_two_nodes_of_slurm(make_job, slurm):
     job = make_job("train.py", extra="preempt: {grace: 40s}\n", env={"SLURM_CONF": slurm.env["SLURM_CONF"]})
     (job.folder / "train.py").write_text(RECORD + TRAINER)
     assert job.run("--", "50") == 105, job.story()
+    verdict = job.run_dir / "verdict.json"
 
     assert job.run("--on", "slurm", "--set", "nodes=2", "--set", "nproc_per_node=1", "--", "25") == 0, job.story()
     assert steps_of(job) == list(range(1, 101))
-    assert [len(attempt["nodes"]) for attempt in job.verdict["attempts"]] == [1, 2]
+    assert [len(attempt["nodes"]) for attempt in json.loads(verdict.read_text())["attempts"]] == [1, 2]
+    assert "`25` in place of `50`" in job.output()
+    assert "FAILED" not in job.output()
 
 
 def test_a_session_says_that_an_edited_rate_has_no_effect(make_job):

@@ -5,6 +5,7 @@ Exiting does not cancel the Slurm job. Its run is found by the Slurm job id stor
 
 import time
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +20,7 @@ from zrun.core import env
 from zrun.core.errors import Exit, UnreachableError, UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
+from zrun.formats import other_runs
 from zrun.launch import runs
 from zrun.launch.supervisor.start import last_lines
 from zrun.render import slurm
@@ -113,7 +115,13 @@ class SlurmFollower:
         if not (again := folder.job in self._seen):
             registry.register(folder.job, self.name, folder.root)
         self._seen.add(folder.job)
-        viewer = Viewer(Target(folder.job, self.name, folder), owner=False, as_json=self.as_json, continued=again)
+        viewer = Viewer(
+            Target(folder.job, self.name, folder),
+            owner=False,
+            as_json=self.as_json,
+            continued=again,
+            gives_way=partial(_gives_way, folder),
+        )
         try:
             code = viewer.run()
         except UnreachableError:
@@ -144,3 +152,10 @@ class SlurmFollower:
         log = describe(self.job, self.cluster).get("StdOut")
         tail = "".join(f"\n    {line}" for line in last_lines(Path(log), 12)) if log else ""
         raise ZrunError(f"Slurm job {self.job} is {state or 'gone'}, but its run did not finish{tail}")
+
+
+def _gives_way(folder: RunFolder) -> bool:
+    """Whether the batch script drops this run for an unfinished one."""
+    if job := other_runs.read_match(folder):
+        console.say(f"zrun: the script has begun the training of {job}, so that run continues in place of {folder.job}")
+    return bool(job)

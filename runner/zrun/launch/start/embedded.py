@@ -181,13 +181,15 @@ def _describe_start(spec: JobSpec, origin: Origin, choice: RunChoice) -> str:
 
 
 def hand_over(job_file: JobFile, folder: RunFolder) -> JobFile | None:
-    """If the failed run in `folder` has given way to an unfinished one, remove it and return the launch of that one."""
+    """If the failed run in `folder` has given way to an unfinished one, return the launch of that one."""
     job = other_runs.read_match(folder)
     if not job:
         return None
 
     say(f"zrun: the script has begun the training of {job}, so that run continues in place of {folder.job}")
-    if not any((folder.root / "preserved").glob("*")):  # those are the user's files
+    has_users_files = any((folder.root / "preserved").glob("*"))
+    may_be_followed = job_file.slurm is not None  # by the command that has submitted the batch script
+    if not (has_users_files or may_be_followed):
         shutil.rmtree(folder.root, ignore_errors=True)
     return replace(job_file, resume=job)
 

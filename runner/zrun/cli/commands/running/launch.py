@@ -4,6 +4,7 @@ The launch itself is in launch/start/, and the terminal output is in launcher/fo
 """
 
 import signal
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -167,6 +168,9 @@ def launch(
     agents_have_own_zrun = agent_zrun or on == "kubernetes" or address
     if not agents_have_own_zrun:
         spec = with_active_python(spec, env.snapshot())
+    runs_dir = choose_runs_folder(file.absolute().parent, run_dir)
+    additions = describe_additions(file, spec, arguments, overrides, variables, env_files)
+
     if on == "slurm" and slurm_job.from_env() is None:
         from zrun.cli.launcher.slurm import submit
 
@@ -181,14 +185,13 @@ def launch(
         )
         inherited.print_python(spec_to_dict(spec))  # the batch script inherits this PATH
         asked = RenderRequest(spec, file.absolute(), find_executable(), again, arguments)
-        return submit(asked, choose_runs_folder(file.absolute().parent, run_dir), detach=detach, as_json=as_json)
+        _print_differences(JobFile(runs_dir, spec, fresh=fresh, resume=resume, additions=additions))
+        return submit(asked, runs_dir, detach=detach, as_json=as_json)
     spec = inherited.inherit_non_utf8(spec)
     inherited.print_warnings(spec_to_dict(spec))
     for text in check_job_timeouts(spec):
         console.say(f"zrun: warning: {text}")
 
-    runs_dir = choose_runs_folder(file.absolute().parent, run_dir)
-    additions = describe_additions(file, spec, arguments, overrides, variables, env_files)
     job_file = JobFile(runs_dir, spec, slurm_job.from_env(), fresh=fresh, resume=resume, additions=additions)
     if on == "kubernetes":
         from zrun.cli.launcher.kubernetes import run_pod
@@ -199,6 +202,16 @@ def launch(
         return Viewer(target, owner=False, as_json=as_json, detach=detach, continued=continued).run()
     options = LaunchOptions(detach=detach, as_json=as_json, on=on, agents=agents, agent_zrun=agent_zrun)
     return launch_embedded(spec, job_file, options)
+
+
+def _print_differences(job_file: JobFile) -> None:
+    """The batch script chooses the run, but says so only in Slurm's log, and perhaps hours from now."""
+    with suppress(UsageError):  # a run that is live now may have ended by then
+        choice = job_file.choose()
+        if choice.warning:
+            console.say(f"zrun: warning: {choice.warning}")
+        elif choice.folder is None and choice.message:
+            console.say(f"zrun: {choice.message}")
 
 
 def _find_way(on: str, agents: str | None, coordinator: str) -> Way:
