@@ -32,3 +32,15 @@ def test_loaders_of_every_kind_last_until_the_save(make_job, youngest_first):
     assert saved, job.story()
     assert int(saved[1]) > step
     assert job.verdict["incidents"] == []
+
+
+@pytest.mark.parametrize("setting", ["observe=true", "disable_hooks=loader-signals"])
+def test_without_the_shield_the_workers_die_and_the_verdict_says_that_no_save_was_made(make_job, setting):
+    job = make_job(str(LOADERS), nproc=1, every=1000, memory="1 steps")
+    job.start("--set", setting)
+    job.wait_for_step(3)
+
+    signal_all(job)
+
+    assert job.finish() == 105, job.story()
+    assert "no final checkpoint was saved" in job.verdict["reason"]

@@ -8,11 +8,12 @@ import os
 import signal
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from zrun.core.hooks.patches import Patches
-from zrun.core.host import procfs, syscalls
 from zrun.restart.loader_signals import shield
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
@@ -34,7 +35,8 @@ except Exception:
 
 _starting = threading.local()
 """While this thread starts a process that gets a shield, `set_up` is the function for that."""
-_shielded: Final[dict[int, procfs.Proc]] = {}
+_shielded: Final[WeakValueDictionary[int, Any]] = WeakValueDictionary()
+"""By pid, the handle that multiprocessing keeps of each process with a shield."""
 
 
 @dataclass(frozen=True)
@@ -69,16 +71,8 @@ def _start(original: Callable[..., Any], process: Any, /) -> Any:
         _starting.set_up = None
         del vars(process)["_zrun_shield"]
 
-    _remember(process.pid)
+    _shielded[process.pid] = process._popen  # noqa: SLF001 - `exitcode` would reap the process
     return result
-
-
-def _remember(pid: int) -> None:
-    for child in tuple(_shielded.values()):
-        if not procfs.is_alive(child):
-            _shielded.pop(child.pid, None)
-    if (stat := procfs.read_stat(pid)) is not None:
-        _shielded[pid] = stat.proc
 
 
 def _after_fork() -> None:
@@ -93,9 +87,12 @@ def _after_fork() -> None:
 
 
 def _before_kill(_event: str, arguments: tuple[Any, ...]) -> None:
+    """This opens no file, because a loader often ends for the very reason that the rank has too many open."""
     pid, number = arguments
-    if number == signal.SIGTERM and (child := _shielded.get(pid)) is not None:
-        syscalls.send(pid, shield.END_SIGNAL, child.started)
+    child = _shielded.get(pid)
+    if number == signal.SIGTERM and child is not None and child.returncode is None:
+        with suppress(OSError):  # the script's own call will report it
+            os.kill(pid, shield.END_SIGNAL)
 
 
 def install_fork_server(patches: Patches, _rank: RankContext) -> None:
