@@ -91,14 +91,17 @@ def test_at_its_time_limit_a_job_saves_is_requeued_and_resumes(make_job: MakeJob
 @pytest.mark.parametrize("size", ["nodes: 2", "nodes: '1:2'", "placement: {spares: 1}"], ids=["two", "range", "spare"])
 def test_the_loss_of_the_first_node_begins_the_job_again_on_another(make_job: MakeJob, slurm: Slurm, size) -> None:
     job = gated(make_job, slurm, f"{size}\n")
-    job.start("--on", "slurm")
+    launch = job.start("--on", "slurm")
     number = slurm_id(job)
     job.wait_for_step(12, within_s=900)
     first = slurm.command("squeue", "-h", "-j", number, "-o", "%B")
+    assert slurm.command("squeue", "-h", "-j", number, "-o", "%D") == "2"
+    launch.send_signal(signal.SIGSTOP)  # the other node must do it alone
     slurm.lose_node(first)
     (job.run_dir / "hurry").touch()
     try:
         slurm.until("the requeue", lambda: "Restarts=0" not in slurm.command("scontrol", "show", "job", number))
+        launch.send_signal(signal.SIGCONT)
         assert job.finish(2400) == 0, job.story()
     finally:
         slurm.start_node(first)
@@ -106,6 +109,8 @@ def test_the_loss_of_the_first_node_begins_the_job_again_on_another(make_job: Ma
     attempts = job.verdict["attempts"]
     assert [first in attempt["nodes"] for attempt in attempts] == [True, False]
     assert attempts[1]["resumed_from"]["step"] >= 10
+    assert "or for Slurm to requeue the job" in job.output()
+    assert "coordinator.log" not in job.output()
     assert "Restarts=1" in slurm.command("scontrol", "-o", "show", "job", number)
     assert len(list((job.folder / "runs").iterdir())) == 1
 
@@ -184,3 +189,23 @@ def test_sbatch_gets_the_job_files_time_limit_and_options_as_written(make_job, s
     shown = slurm.command("squeue", "-h", "-j", number, "-o", "%l|%T|%k")
     slurm.command("scancel", number)
     assert shown == f"4:00:00|PENDING|{comment}"
+
+
+@pytest.mark.long
+def test_a_job_is_requeued_if_its_first_node_is_set_down_while_it_still_answers(make_job, slurm):
+    job = make_job("wait.py", nproc=1, extra="nodes: 2\n", env={"SLURM_CONF": slurm.env["SLURM_CONF"]})
+    (job.folder / "wait.py").write_text("import time\nopen('up', 'w')\ntime.sleep(600)\n")
+    number = job.zrun("launch", "--on", "slurm", "--detach", "job.yaml").stdout.strip()
+    slurm.until("the ranks", (job.folder / "up").exists)
+
+    first = slurm.command("squeue", "-h", "-j", number, "-o", "%B")
+    slurm.command("scontrol", "update", f"NodeName={first}", "State=DOWN", "Reason=test")
+    try:
+        slurm.until("the end of the allocation", lambda: slurm.state(number) in {"PENDING", "FAILED"})
+        assert "Restarts=1" in slurm.command("scontrol", "show", "job", number)
+    finally:
+        slurm.command("scancel", number)
+        job.end()
+        memory_of_a_lost_node(job)
+        slurm.lose_node(first)
+        slurm.start_node(first)  # a node that registers returns to service

@@ -112,10 +112,8 @@ def test_container_options_reach_srun_and_ranks_get_the_containers_environment(j
     assert [one["MINE"] for one in environments(job)] == ["registry#image/zrun"] * 2
 
 
-@pytest.mark.parametrize("options", ["", "--no-kill"], ids=["by-slurm", "by-zrun"])
-def test_lost_node_without_a_spare_requeues_the_job(job, slurm, options):
-    settings = ("placement.wait=2s", "checkpoint.initial=true", f"slurm.options=[{options}]")
-    job.start("--on", "slurm", *(f"--set={setting}" for setting in settings))
+def test_lost_node_without_a_spare_requeues_the_job(job, slurm):
+    job.start("--on", "slurm", "--set", "placement.wait=2s", "--set", "checkpoint.initial=true")
     number = slurm_id(job)
     job.wait_for_step(3)
     (lost,) = set(job.verdict["attempts"][0]["nodes"]) - {slurm.command("squeue", "-h", "-j", number, "-o", "%B")}
@@ -129,7 +127,7 @@ def test_lost_node_without_a_spare_requeues_the_job(job, slurm, options):
         slurm.command("scontrol", "update", f"NodeName={lost}", "State=RESUME")
         memory_of_a_lost_node(job)
     assert [lost in attempt["nodes"] for attempt in job.verdict["attempts"]] == [True, False]
-    assert ("placement.wait expired" in (job.run_dir / "events.jsonl").read_text()) == bool(options)
+    assert "placement.wait expired" in (job.run_dir / "events.jsonl").read_text()
     assert "Restarts=1" in slurm.command("scontrol", "-o", "show", "job", number)
 
 

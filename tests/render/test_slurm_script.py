@@ -234,6 +234,7 @@ def test_a_variable_that_would_override_the_jobs_account_gets_a_hint(monkeypatch
     assert any("SBATCH_ACCOUNT is old" in hint for hint in made(slurm=Slurm(account="vision")).hints)
 
 
-def test_slurm_itself_requeues_a_job_that_cannot_do_without_a_node():
-    assert "--no-kill" not in directives(made(nodes_min=8, nodes_max=8).text)
-    assert "--no-kill" in directives(made(nodes_min=7, nodes_max=8).text)
+def test_slurm_itself_requeues_a_job_in_a_container_that_needs_all_its_nodes():
+    assert "--no-kill" not in directives(made(nodes_min=8, nodes_max=8, image="llama").text)
+    assert "--no-kill" in directives(made(nodes_min=8, nodes_max=8).text)
+    assert "--no-kill" in directives(made(nodes_min=7, nodes_max=8, image="llama").text)

@@ -65,10 +65,11 @@ def render(request: RenderRequest) -> RenderResult:
     """Raises UsageError for options that contradict the job file."""
     flags = job_options(request.spec) | _options(request.options)
     hints: list[str] = []
+    no_kill = _wants_no_kill(request.spec, flags, hints)
     agents = _agent_options(request, flags, hints)
     _check_time(request.spec, flags.get("--time"))
     _check_nodes(request.spec, flags)
-    lines = [_line(name, value, why) for name, value, why in _directives(request.spec, flags)]
+    lines = [_line(name, value, why) for name, value, why in _directives(request.spec, flags, no_kill=no_kill)]
     lines += [_line(name, value, "") for name, value in flags.items()]
     launch = f"{shlex.quote(request.zrun)} launch --on slurm"
     more = ["--", *request.without_secrets(request.arguments)] if request.arguments else []
@@ -99,8 +100,6 @@ def _agent_options(request: RenderRequest, flags: dict[str, str | None], hints: 
     words = _as_words(container)
     wrapper = flags.pop("--agent-wrapper", None) or ""
     program = flags.pop("--agent-zrun", None) or ("zrun" if container or wrapper else "")
-    if (container or wrapper) and (_can_lose_a_node(request.spec) or "--no-kill" in flags):
-        hints.append("scontrol must work inside the container, or the job is not requeued if it loses its first node")
     command = " ".join(filter(None, (AGENTS, shlex.join(words), wrapper)))
     return ["--agents", command, *(["--agent-zrun", program] if program else [])]
 
@@ -122,7 +121,7 @@ def _folders(request: RenderRequest) -> list[Path]:
     return sorted(path for path in needed if needed.isdisjoint(path.parents))
 
 
-def _directives(spec: JobSpec, flags: dict[str, str | None]) -> Iterator[tuple[str, str | None, str]]:
+def _directives(spec: JobSpec, flags: dict[str, str | None], *, no_kill: bool) -> Iterator[tuple[str, str | None, str]]:
     """Yield (option, value, comment) for each directive that the user has not overridden."""
     spares, need = spec.placement.spares, spec.resources
     wait_s = spec.preempt.grace_s + MARGIN_S
@@ -132,8 +131,9 @@ def _directives(spec: JobSpec, flags: dict[str, str | None]) -> Iterator[tuple[s
     built: list[tuple[str, str | None, str]] = [
         ("--job-name", spec.name, ""),
         ("--nodes", nodes, f"including {spares} to spare" if spares else ""),
-        ("--ntasks-per-node", "1", "an agent, which starts the ranks"),
     ]
+    if "-" not in nodes:  # with this option, Slurm allocates only the minimum of a range
+        built.append(("--ntasks-per-node", "1", "an agent, which starts the ranks"))
     built += [(option, ",".join(names), "") for option, names in _chosen(spec).items() if names]
     if whole := _takes_whole_nodes(spec, flags):
         built.append(("--exclusive", None, "whole nodes: every CPU for the ranks"))
@@ -153,14 +153,25 @@ def _directives(spec: JobSpec, flags: dict[str, str | None]) -> Iterator[tuple[s
         ("--requeue", None, "requeue and resume if a node fails"),
         ("--signal", f"B:USR1@{wait_s:.0f}", "preempt.grace and a minute before the time limit"),
     ]
-    if _can_lose_a_node(spec):
+    if no_kill:
         built.append(("--no-kill", None, "keep the allocation if a node other than the first fails"))
     yield from (one for one in built if one[0] not in flags)
 
 
-def _can_lose_a_node(spec: JobSpec) -> bool:
-    """Only such a job gets `--no-kill`, which leaves its requeue to zrun; see launch/supervisor/batch_host.py."""
-    return spec.nodes_max + spec.placement.spares > spec.nodes_min
+def _wants_no_kill(spec: JobSpec, flags: dict[str, str | None], hints: list[str]) -> bool:
+    """With `--no-kill`, a job that has lost a node can replace it, or has the time to write its snapshot.
+
+    But its agents must requeue it if that was the first node (launch/supervisor/batch_host.py), and a container may
+    lack scontrol. There, a job that needs all its nodes leaves the requeue to Slurm.
+    """
+    in_container = spec.image or any(name.startswith((*_CONTAINER_OPTIONS, "--agent-wrapper")) for name in flags)
+    allocated = spec.nodes_max + spec.placement.spares
+    if not in_container or allocated == 1:
+        return True
+    if allocated == spec.nodes_min and "--no-kill" not in flags:
+        return False
+    hints.append("scontrol must work inside the container, or the job may idle after the loss of its first node")
+    return True
 
 
 def job_options(spec: JobSpec) -> dict[str, str | None]:

@@ -111,11 +111,14 @@ def test_a_step_is_interactive_only_if_it_has_the_terminal(terminal, expected):
         ({"ArrayJobId": "5"}, ["5_2"]),
         ({"BatchHost": "n3"}, []),
         ({"JobState": "COMPLETING"}, []),
+        ({"JobState": "COMPLETING", "ResizeTime": "noon", "ExitCode": "0:9"}, ["7"]),
+        ({"JobState": "COMPLETING", "ResizeTime": "noon", "ExitCode": "0:0"}, []),
+        ({"JobState": "COMPLETING", "ExitCode": "0:9"}, []),
         ({"Restarts": "1"}, []),
         ({"NodeList": "unreadable"}, []),
     ],
 )
-def test_a_node_requeues_only_a_running_job_from_which_slurm_has_removed_the_batch_host(monkeypatch, changes, requeued):
+def test_a_node_requeues_only_a_job_from_which_slurm_has_removed_the_batch_host(monkeypatch, changes, requeued):
     commands = []
 
     def run(*command):
@@ -125,7 +128,7 @@ def test_a_node_requeues_only_a_running_job_from_which_slurm_has_removed_the_bat
     facts = {"JobState": "RUNNING", "Restarts": "0", "BatchHost": "n1", "NodeList": "n[2-3]"}
     monkeypatch.setattr(batch_host, "describe", lambda _: facts | changes)
     monkeypatch.setattr(batch_host, "run", run)
-    batch_host.requeue_if_lost(slurm_job.SlurmJob("7", task="2"))
+    batch_host.requeue_if_lost(slurm_job.SlurmJob("7", task="2"), was_signalled=True)
     assert [command[2] for command in commands if command[1] == "requeue"] == requeued
 
 

@@ -26,7 +26,7 @@ from zrun.cli.output.verdict import describe_lost_work, format_ending, own_statu
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, is_supervised, running_launch
 from zrun.client.stored import read_launches, read_spec, read_supervisor
-from zrun.core.errors import Exit, NotAllowedError, NotFoundError, UsageError, ZrunError
+from zrun.core.errors import Exit, NotAllowedError, NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.host.deleted_files import is_missing
 from zrun.core.host.syscalls import send
 from zrun.core.resume_advice import TYPED, repeat_command
@@ -75,6 +75,8 @@ class Viewer:
     """These also end the job, and a script that zrun does not save for gets them in place of SIGTERM."""
     term_stops: bool = False
     """On SIGTERM, ask Slurm whether the job was cancelled or preempted."""
+    outside_allocation: bool = False
+    """The job runs on Slurm's nodes, and Slurm will tell what has become of it."""
     as_json: bool = False
     heading: str = ""
     """What starts, to be printed in one line with the dashboard's address."""
@@ -318,7 +320,8 @@ class Viewer:
             return written
         if self._unreachable_since is None:
             self._unreachable_since = now
-            self._print_message("the coordinator does not answer; training continues while waiting for it")
+            or_slurm = ", or for Slurm to requeue the job" if self.outside_allocation else ""
+            self._print_message(f"the coordinator does not answer; waiting for it{or_slurm}")
         if cause := self.target.crash_loop():
             self._display.notice(cause)
         folder = self.target.folder
@@ -327,6 +330,8 @@ class Viewer:
             self._supervisor.poll()
         patience_s = REPLACED_WITHIN_S if folder is not None and alone and living_children(folder) else GONE_AFTER_S
         if folder is not None and alone and now - self._unreachable_since >= patience_s:
+            if self.outside_allocation:
+                raise UnreachableError(f"{self.target.job}: its first node does not answer")
             raise ZrunError(
                 f"{self.target.job}: neither its coordinator nor its supervisor is alive ({explain_failure(folder)})",
                 self.target.resume_hint(),

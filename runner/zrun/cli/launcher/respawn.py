@@ -31,8 +31,9 @@ def respawn(argv: list[str], run_dir: Path | None = None) -> int:
     `run_dir` is given if a scheduler has started the agent for that run.
     """
     job = slurm_job.from_env()
-    if job is not None and run_dir is not None and slurm_job.node_count() > 1:
-        batch_host.watch(RunFolder(run_dir), job)
+    folder = RunFolder(run_dir) if run_dir is not None and slurm_job.node_count() > 1 else None
+    if job is not None and folder is not None:
+        batch_host.watch(folder, job)
 
     over = FINAL_CODES_IN_SLURM if job else FINAL_CODES
     running: list[subprocess.Popen[bytes]] = []
@@ -43,6 +44,8 @@ def respawn(argv: list[str], run_dir: Path | None = None) -> int:
         stopping |= number in (signal.SIGTERM, signal.SIGINT)
         for process in running:
             process.send_signal(number)
+        if number == signal.SIGTERM and job is not None and folder is not None:
+            batch_host.look_now(folder, job)
 
     for number in FORWARDED_SIGNALS:
         signal.signal(number, forward)

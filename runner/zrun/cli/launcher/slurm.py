@@ -22,6 +22,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.formats import other_runs
 from zrun.launch import runs
+from zrun.launch.supervisor import batch_host
 from zrun.launch.supervisor.start import last_lines
 from zrun.render import slurm
 from zrun.render.target import RenderRequest
@@ -86,6 +87,8 @@ class SlurmFollower:
                 if str(begun.restarts) == facts.get("Restarts") and coordinator_responds(folder):
                     code = self._view(folder)
                     continue
+                if not self.cluster:  # on another cluster, the id means another job
+                    batch_host.requeue_if_lost(begun)
             elif ended:
                 return self._finish(state, folder, code)
             pause_s = min(LONGEST_POLL_S, max(POLL_S, self._unchanged_s / 5))
@@ -118,6 +121,7 @@ class SlurmFollower:
         viewer = Viewer(
             Target(folder.job, self.name, folder),
             owner=False,
+            outside_allocation=True,
             as_json=self.as_json,
             continued=again,
             gives_way=partial(_gives_way, folder),

@@ -1,7 +1,7 @@
 """Requeues a Slurm job that has lost its first node, which ran the batch script and the coordinator.
 
-A job that can replace a node has `--no-kill`. Slurm then only removes a failed node from the job, even the first one,
-and the other nodes would idle until the time limit. So each of them watches, beside its agent.
+With `--no-kill`, Slurm only removes a failed node from the job, even the first one, and the other nodes would idle
+until the time limit. So each of them watches, beside its agent. A command that follows the job does so too.
 """
 
 import socket
@@ -28,8 +28,17 @@ def _watch(folder: RunFolder, job: slurm_job.SlurmJob) -> None:
     pause_s = max(POLL_S, slurm_job.node_count())  # all nodes together ask slurmctld at most once a second
     while True:
         time.sleep(pause_s)
-        if not _coordinator_listens(folder):
-            requeue_if_lost(job)
+        _look(folder, job)
+
+
+def look_now(folder: RunFolder, job: slurm_job.SlurmJob) -> None:
+    """Call at a SIGTERM, which may mean that Slurm has killed the batch script. The process waits for this at exit."""
+    threading.Thread(target=lambda: _look(folder, job, was_signalled=True), name="batch-host-look").start()
+
+
+def _look(folder: RunFolder, job: slurm_job.SlurmJob, *, was_signalled: bool = False) -> None:
+    if not _coordinator_listens(folder):
+        requeue_if_lost(job, was_signalled=was_signalled)
 
 
 def _coordinator_listens(folder: RunFolder) -> bool:
@@ -43,13 +52,23 @@ def _coordinator_listens(folder: RunFolder) -> bool:
     return True
 
 
-def requeue_if_lost(job: slurm_job.SlurmJob) -> None:
-    """Only Slurm's word counts: the job still runs, and its nodes no longer include the batch host."""
+def requeue_if_lost(job: slurm_job.SlurmJob, *, was_signalled: bool = False) -> None:
+    """Only Slurm's word counts: nobody has ended the job, and its nodes no longer include the batch host."""
     facts = describe(job.id)
-    is_running = facts.get("JobState") == "RUNNING" and facts.get("Restarts") == str(job.restarts)
-    if not is_running or not facts.get("BatchHost") or not facts.get("NodeList"):
+    is_unfinished = facts.get("JobState") == "RUNNING" or (was_signalled and _was_killed_with_a_node(facts))
+    if not is_unfinished or facts.get("Restarts") != str(job.restarts):
+        return
+    if not facts.get("BatchHost") or not facts.get("NodeList"):
         return
 
     nodes = run("scontrol", "show", "hostnames", facts["NodeList"]).stdout.split()
     if nodes and facts["BatchHost"] not in nodes:
         run("scontrol", "requeue", job.name_in(facts))  # if another node was faster, Slurm refuses this
+
+
+def _was_killed_with_a_node(facts: dict[str, str]) -> bool:
+    """If a node that is set down still answers, Slurm 22.05 kills the batch script there, and the job fails.
+
+    Ask right at the SIGTERM. After `KillWait`, a cancelled job would look the same.
+    """
+    return facts.get("JobState") == "COMPLETING" and "ResizeTime" in facts and facts.get("ExitCode") == "0:9"
