@@ -3,6 +3,7 @@
 import gc
 import multiprocessing
 import random
+import subprocess
 import threading
 from functools import partial
 from itertools import islice
@@ -11,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 from tests.state.resume.test_engine_parts import prefetched, risks, stored
+from tests.worker.hooked import install
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset, get_worker_info
 
 from zrun.state.components import rng
@@ -22,7 +24,7 @@ from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
 from zrun.watch.steps.training import StepSource, training_of
 
-__all__ = ["risks"]
+__all__ = ["install", "risks"]
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 
 BATCHES = 11
@@ -398,3 +400,15 @@ def test_following_keeps_no_worker_alive():
     before = set(multiprocessing.active_children())
     attempt(partial(loader_of, persistent_workers=True), stop=3)
     assert set(multiprocessing.active_children()) <= before
+
+
+def test_reporting_workers_outlast_a_schedulers_sigterm(install):
+    install(current_rank(), "loader-signals")
+    loader = loader_of()
+    EpochReader(Guard("reader", pytest.fail), loader).begin_epoch()
+    batches = iter(loader)
+    assert worker_pools.get_follower().pool_of(batches) is not None
+
+    pids = [str(worker.pid) for worker in batches._workers]
+    subprocess.run(["sh", "-c", 'kill "$@"', "-", *pids], check=True)
+    assert len(list(batches)) == BATCHES

@@ -321,7 +321,12 @@ class PoolFollower:
                 answers = batches._worker_result_queue
                 (requests,) = (one for one in arguments if type(one) is type(answers) and one is not answers)
                 setup = Setup(pool.address, requests, answers, loader.collate_fn, loader.worker_init_fn)
-                options |= {"target": worker_reports.serve, "args": (setup, options["target"], arguments)}
+
+                # The shield against SIGTERM and the stack dumps know a loader's worker by the name of its target.
+                loop = options["target"]
+                serve = functools.partial(worker_reports.serve)
+                functools.update_wrapper(serve, loop, assigned=("__module__", "__name__"), updated=())
+                options |= {"target": serve, "args": (setup, loop, arguments)}
         return context.Process(*args, **options)
 
     def prepare(self, batches: Any, record: PassRecord) -> None:
