@@ -32,6 +32,10 @@ def _read_steps(records, attempt):
     return list(steps.values())
 
 
+def _batches(steps):
+    return [step.samples for step in steps]
+
+
 class Outcome:
     """What a row's job has left in its folder, after one event and so after two attempts."""
 
@@ -79,8 +83,8 @@ def check_weights(outcome):
 
 def check_samples(outcome):
     """On another size, each sample is still trained once per epoch, apart from less than a batch of padding."""
-    batches = [step.samples for step in outcome.steps]
-    reference_batches = [step.samples for step in outcome.reference_steps]
+    batches = _batches(outcome.steps)
+    reference_batches = _batches(outcome.reference_steps)
     if outcome.row.event != "resize":
         assert batches == reference_batches
         return
@@ -184,6 +188,11 @@ def check_complaints(outcome):
     lines += [f"resume risk [{risk['code']}]: {risk['what']}" for risk in outcome.verdict["resume_risks"]]
 
     complaints = {line for line in lines if COMPLAINT.search(line)}
+    if outcome.row.event != "resize" and _batches(outcome.steps) != _batches(outcome.reference_steps):
+        reports = {line for line in complaints if "[batch-differs]" in line}
+        assert reports, "the batches differ from torchrun's, and zrun has not said so"
+        complaints -= reports
+
     for text in _right_complaints(outcome.row):
         complaints = {line for line in complaints if text not in line}
     assert not complaints, "\n".join(sorted(complaints))
