@@ -91,7 +91,7 @@ def test_at_its_time_limit_a_job_saves_is_requeued_and_resumes(make_job: MakeJob
 @pytest.mark.parametrize("size", ["nodes: 2", "nodes: '1:2'", "placement: {spares: 1}"], ids=["two", "range", "spare"])
 def test_the_loss_of_the_first_node_begins_the_job_again_on_another(make_job: MakeJob, slurm: Slurm, size) -> None:
     job = gated(make_job, slurm, f"{size}\n")
-    launch = job.start("--on", "slurm")
+    launch = job.start("--on", "slurm", "--set", "placement.gather=1m")
     number = slurm_id(job)
     job.wait_for_step(12, within_s=900)
     first = slurm.command("squeue", "-h", "-j", number, "-o", "%B")

@@ -92,3 +92,12 @@ def test_the_start_lease_ends_with_the_nodes_first_report_and_the_job_then_stays
     alone = Playbook()
     alone.given(submitted(alone.spec), heard("a"), heard("a", "starting", 1))
     assert leases(alone) == [Lease.NONE], "with one job there is nobody to give it to"
+
+
+@pytest.mark.parametrize(("event", "nodes"), [(heard("c"), ("b", "c")), (After(6), ("b",))])
+def test_a_requeued_job_with_a_range_gathers_its_nodes_before_it_starts(event, nodes):
+    spec = replace(spec_of(2), nodes_min=1)
+    play = Playbook(spec).given(submitted(spec), heard("a"), heard("b"), *(heard(node, "running", 1) for node in "ab"))
+    play.given(CoordinatorStarted(CURRENT_POLICY), Command("relaunched"), Command("fenced"), heard("b", boot="b2"))
+    assert play.job.attempt == 1
+    assert play.given(event).job.current.nodes == nodes

@@ -47,7 +47,8 @@ SHORTAGE: Final = "shortage"
 def wait_for_more_nodes(context: EventContext, found: int) -> bool:
     """Return whether to wait for more than `found` nodes, which happens only before a launch's first attempt."""
     job, most = context.job, context.spec.nodes_max
-    if found >= most or job.attempt > job.launched_after:
+    is_relaunch = job.policy >= Policy.V7 and job.current is not None and bool(job.current.missing_since_launch)
+    if found >= most or (job.attempt > job.launched_after and not is_relaunch):
         context.cancel_timers(GATHER)
         job.gather_until = None
         return False
