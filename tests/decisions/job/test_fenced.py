@@ -94,7 +94,7 @@ def test_the_start_lease_ends_with_the_nodes_first_report_and_the_job_then_stays
     assert leases(alone) == [Lease.NONE], "with one job there is nobody to give it to"
 
 
-@pytest.mark.parametrize(("event", "nodes"), [(heard("c"), ("b", "c")), (After(6), ("b",))])
+@pytest.mark.parametrize(("event", "nodes"), [(heard("c"), ("c", "b")), (After(6), ("b",))])
 def test_a_requeued_job_with_a_range_gathers_its_nodes_before_it_starts(event, nodes):
     spec = replace(spec_of(2), nodes_min=1)
     play = Playbook(spec).given(submitted(spec), heard("a"), heard("b"), *(heard(node, "running", 1) for node in "ab"))
