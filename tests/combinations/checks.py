@@ -177,9 +177,8 @@ def _step_lines(outcome):
 
 def check_verified(outcome):
     """Every row restores its weights and its optimizer, and zrun must have checked both."""
-    lines = re.findall(r"attempt 2 resumed at step.*", outcome.console)
-    assert lines
-    assert re.search(r"(, |\(|weights and optimizer )verified", lines[-1]), lines
+    results = outcome.verdict["attempts"][1]["resume_checks"]
+    assert (results.get("weights"), results.get("optimizer")) == (True, True), results
 
 
 def check_complaints(outcome):
