@@ -96,7 +96,7 @@ def check_samples(outcome):
 
 
 def check_rates(outcome):
-    """With another global batch, the rate after so many samples is torchrun's, give or take one step's decline."""
+    """With another global batch, the rate after so many samples is torchrun's, within less than one step."""
     rates = [step.rate for step in outcome.steps]
     reference_rates = [step.rate for step in outcome.reference_steps]
     old_batch = len(outcome.steps[0].samples)
@@ -109,22 +109,23 @@ def check_rates(outcome):
     trained_samples = 0
     for step in outcome.steps:
         right_rate = reference_rates[0] - decline_per_sample * trained_samples
-        assert abs(step.rate - right_rate) <= decline_per_sample * max(old_batch, new_batch), rates
+        error_in_samples = round(abs(step.rate - right_rate) / decline_per_sample)
+        assert error_in_samples < new_batch, rates
         trained_samples += len(step.samples)
 
 
 def check_source(outcome):
     """The job lost no more than it had to, and no more than zrun had promised."""
     row = outcome.row
+    needs_mirror = row.source == "snapshot" and row.event in ("node", "resize")
     if row.source == "preemption":
         assert outcome.resumed_step == outcome.records[1, 0].values("completed")[-1] >= EVENT_STEP
     elif row.source == "snapshot":
-        tier = "peer" if row.event == "node" else "memory"
+        tier = "peer" if needs_mirror else "memory"
         assert outcome.verdict["attempts"][1]["resumed_from"]["tier"] == tier
     else:
         assert outcome.resumed_step % save_steps(row) == 0
 
-    needs_mirror = row.source == "snapshot" and row.event in ("node", "resize")
     if needs_mirror:  # the promised snapshot may still have been on its way to the other node
         assert outcome.resumed_step > 0
     else:
@@ -204,6 +205,7 @@ def _right_complaints(row):
             "the RNG states belong to the 2 ranks that saved them",
             "saved by 2 ranks with different values",
             "[inexact-resume]: the number of ranks",
+            "Trainer decides which samples come next",
         ]
     if (row.loop, row.source) == ("lightning", "regular"):
         return ["[inexact-resume]: Lightning's checkpoint lacks"]
