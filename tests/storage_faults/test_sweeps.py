@@ -50,7 +50,7 @@ def test_every_point(prepared, tmp_path, name):
 @pytest.fixture
 def failed_restore(prepared, tmp_path):
     """Trainer has saved step 1 and zrun step 6, and the step after zrun's restore has raised."""
-    job = Job(prepared("trainer"), tmp_path, "trainer")
+    job = Job(prepared("trainer"), tmp_path, "trainer", ranks=2)
     weights = job.attempt(Plan(saves_after=1, dies_in=7)).weights()
     assert job.attempt(Plan(raises_in=7)).errors
     return job, weights
