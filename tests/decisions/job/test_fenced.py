@@ -101,3 +101,12 @@ def test_a_requeued_job_with_a_range_gathers_its_nodes_before_it_starts(event, n
     play.given(CoordinatorStarted(CURRENT_POLICY), Command("relaunched"), Command("fenced"), heard("b", boot="b2"))
     assert play.job.attempt == 1
     assert play.given(event).job.current.nodes == nodes
+
+
+def test_after_a_requeue_a_node_that_may_have_been_healthy_is_not_called_lost():
+    spec = spec_of(2)
+    play = Playbook(spec).given(submitted(spec), heard("a"), heard("b"), *(heard(node, "running", 1) for node in "ab"))
+    play.given(CoordinatorStarted(CURRENT_POLICY), Command("relaunched"), Command("fenced"))
+    play.given(heard("b", boot="b2"), heard("c"))
+    assert play.job.attempt == 2
+    assert play.job.incidents[0].headline == "the attempt on a, b was lost together with its coordinator"

@@ -262,6 +262,10 @@ def update_verdict(context: EventContext) -> None:
     if incident.lost_nodes and _lost_coordinator(context.job):
         failures = [failure for failure in failures if failure.kind is not FailureKind.NODE]
     verdict = find_root_cause(failures, incident.suspected, incident.lost_nodes, ran_before=_ran_before(context.job))
+    if verdict.fault is FaultClass.NODE and len(incident.lost_nodes) > 1 and _lost_coordinator(context.job):
+        # Slurm's requeue also ends the agents of healthy nodes, and no coordinator has seen which one failed.
+        nodes = ", ".join(incident.lost_nodes)
+        verdict = replace(verdict, headline=f"the attempt on {nodes} was lost together with its coordinator")
     names_mismatch = incident.suspected is not None and incident.suspected.kind == "mismatched"
     if not (names_mismatch and verdict.fault is FaultClass.HANG):
         verdict = replace(verdict, because=(*verdict.because[:1], *incident.roll, *verdict.because[1:]))
