@@ -1,6 +1,7 @@
 """After a restart, the optimizer and the data are compared with the save too."""
 
 import itertools
+import threading
 
 import pytest
 import torch
@@ -9,6 +10,8 @@ from tests.worker.hooked import install
 from torch.utils.data import DataLoader
 
 from zrun.core.ipc.events import RankEventKind
+from zrun.formats.step_records import StepWriter
+from zrun.restart.verify.verification import verifier_of
 
 __all__ = ["install", "start"]
 RESET = "the optimizer's momentum or other state was reset"
@@ -110,6 +113,28 @@ def test_the_rate_of_every_repeated_step_is_compared(start, monkeypatch, split, 
     first = save(follow_schedule(adam(start(1), split=split), 10, done=0))
     follow_schedule(first, 15, done=10)
     assert results(follow_schedule(load(adam(start(2), split=split)), 15, done=done))[1] == risks
+
+
+def test_training_does_not_wait_for_its_records_while_the_storage_stalls(start, monkeypatch):
+    storage_answers = threading.Event()
+    write = StepWriter.write
+
+    def write_after_the_stall(writer, line):
+        assert threading.current_thread().name == "storage"
+        storage_answers.wait()
+        write(writer, line)
+
+    monkeypatch.setattr(StepWriter, "write", write_after_the_stall)
+    monkeypatch.setattr("zrun.core.host.storage_thread.STALL_S", 0.01)
+    try:
+        first = save(adam(start(1)).train(3)).train(3)
+    finally:
+        storage_answers.set()
+
+    recorder = verifier_of(first.rank).recorder
+    recorder.close()
+    assert sorted(recorder.read(1, after=0)) == [4, 5, 6]
+    assert [step for line in recorder.read_rates(1) for step, _ in line["updates"]] == [4, 5, 6]
 
 
 def test_moments_that_cannot_be_read_are_not_verified(start):

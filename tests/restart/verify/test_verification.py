@@ -48,8 +48,6 @@ class Attempt:
             optimizer.state.clear()
         self.rank.batch_record.close()
         verifier_of(self.rank).recorder.close()
-        if (rates := verifier_of(self.rank).rates) is not None:
-            rates.close()
 
     def write(self, kind, **fields):
         self.events.append((kind, fields))

@@ -7,18 +7,13 @@ The file has JSON lines such as `{"updates": [[7, [0.001, 0.01]]]}`: a step, and
 import math
 import time
 from collections import defaultdict
-from contextlib import suppress
 from numbers import Real
 from typing import Any, Final
 
-from zrun.core.host.private_files import read_plain
-from zrun.core.lenient_json import parse_objects
-from zrun.formats.step_records import StepWriter
 from zrun.restart.verify.repeated_steps import HOST_TOLERANCE
 from zrun.restart.verify.results import FoundRisk, Result, Risk, hint_for
 from zrun.restart.verify.step_recorder import StepRecorder
 
-_FILE_BYTES: Final = 1 << 20
 _WRITE_EVERY_S: Final = 0.2
 _MAX_GROUPS: Final = 8
 _MAX_UPDATES_PER_STEP: Final = 4
@@ -31,10 +26,8 @@ class LearningRates:
     with an earlier attempt's, until the first difference.
     """
 
-    def __init__(self, recorder: StepRecorder, attempt: int) -> None:
+    def __init__(self, recorder: StepRecorder) -> None:
         self._recorder = recorder
-        path = recorder.rates_file(attempt)
-        self._writer = None if path is None else StepWriter(path, _FILE_BYTES)
         self._unwritten: list[tuple[int, list[float]]] = []
         self._written_at = -math.inf
         self._step = 0
@@ -44,14 +37,11 @@ class LearningRates:
 
     def expect(self, attempt: int, resumed: int) -> None:
         """Compare the steps after `resumed` with those of `attempt`."""
-        path = self._recorder.rates_file(attempt)
         self._expected = defaultdict(list)
-        for file in path.parent.glob(f"{path.name}*") if path is not None else ():
-            with suppress(OSError):
-                lines = parse_objects(read_plain(file).splitlines())
-                for step, rates in (update for line in lines for update in line["updates"]):
-                    if step > resumed:
-                        self._expected[step].append(rates)
+        for line in self._recorder.read_rates(attempt):
+            for step, rates in line["updates"]:
+                if step > resumed:
+                    self._expected[step].append(rates)
 
     def stop_comparing(self) -> None:
         self._expected = {}
@@ -74,9 +64,7 @@ class LearningRates:
         return self._compare(step, rates) if self._expected.get(step) else []
 
     def _write(self) -> None:
-        if self._writer is not None:
-            with suppress(OSError):  # a resume is then checked less
-                self._writer.write({"updates": self._unwritten})
+        self._recorder.add_rates({"updates": self._unwritten})
         self._unwritten = []
         self._written_at = time.monotonic()
 
@@ -90,10 +78,6 @@ class LearningRates:
         self.stop_comparing()
         what = f"after the resume, the learning rate of step {step} is {differences[0]}"
         return [FoundRisk(Risk.LEARNING_RATE_DIFFERS, what, hint_for(Risk.OPTIMIZER_DIFFERS))]
-
-    def close(self) -> None:
-        if self._writer is not None:
-            self._writer.close()
 
 
 def _find_difference(rates: list[float], earlier: list[float]) -> str:

@@ -201,8 +201,9 @@ def _first_steps(records: dict[int, StepRecord], resumed: int) -> dict[int, Step
     """Return the records of the first steps, with only those generators that each of them has drawn from."""
     records = {step: records[step] for step in range(resumed + 1, resumed + STEPS + 1) if step in records}
     for step, record in records.items():
-        for part in _STATE_PARTS if step > resumed + 1 else ():
-            record.parts.pop(part, None)
+        if step > resumed + 1:
+            for part in _STATE_PARTS:
+                record.parts.pop(part, None)
 
     states = [record.parts.pop(Part.GENERATORS, {}) for record in records.values()]
     idle = {name for state, following in pairwise(states) for name in state if state[name] == following.get(name)}

@@ -1,19 +1,23 @@
 """Writes the records of a rank's steps to the run directory, and reads those of an earlier attempt."""
 
+import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 from zlib import crc32
 
 from zrun.core import env
 from zrun.core.host.private_files import read_plain
+from zrun.core.host.storage_thread import StorageThread
 from zrun.core.lenient_json import parse_objects
 from zrun.core.run_dir import RunFolder
 from zrun.formats.step_records import Part, StepRecord, StepWriter
 from zrun.watch.rank.context import RankContext
 
 _FILE_BYTES: Final = 1 << 17
+_RATES_FILE_BYTES: Final = 1 << 20
 
 
 class StepRecorder:
@@ -21,9 +25,10 @@ class StepRecorder:
 
     The steps after a checkpoint have a file of their own, or those after the frequent snapshots would displace them.
     The files' names have a checksum of whatever legitimately changes a step, so such steps are never compared.
+    With a `storage` thread, the training does not wait for a run directory that has stalled.
     """
 
-    def __init__(self, rank: RankContext) -> None:
+    def __init__(self, rank: RankContext, storage: StorageThread | None = None) -> None:
         from zrun.watch.rank.reports import Reports  # it imports torch
 
         self.listener: Callable[[StepRecord], object] | None = None
@@ -34,6 +39,8 @@ class StepRecorder:
         self._run = RunFolder(Path(folder)) if (folder := env.get(env.RUN_DIR)) else None
         self._attempt = rank.attempt
         self._writers: dict[str, StepWriter] = {}
+        self._storage = storage
+        self._pid = os.getpid()
         self._reports = Reports(self._deliver)
 
     def add(self, step: int, parts: Mapping[Part, Mapping[str, Any]], *, after_checkpoint: bool = False) -> None:
@@ -53,29 +60,50 @@ class StepRecorder:
         for key, value in values.items():
             part, _, name = key.partition("/")
             record.parts.setdefault(Part(part), {})[name] = value
-        if self._run is not None:
-            if file not in self._writers:
-                path = self._run.step_records(self._attempt) / f"{self._name}.{file}"
-                self._writers[file] = StepWriter(path, _FILE_BYTES)
-            with suppress(OSError):  # a resume is then checked less
-                self._writers[file].write(record.to_line())
+        self._append(f"{self._name}.{file}", record.to_line(), _FILE_BYTES)
         if self.listener is not None:
             self.listener(record)
+
+    def add_rates(self, line: Mapping[str, Any]) -> None:
+        """Append a line to the record of `LearningRates`."""
+        self._append(f"rates-{self._name}", line, _RATES_FILE_BYTES)
+
+    def _append(self, name: str, line: Mapping[str, Any], limit: int) -> None:
+        if self._run is None:
+            return
+        if name not in self._writers:
+            self._writers[name] = StepWriter(self._run.step_records(self._attempt) / name, limit)
+
+        with suppress(OSError):  # a resume is then checked less
+            if self._storage is None or os.getpid() != self._pid:  # a forked child lacks the thread
+                self._writers[name].write(line)
+            else:
+                self._storage.post(partial(self._writers[name].write, line))
 
     def read(self, attempt: int, after: int) -> dict[int, StepRecord]:
         """Return this rank's records of the steps `after` a given one, as far as this node sees them."""
         records: dict[int, StepRecord] = {}
-        for path in self._run.step_records(attempt).glob(f"{self._name}.*") if self._run is not None else ():
-            with suppress(OSError):
-                for line in parse_objects(read_plain(path).splitlines()):
-                    if line["step"] > after:
-                        records.setdefault(line["step"], StepRecord(line["step"])).add(line["parts"])
+        for line in self._read_lines(attempt, f"{self._name}.*"):
+            if line["step"] > after:
+                records.setdefault(line["step"], StepRecord(line["step"])).add(line["parts"])
         return records
 
-    def rates_file(self, attempt: int) -> Path | None:
-        """Return where `LearningRates` keeps its record of an attempt."""
-        return None if self._run is None else self._run.step_records(attempt) / f"rates-{self._name}"
+    def read_rates(self, attempt: int) -> list[dict[str, Any]]:
+        return self._read_lines(attempt, f"rates-{self._name}*")
+
+    def _read_lines(self, attempt: int, pattern: str) -> list[dict[str, Any]]:
+        if self._run is None:
+            return []
+        lines: list[dict[str, Any]] = []
+        for path in self._run.step_records(attempt).glob(pattern):
+            with suppress(OSError):
+                lines.extend(parse_objects(read_plain(path).splitlines()))
+        return lines
 
     def close(self) -> None:
+        if self._storage is not None:
+            self._storage.finish()
+            self._storage.close()
+            self._storage = None
         for writer in self._writers.values():
             writer.close()

@@ -10,6 +10,7 @@ from typing import Any, Final, NoReturn
 
 from zrun.core.diagnosis.risks import WEIGHTS_NOT_RESTORED, ResumeRiskError
 from zrun.core.hooks import optimizer_steps
+from zrun.core.host.storage_thread import StorageThread
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.formats.script_saves.history import SaveId
@@ -113,7 +114,7 @@ class Verifier:
 
     @cached_property
     def recorder(self) -> StepRecorder:
-        return StepRecorder(self._rank)
+        return StepRecorder(self._rank, StorageThread())
 
     def use_model(self, model: Any) -> None:
         """Call with the wrapped model once a framework has loaded it, and with None when it has left its loop."""
@@ -183,7 +184,7 @@ class Verifier:
         if self._rank.rank != 0:
             return
         if self.rates is None:
-            self.rates = LearningRates(self.recorder, self._rank.attempt)
+            self.rates = LearningRates(self.recorder)
         if resumed_from is not None:
             self.rates.expect(resumed_from.attempt, resumed_from.step)
 
