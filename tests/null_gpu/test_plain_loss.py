@@ -22,7 +22,8 @@ def test_the_losses_arrive_without_a_wait(null_gpu_env, tmp_path):
     assert stage.notes("warning") == []
     recorded = [(record.step, record.values) for record in read_records([stage.logs / "rank-0.metrics"])]
     assert recorded == [(step, {"backward_loss": step}) for step in range(1, 7)]
-    (after_save,) = tmp_path.glob("audit/steps-of-attempt-*/*")
+    after_save, rates = sorted(tmp_path.glob("audit/steps-of-attempt-*/*"))
+    assert json.loads(rates.read_text().splitlines()[0]) == {"updates": [[1, [0.1]]]}
     steps = [json.loads(line)["parts"] for line in after_save.read_text().splitlines()]
     assert [(parts["losses"]["loss"], "torch 0" in parts["generators"]) for parts in steps] == [
         (step / 2, True) for step in (1, 2, 3)
