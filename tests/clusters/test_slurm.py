@@ -98,16 +98,17 @@ def test_the_loss_of_the_first_node_begins_the_job_again_on_another(make_job: Ma
     assert slurm.command("squeue", "-h", "-j", number, "-o", "%D") == "2"
     launch.send_signal(signal.SIGSTOP)  # the other node must do it alone
     slurm.lose_node(first)
-    (job.run_dir / "hurry").touch()
     try:
-        slurm.until("the requeue", lambda: "Restarts=0" not in slurm.command("scontrol", "show", "job", number))
+        slurm.until("the requeue", lambda: slurm.state(number) == "PENDING")
+        (job.run_dir / "hurry").touch()  # not sooner: if the first node was the spare, the rank has trained on
         launch.send_signal(signal.SIGCONT)
         assert job.finish(2400) == 0, job.story()
     finally:
         slurm.start_node(first)
         memory_of_a_lost_node(job)
     attempts = job.verdict["attempts"]
-    assert [first in attempt["nodes"] for attempt in attempts] == [True, False]
+    assert [len(attempt["nodes"]) for attempt in attempts] == ([1, 1] if "spares" in size else [2, 2])
+    assert first not in attempts[1]["nodes"]
     assert attempts[1]["resumed_from"]["step"] >= 10
     assert "or for Slurm to requeue the job" in job.output()
     assert "coordinator.log" not in job.output()
