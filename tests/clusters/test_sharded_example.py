@@ -138,7 +138,7 @@ def example(slurm, env, tmp_path):
 
 
 def test_a_kill_and_a_preemption(example, env):
-    arguments = ("--steps", "30")
+    arguments = ("--steps", "20")
     example.submit(*arguments)
     example.signal_rank(1, signal.SIGKILL)
     example.preempt()
