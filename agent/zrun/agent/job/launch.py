@@ -1,8 +1,20 @@
-"""Carries out the steps that start an attempt on this node."""
+"""Carries out the steps that start an attempt on this node.
+
+The node's state machine (agent/decisions/start.py) asks for one step at a time, once the shim is ready. Each step
+answers with an event, and decides nothing about the next:
+
+    step                       answer                    purpose
+    start_setup, end_setup     SetupEnded                run the job's setup commands, once per node
+    await_gpu_memory           GpusReady                 wait until the previous attempt has released its GPUs
+    check_shared_dir           SharedDirChecked          check that the nodes share storage and reach each other
+    start_ranks                Launched, LaunchRefused   create the attempt's files, and start its ranks
+
+agent/launch/ranks.py chooses whether the ranks come from torchrun or from standbys.
+"""
 
 import asyncio
 import contextlib
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cache, partial
 
 from zrun.agent.attempt import Attempt, drain_leftover_output
@@ -23,7 +35,7 @@ from zrun.agent.launch.ranks import LaunchConfig, RankLauncher
 from zrun.agent.launch.setup_environment import SetupEnvironment, build_script, take_changes
 from zrun.agent.shim.client import ShimClient
 from zrun.agent.shim.messages import ProcessExit
-from zrun.core.diagnosis.failure import FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.env import select, without_own
 from zrun.core.errors import LaunchError
 from zrun.core.shadows import find_shadows
@@ -32,66 +44,92 @@ from zrun.spec.job import JobSpec
 from zrun.wire.order import LaunchPlan
 
 
-class Launcher:
-    """The state machine asks for each step once the shim is ready, and the step answers with an event.
+@dataclass(frozen=True, slots=True)
+class _DeviceCount:
+    """The devices that nvidia-smi does not know, such as AMD's, and the spec whose environment shows them."""
 
-    The setup commands run once per node. An attempt then waits for its GPUs' memory, checks the shared directory, and
-    starts its ranks. Setup and the ranks first wait for their files, in the task `starting`, which a kill cancels.
+    spec: JobSpec
+    devices: int
+
+
+class Launcher:
+    """The launch steps of one job on this node.
+
+    Shared storage can block for minutes, so the `_prepare_*` methods run on the storage thread. A step waits for them
+    in the task `starting`, which a kill cancels.
     """
 
     def __init__(self, job: Job, gpus: int, hardware: HardwareMonitor) -> None:
-        self._job, self._gpus, self._hardware, self._installed_gpus = job, gpus, hardware, cache(installed)
-        self._counted_by_torch: tuple[JobSpec, int] | None = None
-        """The devices that nvidia-smi does not know, such as AMD's, and the spec whose environment shows them."""
+        self._job = job
+        self.ranks = RankLauncher(job.config.job, job.storage.node_dir, job.warn, job.storage.post)
+        self.starting: asyncio.Task[None] | None = None
+
+        self._setup_log = job.storage.node_dir / "setup.log"
+        self._setup_text = ""
+        self.setup_timeout = ""
+        """The message for setup commands that are being killed for taking too long."""
+
+        self._gpus = gpus
+        self._hardware = hardware
+        self._installed_gpus = cache(installed)
+        self._counted_by_torch: _DeviceCount | None = None
         self._gpu_baseline: dict[int, int] = {}
         """The memory in use on the job's GPUs before its latest launch."""
-        self.starting: asyncio.Task[None] | None = None
-        self._setup_log, self._setup_text, self.setup_timeout = job.storage.node_dir / "setup.log", "", ""
-        """`setup_timeout` is the message for setup commands that are being killed for taking too long."""
-        self.ranks = RankLauncher(job.config.job, job.storage.node_dir, job.warn, job.storage.post)
+
+    # --- step 1: the setup commands
 
     async def start_setup(self) -> None:
-        job, paths = self._job, self._job.paths
-
-        def prepare() -> bool:
-            preflight.check_workdir(job.spec)
-            if not self._needs_torchs_count():  # setup may be what installs torch; start_ranks checks again
-                self._check_resources()
-            torchrun.create_attempt_folder(paths, [])
-            if wanted := job.markers.setup_wanted(job.spec):
-                with contextlib.suppress(OSError):
-                    self._setup_log.unlink(missing_ok=True)
-            return wanted
-
+        """Start the setup commands, unless they have already succeeded on this node."""
+        job = self._job
+        paths = job.paths
         try:
-            if not await job.on_storage(prepare):
+            needs_setup = await job.on_storage(partial(self._prepare_setup, paths))
+            if not needs_setup:
                 job.feed(e.SetupEnded(None))
                 return
             torchrun.create_heartbeats(paths, [])
         except (LaunchError, OSError) as error:
             job.feed(e.SetupEnded(job.failure(FailureKind.LAUNCH, error)))
             return
-        assert job.machine.state.record.plan is not None
+
+        plan = job.machine.state.record.plan
+        assert plan is not None
         assert job.shim is not None
-        env = self.environment(job.machine.state.record.plan, paths)
-        self._setup_text, self.setup_timeout = job.spec.setup or "", ""
+        env = self.environment(plan, paths)
+        self._setup_text = job.spec.setup or ""
+        self.setup_timeout = ""
         argv = ["bash", "-c", reveal(build_script(job.spec, paths.spool_dir), env)]
         job.shim.spawn("setup", argv, env, job.spec.workdir, self._setup_log, None)
 
+    def _prepare_setup(self, paths: torchrun.AttemptPaths) -> bool:
+        """Check the node, and return whether the setup commands must run."""
+        job = self._job
+        preflight.check_workdir(job.spec)
+        if not self._needs_torchs_count():  # setup may be what installs torch; start_ranks checks again
+            self._check_resources()
+        torchrun.create_attempt_folder(paths, [])
+
+        if not job.markers.setup_wanted(job.spec):
+            return False
+        with contextlib.suppress(OSError):
+            self._setup_log.unlink(missing_ok=True)
+        return True
+
     def end_setup(self, line: ProcessExit | None) -> None:
-        """`line` is None if no exit was seen. A timeout is reported instead of zrun's own signal."""
-        job, log, timeout, self.setup_timeout = self._job, self._setup_log, self.setup_timeout, ""
+        """Report how the setup commands ended, and keep their variables. `line` is None if no exit was seen."""
+        job = self._job
+        timeout_message = self.setup_timeout
+        self.setup_timeout = ""
         try:
-            job.storage.thread.post(partial(job.redactor.file, log))
+            job.storage.thread.post(partial(job.redactor.file, self._setup_log))
         except OSError as error:  # the file remains, readable only by its owner
-            job.warn(f"cannot redact secrets in {log.name}: {error}")
+            job.warn(f"cannot redact secrets in {self._setup_log.name}: {error}")
+
         changes = take_changes(job.paths.spool_dir, job.written_spec, job.config.secrets)
-        code, signal = (None, None) if timeout or line is None else (line["exit_code"], line["signal"])
-        if code != 0:
-            how = timeout or f"failed: {f'killed by {signal}' if signal else f'code {code}'}"
-            failure = job.failure(FailureKind.SETUP, f"the setup commands {how}")
-            job.feed(e.SetupEnded(replace(failure, exit_code=code, signal=signal, last_lines=job.tail(log))))
+        if timeout_message or line is None or line["exit_code"] != 0:
+            job.feed(e.SetupEnded(self._setup_failure(line, timeout_message)))
             return
+
         if changes is None:
             job.warn("setup replaced its shell, so the ranks get none of its variables; set them with env")
         elif changes.python is not None:
@@ -100,56 +138,111 @@ class Launcher:
         job.storage.post(partial(job.markers.setup_succeeded, self._setup_text))
         job.feed(e.SetupEnded(None))
 
+    def _setup_failure(self, line: ProcessExit | None, timeout_message: str) -> Failure:
+        exit_code = None
+        signal = None
+        if line is not None and not timeout_message:  # after a timeout, the signal is zrun's own
+            exit_code = line["exit_code"]
+            signal = line["signal"]
+
+        if timeout_message:
+            outcome = timeout_message
+        elif signal:
+            outcome = f"failed: killed by {signal}"
+        else:
+            outcome = f"failed: code {exit_code}"
+        failure = self._job.failure(FailureKind.SETUP, f"the setup commands {outcome}")
+        return replace(failure, exit_code=exit_code, signal=signal, last_lines=self._job.tail(self._setup_log))
+
+    # --- step 2: the GPUs' memory
+
     async def await_gpu_memory(self, plan: LaunchPlan) -> None:
-        if (gpus := self._hardware.gpus) is not None:
+        """Wait until the GPUs are as free as before the previous attempt, and note their use for the next one."""
+        job = self._job
+        gpus = self._hardware.gpus
+        if gpus is not None:
             for index in await gpus.wait_for_release(self._gpu_baseline):
-                self._job.warn(f"GPU {index} on {self._job.node} has less free memory than before the previous attempt")
-            used = enumerate(gpus.memory_used().items())
-            self._gpu_baseline = dict(pair for place, pair in used if plan.devices is None or place in plan.devices)
-        self._job.feed(e.GpusReady(plan.attempt))
+                job.warn(f"GPU {index} on {job.node} has less free memory than before the previous attempt")
+            self._gpu_baseline = {
+                index: used_memory
+                for position, (index, used_memory) in enumerate(gpus.memory_used().items())
+                if plan.devices is None or position in plan.devices
+            }
+        job.feed(e.GpusReady(plan.attempt))
+
+    # --- step 3: shared storage and the network
 
     async def check_shared_dir(self, plan: LaunchPlan, lease_s: float) -> None:
-        job, paths = self._job, self._job.paths
+        """Check the shared directory, and then the connections to the other nodes."""
+        job = self._job
+        paths = job.paths
+        unreachable_nodes: list[str] = []
         problem = await shared_dir_check.check_job(job.spec, paths, plan, self.environment(plan, paths))
-        problem, nodes = (problem, []) if problem else await connectivity_check.check_peers(plan, lease_s)
-        failure = replace(job.failure(FailureKind.LAUNCH, problem), unreachable_nodes=nodes) if problem else None
+        if not problem:
+            problem, unreachable_nodes = await connectivity_check.check_peers(plan, lease_s)
+
+        failure = None
+        if problem:
+            failure = replace(job.failure(FailureKind.LAUNCH, problem), unreachable_nodes=unreachable_nodes)
         job.feed(e.SharedDirChecked(plan.attempt, failure))
 
+    # --- step 4: the ranks
+
     async def start_ranks(self, plan: LaunchPlan) -> None:
-        job, paths = self._job, self._job.paths
-
-        def prepare() -> tuple[list[int], torchrun.AttemptPaths, bool]:
-            preflight.check_script(job.spec, torchrun.python_of(job.spec))
-            self._check_resources()
-            ranks = list(plan.ranks_of(plan.node_rank, torchrun.count_local_ranks(job.spec, plan, self._visible_gpus)))
-            drain_leftover_output(paths, plan.attempt, job.spec, job.warn, lambda: job.redactor)
-            return ranks, torchrun.create_attempt_folder(paths, ranks), bool(find_shadows(job.spec.workdir))
-
+        """Create the attempt's files and heartbeat blocks, and have the shim start its ranks."""
+        job = self._job
+        prepare = partial(self._prepare_ranks, plan, job.paths)
         try:
             await self._ask_torch(plan)
             ranks, paths, shadowed = await job.on_storage(prepare)
-            torchrun.create_heartbeats(paths, ranks)
-            world = plan.world_size(len(ranks))
-            job.attempt = Attempt(paths, ranks, job.spec, world, job.warn, job.poll, lambda: job.redactor, job.storage)
+            self._open_attempt(plan, paths, ranks)
             port = plan.master_port or torchrun.store_port(job.spec, job.warn)
         except (LaunchError, OSError) as error:
             job.feed(e.LaunchRefused(job.failure(FailureKind.LAUNCH, error)))
             return
+
         if not plan.nproc and job.spec.nproc_per_node == "auto" and not self._visible_gpus:
             job.warn("nproc_per_node is auto and this node has no GPU; running one rank on the CPU")
+
         assert job.shim is not None
-        start = LaunchConfig(job.spec, plan, paths, self.environment(plan, paths), ranks, port, shadowed)
-        job.feed(e.Launched(ranks, 0 if start.warm else start.advertised_port))
+        launch = LaunchConfig(job.spec, plan, paths, self.environment(plan, paths), ranks, port, shadowed)
+        # A warm start may still change its port, so the other nodes learn it only once the shim has bound it.
+        job.feed(e.Launched(ranks, 0 if launch.warm else launch.advertised_port))
         job.shim.relay_output(paths.spool_dir, plan.attempt, ranks)
-        job.log.info("starting ranks", attempt=plan.attempt, launcher=self.ranks.start(job.shim, start))
+        method = self.ranks.start(job.shim, launch)
+        job.log.info("starting ranks", attempt=plan.attempt, launcher=method)
+
+    def _prepare_ranks(
+        self, plan: LaunchPlan, paths: torchrun.AttemptPaths
+    ) -> tuple[list[int], torchrun.AttemptPaths, bool]:
+        """Check the script and the node, and return the `ranks`, `paths` and `shadowed` of a `LaunchConfig`."""
+        job = self._job
+        preflight.check_script(job.spec, torchrun.python_of(job.spec))
+        self._check_resources()
+
+        rank_count = torchrun.count_local_ranks(job.spec, plan, self._visible_gpus)
+        ranks = list(plan.ranks_of(plan.node_rank, rank_count))
+        drain_leftover_output(paths, plan.attempt, job.spec, job.warn, lambda: job.redactor)
+        paths = torchrun.create_attempt_folder(paths, ranks)
+        return ranks, paths, bool(find_shadows(job.spec.workdir))
+
+    def _open_attempt(self, plan: LaunchPlan, paths: torchrun.AttemptPaths, ranks: list[int]) -> None:
+        """Begin to watch the ranks before they exist, so that nothing they report is missed."""
+        job = self._job
+        torchrun.create_heartbeats(paths, ranks)
+        world_size = plan.world_size(len(ranks))
+        job.attempt = Attempt(paths, ranks, job.spec, world_size, job.warn, job.poll, lambda: job.redactor, job.storage)
+
+    # --- between attempts
 
     def prepare_spare(self, shim: ShimClient, plan: LaunchPlan) -> None:
         """Start standbys on a node that has no node rank yet. If this fails, its ranks later start cold."""
-        job, paths = self._job, self._job.paths
+        job = self._job
+        paths = job.paths
         try:
             ranks = list(range(torchrun.count_local_ranks(job.spec, plan, self._visible_gpus)))
-            start = LaunchConfig(job.spec, plan, paths, self.environment(plan, paths), ranks, port=0)
-            self.ranks.prepare_spare(shim, start)
+            launch = LaunchConfig(job.spec, plan, paths, self.environment(plan, paths), ranks, port=0)
+            self.ranks.prepare_spare(shim, launch)
         except (LaunchError, OSError) as error:
             job.log.warning("cannot prepare spare standbys", error=str(error))
 
@@ -164,6 +257,8 @@ class Launcher:
             self._job.attempt.close()
             self._job.attempt = None
 
+    # --- the ranks' devices and variables
+
     @property
     def _submitted_env(self) -> dict[str, str]:
         return self._job.markers.environment_of(self._job.written_spec).without_removed(self._job.config.env)
@@ -172,7 +267,7 @@ class Launcher:
     def _visible_gpus(self) -> int:
         """The GPUs that the ranks see; the job's environment may select others than the agent's."""
         if self._counted_by_torch is not None:
-            return self._counted_by_torch[1]
+            return self._counted_by_torch.devices
         selection = torchrun.device_selection(self._job.spec, self._submitted_env)
         if selection == select((VISIBLE_DEVICES,)).get(VISIBLE_DEVICES):
             return self._gpus
@@ -188,29 +283,34 @@ class Launcher:
         """Have the job's torch count the devices if that is needed. Restarts reuse its answer."""
         job = self._job
         spec = job.spec
-        if self._counted_by_torch is not None and self._counted_by_torch[0] == spec:
+        if self._counted_by_torch is not None and self._counted_by_torch.spec == spec:
             return
         self._counted_by_torch = None
         if not self._needs_torchs_count():
             return
         if await asyncio.to_thread(self._installed_gpus):  # CUDA_VISIBLE_DEVICES hides them from the agent
             return
+
         environment = self.environment(plan, job.paths)
         count = partial(count_with_torch, torchrun.python_of(spec), environment, spec.workdir)
         try:
-            self._counted_by_torch = spec, await asyncio.to_thread(count, any_kind=spec.nproc_per_node != "gpu")
+            devices = await asyncio.to_thread(count, any_kind=spec.nproc_per_node != "gpu")
+            self._counted_by_torch = _DeviceCount(spec, devices)
         except CountError as error:
             job.warn(f"nvidia-smi lists no GPU on {job.node}, and torch could not count its devices: {error}")
 
     def _check_resources(self) -> None:
         job = self._job
-        gpus = self._counted_by_torch[1] if self._counted_by_torch is not None else self._gpus
+        gpus = self._counted_by_torch.devices if self._counted_by_torch is not None else self._gpus
         job.markers.check_resources(job.spec.resources, vitals.read(gpus), job.storage.folder.root, torchrun.SHM)
 
     def environment(self, plan: LaunchPlan, paths: torchrun.AttemptPaths) -> dict[str, str]:
         """Return the variables of an attempt's processes on this node."""
-        job, shim = self._job, self._job.shim.pid if self._job.shim is not None else None
-        env, dropped = torchrun.environment(job.spec, plan, paths, self._submitted_env, job.config.secrets, shim)
+        job = self._job
+        shim_pid = job.shim.pid if job.shim is not None else None
+        env, dropped = torchrun.environment(job.spec, plan, paths, self._submitted_env, job.config.secrets, shim_pid)
         if dropped:
             job.log.info("ignored launcher variables", names=dropped)
-        return env | reveal_variables(without_own(env)) if job.spec.secrets else env
+        if job.spec.secrets:
+            return env | reveal_variables(without_own(env))
+        return env

@@ -1,9 +1,20 @@
-"""Starts a job's ranks on this node, from compatible standbys or with torchrun, and prepares standbys.
+"""Starts a job's ranks on this node, from standbys or with torchrun, and prepares the next standbys.
 
-If the plan is a warm start, no node uses torchrun, so a node without compatible standbys creates them first. A rank
-gets the same environment however it is started. Standbys that are still importing are told to hurry, and awaited.
+Rules
+-----
+1. A rank gets the same environment however it is started.
+2. A standby is used only for the ranks and the environment that it was made for, because its imports have read them.
+3. On several nodes, all use standbys or none does, because torchrun's agents would wait for the others forever. So the
+   coordinator chooses a *warm* start for all of them. A job's only node can choose for itself.
 
-On several nodes, all use standbys or none does, because torchrun's agents would wait for the others forever.
+`RankLauncher.start` takes the first of these ways that applies:
+
+    matching standbys are ready            activate them
+    matching standbys are still importing  tell them to hurry, and activate them once all are ready
+    the start is warm                      start new standbys, and activate them once all are ready
+    otherwise                              start torchrun
+
+If a standby or its activation fails, a warm start tries new standbys, and any other falls back to torchrun.
 """
 
 import json
@@ -78,9 +89,16 @@ class LaunchConfig:
         makes up for the time of its take-over by doing without it.
         """
         spec = self.spec
+        if spec.once_per_node:
+            return True
+        if self.plan.after_oom:
+            return False
         is_taken_over = spec.torchrun is not None and spec.torchrun.taken_over
-        skips_torchrun = self.plan.warm or (is_taken_over and spec.nodes_max == 1 and spec.wants_standbys)
-        return spec.once_per_node or (skips_torchrun and not self.plan.after_oom)
+        return self.plan.warm or (is_taken_over and spec.nodes_max == 1 and spec.wants_standbys)
+
+    @property
+    def may_use_standbys(self) -> bool:
+        return self.warm or (self.plan.nnodes == 1 and not self.plan.after_oom)
 
     @property
     def advertised_port(self) -> int:
@@ -92,7 +110,11 @@ class LaunchConfig:
 
 
 class RankLauncher:
-    """Launches the ranks and tracks the standbys of one job on this node. `post` runs calls on the run directory."""
+    """Launches the ranks and tracks the standbys of one job on this node.
+
+    The shim owns the processes. This class sends it requests, and learns their outcome in `handle_message`. A standby
+    is first importing and then ready, and is forgotten once it becomes a rank. `post` runs calls on the run directory.
+    """
 
     def __init__(
         self,
@@ -101,16 +123,22 @@ class RankLauncher:
         warn: Callable[[str], None] = lambda _: None,
         post: Callable[[Callable[[], object]], object] = lambda work: work(),
     ) -> None:
-        self._job, self._node_dir, self._warn, self._post = job, node_dir, warn, post
+        self._job = job
+        self._node_dir = node_dir
+        self._warn = warn
+        self._post = post
+
         self._made_for: tuple[object, ...] | None = None
+        """The `_standby_key` or `_spare_key` of the present standbys."""
         self._ready: dict[int, int] = {}
         self._importing: dict[int, int] = {}
         self._paced = False
         """Whether the standbys were started during training, and no launch has waited for them yet."""
-        self._newest: LaunchConfig | None = None
-        self._awaited = False
+
+        self._launch: LaunchConfig | None = None
+        self._launch_waits = False
         """Whether the latest launch is waiting for its standbys."""
-        self._tries = _TRIES
+        self._tries_left = _TRIES
 
     @property
     def standbys(self) -> dict[int, int]:
@@ -126,166 +154,220 @@ class RankLauncher:
         """Return the resident memory of each ready standby."""
         return [resident_bytes(pid) for _, pid in sorted(self._ready.items())]
 
-    def start(self, shim: ShimClient, start: LaunchConfig) -> str:
+    # --- starting the ranks
+
+    def start(self, shim: ShimClient, launch: LaunchConfig) -> str:
         """Start the ranks and return a description of the method used. Raises OSError."""
-        self._newest, self._awaited, self._tries = start, False, _TRIES
-        alone = start.plan.nnodes == 1 and not start.plan.after_oom
-        fit = self._made_for == _standby_key(start) and self._ready.keys() >= {*start.ranks}
-        spare = self._made_for == _spare_key(start) and self._ready.keys() == {*range(len(start.ranks))}
-        if (fit or spare) and (alone or start.warm):
-            self._activate(shim, start, first=min(start.ranks) if spare else 0)
-            return "standbys"
-        if self._paced and self._made_for == _standby_key(start) and (alone or start.warm):
-            self._paced, self._awaited = False, True
-            shim.hurry_standbys()
+        self._launch = launch
+        self._launch_waits = False
+        self._tries_left = _TRIES
+
+        if launch.may_use_standbys:
+            if self._has_ready_spares(launch):
+                self._activate(shim, launch, rank_offset=min(launch.ranks))
+                return "standbys"
+            if self._has_ready_standbys(launch):
+                self._activate(shim, launch)
+                return "standbys"
+            if self._paced and self._made_for == _standby_key(launch):
+                self._hurry_standbys(shim)
+                return "standbys, once they are ready"
+
+        if launch.warm:
+            self._replace_standbys(shim, launch)
             return "standbys, once they are ready"
-        if start.warm:
-            self._make_now(shim, start)
-            return "standbys, once they are ready"
-        self._torchrun(shim, start)
+        self._start_torchrun(shim, launch)
         return "torchrun"
 
-    def _activate(self, shim: ShimClient, start: LaunchConfig, first: int = 0) -> None:
-        """Turn ready standbys into ranks. `first` is the rank offset for those prepared on a spare node."""
-        self.forget()
-        given: dict[int, str] = {}
-        for rank in start.ranks:
-            self._post(partial(make_folder, _error_file(start, rank).parent))
-            argv = start.spec.worker_arguments
-            if not start.spec.once_per_node:
-                argv = [Template(word).safe_substitute(local_rank=rank - min(start.ranks)) for word in argv]
-            given[rank] = pack_rank_config(self.rank_environment(start, rank), argv)  # as torchrun would
-        if start.spec.once_per_node:
-            shim.activate(given, "", 0, first)  # no store, so the port is free for the command's launches
-        elif start.plan.nnodes == 1 and start.spec.torchrun is None:
-            shim.activate(given, start.plan.master_addr, start.port, first)
-        else:
-            shim.activate(given, "", start.port if start.plan.node_rank == 0 else 0, first)
+    def _has_ready_standbys(self, launch: LaunchConfig) -> bool:
+        return self._made_for == _standby_key(launch) and self._ready.keys() >= set(launch.ranks)
 
-    def _make_now(self, shim: ShimClient, start: LaunchConfig) -> None:
+    def _has_ready_spares(self, launch: LaunchConfig) -> bool:
+        """A spare node did not know its node rank, so its standbys count from 0."""
+        return self._made_for == _spare_key(launch) and self._ready.keys() == set(range(len(launch.ranks)))
+
+    def _activate(self, shim: ShimClient, launch: LaunchConfig, rank_offset: int = 0) -> None:
+        """Turn ready standbys into ranks."""
+        self.forget()
+        configs: dict[int, str] = {}
+        for rank in launch.ranks:
+            self._post(partial(make_folder, _error_file(launch, rank).parent))
+            configs[rank] = pack_rank_config(self.rank_environment(launch, rank), _rank_arguments(launch, rank))
+
+        host, port = _store_address(launch)
+        shim.activate(configs, host, port, rank_offset)
+
+    def _hurry_standbys(self, shim: ShimClient) -> None:
+        self._paced = False
+        self._launch_waits = True
+        shim.hurry_standbys()
+
+    def _replace_standbys(self, shim: ShimClient, launch: LaunchConfig) -> None:
         """Start new standbys, to be activated as soon as all are ready."""
         self.forget()
         shim.drop_standbys()
-        self._newest, self._awaited, self._made_for = start, True, _standby_key(start)
-        self._make(shim, start, start.ranks, WANTED)
+
+        self._launch = launch
+        self._launch_waits = True
+        self._made_for = _standby_key(launch)
+        self._spawn_standbys(shim, launch, launch.ranks, WANTED)
 
     def cancel_activation(self) -> None:
         """Cancel a pending activation because the attempt is stopping."""
-        self._awaited = False
+        self._launch_waits = False
 
-    def _torchrun(self, shim: ShimClient, start: LaunchConfig) -> None:
+    def _start_torchrun(self, shim: ShimClient, launch: LaunchConfig) -> None:
         self.forget()
         shim.drop_standbys()
         argv = torchrun.command(
-            start.spec,
-            start.plan,
+            launch.spec,
+            launch.plan,
             self._job,
-            len(start.ranks),
-            start.port,
-            start.paths.torchrun_dir,
-            shadowed=start.shadowed,
+            len(launch.ranks),
+            launch.port,
+            launch.paths.torchrun_dir,
+            shadowed=launch.shadowed,
         )
-        span = (min(start.ranks), len(start.ranks))
-        shim.spawn("torchrun", argv, start.environment, start.spec.workdir, start.paths.torchrun_log, span)
+        span = (min(launch.ranks), len(launch.ranks))
+        shim.spawn("torchrun", argv, launch.environment, launch.spec.workdir, launch.paths.torchrun_log, span)
+
+    # --- preparing standbys
 
     def prepare(self, shim: ShimClient) -> None:
         """Start one standby for each running rank. Each reports when it is ready."""
-        if self._newest is not None:
-            self._made_for, self._ready, self._paced = _standby_key(self._newest), {}, True
-            self._make(shim, self._newest, self._newest.ranks, *(() if self._newest.spec.standby.paced else (WANTED,)))
+        launch = self._launch
+        if launch is None:
+            return
 
-    def prepare_spare(self, shim: ShimClient, start: LaunchConfig) -> None:
-        """Start standbys that can take any node rank. `start.ranks` counts from 0."""
+        self._made_for = _standby_key(launch)
+        self._ready = {}
+        self._paced = True
+        flags = () if launch.spec.standby.paced else (WANTED,)
+        self._spawn_standbys(shim, launch, launch.ranks, *flags)
+
+    def prepare_spare(self, shim: ShimClient, launch: LaunchConfig) -> None:
+        """Start standbys that can take any node rank. `launch.ranks` counts from 0."""
         shim.drop_standbys()
-        self._made_for, self._ready = _spare_key(start), {}
-        self._make(shim, start, start.ranks, ANY_NODE_RANK)
+        self._made_for = _spare_key(launch)
+        self._ready = {}
+        self._spawn_standbys(shim, launch, launch.ranks, ANY_NODE_RANK)
 
-    def _make(self, shim: ShimClient, start: LaunchConfig, ranks: Iterable[int], *more: str) -> None:
-        python = torchrun.python_of(start.spec)
-        argv = [python, "-m", "zrun.worker.standby", str(self._node_dir), *more]
+    def _spawn_standbys(self, shim: ShimClient, launch: LaunchConfig, ranks: Iterable[int], *flags: str) -> None:
+        argv = [torchrun.python_of(launch.spec), "-m", "zrun.worker.standby", str(self._node_dir), *flags]
         for rank in ranks:
-            given = _local_environment(start, rank) if ANY_NODE_RANK in more else self.rank_environment(start, rank)
-            if start.spec.once_per_node:  # libraries read torchrun's variables when they are imported
-                given = as_the_command_sees(given)
-            shim.standby(rank, argv, given, start.spec.workdir, self._node_dir / "standby.log")
+            if ANY_NODE_RANK in flags:
+                variables = _local_environment(launch, rank)
+            else:
+                variables = self.rank_environment(launch, rank)
+            if launch.spec.once_per_node:  # libraries read torchrun's variables when they are imported
+                variables = as_the_command_sees(variables)
+            shim.standby(rank, argv, variables, launch.spec.workdir, self._node_dir / "standby.log")
 
     def build_recorder(self, shim: ShimClient) -> None:
         """Compile the native library in the background, for the torch version of the running ranks."""
-        if (newest := self._newest) is not None:
-            argv = ["nice", "-n", "19", torchrun.python_of(newest.spec), "-m", "zrun.watch.native.extension"]
+        if (launch := self._launch) is not None:
+            argv = ["nice", "-n", "19", torchrun.python_of(launch.spec), "-m", "zrun.watch.native.extension"]
             log = self._node_dir / "recorder.log"
-            shim.spawn_background("recorder", argv, newest.environment, newest.spec.workdir, log)
+            shim.spawn_background("recorder", argv, launch.environment, launch.spec.workdir, log)
 
     def forget(self) -> None:
         """Forget all standbys, after they were dropped or their shim died."""
-        self._ready, self._importing, self._made_for = {}, {}, None
-        self._awaited = self._paced = False
+        self._made_for = None
+        self._ready = {}
+        self._importing = {}
+        self._paced = False
+        self._launch_waits = False
+
+    # --- the shim's answers
 
     def handle_message(self, shim: ShimClient, line: StandbyMessage) -> e.NodeEvent | None:
         """Handle a shim message about standbys and return the resulting event, if any. Raises OSError, LaunchError."""
-        newest = self._newest
         match line["said"]:
-            case "activated":  # the store is now listening, so other nodes can connect
-                return newest.launched() if newest is not None and newest.warm and newest.advertised_port else None
-            case "not-activated":
-                return self._not_activated(shim, newest, line["error"]) if newest is not None else None
             case "standby-started":
                 self._importing[line["rank"]] = line["pid"]
                 return None
             case "standby-ready":
-                self._ready[line["rank"]] = line["pid"]
-                if not self._awaited or newest is None:
-                    return e.StandbyReady(line["rank"], resident_bytes(line["pid"]))
-                if self._ready.keys() >= {*newest.ranks}:
-                    self._activate(shim, newest)
-                return None
+                return self._on_standby_ready(shim, line["rank"], line["pid"])
             case "standby-gone":
-                return self._on_standby_gone(shim, newest, line)
+                return self._on_standby_gone(shim, line)
+            case "activated":
+                return self._on_activated()
+            case "not-activated":
+                return self._on_failed_activation(shim, line["error"])
 
-    def _not_activated(self, shim: ShimClient, start: LaunchConfig, why: str) -> e.NodeEvent | None:
-        """Recover from a failed activation with torchrun or new standbys, on a new port unless it is fixed."""
-        if start.plan.node_rank == 0:
-            start = replace(start, port=torchrun.store_port(start.spec, self._warn))
-        if not start.warm:
-            self._torchrun(shim, start)
-            return None
-        self._tries -= 1
-        if self._tries <= 0:
-            return self._refused(start, why)
-        self._make_now(shim, start)
+    def _on_standby_ready(self, shim: ShimClient, rank: int, pid: int) -> e.NodeEvent | None:
+        self._ready[rank] = pid
+        launch = self._launch
+        if launch is None or not self._launch_waits:
+            return e.StandbyReady(rank, resident_bytes(pid))
+
+        if self._ready.keys() >= set(launch.ranks):
+            self._activate(shim, launch)
         return None
 
-    def _on_standby_gone(self, shim: ShimClient, newest: LaunchConfig | None, line: StandbyGone) -> e.NodeEvent | None:
-        rank, left_out = line["rank"], line["left_out"]
+    def _on_activated(self) -> e.NodeEvent | None:
+        """The store is now listening, so the other nodes may learn its port."""
+        launch = self._launch
+        if launch is not None and launch.warm and launch.advertised_port:
+            return launch.launched()
+        return None
+
+    def _on_failed_activation(self, shim: ShimClient, why: str) -> e.NodeEvent | None:
+        """Recover from a failed activation with torchrun or new standbys, on a new port unless it is fixed."""
+        launch = self._launch
+        if launch is None:
+            return None
+
+        if launch.plan.node_rank == 0:
+            launch = replace(launch, port=torchrun.store_port(launch.spec, self._warn))
+        if not launch.warm:
+            self._start_torchrun(shim, launch)
+            return None
+
+        self._tries_left -= 1
+        if self._tries_left <= 0:
+            return self._refuse(launch, why)
+        self._replace_standbys(shim, launch)
+        return None
+
+    def _on_standby_gone(self, shim: ShimClient, line: StandbyGone) -> e.NodeEvent | None:
+        rank = line["rank"]
+        left_out = line["left_out"]
         self._ready.pop(rank, None)
         self._importing.pop(rank, None)
         if left_out:
             self._post(partial(self._exclude_package, left_out))
-        if not self._awaited or newest is None:
+
+        launch = self._launch
+        if launch is None or not self._launch_waits:
             return e.StandbyLost(rank, left_out)
-        if not newest.warm:
-            self._torchrun(shim, newest)
+        if not launch.warm:
+            self._start_torchrun(shim, launch)
             return None
-        self._tries -= 1
-        if self._tries <= 0:
-            return self._refused(newest, f"rank {rank}: {left_out or line['why']}")
-        self._make(shim, newest, [rank], WANTED)
+
+        self._tries_left -= 1
+        if self._tries_left <= 0:
+            return self._refuse(launch, f"rank {rank}: {left_out or line['why']}")
+        self._spawn_standbys(shim, launch, [rank], WANTED)
         return None
 
-    def _refused(self, start: LaunchConfig, why: str) -> e.LaunchRefused:
-        self._awaited = False
+    def _refuse(self, launch: LaunchConfig, why: str) -> e.LaunchRefused:
+        self._launch_waits = False
         message = f"cannot start a standby worker ({why}); see {self._node_dir / 'standby.log'}"
-        return e.LaunchRefused(Failure(-1, start.paths.node, FailureKind.LAUNCH, time.time(), message=message))
+        return e.LaunchRefused(Failure(-1, launch.paths.node, FailureKind.LAUNCH, time.time(), message=message))
 
     def _exclude_package(self, package: str) -> None:
         path = self._node_dir / LEFT_OUT_MODULES
         with suppress(OSError):  # full disk: the next standby detects the package again
             path.write_text("\n".join(sorted({*read_or_empty(path).split(), package})))
 
-    def rank_environment(self, start: LaunchConfig, rank: int) -> dict[str, str]:
+    # --- what a rank is given
+
+    def rank_environment(self, launch: LaunchConfig, rank: int) -> dict[str, str]:
         """Return the environment that torchrun would give this rank."""
-        plan, world = start.plan, str(start.plan.world_size(len(start.ranks)))
-        variables = _local_environment(start, rank) | {
+        plan = launch.plan
+        world = str(plan.world_size(len(launch.ranks)))
+        variables = _local_environment(launch, rank) | {
             "RANK": str(rank),
             "ROLE_RANK": str(rank),
             "GROUP_RANK": str(plan.node_rank),
@@ -294,45 +376,65 @@ class RankLauncher:
             "ROLE_WORLD_SIZE": world,
             "GROUP_WORLD_SIZE": str(plan.nnodes),
             "MASTER_ADDR": plan.master_addr,
-            "MASTER_PORT": str(start.port),
+            "MASTER_PORT": str(launch.port),
             "TORCHELASTIC_RESTART_COUNT": "0",
             "TORCHELASTIC_MAX_RESTARTS": "0",
             "TORCHELASTIC_RUN_ID": f"{self._job}-{plan.attempt}",
-            "TORCHELASTIC_USE_AGENT_STORE": str(not start.spec.once_per_node),
-            "TORCHELASTIC_ERROR_FILE": str(_error_file(start, rank)),
+            "TORCHELASTIC_USE_AGENT_STORE": str(not launch.spec.once_per_node),
+            "TORCHELASTIC_ERROR_FILE": str(_error_file(launch, rank)),
             "TORCHELASTIC_SIGNALS_TO_HANDLE": "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
         }
-        return {name: value for name, value in (variables | _late_variables(start)).items() if value is not None}
+        return {name: value for name, value in (variables | _late_variables(launch)).items() if value is not None}
 
 
-def _late_variables(start: LaunchConfig) -> dict[str, str | None]:
+def _rank_arguments(launch: LaunchConfig, rank: int) -> list[str]:
+    """Return the rank's arguments, with `${local_rank}` replaced as torchrun would."""
+    arguments = launch.spec.worker_arguments
+    if launch.spec.once_per_node:
+        return arguments
+    return [Template(word).safe_substitute(local_rank=rank - min(launch.ranks)) for word in arguments]
+
+
+def _store_address(launch: LaunchConfig) -> tuple[str, int]:
+    """Return where this node hosts the rendezvous store. No host means all addresses, and port 0 means no store."""
+    if launch.spec.once_per_node:
+        return "", 0  # the port stays free for the command's own launches
+    if launch.plan.nnodes == 1 and launch.spec.torchrun is None:
+        return launch.plan.master_addr, launch.port
+    if launch.plan.node_rank == 0:
+        return "", launch.port
+    return "", 0
+
+
+def _late_variables(launch: LaunchConfig) -> dict[str, str | None]:
     """Return the changes that the bootstrap makes. A standby needs them earlier, because its modules may read them."""
-    late: dict[str, str | None] = json.loads(start.environment.get(env.VARIABLES, "{}"))
+    late: dict[str, str | None] = json.loads(launch.environment.get(env.VARIABLES, "{}"))
     return late
 
 
-def _local_environment(start: LaunchConfig, rank: int) -> dict[str, str]:
+def _local_environment(launch: LaunchConfig, rank: int) -> dict[str, str]:
     """Return the part of a rank's environment that does not depend on the node rank."""
-    has_one_thread = len(start.ranks) > 1 and "OMP_NUM_THREADS" not in _late_variables(start)
-    given = {"OMP_NUM_THREADS": "1"} | start.environment if has_one_thread else start.environment
-    return given | {"LOCAL_RANK": str(rank - min(start.ranks)), "LOCAL_WORLD_SIZE": str(len(start.ranks))}
+    variables = launch.environment
+    if len(launch.ranks) > 1 and "OMP_NUM_THREADS" not in _late_variables(launch):
+        variables = {"OMP_NUM_THREADS": "1"} | variables  # torchrun's default
+    return variables | {"LOCAL_RANK": str(rank - min(launch.ranks)), "LOCAL_WORLD_SIZE": str(len(launch.ranks))}
 
 
-def _standby_key(start: LaunchConfig) -> tuple[object, ...]:
+def _standby_key(launch: LaunchConfig) -> tuple[object, ...]:
     """Return what must match for standbys prepared during one attempt to be used in another."""
-    world = start.plan.world_size(len(start.ranks))
-    return tuple(start.ranks), start.plan.nnodes, world, *_environment_key(start, _ATTEMPT_VARIABLES)
+    world = launch.plan.world_size(len(launch.ranks))
+    return tuple(launch.ranks), launch.plan.nnodes, world, *_environment_key(launch, _ATTEMPT_VARIABLES)
 
 
-def _spare_key(start: LaunchConfig) -> tuple[object, ...]:
+def _spare_key(launch: LaunchConfig) -> tuple[object, ...]:
     """Return what must match for a spare node's standbys to be used."""
-    return len(start.ranks), *_environment_key(start, _ATTEMPT_VARIABLES | _PLACEMENT_VARIABLES)
+    return len(launch.ranks), *_environment_key(launch, _ATTEMPT_VARIABLES | _PLACEMENT_VARIABLES)
 
 
-def _environment_key(start: LaunchConfig, ignored: frozenset[str]) -> tuple[object, ...]:
-    variables = {name: value for name, value in start.environment.items() if name not in ignored}
-    return torchrun.python_of(start.spec), start.spec.workdir, tuple(sorted(variables.items()))
+def _environment_key(launch: LaunchConfig, ignored: frozenset[str]) -> tuple[object, ...]:
+    variables = {name: value for name, value in launch.environment.items() if name not in ignored}
+    return torchrun.python_of(launch.spec), launch.spec.workdir, tuple(sorted(variables.items()))
 
 
-def _error_file(start: LaunchConfig, rank: int) -> Path:
-    return start.paths.torchrun_dir / "torchrun" / "standby" / str(rank) / "error.json"
+def _error_file(launch: LaunchConfig, rank: int) -> Path:
+    return launch.paths.torchrun_dir / "torchrun" / "standby" / str(rank) / "error.json"
