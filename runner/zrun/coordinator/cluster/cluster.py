@@ -1,8 +1,20 @@
 """Connects the cluster's components and turns node reports into events.
 
-`Cluster` adds write operations to `ClusterState`. The scheduler and the orphan check only read the state and return
-what should happen; this module applies their results through the event pipeline and the dispatcher.
-Everything runs on one thread and never blocks.
+`Cluster` adds write operations to `ClusterState`. Everything runs on one thread and never blocks.
+
+An agent reports its whole state, while a job's state machine takes events. `Cluster.report` bridges them in five steps:
+
+1. Store the report in the node table, and check the node's health.
+2. Compare the node's jobs with its orders: release those that have finished, and stop those that nobody owns.
+3. Emit an event for each fact that is not in the journal yet. The pipeline journals it, passes it to the job's
+   `JobMachine`, and carries out the resulting actions.
+4. Run the scheduler, and tell each job which nodes it has gained or lost.
+5. Answer the agent with its order, or with an acknowledgement that renews its lease.
+
+Most reports change only heartbeats. `beat` just stores those, and `check_progress` later runs steps 3 and 4 once per
+job instead of once per node.
+
+After a restart, the coordinator calls `restore` and `replay` for the journal's contents, then `rebuilt`, then `begin`.
 """
 
 import contextlib
@@ -58,7 +70,7 @@ class Cluster(ClusterState):
         self.wall: Callable[[], float] = time.time
         self.on_examined: Callable[[str, Examined], None] = lambda _node, _result: None
         self.node_checks = NodeChecks(self)
-        self._moved: dict[str, NodeEntry] = {}
+        self._reporters: dict[str, NodeEntry] = {}
         """Job -> a node that has sent a heartbeat for it since the last `check_progress`."""
         self._progress_errors = JobErrorGuard(log, "progress check failed")
 
@@ -98,42 +110,61 @@ class Cluster(ClusterState):
     def begin(self) -> None:
         """Start after the replay: give known nodes time to reconnect, and journal CoordinatorStarted."""
         for job in self.jobs.values():
-            job.offers = occupied_nodes(job.state) if job.id in self.live else {}
-            for name in job.offers:
-                self.shares.setdefault(name, set()).add(job.id)
-            for name, member in job.state.nodes.items():
-                if member.boot and not member.gone:
-                    seen = NodeEntry(name, member.boot, heard=self.silence.now, came=self.clock.now())
-                    seen.connected, seen.closed = False, self.silence.now
-                    self.table.nodes[name] = seen
-                if job.state.over:
-                    self.book.withdraw(name, job.id)  # a node that still has the job will report it
+            self._restore_allocation(job)
+            self._expect_nodes(job)
             job.views.restore_from_verdict(job.run_files.read_verdict())
             if not (job.state.over and job.run_files.removed):
                 job.run_files.write_verdict()
         self.emit(None, CoordinatorStarted(CURRENT_POLICY))
+
+    def _restore_allocation(self, job: JobRecord) -> None:
+        job.offers = occupied_nodes(job.state) if job.id in self.live else {}
+        for name in job.offers:
+            self.shares.setdefault(name, set()).add(job.id)
+
+    def _expect_nodes(self, job: JobRecord) -> None:
+        """Enter the job's nodes as just disconnected, so that the coordinator's downtime is not their silence."""
+        for name, member in job.state.nodes.items():
+            if member.boot and not member.gone:
+                node_entry = NodeEntry(name, member.boot, heard=self.silence.now, came=self.clock.now())
+                node_entry.connected = False
+                node_entry.closed = self.silence.now
+                self.table.nodes[name] = node_entry
+            if job.state.over:
+                self.book.withdraw(name, job.id)  # a node that still has the job will report it
 
     # --- node reports
 
     def report(self, link: Link, report: NodeReport) -> None:
         """Turn a full report into events, and reply with an order or acknowledgement if one is due."""
         link.reports += 1
-        seen = self.table.take(self.environments.redacted(report), self.silence.now, self.clock.now())
-        if seen is None:
+        node_entry = self.table.take(self.environments.redacted(report), self.silence.now, self.clock.now())
+        if node_entry is None:
             return
-        self._check_health(seen, report.at)
-        first = link.reports == 1
-        for name in report.jobs.keys() - self.live.keys() if first else ():
-            self._release_again(name, seen)
-        if self.book.on_report(seen.node, seen.boot, report.order_serial, set(report.jobs)) or first:
-            self.scheduler.touch()
-        self._end_orphans(seen)
-        self.emit_node_events(seen)
+        is_first = link.reports == 1
+
+        self._check_health(node_entry, report.at)
+        self._reconcile_orders(node_entry, report, is_first=is_first)
+        self.emit_node_events(node_entry)
         self.schedule()
-        if first:
-            self.send_order(seen.node)
-        elif self.book.owes_ack(seen.node, self.clock.now()):
-            self.acknowledge(seen.node)
+        self._answer(node_entry, is_first=is_first)
+
+    def _reconcile_orders(self, node_entry: NodeEntry, report: NodeReport, *, is_first: bool) -> None:
+        """Compare the jobs that the node has with those that it should have."""
+        if is_first:
+            for name in report.jobs.keys() - self.live.keys():
+                self._release_again(name, node_entry)
+
+        orders_changed = self.book.on_report(node_entry.node, node_entry.boot, report.order_serial, set(report.jobs))
+        if orders_changed or is_first:
+            self.scheduler.touch()
+        self._end_orphans(node_entry)
+
+    def _answer(self, node_entry: NodeEntry, *, is_first: bool) -> None:
+        if is_first:  # an order may have been lost with the previous connection
+            self.send_order(node_entry.node)
+        elif self.book.owes_ack(node_entry.node, self.clock.now()):
+            self.acknowledge(node_entry.node)
 
     def beat(self, link: Link, packed: bytes) -> None:
         """Handle a report in which only the heartbeat part changed.
@@ -144,24 +175,27 @@ class Cluster(ClusterState):
         beat = self.environments.redacted_beat(decoded)
         if beat is not decoded:
             packed = pack(beat)
+
         now = self.clock.now()
-        seen = self.table.take_beat(link.node, beat.serial, packed, self.silence.now, now)
-        if seen is None:
+        node_entry = self.table.take_beat(link.node, beat.serial, packed, self.silence.now, now)
+        if node_entry is None:
             return
         link.reports += 1
-        if not eligibility.is_clock_synced(seen, beat.at, self.wall()):
-            self._check_health(seen, beat.at)
+
+        if not eligibility.is_clock_synced(node_entry, beat.at, self.wall()):
+            self._check_health(node_entry, beat.at)
         for name in beat.jobs:
-            self._moved[name] = seen
+            self._reporters[name] = node_entry
         if self.book.owes_ack(link.node, now):
             self.acknowledge(link.node)
 
     def check_progress(self) -> None:
         """Process the heartbeats received since the last call, once per job."""
-        moved, self._moved = self._moved, {}
-        for name, seen in moved.items():
+        reporters = self._reporters
+        self._reporters = {}
+        for name, node_entry in reporters.items():
             with self._progress_errors.job(name):
-                source = self._node_to_inspect(name, seen)
+                source = self._node_to_inspect(name, node_entry)
                 # A node that has reconnected but not reported yet would wrongly look idle.
                 if source is not None and source.serial and self.table.nodes.get(source.node) is source:
                     self.emit_node_events(source)
@@ -171,76 +205,95 @@ class Cluster(ClusterState):
 
     def record_progress(self, job: JobRecord) -> None:
         """Journal the current progress before a node's rows are lost; it is otherwise journaled only periodically."""
-        current, now = job.state.current, self.clock.now()
-        if current is None or current.down or not job.journaled.may_scan_rows(len(current.nodes), now):
+        attempt = job.state.current
+        now = self.clock.now()
+        if attempt is None or attempt.down or not job.journaled.may_scan_rows(len(attempt.nodes), now):
             return
-        job.journaled.looked_at = now
-        done = self.table.completed(job.id, current.number, current.nodes)
-        if done and job.journaled.verified < (current.number, done):
-            self.emit(job.id, ProgressVerified(current.number, done))
 
-    def _node_to_inspect(self, name: str, seen: NodeEntry) -> NodeEntry | None:
+        job.journaled.looked_at = now
+        step = self.table.completed(job.id, attempt.number, attempt.nodes)
+        if step and job.journaled.verified < (attempt.number, step):
+            self.emit(job.id, ProgressVerified(attempt.number, step))
+
+    def _node_to_inspect(self, name: str, node_entry: NodeEntry) -> NodeEntry | None:
         """Pick a node whose rows may show that the attempt started, its progress, or why a rank failed."""
         job = self.live.get(name)
-        current = job.state.current if job is not None else None
-        if job is None or current is None:
+        if job is None or job.state.current is None:
             return None
-        summary, now = job.journaled, self.clock.now()
-        if summary.rolled != current.number:
-            # Skip nodes lost since: processing their last report again would bring them back.
-            here = (node for node, attempt in summary.failures if attempt == current.number and node in summary.heard)
-            if (failed := next(here, None)) is not None:
-                return self.table.nodes.get(failed)
-        due = summary.started != current.number or now - summary.verified_at >= VERIFY_EVERY_S
-        return seen if due and summary.may_scan_rows(len(current.assignments), now) else None
+        attempt = job.state.current
+        journaled = job.journaled
+        now = self.clock.now()
 
-    def _end_orphans(self, seen: NodeEntry) -> None:
-        for job, order in orphans.stop_orders(seen, self.jobs):
-            if len(self.book.nodes[seen.node].jobs) >= orphans.MAX_ORDERS_PER_NODE:
+        if journaled.rolled != attempt.number:
+            for node, attempt_number in journaled.failures:
+                # Skip nodes lost since: processing their last report again would bring them back.
+                if attempt_number == attempt.number and node in journaled.heard:
+                    return self.table.nodes.get(node)
+
+        is_due = journaled.started != attempt.number or now - journaled.verified_at >= VERIFY_EVERY_S
+        if is_due and journaled.may_scan_rows(len(attempt.assignments), now):
+            return node_entry
+        return None
+
+    def _end_orphans(self, node_entry: NodeEntry) -> None:
+        for job, order in orphans.stop_orders(node_entry, self.jobs):
+            if len(self.book.nodes[node_entry.node].jobs) >= orphans.MAX_ORDERS_PER_NODE:
                 return
-            if self.book.give(seen.node, seen.boot, job, order):
+            if self.book.give(node_entry.node, node_entry.boot, job, order):
                 if order.ending is not None:
-                    self.log.warning("stopping orphan job", job=job, node=seen.node, why=orphans.WHY)
-                self.send_order(seen.node)
+                    self.log.warning("stopping orphan job", job=job, node=node_entry.node, why=orphans.WHY)
+                self.send_order(node_entry.node)
 
-    def _check_health(self, seen: NodeEntry, at: float) -> None:
-        unfit = eligibility.check_health(seen, at, self.wall(), self.silence.now)
-        if unfit != seen.unfit:
-            seen.unfit = unfit
-            self.log.info("node checked", node=seen.node, why=seen.unfit or "healthy again")
+    def _check_health(self, node_entry: NodeEntry, at: float) -> None:
+        unfit = eligibility.check_health(node_entry, at, self.wall(), self.silence.now)
+        if unfit != node_entry.unfit:
+            node_entry.unfit = unfit
+            self.log.info("node checked", node=node_entry.node, why=node_entry.unfit or "healthy again")
             self.scheduler.touch()
 
-    def _release_again(self, name: str, seen: NodeEntry) -> None:
+    def _release_again(self, name: str, node_entry: NodeEntry) -> None:
         """Repeat the release order for a job that finished before this process started but is still on the node."""
-        member = self.jobs[name].state.nodes.get(seen.node) if name in self.jobs else None
+        if name not in self.jobs:
+            return
+        member = self.jobs[name].state.nodes.get(node_entry.node)
         if member is not None and member.order is not None and member.order.release:
-            self.book.give(seen.node, seen.boot, name, member.order)
+            self.book.give(node_entry.node, node_entry.boot, name, member.order)
 
-    def emit_node_events(self, seen: NodeEntry) -> None:
+    def emit_node_events(self, node_entry: NodeEntry) -> None:
         """Emit the events that the node's latest report implies, for every job associated with the node."""
-        reported = seen.report.jobs if seen.report is not None else {}
-        for name in sorted(self.shares.get(seen.node, set()) | reported.keys()):
+        reported = node_entry.report.jobs if node_entry.report is not None else {}
+        for name in sorted(self.shares.get(node_entry.node, set()) | reported.keys()):
             if name in self.jobs:
-                self.emit_job_events(self.jobs[name], seen)
+                self.emit_job_events(self.jobs[name], node_entry)
             if name in reported and name in self.jobs:
                 self.changed(name)
 
-    def emit_job_events(self, job: JobRecord, seen: NodeEntry) -> None:
+    def emit_job_events(self, job: JobRecord, node_entry: NodeEntry) -> None:
         """Emit the events that the node's latest report implies for one job.
 
         An agent keeps reporting a job until it is released. If the node is no longer allocated to that job, NodeHeard
         is suppressed: the job would see an idle node and start there, although another job may own it.
         """
-        if seen.report is None:
+        if node_entry.report is None:
             return  # known only from the journal; its agent may be gone, or still be running the job
-        current, devices = job.state.current, job.offers.get(seen.node)
-        assignment = Assignment(current.number, current.nodes, devices) if current else Assignment(0, (), devices)
-        job_report = seen.job(job.id)
-        taken = seen.node not in job.offers and (job_report is None or job_report.doing in DEAD)
-        for event in derive_events(job.id, job.journaled, seen, self.table, assignment, self.clock.now()):
-            if job.state.over if not isinstance(event, NodeHeard) else taken and not job.state.over:
-                continue
-            self.emit(job.id, event)
+
+        attempt = job.state.current
+        devices = job.offers.get(node_entry.node)
+        assignment = Assignment(0, (), devices)
+        if attempt is not None:
+            assignment = Assignment(attempt.number, attempt.nodes, devices)
+
+        job_report = node_entry.job(job.id)
+        is_idle = job_report is None or job_report.doing in DEAD
+        was_revoked = is_idle and node_entry.node not in job.offers
+
+        for event in derive_events(job.id, job.journaled, node_entry, self.table, assignment, self.clock.now()):
+            if isinstance(event, NodeHeard):
+                # A finished job starts nothing, and must still hear of the node to release it.
+                if job.state.over or not was_revoked:
+                    self.emit(job.id, event)
+            elif not job.state.over:
+                self.emit(job.id, event)
 
     # --- allocation
 
@@ -250,26 +303,29 @@ class Cluster(ClusterState):
             for allocations in rounds:
                 self._apply_allocations(allocations)
 
-    def _apply_allocations(self, found: dict[str, JobAllocation]) -> None:
+    def _apply_allocations(self, allocations: dict[str, JobAllocation]) -> None:
         """Apply all revocations first, so that no job starts on a node that another job still considers its own."""
-        live = [(self.live[job], allocated) for job, allocated in found.items() if job in self.live]
-        for job, allocated in live:
-            for node in job.offers.keys() - allocated.nodes.keys():
+        live_jobs = [(self.live[name], allocation) for name, allocation in allocations.items() if name in self.live]
+        for job, allocation in live_jobs:
+            for node in job.offers.keys() - allocation.nodes.keys():
                 self.revoke_node(job, node)
-        for job, allocated in live:
-            new = [
-                node
-                for node, devices in allocated.nodes.items()
-                if node not in job.offers or job.offers[node] != devices
-            ]
-            for node in new:
-                job.offers[node] = allocated.nodes[node]
+        for job, allocation in live_jobs:
+            self._offer_nodes(job, allocation)
+
+    def _offer_nodes(self, job: JobRecord, allocation: JobAllocation) -> None:
+        """Give the job its new nodes. It learns of each from that node's latest report, and may then start."""
+        new_nodes = []
+        for node, devices in allocation.nodes.items():
+            if node not in job.offers or job.offers[node] != devices:
+                new_nodes.append(node)
+                job.offers[node] = devices
                 self.shares.setdefault(node, set()).add(job.id)
-            if allocated.why != job.journaled.waits:
-                self.emit(job.id, Waits(allocated.why))
-            for node in new:
-                if node in self.table.nodes:
-                    self.emit_job_events(job, self.table.nodes[node])
+
+        if allocation.why != job.journaled.waits:
+            self.emit(job.id, Waits(allocation.why))
+        for node in new_nodes:
+            if node in self.table.nodes:
+                self.emit_job_events(job, self.table.nodes[node])
 
     def revoke_node(self, job: JobRecord, node: str) -> None:
         """Revoke the job's allocation of this node."""
@@ -277,9 +333,9 @@ class Cluster(ClusterState):
         self.shares[node].discard(job.id)
         heard = job.journaled.heard.get(node)
         if heard is not None:
-            seen = self.table.nodes.get(node)
-            why = self.closed(seen) if seen is not None else ""
-            self.emit(job.id, gone_event(seen, node, heard.boot, why or "another job needs it"))
+            node_entry = self.table.nodes.get(node)
+            why = self.closed(node_entry) if node_entry is not None else ""
+            self.emit(job.id, gone_event(node_entry, node, heard.boot, why or "another job needs it"))
 
     def revoke_all_nodes(self, job: JobRecord) -> None:
         """Revoke a finished job's nodes before it resumes; another job may now own them."""

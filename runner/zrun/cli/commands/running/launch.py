@@ -1,6 +1,13 @@
 """`zrun launch`: loads a job file, has its run started or submitted, and follows it.
 
-The launch itself is in launch/start/, and the terminal output is in launcher/follow.py.
+`launch` loads the job, warns about what will have no effect, and then takes one of four ways:
+
+    --on slurm, outside an allocation   submit a batch script, which runs this command again inside one
+    --on kubernetes                     run as one pod of a rendered job
+    --coordinator                       submit the job to a standing coordinator, and follow it
+    otherwise                           `launch_embedded`: start a coordinator and agents for this job, and follow it
+
+The launch itself is in launch/start/, and the terminal output is in cli/launcher/follow.py.
 """
 
 import signal
@@ -144,8 +151,7 @@ def launch(
     if fresh and resume is not None:
         raise UsageError("--fresh contradicts --resume", "keep one of the two")
 
-    overrides = (*overrides, "observe=true") if observe else overrides
-    overrides = (*overrides, "checkpoint.capture_loop=true") if capture_loop else overrides
+    overrides = (*overrides, *_flag_overrides(observe=observe, capture_loop=capture_loop))
     spec = load_with_env_files(
         file,
         env_files,
@@ -157,42 +163,35 @@ def launch(
         notify=lambda text: console.say(f"zrun: {text}"),
     )
     if dry_run:
-        console.put_json(spec_to_dict(spec)) if as_json else console.put(to_yaml(spec).rstrip())
+        _print_spec(spec, as_json=as_json)
         return Exit.DONE
-    on = on or ("local" if agents else default_target(spec))
+
+    if on is None:
+        on = "local" if agents else default_target(spec)
     address = coordinator or env.get(env.COORDINATOR)
-    allocated = slurm_job.node_count() if on == "slurm" else 0
-    for text in find_unused(spec, _find_way(on, agents, address), allocated):
-        console.say(f"zrun: warning: {text}", "yellow")
+    options = LaunchOptions(detach=detach, as_json=as_json, on=on, agents=agents, agent_zrun=agent_zrun)
+    _warn_of_unused_fields(spec, options, address)
 
     agents_have_own_zrun = agent_zrun or on == "kubernetes" or address
     if not agents_have_own_zrun:
         spec = with_active_python(spec, env.snapshot())
     runs_dir = choose_runs_folder(file.absolute().parent, run_dir)
     additions = describe_additions(file, spec, arguments, overrides, variables, env_files)
+    allocation = slurm_job.from_env()
 
-    if on == "slurm" and slurm_job.from_env() is None:
-        from zrun.cli.launcher.slurm import submit
-
-        again = (
+    if on == "slurm" and allocation is None:
+        job_file = JobFile(runs_dir, spec, fresh=fresh, resume=resume, additions=additions)
+        flags = (
             *forward_options(variables, env_files, overrides),
-            *(f"--allow-changed={key}" for key in allow_changed),
-            *(["--fresh"] if fresh else []),
-            *([f"--resume={resume}"] if resume is not None else []),
-            *(["--agents", agents] if agents else []),
-            *(["--agent-zrun", agent_zrun] if agent_zrun else []),
-            *(["--run-dir", str(run_dir.absolute())] if run_dir else []),
+            *_forward_launch_flags(job_file, options, allow_changed, run_dir),
         )
-        inherited.print_python(spec_to_dict(spec))  # the batch script inherits this PATH
-        asked = RenderRequest(spec, file.absolute(), find_executable(), again, arguments)
-        _print_differences(JobFile(runs_dir, spec, fresh=fresh, resume=resume, additions=additions))
-        return submit(asked, runs_dir, detach=detach, as_json=as_json)
-    spec = inherited.inherit_non_utf8(spec)
-    inherited.print_warnings(spec_to_dict(spec))
-    for text in check_job_timeouts(spec):
-        console.say(f"zrun: warning: {text}")
+        request = RenderRequest(spec, file.absolute(), find_executable(), flags, arguments)
+        return _submit_to_slurm(request, job_file, options)
 
-    job_file = JobFile(runs_dir, spec, slurm_job.from_env(), fresh=fresh, resume=resume, additions=additions)
+    spec = inherited.inherit_non_utf8(spec)
+    _warn_of_settings(spec)
+    job_file = JobFile(runs_dir, spec, allocation, fresh=fresh, resume=resume, additions=additions)
+
     if on == "kubernetes":
         from zrun.cli.launcher.kubernetes import run_pod
 
@@ -200,8 +199,62 @@ def launch(
     if address:
         target, continued = submit_run(job_file, address, attach=attach, once=once)
         return Viewer(target, owner=False, as_json=as_json, detach=detach, continued=continued).run()
-    options = LaunchOptions(detach=detach, as_json=as_json, on=on, agents=agents, agent_zrun=agent_zrun)
     return launch_embedded(spec, job_file, options)
+
+
+def _flag_overrides(*, observe: bool, capture_loop: bool) -> list[str]:
+    """Return the `--set` values that these flags stand for."""
+    overrides = []
+    if observe:
+        overrides.append("observe=true")
+    if capture_loop:
+        overrides.append("checkpoint.capture_loop=true")
+    return overrides
+
+
+def _print_spec(spec: JobSpec, *, as_json: bool) -> None:
+    if as_json:
+        console.put_json(spec_to_dict(spec))
+    else:
+        console.put(to_yaml(spec).rstrip())
+
+
+def _warn_of_unused_fields(spec: JobSpec, options: LaunchOptions, coordinator: str) -> None:
+    allocated_nodes = slurm_job.node_count() if options.on == "slurm" else 0
+    for text in find_unused(spec, _find_way(options.on, options.agents, coordinator), allocated_nodes):
+        console.say(f"zrun: warning: {text}", "yellow")
+
+
+def _warn_of_settings(spec: JobSpec) -> None:
+    inherited.print_warnings(spec_to_dict(spec))
+    for text in check_job_timeouts(spec):
+        console.say(f"zrun: warning: {text}")
+
+
+def _forward_launch_flags(
+    job_file: JobFile, options: LaunchOptions, allow_changed: tuple[str, ...], run_dir: Path | None
+) -> list[str]:
+    """Return the flags with which the batch script repeats this launch."""
+    flags = [f"--allow-changed={key}" for key in allow_changed]
+    if job_file.fresh:
+        flags.append("--fresh")
+    if job_file.resume is not None:
+        flags.append(f"--resume={job_file.resume}")
+    if options.agents:
+        flags += ["--agents", options.agents]
+    if options.agent_zrun:
+        flags += ["--agent-zrun", options.agent_zrun]
+    if run_dir:
+        flags += ["--run-dir", str(run_dir.absolute())]
+    return flags
+
+
+def _submit_to_slurm(request: RenderRequest, job_file: JobFile, options: LaunchOptions) -> int:
+    from zrun.cli.launcher.slurm import submit
+
+    inherited.print_python(spec_to_dict(request.spec))  # the batch script inherits this PATH
+    _print_differences(job_file)
+    return submit(request, job_file.runs_dir, detach=options.detach, as_json=options.as_json)
 
 
 def _print_differences(job_file: JobFile) -> None:
@@ -298,5 +351,9 @@ def _gives_way(origin: Origin, run: PreparedRun) -> bool:
 
 def resolve_signals(names: list[str]) -> frozenset[int]:
     """Return the preemption signals: those named, and always SIGTERM."""
-    known = {name: number for name in names if (number := getattr(signal, f"SIG{name.removeprefix('SIG')}", None))}
-    return frozenset({signal.SIGTERM, *known.values()})
+    numbers = {signal.SIGTERM}
+    for name in names:
+        number = getattr(signal, f"SIG{name.removeprefix('SIG')}", None)
+        if number:
+            numbers.add(number)
+    return frozenset(numbers)
