@@ -23,6 +23,7 @@ from zrun.core.errors import CheckpointError
 from zrun.core.ipc.events import RankEventReader, RankEventWriter
 from zrun.core.ipc.settings import RankSettings
 from zrun.restart.sources import Sources
+from zrun.restart.verify import loop_measures
 from zrun.watch.rank import context
 from zrun.worker import Loader, Session
 
@@ -255,6 +256,28 @@ def test_a_repeated_step_is_compared_with_the_previous_attempt(attempt, flaw, ex
 
     assert launch(5) == []
     assert [text.partition(" differs from")[0] for text in launch(None)] == expected
+
+
+@pytest.mark.parametrize("is_saved", [True, False])
+def test_a_scaler_that_starts_afresh_is_reported(attempt, monkeypatch, is_saved):
+    def launch(until):
+        model = nn.Linear(3, 1)
+        optimizer = torch.optim.SGD(model.parameters())
+        scaler = torch.amp.GradScaler("cpu")
+        monkeypatch.setattr(loop_measures, "used_scalers", lambda: [scaler])  # this process has no hooks
+
+        def step(*_):
+            optimizer.zero_grad()
+            scaler.scale(model(torch.ones(3)).sum()).backward()
+            scaler.step(optimizer)
+            scaler.update()
+
+        risks = attempt(step, until=until, model=model, optimizer=optimizer, scaler=scaler if is_saved else None)
+        return [text for text in risks if text.startswith("optimizer-differs")]
+
+    assert launch(5) == []
+    lost = ["optimizer-differs: after the resume, the loss scaler's state is not as before"]
+    assert launch(None) == ([] if is_saved else lost)
 
 
 @pytest.mark.parametrize("load", [partial(Loader, global_batch=2), torch.utils.data.DataLoader])

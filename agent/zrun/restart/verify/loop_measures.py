@@ -23,9 +23,14 @@ def measure_torch_generators() -> dict[str, Any]:
 
 
 def measure_scaler(optimizer: Any) -> dict[str, Any]:
-    """Return the state of a dynamic loss scale. Of several scalers, one may be left from an earlier training."""
+    """Return the state of a dynamic loss scale."""
     if (adapter := live_objects.adapter_behind(optimizer)) is not None:
         return dict(adapter.state_dict().get("loss_scale", {}))
+    return measure_grad_scaler()
+
+
+def measure_grad_scaler() -> dict[str, Any]:
+    """Return the state of the only GradScaler in use. Of several, one may be left from an earlier training."""
     scalers = used_scalers()
     if len(scalers) != 1:
         return {}

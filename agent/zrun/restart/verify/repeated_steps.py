@@ -19,7 +19,7 @@ STEPS: Final = 3
 HOST_TOLERANCE: Final = 1e-3
 DEVICE_TOLERANCE: Final = 2e-2
 """More than two units in the last place of bfloat16."""
-_STATE_TOLERANCE: Final = 1e-5
+STATE_TOLERANCE: Final = 1e-5
 """For sums of values that are restored exactly."""
 _STATE_PARTS: Final = (Part.SCALER, Part.WEIGHTS, Part.MOMENTS)
 """They are those of the save only until the first update."""
@@ -153,7 +153,7 @@ class ScriptSteps(RepeatedSteps):
     ) -> None:
         records = _first_steps(records, resumed)
         super().__init__(rank, resumed, records, attempts)
-        self.tolerances = {Part.LOSSES: tolerance, Part.SCALER: _STATE_TOLERANCE}
+        self.tolerances = {Part.LOSSES: tolerance, Part.SCALER: STATE_TOLERANCE}
         self._knows_draws = len(records) > 1
 
     def judge(self, found: StepComparison) -> Result | None:
@@ -181,7 +181,7 @@ class FrameworkRepeats(RepeatedSteps):
         from_own_state: bool,
     ) -> None:
         super().__init__(rank, resumed, _first_steps(records, resumed), attempts)
-        self.tolerances = dict.fromkeys(_STATE_PARTS if from_own_state else [Part.SCALER], _STATE_TOLERANCE)
+        self.tolerances = dict.fromkeys(_STATE_PARTS if from_own_state else [Part.SCALER], STATE_TOLERANCE)
 
     def judge(self, found: StepComparison) -> Result | None:
         if Part.WEIGHTS in found.causes:

@@ -8,9 +8,11 @@ from typing import Any, Final
 from torch.utils.data import IterableDataset
 
 from zrun.core.errors import CheckpointError
+from zrun.core.host.storage_thread import StorageThread
 from zrun.formats.step_records import Part, StepComparison, StepRecord
 from zrun.restart.models.byte_view import dense, dtype_name
-from zrun.restart.verify.repeated_steps import DEVICE_TOLERANCE, HOST_TOLERANCE, RepeatedSteps
+from zrun.restart.verify.loop_measures import measure_grad_scaler
+from zrun.restart.verify.repeated_steps import DEVICE_TOLERANCE, HOST_TOLERANCE, STATE_TOLERANCE, RepeatedSteps
 from zrun.restart.verify.results import FoundRisk, Result, Risk, stream_differs
 from zrun.restart.verify.step_recorder import StepRecorder
 from zrun.state.audit.changes import Changes
@@ -48,7 +50,7 @@ class _SessionSteps(RepeatedSteps):
     """The iterable dataset that the batches come from, if any."""
 
     def judge(self, found: StepComparison) -> Result | None:
-        if not found.changes:
+        if not found.changes or found.causes[0] is Part.SCALER:
             return super().judge(found)
         if found.changes[0].name == "batch" and self.stream is not None:
             return stream_differs(self.stream, f"in step {found.step}")
@@ -84,12 +86,16 @@ class Audit:
         self._on_device = any(not parameter.is_cpu for parameter in train_state.parameters().values())
         self._changes = self._state_guard.wrap(Changes)(train_state)
         self._unregistered = self._optimizer_guard.wrap(Unregistered)(train_state, self._optimizer_guard)
-        self._recorder = StepRecorder(here)
+        self._recorder = StepRecorder(here, StorageThread())
         self._recorder.listener = self._compare
-        earlier = self._repeat_guard.wrap(self._recorder.read)(here.attempt - 1, step)
-        self._repeats = _SessionSteps(here, step, earlier or {})
+        earlier = self._repeat_guard.wrap(self._recorder.read)(here.attempt - 1, step) or {}
+        for record in earlier.values():
+            if record.step > step + 1:  # by then, rounding may have decided an overflow
+                record.parts.pop(Part.SCALER, None)
+        self._repeats = _SessionSteps(here, step, earlier)
         of_loss = DEVICE_TOLERANCE if self._on_device else HOST_TOLERANCE
         self._repeats.tolerances = {Part.SAMPLES: HOST_TOLERANCE, Part.RATES: HOST_TOLERANCE, Part.LOSSES: of_loss}
+        self._repeats.tolerances[Part.SCALER] = STATE_TOLERANCE
         self._reported_step = step
         models = [model for name, model in train_state.models.items() if not name.startswith("extra:")]
         self._inputs = Inputs(models, self._record_input, self._repeat_guard)
@@ -140,6 +146,8 @@ class Audit:
                     groups = self._train_state.param_groups()
                     rates = [group["lr"] for group in groups if isinstance(group.get("lr"), float)]
                     self._recorder.add(step, {Part.RATES: {"rates": sum(rates, 0.0)}})
+                    if scaler := measure_grad_scaler():
+                        self._recorder.add(step, {Part.SCALER: scaler})
         if self._unregistered is not None and not self._optimizer_guard.disabled:
             with self._optimizer_guard:
                 self._risks += self._unregistered.check()
