@@ -1,6 +1,7 @@
 """Decides whether zrun may delete a saved state: one of its checkpoints, or a save that it had a program make. Pure.
 
-Retention, the cache and the extra saves only propose deletions. Each collects the facts and asks `find_reason_to_keep`.
+Retention, the cache, the store of frozen tensors and the extra saves only propose deletions. Each collects the facts
+and asks `find_reason_to_keep`.
 """
 
 from dataclasses import dataclass
@@ -18,6 +19,8 @@ class SavedState:
     is_pinned: bool = False
     is_requested: bool = False
     """The user has asked for this save."""
+    is_referred_to: bool = False
+    """A checkpoint has left tensors out, because they are in this state."""
     changes: str = ""
     """Says how its files differ from those that zrun has saved, if they do."""
 
@@ -35,6 +38,7 @@ class Occasion(Enum):
     REWRITTEN = "the same step has been saved again, or the save was never finished"
     JOB_SUCCEEDED = "the job has succeeded, and the state is a cache"
     DISK_FULL = "an errno or a probe shows that the script has no space, and the state is a cache"
+    SHARED_PART = "the state only completes the checkpoints that refer to it"
     USER_COMMAND = "the user has asked to delete the checkpoints that no job resumes from"
 
 
@@ -45,6 +49,7 @@ def find_reason_to_keep(state: SavedState, ground: Successor | Occasion | None) 
         (state.is_being_read, "being read"),
         (state.is_pinned, "pinned"),
         (state.is_requested, "saved at your request"),
+        (state.is_referred_to, "a checkpoint needs it"),
         (bool(state.changes), state.changes),
     )
     for applies, reason in protections:

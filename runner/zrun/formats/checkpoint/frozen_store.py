@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.storage.path import StoragePath
+from zrun.formats.checkpoint.deletion import Occasion, SavedState, find_reason_to_keep
 from zrun.formats.checkpoint.manifest import CONTROL, scan
 
 FOLDER: Final = "frozen"
@@ -28,11 +29,16 @@ def find_unused(directory: StoragePath) -> Path | None:
     store = store_in(directory)
     if store is None or not store.is_dir():
         return None
+
     moved_aside = [folder for folder in store.parent.iterdir() if folder.name != "trash"]
-    for place in (directory, *moved_aside):
-        for found in scan(place, tensors=False):
-            if found.trouble is not None or (found.manifest is not None and found.manifest.omitted is not None):
-                return None
+    checkpoints = [checkpoint for place in (directory, *moved_aside) for checkpoint in scan(place, tensors=False)]
+    manifests = [checkpoint.manifest for checkpoint in checkpoints if checkpoint.manifest is not None]
+    state = SavedState(
+        is_readable=all(checkpoint.trouble is None for checkpoint in checkpoints),
+        is_referred_to=any(manifest.omitted is not None for manifest in manifests),
+    )
+    if find_reason_to_keep(state, Occasion.SHARED_PART):
+        return None
     return store
 
 
