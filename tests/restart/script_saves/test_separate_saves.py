@@ -45,6 +45,15 @@ def test_a_later_export_does_not_damage_the_checkpoint_beside_it(start, parse):
     assert parse(("--resume", {})) == "out/checkpoint-4"
 
 
+def test_a_fault_in_the_second_save_of_a_step_leaves_the_first(start, parse):
+    first = run(start(1), *FOLDERS).train(2)
+    save(first, 7, *FOLDERS, *state_in("out/best-{}"))
+    Path("out/best-7/optimizer.pt").write_bytes(b"PK")
+    start(2)
+    assert not Path("out/best-7").exists()
+    assert parse(("--resume", {})) == "out/checkpoint-7"
+
+
 def test_folders_with_different_optimizer_states_stay_together(start):
     first = start(1).train(2)
     save(first, 2, *state_in("out/actor"), "out/critic/model.pt")

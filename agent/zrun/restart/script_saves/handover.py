@@ -106,7 +106,7 @@ class Handover:
         cut = [path.name for path in save.state_files if path.exists() and not file_types.is_complete(path)]
         if not (lacking or cut) or not self.is_shared(save.id.attempt, min(save.created, default=None)):
             return
-        if moved := latest.set_aside(save, self._preserved):
+        if moved := latest.set_aside(latest.without_whole_checkpoint(save, self._saves), self._preserved):
             defect = f"lacks {lacking}" if lacking else f"has an incomplete {cut[0]}"
             self._rank.warn(
                 f"the save after step {save.id.step} was cut off and {defect}. It is now in {moved[0].parent}"

@@ -153,6 +153,17 @@ def _number(names: list[str], step: int) -> int | None:
     return near[0] if near else first[0] if len(first) == 1 else None
 
 
+def without_whole_checkpoint(save: Save, saves: Sequence[Save]) -> Save:
+    """Return the part of a cut-off save that has to go. A checkpoint stays if the fault has only hit a further save."""
+    checkpoint = _without_extras(save, saves)
+    if not checkpoint.state_files or not _is_complete(checkpoint, saves):
+        return save
+
+    files = {path: kind for path, kind in save.files.items() if path not in checkpoint.files}
+    needed_folders = {folder for path in checkpoint.state_files for folder in path.parents}
+    return replace(save, files=files, folders=save.folders - needed_folders)
+
+
 def set_aside(save: Save, preserved: Path) -> list[Path]:
     """Move what an unfinished save created out of the script's sight, and return where it went. Nothing is deleted.
 
