@@ -3,11 +3,13 @@
 Every fault comes from outside, and nobody helps the job afterwards.
 """
 
+import json
 import os
 import shutil
 import signal
 import subprocess
 import sys
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -15,6 +17,9 @@ from tests.build_cache import cached, numerical_facts
 from tests.e2e.conftest import ROOT, Job
 from tests.null_gpu.conftest import null_gpu_env, torch_version  # noqa: F401 - fixtures
 from tests.stories.checker import COMPLAINT
+
+from zrun.core.run_dir import RunFolder
+from zrun.formats.batches.records import RankRecord
 
 SOURCES = [ROOT / "examples/sharded" / name for name in ("train.py", "tiny_inputs.py", "zero3.json")]
 JOB_FILE = ROOT / "examples/sharded/job.yaml"
@@ -78,7 +83,25 @@ class ShardedJob:
         assert len(list((self.job.folder / "runs").iterdir())) == 1
         assert self.job.verdict["resume_risks"] == []
         assert [line for line in self.job.output().splitlines() if COMPLAINT.search(line)] == []
+        self._check_batch_ids()
         return self.job.verdict
+
+    def _check_batch_ids(self):
+        """Each rank has a batch of its own in each step, and the same one in every attempt."""
+        run = RunFolder(next(self.job.folder.glob("runs/*")))
+        names = {}
+        for attempt, rank in product(range(1, self.attempt + 1), range(2)):
+            steps = RankRecord.read(run.batch_records(attempt), rank).steps
+            for step in sorted(steps)[:-1]:  # a fault may have come between the last step's micro-batches
+                assert names.setdefault((step, rank), steps[step]) == steps[step], (attempt, rank, step)
+        assert len(set(map(tuple, names.values()))) == len(names)
+
+        listed = json.loads(self.job.zrun("batches", "--step", "2", "--json").stdout)
+        assert [share["batch"] for share in listed["ranks"]] == names[2, 0] + names[2, 1]
+        assert all(share["stream_batches"] for share in listed["ranks"])
+        losses = [line for line in self.job.log_lines(self.attempt, 0) if "'loss'" in line["msg"]]
+        assert losses
+        assert all(line["batch"] for line in losses)
 
     def end(self):
         self.slurm.command("scancel", "--signal=KILL", "--full", "--user=root")

@@ -6,9 +6,6 @@ from tests.combinations import checks
 def gaps_of(row):
     """Return the checks that this row is expected to fail, each with the missing behaviour."""
     gaps = {}
-    if row.data == "stream" and row.loop != "session":
-        gaps[checks.check_batch_ids] = "the batches of a stream have no ids"
-
     if row.event == "resize" and row.loop in ("trainer", "lightning"):
         gaps[checks.check_rates] = "after a change of the global batch, the learning rate jumps"
         if row.loop == "trainer" or row.data == "stream":

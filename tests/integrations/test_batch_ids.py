@@ -2,6 +2,7 @@
 
 import json
 import sys
+import threading
 from pathlib import Path
 
 import pytest
@@ -33,7 +34,7 @@ def observed(tmp_path_factory):
 def test_each_step_names_the_samples_that_it_got(observed):
     seen, record = observed
     loops = {name: list(steps) for name, steps in seen["loops"].items()}
-    assert [name for name, _ in loops.pop("stream")] == [None, None]
+    assert [record.stream_batches(name)[0].number for name, _ in loops.pop("stream")] == [1, 2]
     unsure = [loops["prefetched"].pop(0), loops["prefetched"].pop(0), loops["accumulated"].pop(1)]
     for name, samples in unsure:  # whether the loader reads ahead is not known yet
         assert set(samples) < set(record.samples(name))
@@ -99,6 +100,26 @@ def test_records_are_bounded_and_survive_a_new_agent(tmp_path, monkeypatch):
     record = records.RankRecord(kept)
     assert record.steps == {step: [f"b{step}"] for step in range(min(record.steps), 61)}
     assert (record.samples("b60"), record.samples("b1"), record.samples("loop")) == ([60], None, None)
+
+
+def test_a_stalled_run_directory_does_not_stall_the_record(tmp_path, monkeypatch):
+    answers = threading.Event()
+    open_append = records.open_append
+
+    def stalled_open(path):
+        assert threading.current_thread() is not threading.main_thread()
+        answers.wait()
+        return open_append(path)
+
+    monkeypatch.setattr(records, "open_append", stalled_open)
+    monkeypatch.setattr("zrun.core.host.storage_thread.STALL_S", 0.01)
+    writer = records.RecordWriter(tmp_path, 0, may_stall=True)
+    for step in (1, 2):
+        writer.write(f"b{step}", samples=f"[{step}]", step=step)
+    assert writer.read().steps == {}
+    answers.set()
+    writer.close()
+    assert writer.read().steps == {1: ["b1"], 2: ["b2"]}
 
 
 BAD_SAMPLE = """

@@ -10,6 +10,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.records import RankRecord
 from zrun.formats.step_records import Part, StepComparison, StepRecord, Tolerances, compare
+from zrun.restart.verify.repeated_stream import RepeatedStream
 from zrun.restart.verify.results import Agreed, FoundRisk, Result, Risk
 from zrun.watch.errors import samples
 from zrun.watch.rank.context import RankContext
@@ -28,6 +29,7 @@ _ORDER_HINT: Final = (
     "Make each epoch's order depend only on a seed and the epoch's number, not on the epochs before it, and on a "
     "resume skip the batches that it has already used."
 )
+_STREAM_HINT: Final = f"Unless just a random augmentation differs, samples may be repeated or omitted. {_ORDER_HINT}"
 _LOSS_HINT: Final = (
     "Save and load all that the loss depends on: the position in the data, the states of the random generators, "
     "buffers, and any other model."
@@ -41,6 +43,7 @@ class RepeatedSteps:
     batches, of the first of `attempts` that has trained on. Reading that is slow, so later steps are compared in runs
     that double in length. The indices are no longer compared once they cannot tell: after a change of the dataset's
     length or of the number of ranks, or if a step's record has more or less than its batch, as with a prefetcher.
+    A stream's content takes the place of the indices, as far as `RepeatedStream` takes it for evidence.
 
     A subclass chooses the `tolerances`, and what a comparison means, in `judge`.
     """
@@ -58,6 +61,7 @@ class RepeatedSteps:
         batches = (RankRecord.read(run.batch_records(attempt), rank.rank) for attempt in attempts)
         self._batches = next((one for one in batches if resumed + 1 in one.steps), RankRecord([]))
         self._last_batch = max(self._batches.steps, default=0)
+        self._stream = RepeatedStream(self._batches)
         self._trained: set[str] = set()
         """After a difference in the interrupted epoch: the samples that it had used before the save."""
 
@@ -78,15 +82,25 @@ class RepeatedSteps:
             if not samples.replaced.isdisjoint(indices):  # a sample has become unreadable, so the weights go apart
                 self.records.clear()
                 continue
-            if indices and step in batches.passes and self._batches.passes[step][1:] == batches.passes[step][1:]:
-                before.add({Part.SAMPLES: {"indices": indices}})
-                now.add({Part.SAMPLES: {"indices": batches.used_in(step)}})
+
+            evidence = None
+            if step <= self._last_batch and self._has_same_layout(step, batches):
+                evidence = (indices, batches.used_in(step)) if indices else self._stream.evidence(step, batches)
+            if evidence is not None:
+                before.add({Part.SAMPLES: {"indices": evidence[0]}})
+                now.add({Part.SAMPLES: {"indices": evidence[1]}})
+
             found = self._compare(before, now)
             if step in self._batches.steps and Part.SAMPLES not in found.compared:
                 self._last_batch = 0
             results += self._conclude(found)
         self._compared = newest.step
         return results
+
+    def _has_same_layout(self, step: int, batches: RankRecord) -> bool:
+        """Return whether both attempts have read the step from a dataset of one length, on as many ranks."""
+        earlier = self._batches.passes
+        return step in earlier and step in batches.passes and earlier[step][1:] == batches.passes[step][1:]
 
     def compare_values(self, now: StepRecord) -> list[Result]:
         """Compare some values of a step, as they arrive."""
@@ -118,6 +132,8 @@ class RepeatedSteps:
             return FoundRisk(Risk.OPTIMIZER_DIFFERS, "after the resume, the loss scaler's state is not as before", hint)
         if found.causes[0] is not Part.SAMPLES:
             return FoundRisk(Risk.LOSS_DIFFERS, f"{step} has another loss than before", _LOSS_HINT)
+        if not self._batches.used_in(found.step):
+            return FoundRisk(Risk.BATCH_DIFFERS, f"{step} got other data from the stream than before", _STREAM_HINT)
         passes = self._batches.passes
         done = [one for one, name in passes.items() if one <= self._resumed and name == passes[found.step]]
         self._trained = {sample for one in done for sample in self._batches.used_in(one)}

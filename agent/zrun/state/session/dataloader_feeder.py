@@ -16,6 +16,7 @@ from zrun.core import env
 from zrun.core.batches.batch_id import BatchId, batch_digest, ordinal_of
 from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.errors import UsageError
+from zrun.formats.batches.records import StreamBatch
 from zrun.restart.verify.results import FoundRisk, Risk, stream_differs
 from zrun.state.components import rng
 from zrun.state.components.progress import Progress
@@ -288,6 +289,8 @@ class DataLoaderFeeder(Feeder):
         indices = getattr(self._pass, "current", None)
         if record is not None and indices is not None and (samples := describe_indices(indices)):
             record.write(str(self.upcoming()), samples=samples, step=step)
+        elif record is not None and self._iterable:
+            record.write(str(self.upcoming()), stream=StreamBatch(self.batch_index + 1, None), step=step)
 
     def _other_data(self) -> FoundRisk:
         if self._iterable:

@@ -16,6 +16,7 @@ _SAMPLED_ITEMS: Final = 8
 _SAMPLED_LEAVES: Final = 16
 _CHUNK_BYTES: Final = 1 << 20
 _MAX_DEPTH: Final = 4
+_UNREADABLE: Final = b"?"
 
 
 def is_array(value: Any) -> bool:
@@ -86,6 +87,16 @@ def sampled_digest(value: Any, total: int = 0) -> int:
     return total
 
 
+def host_digest(value: Any) -> int | None:
+    """Like `sampled_digest`, but None if the sample has nothing that can be read on the host."""
+    total = None
+    for leaf in islice(leaves(value), _SAMPLED_LEAVES):
+        is_on_device = isinstance(leaf, torch.Tensor) and not leaf.is_cpu
+        if not is_on_device and (content := _sampled_bytes(leaf)) != _UNREADABLE:
+            total = crc32(content, total or 0)
+    return total
+
+
 def _sampled_bytes(leaf: Any) -> bytes:
     if is_dense(leaf):
         if not leaf.is_cpu:
@@ -97,4 +108,4 @@ def _sampled_bytes(leaf: Any) -> bytes:
         return ascii(leaf[:: 1 + len(leaf) // _SAMPLED_ELEMENTS]).encode()
     if type(leaf) in SCALARS or (type(leaf).__module__ == "numpy" and getattr(leaf, "ndim", None) == 0):
         return ascii(leaf).encode()
-    return b"?"
+    return _UNREADABLE

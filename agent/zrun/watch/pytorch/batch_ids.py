@@ -1,4 +1,4 @@
-"""Names the batches of a script's own map-style DataLoader by their samples. It changes nothing about a read.
+"""Names the batches of a script's own DataLoader, and shows and records them. It changes nothing about a read.
 
 The hooks see when a batch is *read*, which is not always when it is used:
 
@@ -6,7 +6,8 @@ The hooks see when a batch is *read*, which is not always when it is used:
   form one batch. Autograd's node counter and the optimizer's steps tell whether anything was computed.
 - A prefetcher hands out each batch only after reading the next. `ReadAhead` finds out how far ahead it is.
 
-During a read, the rank shows the batch that it waits for, and afterwards the one that the script has received.
+During a read, the rank shows the batch that it waits for, and afterwards the one that the script has received. A
+stream's batch has no name until it has arrived.
 """
 
 import dis
@@ -15,40 +16,36 @@ import sys
 from collections import deque
 from contextlib import suppress
 from types import FrameType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import torch
+from torch.utils.data import IterableDataset
 
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
-from zrun.watch.objects.indices import describe_indices
 from zrun.watch.observers import Observers
+from zrun.watch.pytorch.batch_names import NamedBatch, name_indexed_batch, name_stream_batch
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps import reads
+from zrun.watch.steps.optimizers import optimizer_steps_of
 from zrun.watch.steps.reads import PassRecord, ReadListener
+from zrun.watch.steps.training import training_of
 
 _MAX_AHEAD: Final = 2
 _MAX_PARTS: Final = 1024
 """A script that reads more batches in a row skips them."""
 _CALLER_DEPTH: Final = 32
 """A captured loop reads its skipped batches from deep inside zrun."""
-_PASSING_ON: Final = ("zrun.", "tqdm.")
+_LIGHTNING: Final = ("lightning.pytorch", "pytorch_lightning")
+_PASSING_ON: Final = (
+    "zrun.",
+    "tqdm.",
+    "torchdata.stateful_dataloader.",
+    *(f"{package}.utilities.combined_loader" for package in _LIGHTNING),
+)
 """Modules that hand each batch on at once."""
-_LEADS: Final = {
-    ("accelerate.data_loader", "__iter__"): 1,
-    ("accelerate.data_loader", "_fetch_batches"): _MAX_AHEAD + 1,  # reads for all ranks, so no batch is named
-}
-
-
-class NamedBatch(NamedTuple):
-    """A batch's id, and the samples from which that is derived."""
-
-    id: BatchId
-    name: str
-    """The id as text."""
-    samples: str
-    """The indices, as a list in JSON."""
+_FETCHERS: Final = tuple(f"{package}.loops.fetchers" for package in _LIGHTNING)
 
 
 class ReadAhead:
@@ -61,6 +58,8 @@ class ReadAhead:
 
     def __init__(self, name: str) -> None:
         self.ahead: int | None = None
+        self.dropped = 0
+        """How many more batches the caller reads only to skip them."""
         self.name = name
         """The name of the pass in the record of batches."""
         self._recent: deque[NamedBatch | None] = deque(maxlen=_MAX_AHEAD + 1)
@@ -69,6 +68,9 @@ class ReadAhead:
 
     def received(self, batch: NamedBatch | None, computed: object) -> list[NamedBatch]:
         """Count a read, also the one that finds the end. Return the batches that it gives to the script."""
+        if self.dropped:
+            self.dropped -= 1
+            return []
         self._recent.append(batch)
         if self.ahead is None:
             if computed != self._computed:
@@ -86,21 +88,74 @@ class ReadAhead:
         return [] if given is None else [given]
 
 
-class BatchNamer:
-    """Follows the iterators that the training thread reads, and keeps the rank's batch id and record up to date."""
+class ReceivedBatches:
+    """Keeps the rank's batch id and its record up to date. Batches with no computation between them share one id."""
 
-    def __init__(self, observers: Observers) -> None:
-        self._rank = observers.rank
-        self._training = observers.training
-        self._optimizers = observers.optimizers
-        self._guard = observers.guard
-        self._indices: Any = None
-        """The indices from which `_reading` was named."""
-        self._reading: NamedBatch | None = None
+    def __init__(self, rank: RankContext) -> None:
+        self.for_all_ranks: list[NamedBatch] | None = None
+        """While Accelerate reads for all ranks, this takes the batches, because they are not this rank's own."""
+        self._rank = rank
+        self._training = training_of(rank)
+        self._optimizers = optimizer_steps_of(rank)
         self._used: BatchId | None = None
         self._parts = 0
         self._passes = 0
         self._computed: object = None
+
+    def name_pass(self, dataset: Any) -> str:
+        """Return the name of a new pass in the record of batches."""
+        self._passes += 1
+        size = 0
+        if not isinstance(dataset, IterableDataset):  # a stream may read all its data to find its length
+            with suppress(Exception):  # with a sampler of its own, it needs no length
+                size = len(dataset)
+        return f"[{self._passes},{size},{self._rank.world_size}]"
+
+    def computed(self) -> object:
+        """Return a value that changes with each computation."""
+        return torch.autograd._get_sequence_nr(), self._optimizers.calls  # type: ignore[attr-defined]  # noqa: SLF001
+
+    def add(self, batches: list[NamedBatch], pass_name: str, *, training: bool, ends_pass: bool = False) -> None:
+        """Show and record the batches that a read has given to the script."""
+        computed = self.computed()
+        if not training or computed != self._computed or self._parts >= _MAX_PARTS or (ends_pass and not batches):
+            self._used = None
+            self._parts = 0
+            self._computed = computed if training else None
+        if self._rank.rereading:
+            batches = []
+        for batch in batches:
+            self._use(batch, pass_name, training=training)
+        self._rank.show_batch(self._used)
+
+    def _use(self, batch: NamedBatch, pass_name: str, *, training: bool) -> None:
+        rank = self._rank
+        parts = () if self._used is None else (str(self._used), batch.name)
+        self._used = BatchId.of_content("+".join(parts)) if parts else batch.id
+        self._parts += 1
+        if rank.batch_record is None or rank.heartbeat is None:
+            return
+
+        if batch.stream is not None:
+            rank.batch_record.write(batch.name, stream=batch.stream)
+        if training:
+            step = max(rank.heartbeat.completed(), self._training.step) + 1  # they differ in a resume's first step
+            rank.batch_record.write(str(self._used) if parts else batch.name, parts=parts, step=step, of=pass_name)
+
+
+class BatchNamer:
+    """Follows the iterators that the training thread reads, and passes their batches to `ReceivedBatches`."""
+
+    def __init__(self, observers: Observers) -> None:
+        self._rank = observers.rank
+        self._training = observers.training
+        self._guard = observers.guard
+        self._received = observers.rank.part(ReceivedBatches)
+        self._indices: Any = None
+        """The indices from which `_reading` was named."""
+        self._reading: NamedBatch | None = None
+        self._is_in_stream = False
+        """The rank reads a stream. A loader inside that stream gives its batches to it, and not to the script."""
 
     def request(self, batches: Any, record: PassRecord, indices: Any) -> Any:
         """Show the batch that the rank is about to load itself. A worker's is shown when the script asks for it."""
@@ -109,12 +164,7 @@ class BatchNamer:
         return indices
 
     def _wait_for(self, batches: Any, indices: Any) -> None:
-        samples = None if indices is None else describe_indices(indices)
-        kind = type(batches._dataset).__name__  # noqa: SLF001
-        batch = None
-        if samples is not None:
-            batch_id = BatchId.of_content(f"{kind}{samples}")
-            batch = NamedBatch(batch_id, str(batch_id), samples)
+        batch = name_indexed_batch(batches._dataset, indices)  # noqa: SLF001
         self._indices = indices
         self._reading = batch
         if batch is not None and self._rank.batch_record is not None:
@@ -126,66 +176,72 @@ class BatchNamer:
         if self._rank.names_batches:
             self._guard.disabled = True  # a Session names them from now on
             return
-        if not record.in_training_thread:
+        if not record.in_training_thread or self._is_in_stream:
             return
         self._indices = None
         self._reading = None
-        if record.in_workers:
+        if record.in_workers or record.is_stream:
             self._wait_for(batches, record.indices)
-        _, error = yield
-        if record.indices is not self._indices:  # workers that deliver out of order, or a loader inside the dataset
-            self._wait_for(batches, record.indices)
-        if ReadAhead not in record.parts and record.indices is not None:
-            self._passes += 1
-            size = 0
-            with suppress(Exception):  # with a sampler of its own, it needs no length
-                size = len(batches._dataset)  # noqa: SLF001
-            record.parts[ReadAhead] = ReadAhead(f"[{self._passes},{size},{self._rank.world_size}]")
-        if ReadAhead not in record.parts:
-            self._rank.show_batch(None)
-        elif error is None or isinstance(error, StopIteration):  # otherwise the batch that failed stays shown
-            self._end(record, error)
 
-    def _end(self, record: PassRecord, error: StopIteration | None) -> None:
-        rank = self._rank
+        self._is_in_stream = record.is_stream
+        content, error = yield
+        self._is_in_stream = False
+
+        if record.is_stream and error is None:
+            # zrun's seek sets the iterator's count, and so does that of a StatefulDataLoader.
+            self._reading = name_stream_batch(batches._num_yielded, content)  # noqa: SLF001
+        elif record.indices is not self._indices:  # workers that deliver out of order, or a loader inside the dataset
+            self._wait_for(batches, record.indices)
+        if error is None or isinstance(error, StopIteration):  # otherwise the batch that failed stays shown
+            self._end(batches, record, ends_pass=error is not None)
+
+    def _end(self, batches: Any, record: PassRecord, *, ends_pass: bool) -> None:
+        received = self._received
+        if received.for_all_ranks is not None:
+            if self._reading is not None:
+                received.for_all_ranks.append(self._reading)
+            return
+        if ReadAhead not in record.parts:
+            if self._reading is None and record.indices is None:
+                self._rank.show_batch(None)
+                return
+            record.parts[ReadAhead] = ReadAhead(received.name_pass(batches._dataset))  # noqa: SLF001
+
         reader = record.parts[ReadAhead]
+        training = not (record.is_evaluation or self._rank.rereading)
         if reader.ahead is None:
-            reader.ahead = _known_lead()
-        training = not (record.is_evaluation or rank.rereading)
-        computed = (torch.autograd._get_sequence_nr(), self._optimizers.calls)  # type: ignore[attr-defined]  # noqa: SLF001
+            _learn_from_caller(reader)
         if not training and reader.ahead is None:
             reader.ahead = 0  # an evaluation's computations cannot be seen
-        given = reader.received(self._reading, computed)
-        if not training or computed != self._computed or self._parts >= _MAX_PARTS or (error and not given):
-            self._used = None
-            self._parts = 0
-            self._computed = computed if training else None
-        for batch in given:
-            self._use(batch, reader, training=training)
-        rank.show_batch(self._used)
-        if error and training:
+
+        given = reader.received(self._reading, received.computed())
+        received.add(given, reader.name, training=training, ends_pass=ends_pass)
+        if ends_pass and training:
             for listener in self._training.epoch_listeners:
                 listener()
 
-    def _use(self, batch: NamedBatch, reader: ReadAhead, *, training: bool) -> None:
-        rank = self._rank
-        parts = () if self._used is None else (str(self._used), batch.name)
-        self._used = BatchId.of_content("+".join(parts)) if parts else batch.id
-        self._parts += 1
-        if training and rank.batch_record is not None and rank.heartbeat is not None:
-            step = max(rank.heartbeat.completed(), self._training.step) + 1  # they differ in a resume's first step
-            rank.batch_record.write(str(self._used) if parts else batch.name, parts=parts, step=step, of=reader.name)
 
-
-def _known_lead() -> int | None:
-    """Return by how many batches the caller reads ahead, if it is a known loader or a plain `for` loop."""
+def _learn_from_caller(reader: ReadAhead) -> None:
+    """Set by how many batches the caller reads ahead, if it is a known loader or a plain `for` loop."""
     frame = sys._getframe(1)  # noqa: SLF001
     for _ in range(_CALLER_DEPTH):
         module = frame.f_globals.get("__name__", "")
         if not module.startswith(_PASSING_ON) or frame.f_back is None:
-            return 0 if _is_plain_loop(frame) else _LEADS.get((module, frame.f_code.co_name))
+            break
         frame = frame.f_back
-    return None
+    else:
+        return
+
+    caller = (module, frame.f_code.co_name)
+    if _is_plain_loop(frame):
+        reader.ahead = 0
+    elif caller == ("accelerate.data_loader", "__iter__"):
+        reader.ahead = 1
+        reader.dropped = getattr(frame.f_locals.get("self"), "skip_batches", 0)
+    elif caller == ("accelerate.data_loader", "_fetch_batches"):  # without dispatched_batches.py, none is named
+        reader.ahead = _MAX_AHEAD + 1
+    elif module in _FETCHERS and hasattr(fetcher := frame.f_locals["self"], "prefetch_batches"):
+        reader.ahead = fetcher.prefetch_batches if fetcher.length is None else 0
 
 
 def _is_plain_loop(frame: FrameType) -> bool:

@@ -360,5 +360,6 @@ def arm() -> tuple[RankContext, Path | None]:
     if folder:
         wake = wake_path(Path(shm)) if shm else None
         rank.notes = RankEventWriter(folder / f"rank-{rank.rank}.notes", wake)
-        rank.batch_record = RecordWriter(folder, rank.rank)
+        is_in_run_dir = folder == Path(env.get(env.ATTEMPT_DIR))  # the node has no local folder for its spools
+        rank.batch_record = RecordWriter(folder, rank.rank, may_stall=is_in_run_dir)
     return rank, folder

@@ -397,6 +397,18 @@ _TORCH: Final = (
         ),
     ),
     Feature(
+        "dispatched-batch-ids",
+        ("accelerate.data_loader",),
+        "watch.pytorch.dispatched_batches:install",
+        "where Accelerate has rank 0 read for all ranks, incidents and logs name no batch",
+        (
+            Hook("DataLoaderDispatcher.__iter__", "Reports the batch that the script receives"),
+            Hook("DataLoaderDispatcher._fetch_batches", "Finds the id of this rank's batch"),
+            Hook("get_data_structure", "Adds the ids to the description of the batches that rank 0 sends"),
+        ),
+        needs=("batch-ids",),
+    ),
+    Feature(
         "failing-sample",
         _LOADER,
         "watch.pytorch.failed_batches:install",

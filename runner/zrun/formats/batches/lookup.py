@@ -52,6 +52,7 @@ def _rank_records(folder: Path) -> Iterator[tuple[int, RankRecord]]:
 def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch: str | None) -> dict[str, Any]:
     """Describe the newest attempt that has the batch. `samples` has those of all ranks, and `ranks` who read which.
 
+    A stream has no indices, so a rank's `stream_batches` has the numbers of its batches in the loader's pass.
     For a step, `earlier` has the attempts in which it got other batches. For an id, `uses` has every step that got it.
     """
     if batch is not None:
@@ -66,6 +67,8 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
             for name in [batch] if batch is not None else record.steps.get(step or 0, []):
                 if (samples := record.samples(name)) is not None:
                     shares.append({"rank": rank, "batch": name, "samples": samples})
+                    if parts := record.stream_batches(name):
+                        shares[-1]["stream_batches"] = [part.number for part in parts]
                     uses |= {(attempt, used) for used in record.steps_of(name)} if batch is not None else set()
         if shares and not any(all(share in one["ranks"] for share in shares) for one in versions):
             versions.append({"attempt": attempt, "ranks": shares})
@@ -101,7 +104,7 @@ def read_facts(run: RunFolder, checkpoints: StoragePath) -> DataFacts:
     if not found:
         raise NotFoundError(
             f"no data order is recorded for {run.job}",
-            "its script reads neither a Loader nor a map-style DataLoader, or has not started training",
+            "its script reads neither a Loader nor a DataLoader, or has not started training",
         )
     return max(found, key=lambda facts: len(facts.ended))
 

@@ -4,6 +4,7 @@ A rank appends JSON lines to numbered segments in its spool directory, and the a
 Only the newest segments are kept. A line has `batch`, an id, and any of these:
 
     samples   the batch's indices in the dataset
+    stream    in their place: the batch's number in its pass over a stream, and a digest of its content or null
     parts     the ids of the earlier lines that together form this batch
     step      the step that used the batch
     pass      with `step`: the number of the loader's pass in this process, the dataset's length and the world size
@@ -14,14 +15,28 @@ import json
 import os
 import re
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zrun.core.host.private_files import KeptFile, open_append, read_plain
+from zrun.core.host.storage_thread import StorageThread
 
 SEGMENT_BYTES: Final = 1 << 20
 KEPT_SEGMENTS: Final = 3
 _NAME: Final = re.compile(r"rank-(\d+)\.(\d+)\.batches")
+
+
+class StreamBatch(NamedTuple):
+    number: int
+    """Its position in the loader's pass, from 1."""
+    digest: int | None
+    """Of a sample of its content. None if that was not read."""
+
+
+def describe_stream_batches(numbers: list[int]) -> str:
+    noun = "batch" if len(numbers) == 1 else "batches"
+    return f"{noun} {', '.join(map(str, numbers))} of the stream"
 
 
 def segment_path(folder: Path, rank: int, number: int) -> Path:
@@ -38,19 +53,34 @@ def list_segments(folder: Path) -> list[tuple[int, int]]:
 
 
 class RecordWriter:
-    """One write(2) per line, so that the batch of a killed rank is on record. A full disk only loses lines."""
+    """One write(2) per line, so that the batch of a killed rank is on record. A full disk only loses lines.
 
-    def __init__(self, folder: Path, rank: int) -> None:
+    If the folder `may_stall`, a storage thread writes the lines, and the training does not wait for the stall's end.
+    """
+
+    def __init__(self, folder: Path, rank: int, *, may_stall: bool = False) -> None:
         self._folder, self._rank = folder, rank
         self._number = self._size = 0
         self._file = KeptFile()
+        self._may_stall = may_stall
+        self._storage: StorageThread | None = None
 
-    def write(self, batch: str, *, samples: str = "", parts: tuple[str, ...] = (), step: int = 0, of: str = "") -> None:
+    def write(
+        self,
+        batch: str,
+        *,
+        samples: str = "",
+        stream: StreamBatch | None = None,
+        parts: tuple[str, ...] = (),
+        step: int = 0,
+        of: str = "",
+    ) -> None:
         """`samples` and the pass that it is `of` are lists in JSON."""
         line = f'{{"batch":"{batch}"'
         line += f',"step":{step}' if step else ""
         line += f',"parts":{json.dumps(parts)}' if parts else ""
         line += f',"samples":{samples}' if samples else ""
+        line += f',"stream":{json.dumps(stream)}' if stream else ""
         self._append(line + (f',"pass":{of}' if of else ""))
 
     def renumber(self, was: int, step: int) -> None:
@@ -58,12 +88,26 @@ class RecordWriter:
             self._append(f'{{"step":{step},"was":{was}')
 
     def read(self) -> "RankRecord":
-        return RankRecord.read(self._folder, self._rank)
+        """Return an empty record while the storage is stalled."""
+        if self._storage is None:
+            return RankRecord.read(self._folder, self._rank)
+        with suppress(OSError):
+            return self._storage.call(partial(RankRecord.read, self._folder, self._rank))
+        return RankRecord([])
 
     def _append(self, line: str) -> None:
+        if not self._may_stall:
+            self._write_line(line)
+            return
+        if self._storage is None:
+            self._storage = StorageThread()
+        with suppress(OSError):
+            self._storage.post(partial(self._write_line, line))
+
+    def _write_line(self, line: str) -> None:
         with suppress(OSError):
             if self._size >= SEGMENT_BYTES:
-                self.close()
+                self._file.close()
                 self._number, self._size = self._number + 1, 0
                 segment_path(self._folder, self._rank, self._number - KEPT_SEGMENTS).unlink(missing_ok=True)
             if not self._file.is_open():
@@ -71,6 +115,10 @@ class RecordWriter:
             self._size += os.write(self._file.descriptor, f"{line}}}\n".encode())
 
     def close(self) -> None:
+        if self._storage is not None:
+            self._storage.finish()
+            self._storage.close()
+            self._storage = None
         self._file.close()
 
 
@@ -100,6 +148,9 @@ class RankRecord:
         batch, parts = str(line["batch"]), [*map(str, line["parts"])] if "parts" in line else []
         if parts or isinstance(line.get("samples"), list):
             self._contents[batch] = {"parts": parts} if parts else {"samples": line["samples"]}
+        elif "stream" in line:
+            number, digest = line["stream"]
+            self._contents[batch] = {"stream": [StreamBatch(int(number), digest)]}
         if isinstance(step := line.get("step"), int):
             used = self.steps.setdefault(step, [])
             if parts and used[-1:] == parts[:1]:
@@ -111,8 +162,20 @@ class RankRecord:
         """Return a step's samples as text, because they need not be hashable."""
         return [str(sample) for batch in self.steps.get(step, ()) for sample in self.samples(batch) or ()]
 
+    def content_of(self, step: int) -> list[str]:
+        """Return the digests of a step's batches from streams."""
+        parts = (part for batch in self.steps.get(step, ()) for part in self.stream_batches(batch))
+        return [str(part.digest) for part in parts if part.digest is not None]
+
     def samples(self, batch: str) -> list[Any] | None:
-        """Return None unless all of the batch is on record."""
+        """Return None unless all of the batch is on record. A stream's batch has no samples that zrun can name."""
+        return self._collect(batch, "samples")
+
+    def stream_batches(self, batch: str) -> list[StreamBatch]:
+        """Return the parts of the batch that come from a stream."""
+        return self._collect(batch, "stream") or []
+
+    def _collect(self, batch: str, key: str) -> list[Any] | None:
         found: list[Any] = []
         waiting = [batch]
         for _ in range(SEGMENT_BYTES):  # a damaged record may have a cycle
@@ -120,7 +183,7 @@ class RankRecord:
                 return found
             if (content := self._contents.get(waiting.pop())) is None:
                 break
-            found += content.get("samples", ())
+            found += content.get(key, ())
             waiting += reversed(content.get("parts", ()))
         return None
 

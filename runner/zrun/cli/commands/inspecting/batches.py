@@ -20,6 +20,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.decisions.views.decoding import decode
 from zrun.formats.batches.lookup import describe_batch, look_up, read_facts
+from zrun.formats.batches.records import describe_stream_batches
 
 
 @job_command
@@ -60,17 +61,26 @@ def _locate(target: Target) -> tuple[RunFolder, StoragePath, list[str]]:
 
 def _format_recorded(found: BatchContents) -> list[str]:
     used = "skipped" if found["skipped"] else f"step {found['step']}" if found["step"] else "used in no step"
-    lines = [f"{used}, attempt {found['attempt']}, {len(found['samples'])} samples, as {found['samples_are']}"]
+    lines = [f"{used}, attempt {found['attempt']}"]
+    if found["samples"]:
+        lines[0] += f", {len(found['samples'])} samples, as {found['samples_are']}"
     lines += _format_shares(found["ranks"])
     for other in found["earlier"]:
-        lines += [f"{used}, attempt {other['attempt']}, had other samples", *_format_shares(other["ranks"])]
+        difference = "other samples" if found["samples"] else "another position or content"
+        lines += [f"{used}, attempt {other['attempt']}, had {difference}", *_format_shares(other["ranks"])]
     if len(uses := found["uses"]) > 1:
         lines.append("used in " + ", ".join(f"step {use['step']} of attempt {use['attempt']}" for use in uses))
     return lines
 
 
 def _format_shares(shares: list[dict[str, Any]]) -> list[str]:
-    return [f"  rank {one['rank']}, {one['batch']}: {', '.join(map(json.dumps, one['samples']))}" for one in shares]
+    lines = []
+    for share in shares:
+        contents = list(map(json.dumps, share["samples"]))
+        if numbers := share.get("stream_batches"):
+            contents.append(describe_stream_batches(numbers))
+        lines.append(f"  rank {share['rank']}, {share['batch']}: {', '.join(contents)}")
+    return lines
 
 
 def _format_batch(found: BatchContents) -> list[str]:
