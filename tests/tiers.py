@@ -142,9 +142,19 @@ def pytest_collectreport(report):
     pytest_runtest_logreport(report)
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_report_teststatus(report, config):
+    """The quick run counts the tests of the larger runs under the option that runs them."""
+    if not (config.getoption("--no-processes") and report.skipped) or hasattr(report, "wasxfail"):
+        return None
+    reason = config.pluginmanager.getplugin("tests.no_processes").REASON
+    option = "--full" if report.longrepr[-1].endswith(reason) else "--system"
+    return f"left to {option}", "-", f"LEFT TO {option}"
+
+
 def pytest_terminal_summary(terminalreporter):
     if _skipped and terminalreporter.config.getoption("--no-processes"):
-        terminalreporter.section("skipped")
+        terminalreporter.section("left to the larger runs")
         for reason, count in Counter(reason for _, reason in _skipped).most_common():
             terminalreporter.line(f"{count:4} {reason}")
         terminalreporter.line("./tests/run --full runs those that start a process, and --system runs all of them")
