@@ -29,12 +29,12 @@ from unittest.mock import patch
 
 import torch
 
-from zrun.core.ipc.snapshots import KINDS, label
+from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, label
 from zrun.formats.checkpoint.manifest import MANIFEST, Chunk, Manifest, TensorEntry
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.compatibility import Layout
 from zrun.state.components.progress import Progress
-from zrun.state.snapshot.files import Node, SnapshotPaths
+from zrun.state.snapshot.files import Node
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import CopyOrigin
 from zrun.state.tensors.planner import FEW_WRITERS
@@ -132,8 +132,7 @@ class Job:
         self._sent = {background: {} for background in self.recorded}
 
     def paths(self, rank):
-        page, *slots, fault = (str(self.folder / label(rank, kind)) for kind in KINDS)
-        return SnapshotPaths(page, tuple(slots), fault)
+        return tuple(str(self.folder / label(rank, kind)) for kind in SNAPSHOT_SLOTS)
 
     def exchange(self, ranks, background, kind, own, combine, select):
         """Stands in for the tree. Rank 0's clock runs only between exchanges and while it merges."""
@@ -195,7 +194,7 @@ class Job:
     def run(self, rank, measure):
         """One rank's work. The ordinary rank's node is lost for one restore, and rank 0 has its mirror."""
         state, paths = State(rank, self.world), self.paths(rank)
-        for path in paths.snapshots:
+        for path in paths:
             Path(path).write_bytes(b"")
         progress = Progress(1, run_state={"seen": rank})
         here.node, here.files = Node(rank, self.world, range(rank, rank + 1)), {rank: paths}
@@ -210,7 +209,7 @@ class Job:
             warn=print,
         )
         made.claim(0)
-        snapshots = Snapshots({rank: paths.snapshots}, CopyOrigin("j", 1, rank, self.world, {"seed": 0}), 1, 0)
+        snapshots = Snapshots({rank: paths}, CopyOrigin("j", 1, rank, self.world, {"seed": 0}), 1, 0)
         for phase in (FIRST, LATER):
             with measure(phase):
                 captured = made.capture(state, progress)

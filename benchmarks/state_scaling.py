@@ -21,7 +21,7 @@ import psutil
 import torch
 
 from zrun.core.host.syscalls import anonymous_file
-from zrun.core.ipc.snapshots import KINDS, file_name
+from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, file_name
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
@@ -45,7 +45,7 @@ def timed(act: Callable[[], Any]) -> tuple[float, Any]:
 def one_rank(gigabytes: float, tensors: int) -> str:
     torch.set_num_threads(1)
     crc32.install()  # as in a rank
-    for kind in KINDS:
+    for kind in SNAPSHOT_SLOTS:
         anonymous_file(file_name(0, kind))
     os.environ["ZRUN_MEMORY"] = f"/proc/{os.getpid()}/fd"
     idle = psutil.Process().memory_info().rss
@@ -54,7 +54,7 @@ def one_rank(gigabytes: float, tensors: int) -> str:
     with tempfile.TemporaryDirectory() as folder:
         saver = Checkpointer(Path(folder), job="j", name="j", attempt=1, rank=0, world_size=1, seed=0, warn=print)
         saver.claim(0)
-        snapshots = Snapshots({0: find_local_files()[0].snapshots}, CopyOrigin("j", 1, 0, 1, {"seed": 0}), 1, 0)
+        snapshots = Snapshots(find_local_files(), CopyOrigin("j", 1, 0, 1, {"seed": 0}), 1, 0)
 
         def snapshot(step: int) -> Any:
             snapshots.confirm()

@@ -28,14 +28,14 @@ def equal(found: dict[str, Any]) -> dict[str, str]:
 
 @pytest.mark.long
 def test_a_killed_rank_is_detected_and_survived_with_identical_results(make_job: Make) -> None:
-    job = make_job(f"{TOY} 20", every=5)
+    job = make_job(f"{TOY} 20", every=5, memory="5 steps")
     found = drilled(job, "kill:rank=1,step=13")
     (fault,) = found["faults"]
     assert found["passed"], found["problems"]
     assert equal(found) == EQUAL
     assert (fault["came"]["step"], fault["came"]["rank"]) == (13, 1)
-    assert fault["resumed_from"]["step"] in {10, 11, 12}, "the last snapshot, or what the survivor held"
-    assert fault["steps_lost"] <= 2
+    assert fault["resumed_from"]["step"] == 10
+    assert fault["steps_lost"] == 2
     assert "SIGKILL" in fault["told"]
     assert found["runs"]["disturbed"]["attempts"] == 2
     assert not (job.folder / "runs").exists(), "the job's own runs are left alone"

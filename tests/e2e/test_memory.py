@@ -38,43 +38,39 @@ def comes_back_from_memory(job: Job, weights: str, faults: int = 1) -> list[int]
     return [attempt["resumed_from"]["step"] for attempt in attempts[1:]]
 
 
-# A job's faults are in steps 13, 23 and so on, three steps after a snapshot. The sets say how far back it resumes.
-LAST_STEP = {1}
-SNAPSHOT = {3}
-EITHER = LAST_STEP | SNAPSHOT  # depends on whether a survivor's optimizer had begun the step
+# A job's faults are in steps 13, 23 and so on, three steps after a snapshot.
 JOBS = {
     ("ddp", 2): [
-        ("kill:0:{}:forward", LAST_STEP),
-        ("kill:1:{}:backward", LAST_STEP),
-        ("raise:1:{}:forward", LAST_STEP),
-        ("sleep:1:{}:forward", LAST_STEP),
-        ("stop:1:{}:forward", LAST_STEP),
-        ("kill:0:{}:stepped", EITHER),
-        ("raise:0:{}:inside", EITHER),
-        ("raise:0:{}:stepped", EITHER),
+        "kill:0:{}:forward",
+        "kill:1:{}:backward",
+        "raise:1:{}:forward",
+        "sleep:1:{}:forward",
+        "stop:1:{}:forward",
+        "kill:0:{}:stepped",
+        "raise:0:{}:inside",
+        "raise:0:{}:stepped",
     ],
-    ("ddp", 3): [("kill:0:{}:reduced", EITHER), ("kill:2:{}:inside", EITHER)],
-    ("ddp", 4): [("kill:3:{}:backward", LAST_STEP)],
-    ("zero1", 2): [("kill:1:{}:forward", SNAPSHOT), ("raise:0:{}:forward", LAST_STEP)],
-    ("zero1", 3): [("raise:2:{}:stepped", SNAPSHOT)],
-    ("fsdp", 2): [("kill:1:{}:forward", SNAPSHOT), ("raise:1:{}:stepped", SNAPSHOT), ("raise:1:{}:forward", LAST_STEP)],
-    ("fsdp", 3): [("raise:0:{}:backward", LAST_STEP)],
-    ("hsdp", 4): [("kill:1:{}:forward", LAST_STEP), ("raise:3:{}:backward", LAST_STEP), ("kill:0:{}:stepped", EITHER)],
+    ("ddp", 3): ["kill:0:{}:reduced", "kill:2:{}:inside"],
+    ("ddp", 4): ["kill:3:{}:backward"],
+    ("zero1", 2): ["kill:1:{}:forward", "raise:0:{}:forward"],
+    ("zero1", 3): ["raise:2:{}:stepped"],
+    ("fsdp", 2): ["kill:1:{}:forward", "raise:1:{}:stepped", "raise:1:{}:forward"],
+    ("fsdp", 3): ["raise:0:{}:backward"],
+    ("hsdp", 4): ["kill:1:{}:forward", "raise:3:{}:backward", "kill:0:{}:stepped"],
 }
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("strategy", "nproc"), JOBS)
-def test_the_job_resumes_from_the_newest_step_that_is_complete(make_job, weights_of, strategy, nproc):
+def test_the_job_resumes_from_the_newest_snapshot(make_job, weights_of, strategy, nproc):
     faults = {13 + 10 * place: fault for place, fault in enumerate(JOBS[strategy, nproc])}
     run = script(strategy, max(faults) + 17)
     undisturbed = weights_of(run, nproc)
-    planned = " ".join(fault.format(step) for step, (fault, _) in faults.items())
+    planned = " ".join(fault.format(step) for step, fault in faults.items())
     options = {"every": 1000, "memory": "5 steps", "extra": WATCHED, "restart": "budgets: {crash: 10}"}
     job = make_job(f"{run} {planned}", nproc=nproc, **options)
     resumes = comes_back_from_memory(job, undisturbed, len(faults))
-    for (step, (fault, distances)), resumed in zip(faults.items(), resumes, strict=True):
-        assert step - resumed in distances, f"{fault.format(step)} resumed from step {resumed}"
+    assert resumes == [step - 3 for step in faults]
 
 
 @pytest.mark.long
@@ -90,7 +86,7 @@ def test_without_a_copy_in_memory_the_disk_is_the_last_resort(make_job: MakeJob,
 def test_a_kill_in_a_step_that_ends_with_a_save_repeats_that_step(make_job: MakeJob, weights_of: WeightsOf) -> None:
     undisturbed = weights_of(script("ddp"))
     job = make_job(f"{script('ddp')} kill:1:20:reduced", every=20, memory="5 steps")
-    assert comes_back_from_memory(job, undisturbed) in ([15], [19])
+    assert comes_back_from_memory(job, undisturbed) == [15]
 
 
 @pytest.mark.long

@@ -28,6 +28,8 @@ def test_per_rank_moments_and_run_state_and_an_interrupted_export_survive_kills(
     assert [one["tier"] for one in resumed] == [tier, tier]
     assert 5 <= resumed[0]["step"] < 8
     assert 10 <= resumed[1]["step"] < 12
+    if tier == "memory":
+        assert [one["step"] for one in resumed] == [5, 10]
     assert job.weights() == reference
     assert job.verdict["resume_risks"] == []
 

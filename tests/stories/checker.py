@@ -156,9 +156,7 @@ def check_nothing_repeated(run, kinds):
     for fault in run.faults:
         if fault.kind in kinds and (fault.step or fault.rank is None):
             resumed = _resumed_at(run, fault.attempt + 1)
-            logged = (run.job.run_dir / "agent.log").read_text().splitlines()
-            answers = [line for line in logged if "copy at the fault" in line]
-            assert resumed in (max(_steps(run, fault.attempt, "completed")), None), f"{fault} cost steps: {answers}"
+            assert resumed in (max(_steps(run, fault.attempt, "completed")), None), f"{fault} cost steps"
 
 
 def check_nodes(run):

@@ -38,7 +38,7 @@ def tell(request, tmp_path_factory):
         folder = tmp_path_factory.mktemp("story").joinpath("job")
         folder.mkdir()
         job = Job(folder, prepare(folder, story.script, story.nodes) | variables)
-        run = Run(job, story.nodes, story.settings, story.shared, story.pace_s)
+        run = Run(job, story.nodes, story.settings, story.shared)
         try:
             run.launch()
             for event in story.events:

@@ -187,7 +187,7 @@ class KillEarly(Event):
         run.tell(".pace", 8 * PACE_S)
         run.until_training()
         _suffer(run, "kill", 1, 17)
-        run.tell(".pace", run.pace_s)
+        run.tell(".pace", PACE_S)
         assert run.faults[-1].step == 17
 
 
@@ -214,7 +214,7 @@ class StandbysReady(Event):
         run.from_standbys.append(run.until_training() + 1)
         run.tell(".pace", 8 * PACE_S)
         run.until("ready standbys", ready)
-        run.tell(".pace", run.pace_s)
+        run.tell(".pace", PACE_S)
 
 
 @dataclass
@@ -246,7 +246,7 @@ class Save(Event):
         step = json.loads(run.job.zrun("save", "--json").stdout)["step"]
         run.requested.append(step)
         run.until(f"the script's checkpoint of step {step}", is_there)
-        run.tell(".pace", run.pace_s)
+        run.tell(".pace", PACE_S)
 
 
 @dataclass
@@ -349,7 +349,7 @@ class KillFromOutside(Event):
         run.tell(".pace", PACE_S / 5)  # so that the moment often falls outside the sleep
         time.sleep(self.after_s)
         _send([one["pid"] for one in run.watched[attempt] if one["rank"] == self.rank], signal.SIGKILL)
-        run.tell(".pace", run.pace_s)
+        run.tell(".pace", PACE_S)
         run.faults.append(Fault(attempt, "kill", self.rank))
 
 

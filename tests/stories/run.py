@@ -17,9 +17,6 @@ RANKS = (0, 1)
 LAST_STEP = 320
 """witness.STEPS. An event takes about 20 steps."""
 PACE_S = 0.1
-TRACKED_PACE_S = 0.3
-"""For a story that needs the copy at a fault. zrun gives that up if tracking the state takes 1 % of a step. It takes
-0.35 ms on an idle machine, so the usual pace would leave a busy one too little room."""
 WITHIN_S = 120.0
 OWN_FOLDERS = ("runs", "output", "lightning_logs", "state")
 """What a node without a shared file system has for itself. The files that steer and record the script stay shared."""
@@ -102,7 +99,6 @@ class Run:
     nodes: int
     settings: list[str]
     shared: bool = True
-    pace_s: float = PACE_S
     faults: list[Fault] = field(default_factory=list)
     watched: dict[int, list[dict]] = field(default_factory=dict)
     """Attempt -> its ranks, as the status showed them once they had trained a few steps."""
@@ -141,7 +137,7 @@ class Run:
 
     def launch(self, *nodes, resume=False):
         """Type the command on these nodes, or on each."""
-        self.tell(".pace", self.pace_s)
+        self.tell(".pace", PACE_S)
         several = f"--nnodes {self.nodes} --master-addr 127.0.0.1 --master-port {self.port} --node-rank {{}}"
         options = [f"--set={setting}" for setting in self.settings]
         options += [f"--resume={self.job.run_dir.name}"] if resume else []

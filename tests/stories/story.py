@@ -3,7 +3,6 @@
 from dataclasses import dataclass
 
 from tests.stories.events import Bug, Event, KillOwn, StandbysReady
-from tests.stories.run import PACE_S, TRACKED_PACE_S
 
 FRAMEWORKS = ("trainer", "lightning")
 SCRIPTS = (*FRAMEWORKS, "loop", "session")
@@ -50,11 +49,8 @@ class Story:
     @property
     def lossless(self):
         """The kinds of fault after which no completed step may be repeated."""
-        if self.script.startswith("session"):  # on the CPU, a survivor copies its state at the fault
-            return {"preempt"} if self.null_gpu else {"preempt", "kill", "raise", "hang"}
-        return {"preempt"} if self.script in (*FRAMEWORKS, "unsaved", "fsdp", "adapter") else set()
-
-    @property
-    def pace_s(self):
-        """The seconds that a step sleeps while the events happen."""
-        return TRACKED_PACE_S if "kill" in self.lossless else PACE_S
+        return (
+            {"preempt"}
+            if self.script in (*FRAMEWORKS, "unsaved", "fsdp", "adapter", "session", "session_fsdp")
+            else set()
+        )

@@ -105,7 +105,7 @@ class Ending(msgspec.Struct, frozen=True):
     why: str
     """The failure or request that caused this; written to each surviving rank's log."""
     keep: bool = False
-    """Ranks first take a memory snapshot, because another attempt may follow this failure."""
+    """Ranks may first finish a snapshot, because another attempt may follow this failure."""
     signal: str = "TERM"
     """What ranks get in place of SIGTERM if they cannot save at a common step: the signal that zrun received."""
     signalled: bool = False

@@ -1,4 +1,4 @@
-"""Requesting snapshots after a fault, and the timeout for them."""
+"""The kill after a fault waits briefly for snapshots that are under way."""
 
 from dataclasses import replace
 from typing import Any
@@ -7,7 +7,7 @@ from tests.agent.decisions.test_node import Play, ending, exited, heartbeat
 
 from zrun.agent.decisions import actions as a
 from zrun.agent.decisions import events as e
-from zrun.agent.decisions.fault_snapshot import START_TIMEOUT_S
+from zrun.agent.decisions.fault_snapshot import TIMEOUT_S
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.wire.order import End
@@ -42,28 +42,27 @@ def test_survivors_are_asked_once_and_ended_only_when_they_have_answered() -> No
     out = play.say(exited(1, signal="SIGKILL"))
     assert asked(out) == 1
     assert not killed(play.say(ending(1, End.KILL)))
-    out = play.say(note(0, RankEventKind.HELD, step=12, bytes=100))
+    out = play.say(note(0, RankEventKind.HELD))
     assert killed(out)
     assert not asked(out)
 
 
-def test_the_wait_for_a_snapshot_to_start_is_bounded() -> None:
+def test_the_wait_for_a_snapshot_is_bounded() -> None:
     play = able()
     play.say(exited(1, signal="SIGKILL"))
     asked_at = play.now
     assert not killed(play.say(ending(1, End.KILL)))
     until = play.machine.deadline()
     assert until is not None
-    assert asked_at < until <= asked_at + START_TIMEOUT_S
+    assert asked_at < until <= asked_at + TIMEOUT_S
     assert killed(play.at(until))
 
 
-def test_the_snapshot_timeout_grows_with_the_state_size() -> None:
+def test_a_snapshot_of_a_later_training_is_waited_for_too() -> None:
     play = able()
-    play.say(exited(1, signal="SIGKILL"), ending(1, End.KILL))
-    play.say(note(0, RankEventKind.HOLDING, bytes=1_000_000_000))
-    assert not killed(play.at(play.now + START_TIMEOUT_S + 1.0))
-    assert killed(play.say(note(0, RankEventKind.HELD, step=12)))
+    play.say(note(0, RankEventKind.HELD), note(0, RankEventKind.HOLDS))
+    assert not killed(play.say(exited(1, signal="SIGKILL"), ending(1, End.KILL)))
+    assert killed(play.say(note(0, RankEventKind.HELD)))
 
 
 def test_a_rank_that_stalls_is_not_waited_for() -> None:
@@ -72,7 +71,7 @@ def test_a_rank_that_stalls_is_not_waited_for() -> None:
     assert killed(play.say(exited(1, signal="SIGKILL"), ending(1, End.KILL)))
 
 
-def test_a_fault_on_another_node_triggers_a_snapshot_and_a_stop_does_not() -> None:
+def test_a_fault_on_another_node_waits_for_snapshots_and_a_stop_does_not() -> None:
     play = able()
     assert asked(play.say(ending(1, End.KILL, keep=True))) == 1
     play = able()

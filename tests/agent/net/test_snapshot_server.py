@@ -25,7 +25,7 @@ from zrun.agent.net.snapshot_server import SnapshotServer
 from zrun.core.host import syscalls
 from zrun.core.ipc import snapshots
 from zrun.core.ipc.peer_snapshots import PeerFile, PeerMemory, PeerMemoryError, key_for
-from zrun.core.ipc.snapshots import SEAL, SLOT_MAGIC, SLOTS, file_name, read_checksum, read_sealed
+from zrun.core.ipc.snapshots import SEAL, SLOT_MAGIC, SNAPSHOT_SLOTS, file_name, read_checksum, read_sealed
 from zrun.wire.order import LaunchPlan, Peer
 
 KEY = key_for("5" * 64)
@@ -41,7 +41,7 @@ class Shim:
 
     def make(self, *ranks: int) -> None:
         for rank in ranks:
-            for kind in snapshots.KINDS:
+            for kind in snapshots.SNAPSHOT_SLOTS:
                 handle = syscalls.anonymous_file(file_name(rank, kind))
                 self.handles.append(handle)
                 (self.folder / f"{handle}").symlink_to(f"/proc/{os.getpid()}/fd/{handle}")
@@ -98,7 +98,7 @@ def served(folder: Path, ask: Callable[[int], Any], key: str = KEY, checkpoints:
 def test_a_copy_is_listed_and_read_from_any_place(shim: Callable[[str], Shim]) -> None:
     one = shim("a")
     one.make(3)
-    data = one.put(3, SLOTS[0], 40, 3_000_000)
+    data = one.put(3, SNAPSHOT_SLOTS[0], 40, 3_000_000)
 
     def ask(port: int) -> None:
         memory = PeerMemory("127.0.0.1", port, KEY)
@@ -133,7 +133,7 @@ def test_checkpoints_are_served_and_nothing_beside_them(tmp_path):
 def test_threads_share_one_connection(shim):
     one = shim("a")
     one.make(3)
-    data = one.put(3, SLOTS[0], 40, 3_000_000)
+    data = one.put(3, SNAPSHOT_SLOTS[0], 40, 3_000_000)
 
     def ask(port):
         with contextlib.closing(PeerMemory("127.0.0.1", port, KEY)) as memory, ThreadPoolExecutor(4) as pool:
@@ -173,26 +173,26 @@ def test_the_next_node_mirrors_a_new_snapshot_and_keeps_the_previous_one(shim: C
     there.make(0, 1)
 
     def steps(rank: int) -> list[int]:
-        found = [read_sealed(here.path(rank, kind)) for kind in SLOTS]
+        found = [read_sealed(here.path(rank, kind)) for kind in SNAPSHOT_SLOTS]
         return sorted(one.header["step"] for one in found if one is not None)
 
     def ask(port: int) -> None:
         assert sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty) == SyncResult(), "nothing is copied yet"
         for rank in (0, 1):
-            there.put(rank, SLOTS[0], 10)
+            there.put(rank, SNAPSHOT_SLOTS[0], 10)
         assert sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty).needs_files
         here.make(0, 1, 2, 3, 9)
-        here.put(9, SLOTS[0], 5)
-        here.put(2, SLOTS[0], 10)
+        here.put(9, SNAPSHOT_SLOTS[0], 5)
+        here.put(2, SNAPSHOT_SLOTS[0], 10)
         assert sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty) == SyncResult(step=10)
         assert (steps(0), steps(1), steps(2)) == ([10], [10], [10])
         assert steps(9) == [], "of a rank that is no longer there"
-        for kind, step in ((SLOTS[1], 20), (SLOTS[0], 30)):
+        for kind, step in ((SNAPSHOT_SLOTS[1], 20), (SNAPSHOT_SLOTS[0], 30)):
             there.put(0, kind, step)
             assert sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty).step is None, "rank 1 lacks it"
         assert steps(0) == [20, 30]
-        assert Path(here.path(0, SLOTS[0])).read_bytes() == Path(there.path(0, SLOTS[0])).read_bytes()
-        there.put(1, SLOTS[1], 40, attempt=0)
+        assert Path(here.path(0, SNAPSHOT_SLOTS[0])).read_bytes() == Path(there.path(0, SNAPSHOT_SLOTS[0])).read_bytes()
+        there.put(1, SNAPSHOT_SLOTS[1], 40, attempt=0)
         sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty)
         assert steps(1) == [10], "of an earlier attempt"
 
@@ -203,13 +203,13 @@ def test_mirrors_need_room_for_two_snapshots_of_every_rank_until_the_copy_ends(s
     there, here = shim("a"), shim("b")
     there.make(0)
     here.make(0)
-    there.put(0, SLOTS[0], 10, 20 << 20)
+    there.put(0, SNAPSHOT_SLOTS[0], 10, 20 << 20)
 
     def ask(port: int) -> None:
         for limits in ([79 << 20], [80 << 20, 80 << 20, 0]):
             with pytest.raises(InsufficientMemoryError, match="they need 80 MiB, and training can spare"):
                 sync_snapshots(ward(port), str(here.folder), (), iter(limits).__next__)
-            assert snapshots.allocated_bytes(here.path(0, SLOTS[0])) == 0
+            assert snapshots.allocated_bytes(here.path(0, SNAPSHOT_SLOTS[0])) == 0
 
     served(there.folder, ask)
 
@@ -220,17 +220,20 @@ def test_only_the_shards_that_no_other_node_holds_are_mirrored(shim: Callable[[s
     here.make(0)
     mib = 1 << 20
     spans = [[0, 100, "a"], [128, 8 * mib, "b"], [8 * mib, 8 * mib + 10, "c"], [8 * mib + 64, 9 * mib, "d"]]
-    data = there.put(0, SLOTS[0], 10, 9 * mib, spans=spans, elsewhere=[1])
+    data = there.put(0, SNAPSHOT_SLOTS[0], 10, 9 * mib, spans=spans, elsewhere=[1])
 
     def ask(port: int) -> None:
         sync_snapshots(ward(port), str(here.folder), (), lambda: 5 * mib)
         sync_snapshots(ward(port), str(here.folder), (), lambda: 0)  # nothing is new, so nothing is asked for
 
     served(there.folder, ask)
-    path = here.path(0, SLOTS[0])
+    path = here.path(0, SNAPSHOT_SLOTS[0])
     mirror, copied = read_sealed(path), Path(path).read_bytes()
     assert mirror is not None
-    assert (mirror.header["absent"], mirror.header["mirror_of"]) == ([1], read_checksum(there.path(0, SLOTS[0])))
+    assert (mirror.header["absent"], mirror.header["mirror_of"]) == (
+        [1],
+        read_checksum(there.path(0, SNAPSHOT_SLOTS[0])),
+    )
     assert [copied[start:end] == data[start:end] for start, end, _ in spans] == [True, False, True, True]
     assert snapshots.allocated_bytes(path) < 5 * mib
 
@@ -239,10 +242,10 @@ def test_a_snapshot_that_is_overwritten_during_the_copy_is_not_sealed(shim: Call
     there, here = shim("a"), shim("b")
     there.make(0)
     here.make(0)
-    there.put(0, SLOTS[0], 10)
+    there.put(0, SNAPSHOT_SLOTS[0], 10)
 
     def overwrite() -> int:
-        there.put(0, SLOTS[0], 30)
+        there.put(0, SNAPSHOT_SLOTS[0], 30)
         return plenty()
 
     def ask(port: int) -> None:
@@ -250,7 +253,7 @@ def test_a_snapshot_that_is_overwritten_during_the_copy_is_not_sealed(shim: Call
             sync_snapshots(ward(port), str(here.folder), (), overwrite)
 
     served(there.folder, ask)
-    assert read_checksum(here.path(0, SLOTS[0])) == ""
+    assert read_checksum(here.path(0, SNAPSHOT_SLOTS[0])) == ""
 
 
 def test_nodes_keep_each_others_copies_in_a_ring() -> None:

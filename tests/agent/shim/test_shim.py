@@ -24,7 +24,7 @@ from zrun.agent.shim.process_tree import should_give_up
 from zrun.core.host import procfs, syscalls
 from zrun.core.host.private_files import open_append
 from zrun.core.host.procfs import Proc
-from zrun.core.ipc.snapshots import KINDS, file_name
+from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, file_name
 
 SHM = Path("/dev/shm")
 
@@ -179,14 +179,14 @@ def test_a_dead_or_stopped_shim_is_replaced_by_one_that_kills_its_process_tree(
 def test_snapshots_outlive_a_lease_kill_and_late_requests_start_nothing(tmp_path: Path) -> None:
     def snapshots(shim: int) -> set[str]:
         links = {os.path.realpath(handle) for handle in Path(f"/proc/{shim}/fd").iterdir()}
-        return {link for link in links if any(file_name(0, kind) in link for kind in KINDS)}
+        return {link for link in links if any(file_name(0, kind) in link for kind in SNAPSHOT_SLOTS)}
 
     async def story(one: Bench) -> None:
         family = await with_all_escaped(one)
         link = one.link
         assert link is not None
         link.memory([0])
-        files = await one.until(lambda: len(found := snapshots(one.shim())) == len(KINDS) and found)
+        files = await one.until(lambda: len(found := snapshots(one.shim())) == len(SNAPSHOT_SLOTS) and found)
         one.heard.clear()
         one.beats.close()
         link.lease(0.5)

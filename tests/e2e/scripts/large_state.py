@@ -1,8 +1,9 @@
 """Trains 200 MB of state on a node that appears to have 16 cores, so that zrun copies and restores it on threads.
 
-    large_state.py ddp|fsdp [STEP]
+    large_state.py ddp|fsdp [STEP [wait]]
 
-In the first attempt, the last rank kills itself at the start of STEP. With TEST_DEVICE set, the state is on that device.
+In the first attempt, the last rank kills itself at the start of STEP, or waits there to be killed.
+With TEST_DEVICE set, the state is on that device.
 """
 
 import hashlib
@@ -50,7 +51,7 @@ def weights_digest(model):
     return hashlib.sha256(repr(everyone).encode()).hexdigest()
 
 
-def main(strategy, kill_at="0"):
+def main(strategy, kill_at="0", mode="kill"):
     threading.setprofile(report_thread)
     dist.init_process_group(BACKEND)
     torch.manual_seed(0)
@@ -60,6 +61,8 @@ def main(strategy, kill_at="0"):
     with Session(model=model, optimizer=optimizer) as run:
         for step in run.steps(total=8):
             if armed and step == int(kill_at):
+                if mode == "wait":
+                    threading.Event().wait()
                 os.kill(os.getpid(), signal.SIGKILL)
             inputs = torch.randn(2, 8, generator=torch.Generator().manual_seed(10 * step + dist.get_rank()))
             model(inputs.to(DEVICE)).square().mean().backward()

@@ -7,6 +7,8 @@ import pytest
 from tests.e2e.conftest import SCRIPTS
 from tests.e2e.two_agents.conftest import Cluster, ClusterJob
 
+from zrun.core.ipc.snapshots import list_snapshot_files, read_sealed
+
 pytestmark = pytest.mark.e2e
 WeightsOf = Callable[..., str]
 
@@ -21,14 +23,13 @@ def resumed(job: ClusterJob) -> dict[str, Any]:
 
 
 @pytest.mark.long
-def test_a_nodes_only_rank_is_restored_from_a_replica_on_another_node(
+def test_a_nodes_only_rank_is_restored_from_that_nodes_memory(
     make_cluster: Callable[..., Cluster], weights_of: WeightsOf
 ) -> None:
     undisturbed = weights_of(script("ddp", 30))
-    job = make_cluster("a", "b").job(f"{script('ddp', 30)} kill:1:13:forward", every=1000)
+    job = make_cluster("a", "b").job(f"{script('ddp', 30)} kill:1:13:forward", every=12)
     assert job.run() == 0, job.story()
-    assert resumed(job)["tier"] == "peer", job.story()
-    assert resumed(job)["step"] == 12
+    assert resumed(job) == {"tier": "memory", "step": 12}, job.story()  # the snapshot that the save was written from
     assert job.weights() == undisturbed
 
 
@@ -56,8 +57,18 @@ def test_a_node_that_is_lost_is_replaced_and_the_state_comes_from_the_others_mem
 @pytest.mark.long
 def test_large_state_is_read_from_a_peer_on_several_threads(make_cluster, weights_of):
     run = f"{SCRIPTS / 'large_state.py'} ddp"
-    job = make_cluster("a", "b").job(f"{run} 6", every=1000)
-    assert job.run() == 0, job.story()
+    cluster = make_cluster("a", "b")
+    job = cluster.job(f"{run} 2 wait", every=1000, memory="1 steps", extra="watchdog: {patience: 10m}\n")
+    job.start()
+
+    def is_mirrored():
+        shims = (list_snapshot_files(f"/proc/{pid}/fd") for pid in job.processes())
+        return sum(any(map(read_sealed, files.get(1, {}).values())) for files in shims if 0 in files) == 2
+
+    job.until("rank 1's snapshot on both nodes", is_mirrored, 200, every_s=0.5)
+    cluster.start_agent("c")
+    cluster.kill("b")
+    assert job.finish(400) == 0, job.story()
     assert resumed(job)["tier"] == "peer", job.story()
     assert any("thread zrun-read_1" in line["msg"] for line in job.log_lines(2, 1))
     assert job.weights() == weights_of(run)

@@ -19,7 +19,6 @@ from torch.optim import lr_scheduler
 from torch.utils.data import Subset, WeightedRandomSampler
 
 from zrun.core.diagnosis.risks import ResumeRiskError
-from zrun.core.errors import CheckpointError
 from zrun.core.ipc.events import RankEventReader, RankEventWriter
 from zrun.core.ipc.settings import RankSettings
 from zrun.restart.sources import Sources
@@ -194,19 +193,6 @@ def test_state_that_is_saved_is_no_risk(attempt, case):
         attempt(lambda _, step: captured.train(train_state, [step]), **train_state.models, **train_state.optimizers)
         == []
     )
-
-
-def test_a_copy_at_a_fault_is_refused_after_an_unreported_change(attempt):
-    model = nn.Dropout()
-
-    def step(run, number):
-        if number == 2:
-            assert run._loop.train_state.replaced([]) is None
-            model.p = 0.1
-            with pytest.raises(CheckpointError, match="changed since the last snapshot"):
-                run._loop.train_state.replaced([])
-
-    assert len(attempt(step, model=model)) == 1
 
 
 def test_unsavable_state_is_reported_after_the_first_step(attempt):

@@ -12,16 +12,17 @@ import torch
 from safetensors.torch import load_file
 
 from zrun.core.errors import CheckpointError
-from zrun.core.ipc.heartbeat import RankMemory, create_heartbeat
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import RankMemory, StopKind, create_heartbeat
 from zrun.core.ipc.heartbeat_reader import HeartbeatReader
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
-from zrun.core.ipc.snapshots import KINDS, SNAPSHOT_SLOTS
+from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.disk import save
 from zrun.state.saves.saving import CheckpointManager
-from zrun.state.snapshot.fault_copy import FaultCopy
 from zrun.state.snapshot.save import Snapshots
+from zrun.state.snapshot.slot import Slot
 from zrun.state.tensors.staging import StagingBuffers
 from zrun.watch.rank.context import RankContext, current_rank
 from zrun.worker import Session
@@ -30,10 +31,11 @@ from zrun.worker import Session
 @pytest.fixture
 def train(tmp_path, monkeypatch):
     """Runs one attempt, in which each optimizer step adds 1 to a weight. Returns (resumed step, final weight)."""
-    for kind in KINDS:
+    for kind in SNAPSHOT_SLOTS:
         (tmp_path / kind).touch()
     monkeypatch.setattr(
-        "zrun.state.snapshot.files.list_snapshot_files", lambda _: {0: {kind: str(tmp_path / kind) for kind in KINDS}}
+        "zrun.state.snapshot.files.list_snapshot_files",
+        lambda _: {0: {kind: str(tmp_path / kind) for kind in SNAPSHOT_SLOTS}},
     )
     monkeypatch.setenv("ZRUN_CHECKPOINT_DIR", str(tmp_path / "checkpoints"))
     monkeypatch.setenv("ZRUN_RESUME_STEP", "0")
@@ -79,8 +81,35 @@ def train(tmp_path, monkeypatch):
 
 def test_a_second_fault_in_the_first_step_does_not_lose_the_resumed_step(train):
     train((7, "before"))
-    assert train((7, "after"))[0] == 6
-    assert train() == (6, 12)
+    assert train((5, "after"))[0] == 4
+    assert train() == (4, 12)
+
+
+def test_after_a_fault_a_rank_answers_the_agent_once_its_snapshot_is_sealed(train, monkeypatch):
+    monkeypatch.setattr("zrun.state.snapshot.save._SEALED_INLINE", 0)
+    may_seal = threading.Event()
+    record_calls(monkeypatch, Slot, "seal", lambda *_: may_seal.wait(60))
+    takers = record_calls(monkeypatch, Snapshots, "take", lambda snapshots, *_: snapshots)
+    notes = []
+    monkeypatch.setattr(RankContext, "note", lambda _, kind, **__: notes.append(kind))
+    answers = []
+
+    def ask():
+        with monkeypatch.context() as patch:
+            patch.setattr(RankContext, "stop_request", lambda _: Mock(kind=StopKind.HOLD))
+            current_rank().poll(at_boundary=False)
+        answers.append(notes.count(RankEventKind.HELD))
+
+    def in_step(step):
+        if step == 2:
+            ask()
+            may_seal.set()
+            takers[0].wait()
+            ask()
+            ask()
+
+    train((2, "before"), in_step=in_step)
+    assert answers == [0, 1, 1]
 
 
 def test_a_finished_training_leaves_no_poller_of_its_snapshots(train):
@@ -110,9 +139,9 @@ def saved_weight(tmp_path, step):
 def test_a_step_that_was_restored_from_memory_is_not_copied_again(train, monkeypatch):
     train((7, "before"))
     taken = record_calls(monkeypatch, Snapshots, "take", lambda _, state, *_more: state.progress.step)
-    assert train((8, "before")) == (6, 7)
-    assert taken == [7]
-    assert train() == (7, 12)
+    assert train((8, "before")) == (4, 7)
+    assert taken == [5]
+    assert train() == (5, 12)
 
 
 def test_the_copy_for_the_initial_checkpoint_is_freed_by_the_first_snapshot(train, monkeypatch):
@@ -129,14 +158,7 @@ def test_a_short_job_allocates_no_slot_that_it_cannot_afford_unless_it_asks(
     train((7, "before"), memory_every=every, save_every_steps=4)
     assert [bool((tmp_path / kind).stat().st_size) for kind in SNAPSHOT_SLOTS] == [allocated] * 2
     assert saved_weight(tmp_path, 4) == 4
-    assert train(memory_every=every) == (6, 12)  # from the copy at the fault
-
-
-def test_tracking_is_verified_after_its_warm_up_even_if_no_snapshot_is_affordable(train, monkeypatch):
-    monkeypatch.setattr("zrun.state.memory.cadence._RANK_BYTES_PER_S", 1e-3)
-    verified = record_calls(monkeypatch, FaultCopy, "verify", lambda _, state: state.progress.step)
-    train(memory_every="auto")
-    assert verified == [1, 4]
+    assert train(memory_every=every) == (4, 12)
 
 
 def test_periodic_saves_write_from_the_snapshot(train, monkeypatch, tmp_path):
@@ -210,7 +232,7 @@ def test_an_interrupted_initial_checkpoint_is_made_up_for(train, tmp_path):
     train((3, "before"))
     shutil.rmtree(tmp_path / "checkpoints" / "step-000000")
     train((3, "before"))
-    assert saved_weight(tmp_path, 2) == 2
+    assert saved_weight(tmp_path, 1) == 1
 
 
 def test_saves_make_their_own_copy_after_one_has_delayed_snapshots(train, monkeypatch, capsys):
@@ -312,21 +334,12 @@ def test_a_save_after_the_loop_wins_over_a_snapshot_of_the_same_step(train, when
     assert train() == (12, 99)
 
 
-@pytest.mark.parametrize(
-    ("broken", "resumed"),
-    [
-        ("save.Snapshots.take", 6),
-        ("fault_copy.FaultCopy.step_done", 4),
-        ("fault_copy.FaultCopy.verify", 4),
-        ("fault_copy.FaultCopy.take", 4),
-    ],
-)
 @pytest.mark.disables_hooks
-def test_an_internal_error_disables_one_part_with_one_warning(train, monkeypatch, capsys, broken, resumed):
-    monkeypatch.setattr(f"zrun.state.snapshot.{broken}", lambda *_: 1 / 0)
-    assert train((7, "before")) == (0, 6)
+def test_an_internal_error_disables_snapshots_with_one_warning(train, monkeypatch, capsys):
+    monkeypatch.setattr(Snapshots, "take", lambda *_: 1 / 0)
+    assert train((7, "before"), save_every_steps=3) == (0, 6)
     assert capsys.readouterr().err.count("was disabled after an error (ZeroDivisionError") == 1
-    assert train() == (resumed, 12)
+    assert train() == (6, 12)
 
 
 def test_without_free_memory_training_continues_with_one_warning(train, monkeypatch, capsys):

@@ -22,10 +22,9 @@ def schedule(cadence, steps, costs, *, step_s=0.1, setups=(), occasions=None, **
     return taken
 
 
-@pytest.mark.parametrize(("fallback", "interval"), [(False, 100), (True, 250)])
-def test_the_steady_interval_keeps_the_cost_within_the_budget(fallback, interval):
-    taken = schedule(MemoryCadence("auto"), range(5000), repeat(0.05), fallback=fallback)
-    assert taken[-1] - taken[-2] == pytest.approx(interval, abs=1)
+def test_the_steady_interval_keeps_the_cost_within_the_budget():
+    taken = schedule(MemoryCadence("auto"), range(5000), repeat(0.05))
+    assert taken[-1] - taken[-2] == pytest.approx(100, abs=1)
 
 
 def test_slow_first_and_occasional_copies_do_not_set_the_interval():

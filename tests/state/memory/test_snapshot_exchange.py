@@ -24,10 +24,10 @@ def test_allocating_copying_sealing_and_the_lost_lead_are_each_charged_once(monk
     def meet(step, *, accumulating=False):
         spend(1)
         exchange.step_done()
-        return exchange.meet(snapshots, step, accumulating=accumulating, tracking=False, device_s=0).measured
+        return exchange.meet(snapshots, step, accumulating=accumulating, device_s=0).measured
 
     exchange.await_devices(set())
-    exchange.meet(snapshots, 1, accumulating=False, tracking=False, device_s=0)
+    exchange.meet(snapshots, 1, accumulating=False, device_s=0)
     with exchange.pause():
         spend(10)
     snapshots.pending = Snapshot(1, 0, setup_s=8, indices=[], contended_s=3, sealed=True)

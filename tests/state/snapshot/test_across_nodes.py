@@ -13,7 +13,6 @@ from zrun.state.components.progress import Progress
 from zrun.state.components.replicas import Replicas
 from zrun.state.components.verified_state import CapturedState
 from zrun.state.snapshot import merge
-from zrun.state.snapshot.files import SnapshotPaths
 from zrun.state.snapshot.index import SnapshotKey, build_index
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import CopyOrigin
@@ -41,19 +40,20 @@ class Cluster:
         self.ranks = {0: [0, 1], 1: [], 2: [4, 5, 2, 3]}
         Wires().run(6, self.take)
         for rank in (2, 3):
-            self.mirror(Path(self.paths(1, rank).snapshots[0]), Path(self.paths(2, rank).snapshots[0]))
+            self.mirror(Path(self.paths(1, rank)[0]), Path(self.paths(2, rank)[0]))
         shutil.rmtree(folder / "1")
         monkeypatch.setattr(merge.SnapshotFiles, "_peer", lambda _, node: Agent(folder / str(node), self.opened))
 
     def paths(self, node, rank):
         (self.folder / str(node)).mkdir(exist_ok=True)
-        page, a, b, c = (self.folder / str(node) / label(rank, kind) for kind in ("page", "slot-a", "slot-b", "slot-c"))
-        a.touch(), b.touch()
-        return SnapshotPaths(str(page), (str(a), str(b)), str(c))
+        slots = [self.folder / str(node) / label(rank, kind) for kind in ("slot-a", "slot-b")]
+        for slot in slots:
+            slot.touch()
+        return tuple(map(str, slots))
 
     def take(self, consensus):
         rank, own = consensus.rank, shards(consensus.rank, 6)
-        slots = {one: self.paths(rank // 2, one).snapshots for one in (rank, rank ^ 1)}
+        slots = {one: self.paths(rank // 2, one) for one in (rank, rank ^ 1)}
         state = CapturedState(
             own, {"rank": rank}, Progress(5), Replicas(consensus, print).compare(own, ()), frozenset()
         )

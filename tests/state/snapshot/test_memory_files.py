@@ -11,9 +11,7 @@ import torch
 from zrun.core.errors import CheckpointError
 from zrun.core.host import syscalls
 from zrun.core.ipc.snapshots import allocated_bytes, free_unless_mapped
-from zrun.state.snapshot import page as snapshot_page
 from zrun.state.snapshot import slot as snapshot_slot
-from zrun.state.snapshot.page import PageWriter
 
 
 @pytest.fixture
@@ -112,29 +110,3 @@ def test_the_agent_frees_a_slot_only_once_no_rank_has_it_mapped(path):
     slot.release()
     free_unless_mapped(path)
     assert Path(path).stat().st_size == allocated_bytes(path) == 0
-
-
-def test_a_page_holds_the_last_two_finished_steps(path):
-    page = PageWriter(path, {"rank": 1}, [torch.zeros(3), torch.tensor(0)], 100)
-    for step in (5, 6, 7):
-        page.write(step, [torch.zeros(3), torch.tensor(step)], b'{"seen": %d}' % step)
-    found = snapshot_page.read(path)
-    assert found.about["rank"] == 1
-    assert {step: record.value for step, record in found.records.items()} == {6: {"seen": 6}, 7: {"seen": 7}}
-    start, end, _ = found.records[7].spans[1]
-    assert Path(path).read_bytes()[start:end] == (7).to_bytes(8, "little")
-
-
-def test_a_record_that_was_not_written_completely_does_not_count(path):
-    page = PageWriter(path, {}, [torch.zeros(3)], 10)
-    page.write(1, [torch.zeros(3)], b"{}")
-    with pytest.raises(ValueError, match="do not fit"):
-        page.write(2, [torch.zeros(3)], b'{"more": "than ten"}')
-    with pytest.raises(RuntimeError):
-        page.write(2, [torch.zeros(4)], b"{}")
-    assert list(snapshot_page.read(path).records) == [1]
-
-
-def test_an_uninitialized_file_is_not_a_valid_page(path: str) -> None:
-    assert snapshot_page.read(path) is None
-    assert snapshot_page.read("/proc/self/fd/9999") is None

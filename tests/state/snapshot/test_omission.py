@@ -11,7 +11,6 @@ from zrun.formats.checkpoint import frozen_store, manifest
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.components.progress import Progress
 from zrun.state.snapshot import survey
-from zrun.state.snapshot.files import SnapshotPaths
 from zrun.state.snapshot.persist import persist_newest
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import CopyOrigin
@@ -23,8 +22,8 @@ __all__ = ["at_exit"]
 @pytest.fixture
 def fail(tmp_path, monkeypatch):
     """Takes a snapshot, calls `meanwhile`, writes the checkpoint, and returns how many layers that holds."""
-    page, one, other, fault = (tmp_path / name for name in ("page", "a", "b", "c"))
-    paths = SnapshotPaths(str(page), (str(one), str(other)), str(fault))
+    one, other = (tmp_path / name for name in "ab")
+    paths = str(one), str(other)
     monkeypatch.setenv(env.PEERS, Peers("key", [("0", 1)]).to_json())
     monkeypatch.setattr(survey, "find_local_files", lambda: {0: paths})
 
@@ -32,7 +31,7 @@ def fail(tmp_path, monkeypatch):
         one.touch()
         other.touch()
         origin = CopyOrigin("j", 1, 0, 1, {"seed": 0}, frozen=note or attempt.frozen.note)
-        snapshots = Snapshots({0: paths.snapshots}, origin, 1, 0)
+        snapshots = Snapshots({0: paths}, origin, 1, 0)
         snapshots.take(attempt.checkpoints.capture(attempt.state, Progress(3)))
         snapshots.wait()
         meanwhile()

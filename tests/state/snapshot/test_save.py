@@ -14,11 +14,9 @@ from zrun.state.components.train_state import TrainState
 from zrun.state.components.verified_state import capture
 from zrun.state.disk.restore import read_progress
 from zrun.state.snapshot import index, slot
-from zrun.state.snapshot.fault_copy import FaultCopy
-from zrun.state.snapshot.files import SnapshotPaths
 from zrun.state.snapshot.merge import SnapshotReader
 from zrun.state.snapshot.save import Snapshots
-from zrun.state.snapshot.slot import CopyOrigin, Slot
+from zrun.state.snapshot.slot import CopyOrigin
 from zrun.state.tensors.safetensors_file import digest_of
 from zrun.state.tensors.staging import copy_pairs
 
@@ -34,25 +32,20 @@ class Node:
         self.size, self.ranks = size, Ranks(2)
         self.models = [weights(size), weights(size)]
         self.train_state = [TrainState(model) for model in self.models]
-        self.places, self.snapshots, self.copies, self.progress = {}, [], [], {}
-        slots = {rank: [str(folder / f"{rank}-{kind}") for kind in "ab"] for rank in (0, 1)}
-        for rank in (0, 1):
-            page, first, second, fault = paths = [str(folder / f"{rank}-{kind}") for kind in "pabc"]
+        self.places = {rank: [str(folder / f"{rank}-{kind}") for kind in "ab"] for rank in (0, 1)}
+        self.snapshots = []
+        self.progress = {}
+        for rank, paths in self.places.items():
             for path in paths:
                 Path(path).touch()
-            origin = CopyOrigin("toy", attempt, rank, 2, {})
-            self.places[rank] = SnapshotPaths(page, (first, second), fault)
-            self.snapshots.append(Snapshots(slots, origin, 1, resumed))
-            self.copies.append(FaultCopy(self.train_state[rank], page, Slot(fault), origin, 1))
-            self.copies[rank].close()  # no optimizer steps here, so its global hook is not needed
+            self.snapshots.append(Snapshots(self.places, CopyOrigin("toy", attempt, rank, 2, {}), 1, resumed))
 
-    def step(self, step, ranks=(0, 1), drift=0):
-        for rank in ranks:
+    def step(self, step, drift=0):
+        for rank in (0, 1):
             for weight in self.models[rank]:
                 weight.data.fill_(step)
             self.models[rank][0].data[0] += drift * rank
             self.progress[rank] = Progress(step, run_state={"best": step} if rank == 0 else {})
-            self.copies[rank].step_done(self.progress[rank], dict)
 
     def snapshot(self, ranks=(0, 1)):
         states = self.ranks.each(
@@ -61,7 +54,6 @@ class Node:
         sizes = [self.snapshots[rank].take(states[rank]).bytes for rank in ranks]
         for rank in ranks:
             self.snapshots[rank].wait()
-            self.copies[rank].verify(states[rank])
             if len(ranks) == 2:
                 self.snapshots[rank].confirm()
         return sizes
@@ -163,29 +155,3 @@ def test_a_lack_of_memory_does_not_cost_the_previous_snapshot(tmp_path, monkeypa
     with pytest.raises(CheckpointError, match="too little"):
         node.snapshot()
     assert node.restored()[0] == 1
-
-
-@pytest.mark.parametrize(
-    ("second_step", "resumed"),
-    [
-        pytest.param({}, 2, id="finished-and-equal"),
-        pytest.param({"ranks": [1]}, 1, id="unfinished"),
-        pytest.param({"drift": 10}, 1, id="diverged-since-the-snapshot"),
-    ],
-)
-def test_a_survivor_stands_in_for_killed_rank_0_only_if_that_is_exact(tmp_path, second_step, resumed):
-    node = Node(tmp_path)
-    node.step(1)
-    node.snapshot()
-    node.step(2, **second_step)
-    assert node.copies[1].take()[0] == 2
-    assert node.restored() == (resumed, [resumed, resumed], {"best": resumed})
-
-
-def test_a_survivor_that_differed_in_one_element_at_the_snapshot_is_no_replica(tmp_path):
-    node = Node(tmp_path, 50_000)
-    node.step(1, drift=10)
-    node.snapshot()
-    node.step(2, drift=10)
-    assert node.copies[0].take()[0] == 2
-    assert node.restored(1) == (1, [11, 1], {})

@@ -14,7 +14,7 @@ from zrun.core.ipc.heartbeat import create_heartbeat
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.peer_snapshots import Peers
 from zrun.core.ipc.settings import RankSettings
-from zrun.core.ipc.snapshots import KINDS, SNAPSHOT_SLOTS, read_sealed
+from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, read_sealed
 from zrun.formats.checkpoint import manifest
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.components import base_models
@@ -33,7 +33,7 @@ __all__ = ["at_exit", "on_ranks"]
 
 @pytest.fixture(autouse=True)
 def slots(tmp_path, monkeypatch):
-    files = {rank: {kind: str(tmp_path / f"{rank}-{kind}") for kind in KINDS} for rank in range(3)}
+    files = {rank: {kind: str(tmp_path / f"{rank}-{kind}") for kind in SNAPSHOT_SLOTS} for rank in range(3)}
     for own in files.values():
         for path in own.values():
             Path(path).touch()
@@ -56,7 +56,7 @@ def origin_of(attempt):
 
 def snapshots_of(attempt):
     origin = origin_of(attempt)
-    return Snapshots({rank: find_local_files()[rank].snapshots for rank in range(origin.world_size)}, origin, 1, 0)
+    return Snapshots({rank: find_local_files()[rank] for rank in range(origin.world_size)}, origin, 1, 0)
 
 
 def take(attempt, step=3, snapshots=None):

@@ -35,7 +35,7 @@ from zrun.core.hooks.table import BEFORE_STEP
 weight = torch.ones(1, requires_grad=True)
 weight.grad = torch.ones(1)
 for optimizer in (torch.optim.SGD([weight], lr=0.1), Descent([weight])):
-    seen, before, acquired = [], weight.item(), patches.acquire("fault-copy")
+    seen, before, acquired = [], weight.item(), patches.acquire("snapshot-overlap")
     acquired.on_step(BEFORE_STEP, lambda _: seen.append(weight.item()))
     step = torch.compile(optimizer.step, backend="eager")
     step()

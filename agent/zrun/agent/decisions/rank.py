@@ -110,11 +110,9 @@ class WorkerRecord:
     """When its final error report arrived."""
     stopped_at: int | None = None
     can_snapshot: bool = False
-    """Whether the rank can take a snapshot on request."""
-    snapshot_bytes: int = 0
-    """The size of the snapshot in progress."""
-    snapshot_reply: RankEvent | None = None
-    """The reply to the snapshot request: a step or a problem."""
+    """Whether the rank has memory for snapshots."""
+    may_be_copying: bool = False
+    """Whether a snapshot may be under way: its training has begun, and it has not answered since."""
     measured: dict[str, Any] = field(default_factory=dict)
     """Measurements of the first steps; empty until reported."""
 
@@ -207,13 +205,8 @@ class WorkerRecord:
         self.candidate = event
 
     def record_snapshot_event(self, event: RankEvent) -> None:
-        kind = event["kind"]
-        if kind == RankEventKind.HELD:
-            self.snapshot_reply = event
-        elif kind == RankEventKind.HOLDING:
-            self.snapshot_bytes = int(event.get("bytes") or 0)
-        else:
-            self.can_snapshot = True
+        self.can_snapshot = True
+        self.may_be_copying = event["kind"] == RankEventKind.HOLDS
 
     def handled(self) -> None:
         """The exception in flight was caught."""

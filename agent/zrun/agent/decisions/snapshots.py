@@ -20,11 +20,9 @@ def track_snapshots(state: NodeState) -> None:
     steps = [0]
     size = 0
     for worker in state.record.workers.values():
-        at_fault = worker.snapshot_reply or {}
-        periodic = worker.heartbeat
-        steps.append(at_fault.get("step") or 0)
-        steps.append((periodic and periodic.memory_step) or 0)
-        size += max(at_fault.get("bytes") or 0, periodic.memory_bytes if periodic else 0)
+        if worker.heartbeat is not None:
+            steps.append(worker.heartbeat.memory_step or 0)
+            size += worker.heartbeat.memory_bytes
     if max(steps) > (state.snapshot.step if state.snapshot else 0):
         state.snapshot = MemoryCopy(max(steps), size)
 

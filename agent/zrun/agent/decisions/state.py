@@ -109,7 +109,7 @@ class AttemptRecord:
     collective_timeout_s: float = 0.0
     running_since: float | None = None
     snapshot_until: float | None = None
-    """The deadline for ranks to start the snapshot requested after a fault."""
+    """The deadline for ranks to finish their snapshots after a fault."""
 
     def worker(self, rank: int) -> WorkerRecord:
         return self.workers.setdefault(rank, WorkerRecord(rank))
@@ -209,7 +209,7 @@ class AttemptRecord:
                 worker.over_unix = float(note["at"])
                 if worker.candidate is not None:
                     worker.handled()  # the script finished before the watcher saw the exception handled
-            case RankEventKind.HOLDS | RankEventKind.HOLDING | RankEventKind.HELD:
+            case RankEventKind.HOLDS | RankEventKind.HELD:
                 worker.record_snapshot_event(note)
             case RankEventKind.STOPPED_AT:
                 worker.stopped_at = int(cast("int", note["step"]))

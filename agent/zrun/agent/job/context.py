@@ -79,8 +79,6 @@ class Job(ABC):
     def read_events(self, rank: int) -> None:
         if self.attempt is not None:
             for event in self.attempt.read_events(rank):
-                if event.get("kind") == RankEventKind.HELD and event.get("at_fault"):
-                    self.log.info("copy at the fault", rank=rank, step=event.get("step"), why=event.get("problem"))
                 if event.get("kind") == RankEventKind.ADDED_RANKS:
                     self._admit(self.attempt, event.get("pids", []))
                 self.feed(RankEventRead(rank, self.redactor.value(event)))

@@ -24,7 +24,7 @@ from zrun.core.ipc.peer_snapshots import (
     encode_snapshots,
     key_id,
 )
-from zrun.core.ipc.snapshots import SLOTS, SealedSlot
+from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, SealedSlot
 
 _IDLE_TIMEOUT_S: Final = 600.0
 """Idle timeout. It is long because a restoring rank also reads from other sources."""
@@ -45,7 +45,7 @@ class SnapshotCatalog:
         found: list[PeerSnapshot] = []
         known, self._known = self._known, {}
         for rank, kinds in snapshots.list_snapshot_files(self.folder).items():
-            for kind in SLOTS:
+            for kind in SNAPSHOT_SLOTS:
                 seal = snapshots.read_checksum(kinds[kind]) if kind in kinds else ""
                 one = known.get(seal) or (snapshots.read_sealed(kinds[kind]) if seal else None)
                 if one is not None:

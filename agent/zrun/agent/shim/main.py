@@ -48,7 +48,7 @@ from zrun.core.host.clock import StallTolerantClock
 from zrun.core.host.locks import NoLocksError
 from zrun.core.host.storage_thread import StorageThread
 from zrun.core.ipc.events import admission_path
-from zrun.core.ipc.snapshots import KINDS, file_name
+from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, file_name
 from zrun.formats.logs.process_log import log_line
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ class MemoryFiles:
 
     def make(self, ranks: Iterable[int]) -> None:
         """Create any missing files for these ranks. Raises OSError."""
-        for name in (file_name(rank, kind) for rank in ranks for kind in KINDS):
+        for name in (file_name(rank, kind) for rank in ranks for kind in SNAPSHOT_SLOTS):
             if name not in self._handles:
                 self._handles[name] = syscalls.anonymous_file(name)
 

@@ -126,9 +126,6 @@ class LoopComponents(TrainState):
         if obstacles := self.obstacles():
             raise RefusalError(obstacles[0])
 
-    def find_fault_copy_obstacle(self) -> str:
-        return "a loop's variables are captured only for a snapshot"
-
     def held(self) -> dict[str, Any]:
         """Return the modules, optimizers, tensors and storages that it saves, by names that a restart has too."""
         found: dict[str, Any] = {}

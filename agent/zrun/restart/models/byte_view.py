@@ -87,13 +87,3 @@ def view_of(tensor: torch.Tensor) -> memoryview:
         return memoryview(b"")
     view: memoryview = _view(tensor.data_ptr(), size, _WRITABLE)
     return view
-
-
-def view_middle_element(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a byte view of the middle element, as a cheap check for whether the tensor was overwritten."""
-    none = torch.empty(0, dtype=torch.uint8, device=tensor.device)
-    if not tensor.numel():
-        return none
-    middle = sum(length // 2 * stride for length, stride in zip(tensor.shape, tensor.stride(), strict=True))
-    size = tensor.element_size()
-    return none.set_(tensor.untyped_storage(), (tensor.storage_offset() + middle) * size, (size,), (1,))

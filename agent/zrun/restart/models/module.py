@@ -31,14 +31,12 @@ class ModuleIndex:
     parameters: dict[str, nn.Parameter] = field(default_factory=dict)
     buffers: dict[str, torch.Tensor] = field(default_factory=dict)
     aliases: dict[str, str] = field(default_factory=dict)
-    homes: dict[str, tuple[Mapping[str, torch.Tensor | None], str]] = field(default_factory=dict)
-    """The dict and key that hold each buffer. A module may assign another tensor there."""
     modules: dict[str, nn.Module] = field(default_factory=dict)
     """All modules. Where a wrapper and its content share a name, this has the inner module."""
     wrappers: dict[str, nn.Module] = field(default_factory=dict)
     """The wrappers that `modules` omits, as `name<Class>`."""
     non_persistent: dict[str, tuple[Mapping[str, torch.Tensor | None], str]] = field(default_factory=dict)
-    """Like `homes`, for the buffers that state_dict() omits."""
+    """The dict and key of each buffer that state_dict() omits. A module may assign another tensor there."""
     extra: dict[str, nn.Module] = field(default_factory=dict)
     """Modules that override `get_extra_state`, by name."""
     ddp: dict[str, DistributedDataParallel] = field(default_factory=dict)
@@ -175,7 +173,6 @@ def _take_buffers(
             found.non_persistent[name] = (module._buffers, own)  # noqa: SLF001 - as above
             continue
         if buffer is None:
-            found.homes[name] = (module._buffers, own)  # noqa: SLF001 - as above
             continue
         if id(buffer) in seen:
             if seen[id(buffer)] != name:
@@ -183,6 +180,5 @@ def _take_buffers(
             continue
         seen[id(buffer)] = name
         found.buffers[name] = buffer
-        found.homes[name] = (module._buffers, own)  # noqa: SLF001 - as above
         if ddp is not None and ddp.ddp.broadcast_buffers and ddp.keeps(name):
             found.broadcast.add(name)

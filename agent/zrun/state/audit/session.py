@@ -105,7 +105,6 @@ class Audit:
         self._repeats.stream = dataset if is_stream else None
         self._consensus = Consensus(rank, world_size) if ordered_by_user and world_size > 1 else None
         train_state.on_capture = self._state_guard.wrap(self._captured)
-        train_state.changed_since_capture = self._changed_since_capture
 
     def step_begun(self, step: int, batch: Any) -> None:
         """`batch`: what the script is about to receive."""
@@ -190,11 +189,6 @@ class Audit:
         self._risks += [FoundRisk(Risk.STATE_UNSAVABLE, f"left out of checkpoints: {reason}") for reason in omitted]
         if self._changes is not None:
             self._risks += self._changes.check(values)
-
-    def _changed_since_capture(self) -> bool:
-        """At a fault, on any thread. True makes the job resume from a snapshot, which precedes the change."""
-        self._state_guard.wrap(self._captured)(None, [])
-        return bool(self._risks)
 
     def _trial_capture(self, run_state: Mapping[str, Any]) -> None:
         """Do what a save does, short of copying."""

@@ -64,29 +64,9 @@ def encode_settings(name: str, groups: Sequence[Mapping[str, Any]], tensors: dic
     ]
 
 
-def with_settings(entry: Mapping[str, Any], settings: Sequence[Any]) -> dict[str, Any]:
-    """Return a copy of an optimizer's saved entry with other hyperparameters."""
-    groups = [{**group, "settings": own} for group, own in zip(entry["groups"], settings, strict=True)]
-    return {**entry, "groups": groups}
-
-
 def get_groups(optimizer: Optimizer) -> Groups:
     """Return the current parameters of each group."""
     return [list(group["params"]) for group in optimizer.param_groups]
-
-
-def layout_signature(optimizer: Optimizer) -> tuple[Any, ...]:
-    """Return a cheap signature that changes when the optimizer's state tensors are replaced."""
-    state = local_optimizer(optimizer).state
-    first: Mapping[str, Any] = next((one for one in state.values() if isinstance(one, dict)), {})
-    sizes = [len(group["params"]) for group in optimizer.param_groups]
-    return len(state), *sizes, *(id(value) for value in first.values() if isinstance(value, torch.Tensor))
-
-
-def pointers(optimizer: Optimizer) -> Iterator[int]:
-    """Yield the data pointers of the optimizer's tensors, using the local shard of a DTensor."""
-    for tensor in tensors_in([local_optimizer(optimizer).state, optimizer.param_groups]):
-        yield local_of(tensor).data_ptr()
 
 
 def tensors_in(value: Any) -> Iterator[torch.Tensor]:

@@ -38,8 +38,6 @@ from zrun.state.components.optimizer import (
     get_class_name,
     get_groups,
     is_paged,
-    layout_signature,
-    pointers,
     same_containers,
 )
 from zrun.state.components.partitioned_optimizer import PartitionedOptimizerState
@@ -47,10 +45,9 @@ from zrun.state.components.rng import RngState
 from zrun.state.tensors import placement
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.values import decode, encode, flatten_into
-from zrun.watch.objects.digests import is_dense
 from zrun.watch.objects.engines.registry import check_adapters
 from zrun.watch.objects.engines.segments import shards_of
-from zrun.watch.objects.shards import Replication, Shard, inner_tensors, is_sharded, is_wrapper, make_shard
+from zrun.watch.objects.shards import Replication, Shard, inner_tensors, make_shard
 
 SAMPLER: Final = "data/sampler"
 
@@ -160,8 +157,6 @@ class TrainState:
         self._sampled = loader if loader is not None and loader.sampler is not None else None
         self.on_capture: Callable[[dict[str, Any], list[str]], None] | None = None
         """Called by `flatten` with the values, and with the reason for each piece of state that it had to omit."""
-        self.changed_since_capture: Callable[[], bool] | None = None
-        """Set by the audit: whether state that is not saved has changed without having been reported yet."""
         self._deferred: list[Callable[[], None]] = []
         """Read by `load`, applied by `resume`: an older checkpoint would not overwrite it if this load fails."""
         self._initial = InitialLayout(models)
@@ -224,25 +219,6 @@ class TrainState:
             if has_custom_state(one) and name not in self._custom_optimizers()
         ]
         return warnings
-
-    def find_fault_copy_obstacle(self) -> str | None:
-        """Return why this state cannot be copied at a fault, or None if it can."""
-        tensors: list[torch.Tensor] = [tensor for model in self.models.values() for tensor in model.parameters()]
-        if any(tensor.device.type != "cpu" for tensor in tensors):
-            return "state on a GPU is captured only between steps"
-        if self._engines.adapters:
-            return "the state of an engine is captured only between steps"
-        if self._sampled is not None:
-            return "the state of a sampler is captured only between steps"
-        tensors += [tensor for model in self.models.values() for tensor in model.buffers()]
-        if any(is_lazy(tensor) or is_wrapper(tensor) for tensor in tensors):
-            return "lazy modules and tensor subclasses are captured only between steps"
-        optimizers = self._optimizer_states()
-        if len(optimizers) > len(self.optimizers) or any(component.shared_state() for component in optimizers):
-            return "nested and optimizer-wide state is captured only between steps"
-        if self._custom_optimizers() or any(_custom_modules(*item) for item in self._newest.items()):
-            return "a custom state_dict() is called only between steps"
-        return None
 
     def _named(self) -> dict[str, ModuleIndex]:
         for model in self.models.values():
@@ -333,7 +309,7 @@ class TrainState:
                 flatten_into(SAMPLER, self._sampled.sampler_state(), shards, values)
             except CheckpointError as error:
                 omitted.append(str(error))
-        more, others = self.others()
+        more, others = self._others()
         shards += added + more
         _check_unique_names(shards)
         values |= others | self._initial.save_requires_grad(self.parameters())
@@ -387,7 +363,7 @@ class TrainState:
                     with same_containers(with_nested(self.optimizers).values()):
                         state.load(source, tensors | self.parameters())
 
-    def others(self) -> tuple[list[Shard], dict[str, Any]]:
+    def _others(self) -> tuple[list[Shard], dict[str, Any]]:
         """Return the part of `flatten` other than model tensors and optimizers. It is usually small."""
         shards: list[Shard] = []
         values: dict[str, Any] = {}
@@ -407,10 +383,6 @@ class TrainState:
     def indexes(self) -> Mapping[str, ModuleIndex]:
         """Return the contents of each model, as of the last `flatten`."""
         return self._newest
-
-    def buffers(self) -> set[str]:
-        """Return the names of the buffers, which a forward pass may change, as of the last `flatten`."""
-        return {f"{component}/{name}" for component, model in self._newest.items() for name in model.buffers}
 
     def parameters(self) -> dict[str, nn.Parameter]:
         """Return the parameters of all models by full name, as of the last `flatten`."""
@@ -437,32 +409,6 @@ class TrainState:
     def misfits(self) -> list[str]:
         """Return why a restarted script could not load the state of the last `flatten`, if it sets up as before."""
         return self._initial.misfits(self._newest)
-
-    def layout_signature(self) -> tuple[Any, ...]:
-        """Return a cheap, best-effort signature that changes when `flatten` would return other tensors."""
-        return *(layout_signature(optimizer) for optimizer in self.optimizers.values()), *self.buffer_signature()
-
-    def buffer_signature(self) -> tuple[int, ...]:
-        """Return a signature that changes when a buffer or its storage is replaced."""
-        homes = [home for model in self._newest.values() for home in model.homes.values()]
-        return tuple(_address(buffers.get(name)) for buffers, name in homes)
-
-    def replaced(self, shards: Sequence[Shard]) -> str | None:
-        """Return the name of a shard from the last `flatten` that is no longer in use, if any. Exact but slow."""
-        if self.changed_since_capture is not None and self.changed_since_capture():
-            raise CheckpointError("state that is not saved has changed since the last snapshot")
-        for component, model in self._all_modules().items():
-            if changed := self._non_persistent[component].changed(model):
-                return f"{component}/{next(iter(changed))}"
-        now = {name: parameter.data_ptr() for name, parameter in self.parameters().items() if is_dense(parameter)}
-        used = {pointer for optimizer in self.optimizers.values() for pointer in pointers(optimizer)}
-        optimizers = tuple(f"{name}/" for name in self.optimizers)
-        for shard in shards:
-            pointer = shard.local.data_ptr()
-            in_use = pointer in used if shard.name.startswith(optimizers) else now.get(shard.name, pointer) == pointer
-            if not in_use:
-                return shard.name
-        return None
 
     def layout(self) -> Layout:
         """Return the structure that a compatible checkpoint must have."""
@@ -593,11 +539,6 @@ def _omits_state(module: nn.Module) -> bool:
     """Whether this is a torchmetrics metric with non-persistent state, which is the default."""
     persistent = getattr(module, "_persistent", None)
     return isinstance(persistent, dict) and not all(persistent.values())
-
-
-def _address(tensor: torch.Tensor | None) -> int:
-    """Return the tensor's address. It cannot be reused while the shards from `flatten` are referenced."""
-    return id(tensor) if tensor is None or is_sharded(tensor) or is_lazy(tensor) else tensor.data_ptr()
 
 
 def _make_tensor_reader(name: str, stateful: Any, source: CheckpointReader) -> Callable[[str], torch.Tensor]:

@@ -7,9 +7,7 @@ from enum import Enum
 from typing import Final
 
 _BUDGET: Final = 0.005
-"""The share of training time that snapshots may take: half of zrun's overhead target."""
-_BUDGET_AS_FALLBACK: Final = 0.002
-"""The share while the copy at a fault, which covers many faults, has its own cost at every step."""
+"""The share of training time that snapshots may take."""
 _OPENING_S: Final = 0.5
 """The balance at the start, which buys a small state its early snapshots."""
 _LATER_WAIT_S: Final = 5.0
@@ -57,8 +55,6 @@ class Measurements:
     cost_s: float | None = None
     """The cost of the previous snapshot, without allocation. None if there was none, or it failed."""
     node_bytes: float = 0
-    fallback: bool = False
-    """The state is also tracked for the copy at a fault."""
     overlapped_s: float = 0.0
     """If the previous snapshot overlapped with training, the time until it was sealed."""
     torn: bool = False
@@ -167,7 +163,7 @@ class MemoryCadence:
         # The lower estimate, because a compilation or an evaluation inflates either.
         step_s = min(measured.step_s, measured.trained_s / max(1, done))
         left_s = measured.steps_left * step_s
-        credit_s = _LOAN_SHARE * _share(measured) * left_s
+        credit_s = _LOAN_SHARE * _BUDGET * left_s
         early_s = min(_LOAN_AFTER_S, _LOAN_AFTER_PRICES * self._slots_s) - measured.trained_s
         if missing_s <= credit_s and early_s <= 0 and done >= _LOAN_AFTER_STEPS:
             self._loan = _Loan(missing_s, measured.trained_s, left_s)
@@ -213,20 +209,16 @@ class MemoryCadence:
         cost_s = min(self._costs)  # the steady cost: cold caches and interruptions only ever add time
         early = max(done * _EARLY_LOSS, cost_s / _EARLY_PACE / step_s)
         # At most doubling, so that a slow first snapshot is soon measured again.
-        steps = round(min(cost_s / _share(measured) / step_s, early, done, _LONGEST))
+        steps = round(min(cost_s / _BUDGET / step_s, early, done, _LONGEST))
         if measured.overlapped_s:  # the second step is the baseline for the cost
             steps = max(steps, 2, min(math.ceil(measured.overlapped_s / _BUSY_SHARE / step_s), done))
         return max(steps, self._steps_until(2 * cost_s, step, measured))  # this one is not charged yet
 
     def _steps_until(self, balance_s: float, step: int, measured: Measurements) -> int:
         """At most doubling, because the steps so far may have been shorter than later ones."""
-        steps = (balance_s - self._balance_s(measured)) / _share(measured) / measured.step_s
+        steps = (balance_s - self._balance_s(measured)) / _BUDGET / measured.step_s
         return max(1, min(math.ceil(steps), step - self._resumed))
 
     def _balance_s(self, measured: Measurements) -> float:
-        earned_s = _OPENING_S + _share(measured) * measured.trained_s
+        earned_s = _OPENING_S + _BUDGET * measured.trained_s
         return earned_s + self._loan.outstanding_s(measured.trained_s) - measured.spent_s
-
-
-def _share(measured: Measurements) -> float:
-    return _BUDGET_AS_FALLBACK if measured.fallback else _BUDGET

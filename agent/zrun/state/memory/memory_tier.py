@@ -27,13 +27,15 @@ the middle of a step. To the other ranks, that looks like a failed copy.
 
 Errors never end training, unless a peer has died. A failed copy is reported once and leaves its slot unsealed, so that
 the same slot is used again. An internal error disables snapshots on this rank, which still attends the meetings. The
-job then relies on its checkpoints. What happens at a fault is in fault_responder.py.
+job then relies on its checkpoints.
+
+Nothing is copied after a fault, because a device may then hold half of an update. The agent only waits briefly for a
+snapshot that is under way, until the rank answers that it has none.
 
 An attempt soon takes a snapshot of the step that it has restored, so that another fault does not lose it. That is
 needless if it found the step in the memory of its only node.
 """
 
-import math
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -46,7 +48,7 @@ import torch
 from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.ipc.heartbeat import Phase, RankMemory
+from zrun.core.ipc.heartbeat import Phase, RankMemory, StopKind
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
@@ -54,12 +56,10 @@ from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk.frozen import FrozenTensors
 from zrun.state.memory.cadence import Measurements, MemoryCadence, Occasion
 from zrun.state.memory.exchange import SnapshotExchange, Spending
-from zrun.state.memory.fault_responder import FaultResponder
 from zrun.state.memory.overlap import SnapshotOverlap
-from zrun.state.snapshot.fault_copy import WARMUP_STEPS, FaultCopy
 from zrun.state.snapshot.files import SnapshotPaths, find_local_files, this_node
 from zrun.state.snapshot.save import Snapshots
-from zrun.state.snapshot.slot import CopyOrigin, Slot
+from zrun.state.snapshot.slot import CopyOrigin
 from zrun.state.tensors import allowance
 from zrun.state.tensors.staging import copy_threads, staging_limit
 from zrun.watch.device.threads import start_thread
@@ -117,12 +117,11 @@ class MemoryTier:
         self._unsettled = frozen
         """`frozen`, until the ranks know what to omit."""
         node = this_node(origin.world_size)
-        own = files[origin.rank]
         threads = copy_threads(checkpoints.cores)
         self._node_ranks = len(node.ranks)
         self._cadence = MemoryCadence(context.settings.memory_every, resumed, node.nodes)
         self._exchange = SnapshotExchange(checkpoints.consensus, self._node_ranks, resumed, context.part(Spending))
-        self._snapshots = Snapshots({rank: one.snapshots for rank, one in files.items()}, origin, threads, resumed)
+        self._snapshots = Snapshots(files, origin, threads, resumed)
         self._guard = Guard("taking snapshots in memory", context.warn)
         self._overlap = SnapshotOverlap(train_state, context.warn, wanted=context.settings.memory_overlap)
         self._warned: set[str] = set()
@@ -130,24 +129,20 @@ class MemoryTier:
         self._captured: CapturedState | None = None
         """The state of the step just done, if a snapshot has captured it."""
         self._inherited = resumed if in_memory and node.nodes == 1 else None
-        """The step that an earlier attempt left in memory. Tracking would overwrite a part of it.
+        """The step that an earlier attempt left in memory.
 
         On several nodes it is snapshotted again, because only the current attempt's snapshots are mirrored.
         """
         self._lends = context.settings.memory_every == "auto"
         """Whether saves write from a snapshot. That can delay later ones, so an explicit interval rules it out."""
-        self._verify_at: float = resumed + WARMUP_STEPS + 1
-        """From then on, a capture reveals what tracking misses. One is made even if no snapshot is affordable."""
         self._postponed_at: float | None = None
         self._slots_lock = threading.RLock()
         """Held while the slots are written, discarded or freed. Those that hold `_captured` are never freed."""
         self._holding = False
         self._device: torch.device | None = None
         self._freeing: threading.Thread | None = None
-        slot = Slot(own.fault, [one.fault for one in files.values()])
-        fault_copy = FaultCopy(train_state, own.page, slot, origin, threads)
-        self._responder = FaultResponder(context, fault_copy, slot, lambda: self._copying or self._snapshots.sealing)
-        context.pollers.extend((self._responder.poll, self._watch_budget))
+        self._has_answered = False
+        context.pollers.extend((self._watch_for_fault, self._watch_budget))
         context.note(RankEventKind.HOLDS)
 
     def step_done(self, progress: Progress, cursor: Callable[[], DataCursor], *, accumulating: bool) -> None:
@@ -158,9 +153,6 @@ class MemoryTier:
         if progress.step == self._inherited:
             return
         self._exchange.step_done()
-        if not accumulating and self._responder.tracking and self._inherited is None:
-            with self._context.own_work():
-                self._responder.track_step(lambda fault_copy: fault_copy.step_done(progress, cursor))
         is_due = self._cadence.due(progress.step)
         self._overlap.step_done(due=is_due)
         if is_due:
@@ -173,7 +165,7 @@ class MemoryTier:
 
     def needs_step(self, step: int) -> bool:
         """Return whether `step_done` has anything to do. If not, the caller may skip it."""
-        return self._responder.tracking or self.is_due(step) or self._overlap.is_on
+        return self.is_due(step) or self._overlap.is_on
 
     def snapshot_now(self, progress: Progress, *, accumulating: bool, last: bool) -> None:
         """Take a snapshot after a framework's save or `last` step, unless that cannot be afforded. Collective."""
@@ -201,19 +193,16 @@ class MemoryTier:
 
     def supersede(self, step: int) -> None:
         """The script saves `step` after its loop, and may have changed the state since the step ended."""
-        self._responder.stop_tracking("the loop is over")
         with in_phase(self._context, Phase.SAVE):
             self._checkpoints.wait()  # it may be reading a slot
         with self._slots_lock:
             self._snapshots.discard(step)
-        self._responder.clear_stale_copy()
 
     def leave(self) -> None:
         """The script is raising an exception."""
         self._snapshots.wait()
         self._captured = None
-        self._overlap.close()
-        self._responder.close(copy=True)
+        self._close()
 
     def finish(self) -> None:
         """The Session has ended normally, and no save is in flight."""
@@ -221,9 +210,27 @@ class MemoryTier:
             self._holding = False
             self._captured = None
             self._snapshots.release()
-        self._overlap.close()
-        self._responder.close(copy=False)
+        self._close()
         self._context.remove_poller(self._watch_budget)
+
+    def _close(self) -> None:
+        self._overlap.close()
+        self._answer_agent()
+        self._context.remove_poller(self._watch_for_fault)
+
+    def _watch_for_fault(self, at_boundary: bool) -> None:
+        """A poller for the watcher thread, because the training thread may be stuck in a collective."""
+        if at_boundary or self._copying or self._snapshots.sealing:
+            return
+        request = self._context.stop_request()
+        if request is not None and request.kind is StopKind.HOLD:
+            self._answer_agent()
+
+    def _answer_agent(self) -> None:
+        """Tell the agent that it need not wait for a snapshot of this rank."""
+        if not self._has_answered:
+            self._has_answered = True
+            self._context.note(RankEventKind.HELD)
 
     def _watch_budget(self, at_boundary: bool) -> None:
         """A poller. Unpinning can block, so the slots are freed on a thread of their own."""
@@ -258,7 +265,6 @@ class MemoryTier:
             snapshots,
             step,
             accumulating=accumulating,
-            tracking=self._responder.tracking,
             device_s=self._overlap.cost_s(),
             last_step=heartbeat.total() if heartbeat is not None else 0,
             mirror_wait_s=heartbeat.mirror_wait_s() if heartbeat is not None else 0.0,
@@ -273,24 +279,16 @@ class MemoryTier:
             self._postpone(step, measured.node_bytes)
             return
         self._postponed_at = None
-        if self._inherited is not None:  # every rank has completed a newer step
-            self._inherited = None
-            self._responder.track(lambda fault_copy: fault_copy.step_done(progress, lambda: progress.cursor))
-        unverified = measured.fallback and step >= self._verify_at
-        waits = self._awaits_comparison(measured, occasion)
-        if waits:
+        if self._awaits_comparison(measured, occasion):
             self._cadence.postponed(step)
-            is_wanted = measured.fallback and not self._cadence.priced  # the first capture also checks the tracking
-        else:
-            is_wanted = self._cadence.allows(step, measured, occasion)
-        if not (is_wanted or unverified):
             return
-        if unverified:
-            self._verify_at = math.inf
+        if not self._cadence.allows(step, measured, occasion):
+            return
+
         self._copying = True
         try:
             with in_phase(self._context, Phase.SAVE), self._context.own_work(), self._exchange.pause():
-                self._capture(progress, measured, occasion, may_copy=not waits)
+                self._capture(progress, measured, occasion)
         finally:
             self._copying = False
 
@@ -314,12 +312,11 @@ class MemoryTier:
                 reason = f"the save of step {self._checkpoints.in_flight} is slow, and still uses that memory"
                 self._warn_once(reason, kind="delay")
 
-    def _capture(self, progress: Progress, measured: Measurements, occasion: Occasion, *, may_copy: bool) -> None:
+    def _capture(self, progress: Progress, measured: Measurements, occasion: Occasion) -> None:
         cadence = self._cadence
         checkpoints = self._checkpoints
         if measured.cost_s is not None:
             self._snapshots.confirm()
-            self._responder.clear_stale_copy()
         try:
             state = self._captured = checkpoints.capture(self._train_state, progress)
         except CheckpointError as error:  # the same on every rank
@@ -331,12 +328,11 @@ class MemoryTier:
         if not cadence.priced:  # only a capture shows how replicas share their state
             size = self._guard.wrap(lambda: self._snapshots.size_of(state, omitted()))() or 0
             cadence.price(*checkpoints.consensus.largest([size, self._node_ranks]))
-        if may_copy and cadence.allows(progress.step, measured, occasion):
+        if cadence.allows(progress.step, measured, occasion):
             cadence.taken(progress.step, measured)
             if self._lends:  # later saves write from a snapshot, so the initial save's copy would stay unused
                 checkpoints.release_buffers()
             self._guard.wrap(lambda: self._copy(state, omitted()))()
-        self._responder.track(lambda fault_copy: fault_copy.verify(state))
 
     def _find_omitted(self, state: CapturedState) -> dict[int, str]:
         return self._frozen.omitted_in_memory(self._snapshots.held(state)) if self._frozen is not None else {}

@@ -1,21 +1,15 @@
 """Locates the snapshot files, which are anonymous files that the node's shim holds open, under /proc.
 
-Each rank has a page, two slots for periodic snapshots and one slot for the copy at a fault.
+Each rank has two slots.
 """
 
 from dataclasses import dataclass
 
 from zrun.core import env
-from zrun.core.ipc.snapshots import FAULT_SLOT, KINDS, PAGE, SNAPSHOT_SLOTS, list_snapshot_files
+from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, list_snapshot_files
 
-
-@dataclass(frozen=True, slots=True)
-class SnapshotPaths:
-    """Paths of one rank's files."""
-
-    page: str
-    snapshots: tuple[str, ...]
-    fault: str
+SnapshotPaths = tuple[str, ...]
+"""The paths of one rank's slots."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +36,7 @@ def find_local_files() -> dict[int, SnapshotPaths]:
     The result is empty if there is no shim or its files are inaccessible.
     """
     return {
-        rank: SnapshotPaths(kinds[PAGE], tuple(kinds[slot] for slot in SNAPSHOT_SLOTS), kinds[FAULT_SLOT])
+        rank: tuple(kinds[slot] for slot in SNAPSHOT_SLOTS)
         for rank, kinds in list_snapshot_files(env.get(env.MEMORY)).items()
-        if {*KINDS} <= kinds.keys()
+        if {*SNAPSHOT_SLOTS} <= kinds.keys()
     }

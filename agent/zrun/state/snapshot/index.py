@@ -1,8 +1,7 @@
 """Decides which steps can be restored from what the ranks left in memory, and describes each as a manifest.
 
-A snapshot needs every rank's slot. A copy at a fault may lack the slot of a rank if that rank's page proves that it
-finished the step, and a verified replica copied the large tensors. A mirror may lack shards that a replica on another
-node stores; they are taken from there.
+A snapshot needs every rank's slot. A mirror may lack shards that a replica on another node stores; they are taken
+from there.
 """
 
 from bisect import bisect
@@ -12,14 +11,11 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from zrun.core.errors import CheckpointError
-from zrun.core.ipc.snapshots import FAULT_SLOT, PAGE, SLOTS, SlotHeader, label, read_sealed
+from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, SlotHeader, label, read_sealed
 from zrun.formats.checkpoint.catalog import Sizes, unpack_ranks
 from zrun.formats.checkpoint.manifest import Chunk, Manifest, TensorEntry, per_rank_name
 from zrun.state.components.merged_values import merge
-from zrun.state.snapshot import page as snapshot_page
 from zrun.state.snapshot.files import SnapshotPaths
-from zrun.state.snapshot.page import Page
-from zrun.state.snapshot.step_state import values_of
 from zrun.state.tensors.families import ShardMetadata
 
 
@@ -28,12 +24,11 @@ class SnapshotKey(NamedTuple):
 
     attempt: int
     step: int
-    at_fault: bool = False
 
     @property
-    def age(self) -> tuple[int, int, bool]:
-        """Sorts the newest step first, and a snapshot before a copy at a fault."""
-        return -self.step, -self.attempt, self.at_fault
+    def age(self) -> tuple[int, int]:
+        """Sorts the newest step first."""
+        return -self.step, -self.attempt
 
 
 Place = tuple[str, Sizes, Sizes]
@@ -116,7 +111,6 @@ class SnapshotIndex:
     """An index of one job's snapshots in memory. Looking up a rank may read from another node; see merge.py."""
 
     by_rank: dict[SnapshotKey, Mapping[int, RankSnapshot]] = field(default_factory=dict)
-    pages: Mapping[int, Page] = field(default_factory=dict)
     files: dict[str, str] = field(default_factory=dict)
     """file name in a manifest -> path"""
     worlds: dict[SnapshotKey, int] = field(default_factory=dict)
@@ -139,7 +133,7 @@ class SnapshotIndex:
         """All shards of a rank, also those that replicas stored for it. Raises CheckpointError if any is missing."""
         slots = self.by_rank[key]
         if rank not in slots:
-            return self._rebuilt(key, rank)
+            raise CheckpointError(f"rank {rank} has no sealed snapshot of that step")
         own = slots[rank]
         shards = [self._present(key, rank, shard) for shard in own.shards]
         for holder, (name, _, _, offsets, local, _) in own.header.get("shared", ()):
@@ -163,44 +157,22 @@ class SnapshotIndex:
                     return shard._replace(file=found.file, start=found.start, end=found.end)
         raise CheckpointError(f"rank {rank} has only a mirror without {shard.name}, which no replica still holds")
 
-    def _rebuilt(self, key: SnapshotKey, rank: int) -> RankSnapshot:
-        """The state of a rank that left no slot: its own values and small tensors, and a replica's large tensors."""
-        if not key.at_fault:
-            raise CheckpointError(f"rank {rank} has no sealed snapshot of that step")
-        page = self.pages.get(rank)
-        if page is None or page.about["attempt"] != key.attempt or key.step not in page.records:
-            raise CheckpointError(f"rank {rank} is not known to have finished that step")
-        record = page.records[key.step]
-        large = [StoredShard(*fields).place for fields in page.about["large"]]
-        for other in self.by_rank[key].values():
-            same = rank in other.header["replicas"] and other.header["sample"] == record.value["sample"]
-            if same and other.by_place.keys() >= {*large}:
-                small = _located(page.about["small"], record.spans, page.file)
-                header: SlotHeader = {**other.header, "values": values_of(page.about["values"], record.value)}
-                return RankSnapshot(header, [*small, *(other.by_place[place] for place in large)])
-        raise CheckpointError(f"rank {rank} had no time to copy its state, which no other rank holds")
-
 
 def build_index(places: Mapping[int, SnapshotPaths], job: str) -> SnapshotIndex:
     """Index the snapshots of `job` on this node."""
     by_rank: dict[SnapshotKey, dict[int, RankSnapshot]] = {}
-    pages: dict[int, Page] = {}
-    memory = SnapshotIndex(pages=pages)
-    for rank, place in places.items():
-        for kind, slot in zip(SLOTS, (*place.snapshots, place.fault), strict=True):
+    memory = SnapshotIndex()
+    for rank, paths in places.items():
+        for kind, slot in zip(SNAPSHOT_SLOTS, paths, strict=True):
             sealed = read_sealed(slot)
             if sealed is None or (header := sealed.header)["job"] != job or header["rank"] != rank:
                 continue
             file = label(rank, kind)
             memory.files[file] = slot
-            key = SnapshotKey(int(header["attempt"]), int(header["step"]), at_fault=kind == FAULT_SLOT)
+            key = SnapshotKey(int(header["attempt"]), int(header["step"]))
             by_rank.setdefault(key, {})[rank] = RankSnapshot.of(header, file, sealed.seal)
             memory.worlds[key] = int(header["world_size"])
             (memory.sparse.add if header.get("absent") else memory.sparse.discard)((key, rank))
-        page = snapshot_page.read(place.page)
-        if page is not None and page.about["job"] == job:
-            page.file = label(rank, PAGE)
-            pages[rank], memory.files[page.file] = page, place.page
     memory.by_rank.update(by_rank)
     return memory
 

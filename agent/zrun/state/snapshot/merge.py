@@ -5,11 +5,11 @@ the ranks build a catalog as they would for a checkpoint. A rank reads further h
 A remote file is named `FILE@NODE` and is read through that node's agent.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from zrun.core.errors import CheckpointError, describe_error
 from zrun.core.storage.protocol import OpenFile
@@ -18,18 +18,16 @@ from zrun.formats.checkpoint.manifest import FORMAT, Chunk, Manifest, without_ra
 from zrun.state.components.comparison import collect_catalog, compare_parts, stored_as
 from zrun.state.components.merged_values import collect_values
 from zrun.state.parts import Parts
-from zrun.state.snapshot import page as snapshot_page
 from zrun.state.snapshot.index import AssembledSnapshot, RankSnapshot, SnapshotIndex, SnapshotKey, bare_manifest
-from zrun.state.snapshot.open_files import SnapshotFiles, read_header, read_whole
+from zrun.state.snapshot.open_files import SnapshotFiles, read_header
 from zrun.state.tensors.frozen_sources import ModelFiles
 from zrun.state.tensors.planner import FEW_WRITERS
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.watch.objects.shards import Shard
 from zrun.watch.rank.consensus import Consensus
 
-Found = TypeVar("Found")
 Copies = dict[int, tuple[str, str]]
-"""For each rank, the name and the checksum of one of its files."""
+"""For each rank, the name and the checksum of its slot."""
 
 
 def describe_node(memory: SnapshotIndex, key: SnapshotKey, node: int) -> dict[str, Any]:
@@ -37,12 +35,7 @@ def describe_node(memory: SnapshotIndex, key: SnapshotKey, node: int) -> dict[st
     slots = [
         [rank, own.file, own.seal, (key, rank) in memory.sparse] for rank, own in memory.by_rank.get(key, {}).items()
     ]
-    pages = [
-        [rank, page.file, page.checksum]
-        for rank, page in memory.pages.items()
-        if key.at_fault and page.about["attempt"] == key.attempt and key.step in page.records
-    ]
-    return {"node": node, "world": memory.worlds[key] if slots else 0, "slots": slots, "pages": pages}
+    return {"node": node, "world": memory.worlds[key] if slots else 0, "slots": slots}
 
 
 def merge_nodes(
@@ -50,7 +43,6 @@ def merge_nodes(
 ) -> SnapshotIndex:
     """An index of all nodes' files, ignoring None. Whole copies are preferred, and then those on node `here`."""
     slots: Copies = {}
-    pages: Copies = {}
     merged = SnapshotIndex(files=memory.files)
     for node in sorted(filter(None, nodes), key=lambda one: one["node"] != here):
         at = "" if node["node"] == here else f"@{node['node']}"
@@ -60,31 +52,23 @@ def merge_nodes(
             if rank not in slots or ((key, rank) in merged.sparse and not sparse):
                 slots[rank] = file + at, seal
                 (merged.sparse.add if sparse else merged.sparse.discard)((key, rank))
-        for rank, file, checksum in node["pages"]:
-            pages.setdefault(rank, (file + at, checksum))
-    merged.by_rank[key] = _Fetched(slots, _read_slot, memory.files, memory.by_rank.get(key, {}))
-    merged.pages = _Fetched(pages, _read_page, memory.files, {})
+    merged.by_rank[key] = _Fetched(slots, memory.files, memory.by_rank.get(key, {}))
     return merged
 
 
-class _Fetched(Mapping[int, Found], Generic[Found]):
+class _Fetched(Mapping[int, RankSnapshot]):
     """Reads a rank's file when it is first looked up, unless it is a `local` one. Raises OSError or CheckpointError."""
 
-    def __init__(
-        self,
-        copies: Copies,
-        read: Callable[[OpenFile, str, str], Found],
-        paths: Mapping[str, str],
-        local: Mapping[int, Found],
-    ) -> None:
-        self._copies, self._read, self._paths = copies, read, paths
+    def __init__(self, copies: Copies, paths: Mapping[str, str], local: Mapping[int, RankSnapshot]) -> None:
+        self._copies = copies
+        self._paths = paths
         self._found = {rank: one for rank, one in local.items() if rank in copies and "@" not in copies[rank][0]}
 
-    def __getitem__(self, rank: int) -> Found:
+    def __getitem__(self, rank: int) -> RankSnapshot:
         if rank not in self._found:
             name, checksum = self._copies[rank]
             with SnapshotFiles(self._paths) as files:
-                self._found[rank] = self._read(files.open(name), name, checksum)
+                self._found[rank] = RankSnapshot.of(read_header(files.open(name), name, checksum), name, checksum)
         return self._found[rank]
 
     def __contains__(self, rank: object) -> bool:
@@ -95,16 +79,6 @@ class _Fetched(Mapping[int, Found], Generic[Found]):
 
     def __len__(self) -> int:
         return len(self._copies)
-
-
-def _read_slot(file: OpenFile, name: str, seal: str) -> RankSnapshot:
-    return RankSnapshot.of(read_header(file, name, seal), name, seal)
-
-
-def _read_page(file: OpenFile, name: str, checksum: str) -> snapshot_page.Page:
-    page = snapshot_page.parse(read_whole(file, name, checksum))
-    assert page is not None, "its node has parsed the same bytes"
-    return replace(page, file=name)
 
 
 @dataclass(frozen=True)

@@ -46,11 +46,6 @@ def read_header(file: OpenFile, name: str, seal: str) -> SlotHeader:
     return cast("SlotHeader", json.loads(_verified(text, name, seal)))
 
 
-def read_whole(file: OpenFile, name: str, checksum: str) -> bytes:
-    """The content of a file that was listed with this SHA-256. Raises CheckpointError or OSError."""
-    return _verified(read_range(file, 0, file.bytes), name, checksum)
-
-
 def read_range(file: OpenFile, start: int, end: int) -> bytes:
     data, at = bytearray(end - start), 0
     while at < len(data) and (got := file.read_into(memoryview(data)[at : at + file.block], start + at)):

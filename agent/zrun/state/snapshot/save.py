@@ -119,7 +119,7 @@ class Snapshots:
         self.pending = None
         share = self._share_of(state)
         own = [state.shards[index] for index in share.indices]
-        header = cast("SlotHeader", {**self._origin.header(state.progress, state.values, ()), **share.described})
+        header = cast("SlotHeader", {**self._origin.header(state.progress, state.values), **share.described})
         content_ids = {at: omitted[index] for at, index in enumerate(share.indices) if index in omitted}
         copied = {at: shard for at, shard in enumerate(own) if at not in content_ids}
         nothing = torch.empty(0, device="cpu")

@@ -6,7 +6,6 @@ The file holds the tensor bytes, then JSON that describes them, then a seal. Wit
 import mmap
 import os
 from collections.abc import Callable, Container, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -25,14 +24,12 @@ from zrun.core.ipc.snapshots import (
     pack_trailer,
     read_sealed,
 )
-from zrun.restart.models.byte_view import aligned, dense, on_cpu, view_of
+from zrun.restart.models.byte_view import aligned, dense
 from zrun.state.components.progress import Progress
 from zrun.state.tensors.allowance import allowed_bytes
-from zrun.state.tensors.families import describe_shard
 from zrun.state.tensors.safetensors_file import digest_of
 from zrun.state.tensors.staging import Pair, Spread, copy_pairs
 from zrun.watch.objects.devices import HostBuffer, accelerators
-from zrun.watch.objects.shards import Shard
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,8 +46,8 @@ class CopyOrigin:
     frozen: Callable[[], FrozenNote | None] = lambda: None
     """A restore needs none of these three, but the copy may become a checkpoint; see persist.py."""
 
-    def header(self, progress: Progress, values: dict[str, Any], shards: Sequence[Shard]) -> SlotHeader:
-        """The description of a slot that holds `shards`."""
+    def header(self, progress: Progress, values: dict[str, Any]) -> SlotHeader:
+        """The description of a slot, without its shards."""
         return {
             "job": self.job,
             "attempt": self.attempt,
@@ -65,14 +62,11 @@ class CopyOrigin:
             "export": self.export,
             "finite_loss": self.finite_loss(),
             "frozen": self.frozen(),
-            "blocks": [describe_shard(shard) for shard in shards],
         }
 
 
 class Slot:
     """Call `reserve`, `fill` and `seal` in this order. Memory is allocated and pinned once, and then reused.
-
-    For a single use, `write` is faster than `reserve` and `fill`.
 
     `group`: the node's slots, including this one, that will be about as large and must fit into memory together.
     All methods may raise OSError.
@@ -131,28 +125,6 @@ class Slot:
     def distrust(self) -> None:
         """Have the next `fill` copy every tensor."""
         self._fingerprints = {}
-
-    def write(self, tensors: Sequence[torch.Tensor], threads: int) -> None:
-        """Replace the content with CPU tensors. Raises CheckpointError if memory is short.
-
-        Unlike a mapping, write() does not make the kernel zero the new pages first. The kernel serializes writes
-        to one file, so the `threads` only compute the digests.
-        """
-        spans, needed = spans_of(tensors)
-        self._resize(needed)
-        digests: list[Future[str]] = []
-        with Path(self.path).open("r+b", buffering=0) as file, ThreadPoolExecutor(threads, "zrun-digest") as pool:
-            resize_for_mapping(file.fileno(), self._size)
-            for (start, _), source in zip(spans, tensors, strict=True):
-                tensor = on_cpu(source)
-                digests.append(pool.submit(digest_of, tensor))
-                view, at = view_of(tensor), 0
-                while at < len(view):
-                    at += os.pwrite(file.fileno(), view[at:], start + at)
-                if tensor.data_ptr() != source.data_ptr():
-                    digests[-1].result()  # so that temporary copies do not pile up
-        self.digests = {index: digest.result() for index, digest in enumerate(digests)}
-        self._spans = spans
 
     def seal(self, header: SlotHeader, spread: Spread = map) -> None:
         """Digest the copies and make the slot valid."""

@@ -5,11 +5,9 @@ from contextlib import closing, suppress
 from zrun.core import env
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.peer_snapshots import PeerMemory, Peers, PeerSnapshot
-from zrun.core.ipc.snapshots import FAULT_SLOT, PAGE, label, parse_label
-from zrun.state.snapshot import page as snapshot_page
 from zrun.state.snapshot.files import find_local_files
 from zrun.state.snapshot.index import RankSnapshot, SnapshotIndex, SnapshotKey, build_index
-from zrun.state.snapshot.open_files import SnapshotFiles, read_header, read_range
+from zrun.state.snapshot.open_files import SnapshotFiles, read_header
 
 
 class SnapshotSurvey:
@@ -37,8 +35,7 @@ class SnapshotSurvey:
             self.unreachable.append(f"the node at {address} did not answer: {error}")
             return
         for copy in copies:
-            at_fault = parse_label(copy.name)[1] == FAULT_SLOT
-            self._remote.setdefault(SnapshotKey(copy.attempt, copy.step, at_fault), []).append((node, copy))
+            self._remote.setdefault(SnapshotKey(copy.attempt, copy.step), []).append((node, copy))
 
     def keys(self) -> list[SnapshotKey]:
         """Return the snapshots of which any node holds a part, newest first."""
@@ -48,7 +45,7 @@ class SnapshotSurvey:
         """Return an index of one snapshot. For each rank, a whole copy is preferred to a mirror, and a local one."""
         local = self._local
         slots = dict(local.by_rank.get(key, {}))
-        found = SnapshotIndex({key: slots}, local.pages, local.files, dict(local.worlds), set(local.sparse))
+        found = SnapshotIndex({key: slots}, local.files, dict(local.worlds), set(local.sparse))
         with SnapshotFiles({}) as files:
             for node, copy in self._remote.get(key, ()):
                 if copy.rank in slots and (key, copy.rank) not in found.sparse:
@@ -61,25 +58,4 @@ class SnapshotSurvey:
                     found.sparse.discard((key, copy.rank))
                     if header.get("absent"):
                         found.sparse.add((key, copy.rank))
-            if key.at_fault:
-                found.pages = self._pages(key, set(slots), files) | self._own_pages(key)
         return found
-
-    def _own_pages(self, key: SnapshotKey) -> dict[int, snapshot_page.Page]:
-        return {rank: page for rank, page in self._local.pages.items() if page.about["attempt"] == key.attempt}
-
-    def _pages(self, key: SnapshotKey, have_slot: set[int], files: SnapshotFiles) -> dict[int, snapshot_page.Page]:
-        """Read the pages of the remote ranks that made no copy at the fault, from the nodes that hold their slots."""
-        holders = {(node, copy.rank) for copies in self._remote.values() for node, copy in copies}
-        pages = {}
-        for node, rank in holders:
-            if rank in have_slot:
-                continue
-            name = f"{label(rank, PAGE)}@{node}"
-            with suppress(OSError):
-                file = files.open(name)
-                page = snapshot_page.parse(read_range(file, 0, file.bytes))
-                if page is not None and (page.about["job"], page.about["attempt"]) == (self._job, key.attempt):
-                    page.file = name
-                    pages[rank] = page
-        return pages

@@ -1116,14 +1116,6 @@ _ON_REQUEST: Final = (
         layer=Layer.STATE,
     ),
     Feature(
-        "fault-copy",
-        _OPTIMIZER,
-        None,
-        "a CPU job with `Session` repeats the steps since its last snapshot",
-        (Hook(BEFORE_STEP, "Keeps the copy at a fault from overlapping an update", Kind.REGISTERED),),
-        layer=Layer.STATE,
-    ),
-    Feature(
         "snapshot-overlap",
         _OPTIMIZER,
         None,
@@ -1219,6 +1211,7 @@ FEATURES: Final = {feature.name: feature for feature in (*_PYTHON, *_TORCH, *_LI
 """Features of one module are installed in this order, so a later wrapper surrounds an earlier one."""
 
 RETIRED: Final[tuple[str, ...]] = (
+    "fault-copy",
     "lightning.pytorch.trainer.trainer._SignalConnector._sigterm_notifier_fn",
     "lightning.pytorch.trainer.trainer.Trainer.__init__",
 )

@@ -65,14 +65,9 @@ class RankEventKind(StrEnum):
     SAVE_FAILED = "save-failed"
     """step, error, path, disk_full (bool)."""
     HOLDS = "holds"
-    """The rank can now take a snapshot on request (StopKind.HOLD)."""
-    HOLDING = "holding"
-    """bytes: the rank has started a snapshot of this size after a fault."""
+    """The rank takes snapshots from now on, and answers StopKind.HOLD."""
     HELD = "held"
-    """step, bytes, seconds: the snapshot is complete. If it failed, step is null and problem says why.
-
-    at_fault (bool) is false if the training has ended normally, and wanted no snapshot.
-    """
+    """The rank has no snapshot under way, after a fault or at the end of its training."""
     STOPPED_AT = "stopped-at"
     """step: the safe point at which this rank obeyed a stop request; saved (bool)."""
     QUARANTINED = "quarantined"
@@ -138,8 +133,6 @@ class RankEventFields(TypedDict, total=False):
     pruned: list[int]
     error: str
     disk_full: bool
-    problem: str
-    at_fault: bool
     saved: bool
     obeys: bool
     resumable: bool

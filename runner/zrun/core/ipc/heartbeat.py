@@ -231,7 +231,7 @@ class StopKind(IntEnum):
     SAVE = 2
     """Save at the stop step and continue."""
     HOLD = 3
-    """After a fault: snapshot the last finished step immediately, wherever the rank is."""
+    """After a fault: finish a snapshot that is under way, and then answer with RankEventKind.HELD."""
     END = 4
     """The next SIGTERM is from the agent and ends the rank. Any other SIGTERM is a request to stop the job."""
 

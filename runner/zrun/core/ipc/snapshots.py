@@ -16,11 +16,7 @@ from typing import Any, Final, TypedDict, cast
 
 from zrun.core.batches.data_cursor import DataCursor
 
-PAGE: Final = "page"
 SNAPSHOT_SLOTS: Final = ("slot-a", "slot-b")
-FAULT_SLOT: Final = "slot-c"
-SLOTS: Final = (*SNAPSHOT_SLOTS, FAULT_SLOT)
-KINDS: Final = (PAGE, *SLOTS)
 SEAL: Final = struct.Struct("<8sQQ32s")
 """At a slot's end: magic, bytes before the JSON, bytes of the JSON, sha256 of the JSON."""
 SLOT_MAGIC: Final = b"ZRUNSLOT"
@@ -98,19 +94,15 @@ class _SlotContent(TypedDict, total=False):
     spans: list[list[Any]]
     """[start, end, digest] of each of them. Added by the seal."""
     shared: list[list[Any]]
-    """In a snapshot: [rank, description] of each shard that a replica on this node stores instead."""
+    """[rank, description] of each shard that a replica on this node stores instead."""
     elsewhere: list[int]
-    """In a snapshot: the indices into `spans` of the shards that a verified replica on another node also stores."""
+    """The indices into `spans` of the shards that a verified replica on another node also stores."""
     equal_on: list[list[Any]]
-    """In a snapshot: those indices by replica group, as [packed ranks, indices]."""
+    """Those indices by replica group, as [packed ranks, indices]."""
     absent: list[int]
     """In a mirror: the indices into `spans` of the shards that were not copied. Their bytes are holes."""
     mirror_of: str
     """In a mirror with absent shards: the checksum of the original."""
-    sample: int
-    """In a copy at a fault: the checksum of a sample of the large tensors."""
-    replicas: list[int]
-    """In a copy at a fault: the ranks whose large tensors were verified to equal these."""
     export: dict[str, Any]
     """The values that a checkpoint has only for an export."""
     finite_loss: bool | None
