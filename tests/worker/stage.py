@@ -124,15 +124,15 @@ class Stage:
         process.communicate(timeout=90)
         return process.returncode
 
-    def become(self) -> int:
+    def become(self, *flags: str) -> int:
         """The script, run by a standby that has imported everything before it became the rank."""
         ours, theirs = socket.socketpair()
-        command = [sys.executable, "-m", "zrun.worker.standby", str(self.folder), str(theirs.fileno())]
+        ours.send(b"hurry")
+        command = [sys.executable, "-m", "zrun.worker.standby", str(self.folder), *flags, str(theirs.fileno())]
         process = subprocess.Popen(command, env=self.variables(0), cwd=self.folder, pass_fds=[theirs.fileno()])
         self.started.append(process)
         theirs.close()
         with ours:
-            ours.send(b"hurry")
             assert (status := ours.recv(100)) == b"ready\n", status
             page = syscalls.anonymous_file("page")
             os.write(page, json.dumps({"env": self.variables(0), "argv": ["train.py"]}).encode())

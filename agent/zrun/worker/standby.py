@@ -1,12 +1,16 @@
 """A standby worker, which preloads a rank's imports, waits, and then becomes that rank in the next attempt.
 
 It starts with the rank's environment, but has no heartbeat, event file or spool files until it is activated. It never
-imports the user's code. process/preload.py decides what it may import, and process/pace.py how fast.
+imports the user's code. startup/preload.py decides what it may import, and startup/pace.py how fast.
 
 Imports dominate the restart of a small job. A fork server would use less memory, but native thread pools do not
 reliably survive a fork, and all ranks would share one /proc/PID/environ. So the shim keeps one standby per rank,
 outside the job's cgroup. It has the rank's environment from the start, because libraries read RANK and OMP_NUM_THREADS
 at import. The CUDA context and compilation are not prepared.
+
+If an attempt needs the standby before it is ready, the shim says so. On a job's only node, the standby then finishes
+at full speed, which is faster than a cold start. On several nodes, it stops after the current import: the other nodes
+begin only once the first has ranks, so their imports would come after its own.
 """
 
 import sys
@@ -19,17 +23,16 @@ with without_script_dir():
     import json
     import os
     import socket
-    from collections.abc import Callable
     from pathlib import Path
     from typing import Any, Final
 
     from zrun.core import env
     from zrun.core.host.procfs import read_or_empty
     from zrun.core.ipc import descriptors as inherited
-    from zrun.core.run_dir import ANY_NODE_RANK, LEFT_OUT_MODULES, WANTED
+    from zrun.core.run_dir import ANY_NODE_RANK, LEFT_OUT_MODULES, NO_PRELOAD, WANTED
     from zrun.worker import bootstrap
     from zrun.worker.startup import import_record, store_host
-    from zrun.worker.startup.pace import Pacer
+    from zrun.worker.startup.pace import Pacer, hears_within
     from zrun.worker.startup.preload import NotPreloadableError, Preload
 
 _ONE_LINE: Final = 4096
@@ -44,9 +47,8 @@ def main(arguments: list[str]) -> None:
     line = socket.socket(fileno=inherited.move_aside(int(arguments[-1])))
     inherited.fetch()  # before an imported module can take their numbers
     os.set_inheritable(line.fileno(), False)
-    pause = (lambda: None) if {WANTED, ANY_NODE_RANK} & {*arguments} else Pacer(line).pause  # a spare does not train
     try:
-        preload = _preload(node_dir, pause, rank_known=ANY_NODE_RANK not in arguments)
+        preload = _preload(node_dir, line, flags=set(arguments[1:-1]))
     except NotPreloadableError as error:
         line.sendall(f"leave out {error}".encode())
         return
@@ -60,15 +62,28 @@ def main(arguments: list[str]) -> None:
     _activate(descriptors, preload)
 
 
-def _preload(node_dir: Path, pause: Callable[[], None], *, rank_known: bool) -> Preload:
+def _preload(node_dir: Path, line: socket.socket, flags: set[str]) -> Preload:
     """A node that has not run the job yet uses another node's record."""
     own = node_dir / import_record.FILE.format(env.get("LOCAL_RANK", "0"))
+    if NO_PRELOAD in flags:
+        return Preload(own)
+
+    def delays_other_nodes() -> bool:
+        return has_peers and hears_within(line, 0)
+
+    has_peers = env.get("GROUP_WORLD_SIZE", "1") != "1"
+    is_spare = ANY_NODE_RANK in flags
+    is_paced = not (is_spare or WANTED in flags)  # a spare does not train
     record = own if own.exists() else min(node_dir.parent.glob(f"node-*/{own.name}"), default=own)
-    preload = Preload(record, pause)
+    preload = Preload(record, Pacer(line).pause) if is_paced else Preload(record)
+    left_out = read_or_empty(node_dir / LEFT_OUT_MODULES).split()
+
+    gc.disable()  # its passes over the growing heap would take a sixth of the imports' time
     with without_script_dir():
-        preload.load(read_or_empty(node_dir / LEFT_OUT_MODULES).split(), same_rank=rank_known and record == own)
+        preload.load(left_out, same_rank=not is_spare and record == own, must_stop=delays_other_nodes)
         warm_compiler()
     gc.collect()  # otherwise the imports make a full collection due during the script's set-up
+    gc.enable()
     return preload
 
 

@@ -13,7 +13,7 @@ from zrun.agent.host.networks import GLOO, NCCL
 from zrun.agent.launch.ranks import LaunchConfig, RankLauncher
 from zrun.agent.launch.torchrun import AttemptPaths
 from zrun.agent.shim.client import KeepaliveThread, ShimClient
-from zrun.core.run_dir import ANY_NODE_RANK, WANTED, RunFolder
+from zrun.core.run_dir import ANY_NODE_RANK, NO_PRELOAD, WANTED, RunFolder
 from zrun.spec.job import JobSpec
 from zrun.wire.order import LaunchPlan, Peer
 
@@ -81,7 +81,7 @@ def test_multi_node_standbys_become_ranks_and_the_store_is_reported_once_it_list
 def test_a_node_without_standbys_makes_them_and_starts_the_ranks_when_all_are_ready(tmp_path: Path) -> None:
     node = Node(tmp_path, replace_plan(node_rank=1, master_port=20001))
     assert node.begin() == "standbys, once they are ready"
-    assert all(WANTED in order["argv"] for order in node.shim.orders if order["do"] == "standby")
+    assert all({WANTED, NO_PRELOAD} <= {*order["argv"]} for order in node.shim.orders if order["do"] == "standby")
     assert node.shim.taken() == ["drop-standbys", "standby", "standby"]
     assert node.says("standby-ready", 2) is None
     assert node.shim.taken() == []
@@ -176,6 +176,14 @@ def test_a_single_node_uses_torchrun_if_a_hurried_standby_dies_or_never_gets_rea
     node = importing(tmp_path, replace_plan(nnodes=1, warm=False))
     node.ranks.cancel_activation()
     assert node.begin() == "torchrun"
+
+
+@pytest.mark.parametrize("plan", [PLAN, replace_plan(nnodes=1, warm=False)])
+def test_a_restart_does_not_wait_for_a_second_try_at_preloading(tmp_path: Path, plan: LaunchPlan) -> None:
+    node = importing(tmp_path, plan)
+    node.says("standby-gone", 1, left_out="wandb")
+    (order,) = node.shim.orders
+    assert (order["do"], order["rank"], NO_PRELOAD in order["argv"]) == ("standby", 1, True)
 
 
 def as_spare(node: Node, **environment: str) -> LaunchConfig:

@@ -7,6 +7,8 @@ import sys
 import pytest
 from tests.worker.stage import Stage
 
+from zrun.core.run_dir import NO_PRELOAD
+
 pytestmark = pytest.mark.cold
 
 LIBRARY = """
@@ -40,7 +42,7 @@ def job(bare: Stage) -> Stage:
     return bare
 
 
-def restart(job: Stage, before: str = "", between: str = "") -> list[bool]:
+def restart(job: Stage, before: str = "", between: str = "", flags: tuple[str, ...] = ()) -> list[bool]:
     """Compare plain Python, a first attempt and a standby. Return which libraries the standby had preloaded."""
     job.script(SCRIPT.format(before=before, between=between))
     plain = subprocess.check_output([sys.executable, "train.py"], cwd=job.folder, env=job.variables(0))
@@ -75,6 +77,23 @@ def test_a_standby_preloads_only_what_the_script_cannot_have_influenced(job, bef
     record = job.folder / "imports-0.json"
     assert "hidden" not in record.read_text()
     assert record.stat().st_mode & 0o777 == 0o600
+
+
+def test_a_standby_without_a_head_start_leaves_the_imports_to_the_rank(job):
+    assert restart(job, flags=(NO_PRELOAD,)) == [False, False]
+
+
+def test_a_standby_that_other_nodes_wait_for_leaves_the_imports_to_the_rank(job):
+    job.env["GROUP_WORLD_SIZE"] = "2"
+    assert restart(job) == [False, False]
+
+
+def test_the_collector_rests_during_a_standbys_imports_and_runs_for_the_script(job):
+    (job.folder / "site-packages/first.py").write_text("import gc\nCOLLECTING = gc.isenabled()")
+    job.script("import first, gc\nprint(first.COLLECTING, gc.isenabled())")
+    assert job.run("train.py") == 0, job.story()
+    assert job.become() == 0, job.story()
+    assert job.out().splitlines() == ["True True", "False True"]
 
 
 def test_a_script_that_begins_differently_this_time_starts_over_without_the_preloaded_modules(job):

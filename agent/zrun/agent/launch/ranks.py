@@ -6,12 +6,13 @@ Rules
 2. A standby is used only for the ranks and the environment that it was made for, because its imports have read them.
 3. On several nodes, all use standbys or none does, because torchrun's agents would wait for the others forever. So the
    coordinator chooses a *warm* start for all of them. A job's only node can choose for itself.
+4. A launch waits only for imports that have a head start. Any others are left to the ranks, as in a cold start.
 
 `RankLauncher.start` takes the first of these ways that applies:
 
     matching standbys are ready            activate them
     matching standbys are still importing  tell them to hurry, and activate them once all are ready
-    the start is warm                      start new standbys, and activate them once all are ready
+    the start is warm                      start standbys that preload nothing, and activate them
     otherwise                              start torchrun
 
 If a standby or its activation fails, a warm start tries new standbys, and any other falls back to torchrun.
@@ -40,7 +41,7 @@ from zrun.core import env
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.host.private_files import make_folder
 from zrun.core.host.procfs import read_or_empty
-from zrun.core.run_dir import ANY_NODE_RANK, LEFT_OUT_MODULES, WANTED
+from zrun.core.run_dir import ANY_NODE_RANK, LEFT_OUT_MODULES, NO_PRELOAD, WANTED
 from zrun.spec.job import JobSpec
 from zrun.wire.order import LaunchPlan
 
@@ -65,7 +66,7 @@ _PLACEMENT_VARIABLES: Final = frozenset({GLOO, NCCL})
 """Additional variables that a spare node's standbys receive on activation; they are read only when ranks connect."""
 
 _TRIES: Final = 8
-"""Standby failures allowed while an attempt waits. Each may exclude one more package from preloading."""
+"""Standby failures allowed while an attempt waits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,7 +211,7 @@ class RankLauncher:
         self._launch = launch
         self._launch_waits = True
         self._made_for = _standby_key(launch)
-        self._spawn_standbys(shim, launch, launch.ranks, WANTED)
+        self._spawn_standbys(shim, launch, launch.ranks, WANTED, NO_PRELOAD)
 
     def cancel_activation(self) -> None:
         """Cancel a pending activation because the attempt is stopping."""
@@ -341,14 +342,14 @@ class RankLauncher:
         launch = self._launch
         if launch is None or not self._launch_waits:
             return e.StandbyLost(rank, left_out)
-        if not launch.warm:
+        if not (launch.warm or left_out):  # a package cannot fail a standby that preloads nothing
             self._start_torchrun(shim, launch)
             return None
 
         self._tries_left -= 1
         if self._tries_left <= 0:
             return self._refuse(launch, f"rank {rank}: {left_out or line['why']}")
-        self._spawn_standbys(shim, launch, [rank], WANTED)
+        self._spawn_standbys(shim, launch, [rank], WANTED, NO_PRELOAD)
         return None
 
     def _refuse(self, launch: LaunchConfig, why: str) -> e.LaunchRefused:

@@ -67,25 +67,29 @@ class Pacer:
 
     def pause(self) -> None:
         """Call between small pieces of work."""
+        if self._hurried:
+            return
         with contextlib.suppress(OSError, ValueError):
             ran_s, waited_s = (now - before for now, before in zip(_read_times(), self._before, strict=True))
-            if not self._hurried and self._pace.must_pause(ran_s, waited_s, time.monotonic()):
+            if self._pace.must_pause(ran_s, waited_s, time.monotonic()):
                 while not self._hurried and (seconds := self._pace.sleep_s(time.monotonic(), time.time())):
                     idle_s = self._read_idle_s()
-                    self._hurried = self._hears_within(seconds)
+                    self._hurried = hears_within(self._line, seconds)
                     self._pace.slept(seconds, self._read_idle_s() - idle_s - self._withheld * seconds)
                 self._before = _read_times()
 
-    def _hears_within(self, seconds: float) -> bool:
-        poller = select.poll()  # select.select refuses a descriptor above 1023
-        poller.register(self._line, select.POLLIN)
-        return bool(poller.poll(seconds * 1000))
-
     def _read_idle_s(self) -> float:
-        """Work at a lower priority, such as the recorder's build, counts as idle: it yields to the standby."""
+        """Work at a lower priority counts as idle: it yields to the standby."""
         columns = (4, 5) if os.nice(0) > 0 else (2, 4, 5)  # nice, idle, iowait
         rows = map(str.split, (PROC / "stat").read_text().splitlines())
         return sum(int(row[at]) for row in rows if row and row[0] in self._cpus for at in columns) / TICKS_S
+
+
+def hears_within(line: socket.socket, seconds: float) -> bool:
+    """Return whether the shim has sent anything or closed the line by then. The message stays unread."""
+    poller = select.poll()  # select.select refuses a descriptor above 1023
+    poller.register(line, select.POLLIN)
+    return bool(poller.poll(seconds * 1000))
 
 
 def _read_times() -> tuple[float, float]:

@@ -83,14 +83,21 @@ class Preload:
         """The variables that the imports read."""
         self._verify: Callable[[], None] = lambda: None
 
-    def load(self, left_out: Collection[str], *, same_rank: bool) -> None:
-        """`same_rank` is False if the record may be another rank's. Raises NotPreloadableError."""
+    def load(
+        self, left_out: Collection[str], *, same_rank: bool, must_stop: Callable[[], bool] = lambda: False
+    ) -> None:
+        """`same_rank` is False if the record may be another rank's. Raises NotPreloadableError.
+
+        Once `must_stop` returns True, the remaining libraries are left to the script.
+        """
         record, state, environment = ImportRecord.read(self._record), ProcessState(None), env.snapshot()
         path, finders, diverged = [*sys.path], [*sys.meta_path], False
         for recorded in record.imports:
             package = recorded.module.partition(".")[0]
             if recorded.module in sys.modules:
                 continue
+            if must_stop():
+                break
             here = state.before(recorded.module)
             if here.process != recorded.process or (package == "torch" and recorded.module in left_out):
                 break
