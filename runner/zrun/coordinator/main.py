@@ -6,6 +6,7 @@ SIGHUP reloads the token and certificate. An embedded one also serves the launch
 
 import asyncio
 import contextlib
+import importlib.util
 import gc
 import logging
 import os
@@ -112,6 +113,8 @@ def run_coordinator(config: CoordinatorConfig, routers: RouterFactories = ()) ->
 
     Raises ZrunError with a user-facing message if startup fails.
     """
+    if config.journal:
+        _require_postgres_extra()
     log = create_logger()
     try:
         make_folder(config.home)
@@ -126,6 +129,15 @@ def run_coordinator(config: CoordinatorConfig, routers: RouterFactories = ()) ->
                     return code
     except OSError as error:
         raise LaunchError(f"the coordinator cannot run: {error}") from error
+
+
+def _require_postgres_extra() -> None:
+    for package in ("sqlalchemy", "psycopg"):
+        if importlib.util.find_spec(package) is None:
+            raise UsageError(
+                f"a journal in PostgreSQL needs {package}, which is not installed",
+                "install zrun's extra for it: pip install '.[postgres]' in a clone",
+            )
 
 
 def _lead_once(
