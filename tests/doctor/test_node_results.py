@@ -124,3 +124,10 @@ def test_clock_skew_is_reported_with_its_node() -> None:
 def test_facts_unavailable_on_every_node_are_no_difference() -> None:
     broken = {**WELL, "python": {"problem": "x"}, "gpus": {"problem": "y"}}
     assert bad(compare_nodes({"a": broken, "b": broken})) == []
+
+
+def test_an_untested_version_of_a_framework_is_a_note() -> None:
+    facts = with_("python", libraries={"accelerate": "1.100.0", "transformers": "5.0.1", "unknown": "1.0"})
+    (note,) = (result for result in judge_node("a", facts) if result not in judge_node("a", WELL))
+    assert note.severity is Severity.NOTE
+    assert note.text.startswith("accelerate 1.100.0 is outside the versions")

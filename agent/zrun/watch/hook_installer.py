@@ -1,7 +1,6 @@
 """Installs each feature of the hook table once the script has imported its module. This does not import torch."""
 
 import importlib
-import re
 import sys
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
@@ -9,8 +8,8 @@ from types import ModuleType
 from typing import Final
 
 from zrun.core import env
-from zrun.core.hooks import dynamo, patches
-from zrun.core.hooks.table import FEATURES, SUPPORTED, Feature
+from zrun.core.hooks import dynamo, patches, versions
+from zrun.core.hooks.table import FEATURES, Feature
 from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.guard import Guard, summarize
 from zrun.watch.process.import_hooks import when_imported
@@ -117,28 +116,22 @@ class _UnseenSteps:
             rank.lower_flag(Flag.REPLACED)
 
 
-def _release(version: str) -> tuple[int, ...]:
-    """`2.17.0.dev20270101+cu132` -> (2, 17). Empty if the version has another form."""
-    found = re.match(r"(\d+)\.(\d+)", version)
-    return tuple(map(int, found.groups())) if found else ()
-
-
 def warn_if_untested(rank: RankContext, library: str, module: ModuleType) -> None:
-    """Warn once per job if the minor version of the module's package is outside the tested ones."""
+    """Warn if the module's package has an untested version: at the job's start, or for a newer minor one at resumes."""
     version = getattr(sys.modules[module.__name__.partition(".")[0]], "__version__", "")
-    oldest, newest = SUPPORTED[library]
-    is_untested = _release(version) and not _release(oldest) <= _release(version) <= _release(newest)
-    if is_untested and rank.rank == 0 and rank.attempt <= 1 and not rank.child:
-        patches.warn_once(
-            f"the version of {library}",
-            f"{library} {version} is outside the versions that this zrun was tested with ({oldest} to {newest}), so "
-            "zrun may miss its errors or resume it inexactly; check your job with `zrun drill`",
-        )
+    problem = versions.describe_untested(library, version)
+    if not problem or rank.rank != 0 or rank.child:
+        return
+
+    is_resume = rank.attempt > 1
+    is_due = is_resume if versions.is_newer_minor(library, version) else not is_resume
+    if is_due:
+        patches.warn_once(f"the version of {library}", f"{problem}; {versions.ADVICE}")
 
 
 def adapt_to_torch(version: str) -> None:
     """Give an old torch the variable that it reads."""
-    release = _release(version)
+    release = versions.release_of(version)
     current, deprecated = env.FLIGHT_DUMP_FILES
     if release and release < _DUMP_FILE_RENAMED_IN and env.get(current) and not env.get(deprecated):
         env.put(deprecated, env.get(current))

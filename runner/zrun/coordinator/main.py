@@ -6,8 +6,8 @@ SIGHUP reloads the token and certificate. An embedded one also serves the launch
 
 import asyncio
 import contextlib
-import importlib.util
 import gc
+import importlib.util
 import logging
 import os
 import signal

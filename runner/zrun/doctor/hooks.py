@@ -60,8 +60,9 @@ graph, such as `model.eval()`. zrun does observe compiled optimizer steps, but c
 Every hook is tested on both versions in this table, and torch's hooks also on each minor version between them. Another
 version works as long as it has the hooks' targets. `lightning` includes `pytorch_lightning` and Fabric.
 
-zrun restores the state of torch, transformers, lightning, accelerate and deepspeed. A job therefore gets one warning if
-it uses an untested minor version of one of those libraries.
+zrun restores the state of torch, transformers, lightning, accelerate and deepspeed. `zrun doctor` names any of them
+whose version is untested. A job mentions a newer minor version only when it restarts or resumes. It warns of an older
+version, or of a newer major one, at its start.
 
 | Library | Oldest | Newest tested |
 |---|---|---|"""

@@ -4,6 +4,8 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from zrun.core import support
+from zrun.core.hooks import versions
+from zrun.core.hooks.table import SUPPORTED
 from zrun.core.host import locks
 from zrun.doctor.result import CheckResult, Severity
 
@@ -46,6 +48,9 @@ def _python(fact: Facts, facts: Facts) -> _Judgements:
     yield Severity.OK, f"python {python}, torch {torch} ({cuda}{nccl})", ""
     if limitation := support.rank_limitation(python):
         yield Severity.NOTE, limitation, f"use Python {support.BYTECODE_RANGE} for the ranks"
+    for library, version in {"torch": torch, **(fact.get("libraries") or {})}.items():
+        if library in SUPPORTED and (text := versions.describe_untested(library, str(version))):
+            yield Severity.NOTE, text, versions.ADVICE
     gpus = len((facts.get("gpus") or {}).get("found") or [])
     if gpus and not fact.get("cuda"):
         yield Severity.PROBLEM, f"{gpus} GPU(s), but the torch of {fact.get('path')} is a CPU build", _CUDA_NEEDED

@@ -21,7 +21,11 @@ NEWEST = SUPPORTED["torch"][1]
         ("torch", f"{NEWEST}.1+cu132", 0, 1, 0),
         ("torch", "2.9.0", 0, 1, 0),
         ("torch", "", 0, 1, 0),
-        ("torch", "2.100.0.dev20300101", 0, 1, 1),
+        ("torch", "2.100.0.dev20300101", 0, 1, 0),
+        ("torch", "2.100.0.dev20300101", 0, 2, 1),
+        ("accelerate", "1.100.0", 0, 1, 0),
+        ("accelerate", "1.100.0", 0, 3, 1),
+        ("accelerate", "1.100.0", 1, 3, 0),
         ("torch", "3.0.0", 0, 1, 1),
         ("torch", "3.0.0", 1, 1, 0),
         ("torch", "3.0.0", 0, 2, 0),
@@ -31,7 +35,9 @@ NEWEST = SUPPORTED["torch"][1]
         ("deepspeed", f"{SUPPORTED['deepspeed'][1]}.9", 0, 1, 0),
     ],
 )
-def test_one_warning_per_job(monkeypatch, library, version, rank, attempt, warnings):
+def test_a_newer_minor_version_is_named_at_a_resume_and_other_untested_ones_at_the_start(
+    monkeypatch, library, version, rank, attempt, warnings
+):
     monkeypatch.setitem(sys.modules, "package", Mock(__version__=version))
     monkeypatch.setattr(patches, "_process", [])
     patches.configure((), (said := []).append)

@@ -28,8 +28,12 @@ from zrun.core.host import syscalls
 from zrun.core.host.ports import PORTS, is_free
 
 _TORCH: Final = """
-import json, sys
-found = {"version": sys.version.split()[0]}
+import contextlib, json, sys
+found = {"version": sys.version.split()[0], "libraries": {}}
+for name in ("transformers", "accelerate", "deepspeed", "pytorch-lightning", "lightning"):
+    with contextlib.suppress(Exception):
+        from importlib.metadata import version
+        found["libraries"][name.replace("pytorch-", "")] = version(name)
 try:
     import torch
     found.update(torch=torch.__version__, cuda=torch.version.cuda, gpus_seen=torch.cuda.device_count())

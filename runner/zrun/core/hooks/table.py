@@ -20,7 +20,7 @@ SUPPORTED: Final = {
     "safetensors": ("0.4.3", "0.8"),
     "transformers": ("4.57", "5.27"),
     "lightning": ("2.5", "2.6"),
-    "accelerate": ("1.10", "1.15"),
+    "accelerate": ("1.10", "1.16"),
     "deepspeed": ("0.20.2", "0.20"),
     "torchtitan": ("0.4", "0.4"),
     "megatron": ("0.19", "0.19"),
