@@ -47,7 +47,7 @@ def restart(job: Stage, before: str = "", between: str = "", flags: tuple[str, .
     job.script(SCRIPT.format(before=before, between=between))
     plain = subprocess.check_output([sys.executable, "train.py"], cwd=job.folder, env=job.variables(0))
     assert job.run("train.py") == 0, job.story()
-    assert job.become() == 0, job.story()
+    assert job.become(*flags) == 0, job.story()
     cold, warm = map(json.loads, job.out().splitlines())
     assert cold == json.loads(plain)
     assert warm[1:] == cold[1:]
