@@ -36,9 +36,6 @@ def run(launcher: str, script: str, ms: float, options: argparse.Namespace) -> S
         command = [str(Path(sys.executable).with_name(launcher))]
         if launcher == "zrun":
             command += ["--set", f"checkpoint.memory_every={options.memory}"]
-            if options.recorder == "python":
-                environment["XDG_CACHE_HOME"] = folder
-                environment["CXX"] = "false"
         elif script == "session":
             script = "loop"
         command += ["--standalone", "--nproc-per-node", str(options.ranks), str(JOB)]
@@ -88,11 +85,8 @@ def main() -> None:
     parser.add_argument("--ms", type=float, nargs="+", default=[50.0], help="the length of the spin")
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--workers", type=int, default=0, help="loader workers")
-    parser.add_argument("--recorder", choices=["built", "python"], default="built")
     parser.add_argument("--memory", default="auto", help="checkpoint.memory_every")
     options = parser.parse_args()
-    if options.recorder == "built":
-        subprocess.run([sys.executable, "-m", "zrun.watch.native.extension"], check=True, capture_output=True)
     for ms in options.ms:
         for script in options.scripts:
             measure(script, ms, options)

@@ -23,7 +23,7 @@ def parameters():
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("row", list(parameters()))
 def test_row(row, null_gpu_env, tmp_path_factory):  # noqa: F811
-    gpu_variables = null_gpu_env("native", compute=True)
+    gpu_variables = null_gpu_env(compute=True)
     home = tmp_path_factory.mktemp("row")  # a short name, because Slurm's sockets lie below it
     (home / "reference").symlink_to(reference_of(row, gpu_variables))
 

@@ -7,7 +7,6 @@ import functools
 import os
 import re
 import shlex
-import subprocess
 import sys
 from pathlib import Path
 
@@ -47,33 +46,12 @@ def device_env(pytestconfig):
     }
 
 
-@pytest.fixture(params=["python", "native"])
-def recorder(request):
-    """Runs a test with each collective recorder."""
-    return request.param
-
-
-@functools.cache
-def _native_recorder_env():
-    """The library in the user's own cache, which ./tests/run has already built."""
-    with simulator_build.build_lock("recorder"):
-        subprocess.run([sys.executable, "-m", "zrun.watch.native.extension"], check=True)
-    return {}
-
-
 @pytest.fixture
-def recorder_env(tmp_path):
-    """`recorder_env(name)`: the variables that make every attempt use that recorder."""
-    without_compiler = {"XDG_CACHE_HOME": str(tmp_path / "empty-cache"), "CXX": "false"}
-    return lambda name: _native_recorder_env() if name == "native" else without_compiler
-
-
-@pytest.fixture
-def device_job(make_job, device_env, recorder_env):  # noqa: F811
+def device_job(make_job, device_env):  # noqa: F811
     """`make_job` on the test device."""
 
-    def make(run, *, recorder="python", env=None, **options):
-        return make_job(run, env=device_env | recorder_env(recorder) | (env or {}), **options)
+    def make(run, *, env=None, **options):
+        return make_job(run, env=device_env | (env or {}), **options)
 
     return make
 

@@ -13,7 +13,7 @@ import torch
 
 SOURCE = Path(__file__).with_name("simulator.cpp")
 CACHE = Path(os.environ.get("TEST_BUILD_CACHE") or Path.home() / ".cache" / "zrun-tests")
-"""Independent of XDG_CACHE_HOME, which tests set to choose zrun's recorder."""
+"""Independent of XDG_CACHE_HOME, which some tests set."""
 
 
 @contextlib.contextmanager

@@ -11,17 +11,17 @@ OVERLAP = "checkpoint.memory_overlap=true"
 
 
 @pytest.mark.parametrize(
-    ("options", "nproc", "recorder_name", "overlap"),
+    ("options", "nproc", "overlap"),
     [
-        ("--strategy ddp --fused --scaler", 2, "python", False),
-        ("--strategy fsdp", 2, "native", True),
-        ("--strategy zero1", 2, "native", False),
-        pytest.param("--strategy hsdp", 4, "python", True, marks=pytest.mark.long),
+        ("--strategy ddp --fused --scaler", 2, False),
+        ("--strategy fsdp", 2, True),
+        ("--strategy zero1", 2, False),
+        pytest.param("--strategy hsdp", 4, True, marks=pytest.mark.long),
     ],
 )
-def test_a_killed_job_resumes_from_memory(device_job, torchrun_weights, options, nproc, recorder_name, overlap):
+def test_a_killed_job_resumes_from_memory(device_job, torchrun_weights, options, nproc, overlap):
     run = f"{TRAIN} {options} --steps 20 --read-every 100"  # the host runs ahead of the device
-    job = device_job(f"{run} --fault kill --at 15", nproc=nproc, recorder=recorder_name, every=10)
+    job = device_job(f"{run} --fault kill --at 15", nproc=nproc, every=10)
     assert job.run(*["--set", OVERLAP] * overlap) == 0, job.story()
     resumed = job.verdict["attempts"][1]["resumed_from"]
     assert resumed["tier"] == "memory", job.story()

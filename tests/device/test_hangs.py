@@ -20,20 +20,18 @@ FSDP = "--strategy fsdp"
 
 
 @pytest.mark.parametrize(
-    ("flags", "recorder", "faults"),
+    ("flags", "faults"),
     [
-        (DDP, "native", "kernel link mismatch"),
-        (FSDP, "python", "kernel"),
-        pytest.param(FSDP, "python", "link sleep", marks=pytest.mark.long),
-        pytest.param("--read-every 4", "python", "kernel link mismatch sleep stop", marks=pytest.mark.long),
-        pytest.param(FSDP, "native", "kernel link mismatch sleep stop", marks=pytest.mark.long),
+        (DDP, "kernel link mismatch"),
+        (FSDP, "kernel"),
+        pytest.param("--read-every 4", "kernel link mismatch sleep stop", marks=pytest.mark.long),
+        pytest.param(FSDP, "kernel link mismatch sleep stop", marks=pytest.mark.long),
     ],
 )
-def test_verdicts_and_recovery(device_job, torchrun_weights, pytestconfig, flags, recorder, faults):
+def test_verdicts_and_recovery(device_job, torchrun_weights, pytestconfig, flags, faults):
     faults = [fault for fault in faults.split() if fault != "link" or not pytestconfig.getoption("--gpu")]
     job = device_job(
         f"{TRAIN} {flags} --at 6 --spacing 5 --fault {' '.join(faults)}",
-        recorder=recorder,
         extra="watchdog: {step: 3s, patience: 1s}\n",
     )
     assert job.run() == 0, job.story()

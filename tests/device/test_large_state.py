@@ -13,19 +13,19 @@ def run_and_compare(job, expected, tier):
     assert resumed["step"] >= 2
     assert job.weights() == expected
     assert any("thread zrun-read_1" in line["msg"] for line in job.log_lines(2, 0))
-    verified = job.zrun("ckpt", "verify")  # checks the ranks' native CRC-32 with zlib's
+    verified = job.zrun("ckpt", "verify")
     assert verified.returncode == 0, verified.stdout + verified.stderr
 
 
 @pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
 def test_restore_from_memory(device_job, torchrun_weights, strategy):
     run = f"{SCRIPTS / 'large_state.py'} {strategy}"
-    job = device_job(f"{run} 6", recorder="native", every=1000, memory="2 steps")
+    job = device_job(f"{run} 6", every=1000, memory="2 steps")
     run_and_compare(job, torchrun_weights(run), "memory")
 
 
 def test_restore_from_an_object_store(s3, device_job, torchrun_weights):
     run = f"{SCRIPTS / 'large_state.py'} fsdp"
-    job = device_job(f"{run} 7", recorder="native", every=3, memory="off")
+    job = device_job(f"{run} 7", every=3, memory="off")
     job.change("checkpoint: {", "checkpoint: {dir: s3://runs/large, keep: {last: 1}, ")
     run_and_compare(job, torchrun_weights(run), "disk")

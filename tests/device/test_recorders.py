@@ -1,4 +1,4 @@
-"""Both recorders in a single rank on the simulator: graph captures, device errors and the abort before a kill."""
+"""The recorder in a single rank on the simulator: graph captures, device errors and the abort before a kill."""
 
 import pytest
 from tests.worker.conftest import make_stage  # noqa: F401 - a fixture
@@ -54,8 +54,8 @@ def start(stage, script):
 
 
 @pytest.mark.disables_hooks
-def test_captures_are_left_alone_and_errors_never_reach_the_script(make_stage, device_env, recorder_env, recorder):  # noqa: F811
-    stage = make_stage(1, env=device_env | recorder_env(recorder))
+def test_captures_are_left_alone_and_errors_never_reach_the_script(make_stage, device_env):  # noqa: F811
+    stage = make_stage(1, env=device_env)
     ranks, heartbeat = start(stage, CAPTURE_THEN_ERROR), stage.heartbeat()
     until("a sample", lambda: (status := heartbeat.read().device) and status.positions[0].sequence == 1100)
     (stage.folder / "sampled").touch()
@@ -68,7 +68,6 @@ def test_captures_are_left_alone_and_errors_never_reach_the_script(make_stage, d
     disabled = sorted(note["message"].partition(" was disabled")[0] for note in stage.notes("warning"))
     assert disabled == ["collective recorder", "device monitor"]
     state = heartbeat.read()
-    assert (Flag.BUILT_RECORDER in state.flags) is (recorder == "native")
     assert Flag.RECORDER not in state.flags
     assert not state.in_collective
 

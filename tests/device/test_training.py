@@ -6,12 +6,9 @@ from tests.device.conftest import TRAIN
 pytestmark = pytest.mark.system("g++")
 
 
-@pytest.mark.parametrize(  # test_hangs.py has the other two combinations
-    ("flags", "recorder"),
-    [("--barrier --mean-loss --fused --scaler --scalar-parameter", "python"), ("--strategy fsdp", "native")],
-)
-def test_weights_equal_those_of_torchrun(device_job, torchrun_weights, recorder, flags):
-    job = device_job(f"{TRAIN} {flags}", recorder=recorder)
+@pytest.mark.parametrize("flags", ["--barrier --mean-loss --fused --scaler --scalar-parameter", "--strategy fsdp"])
+def test_weights_equal_those_of_torchrun(device_job, torchrun_weights, flags):
+    job = device_job(f"{TRAIN} {flags}")
     assert job.run() == 0, job.story()
     assert job.verdict["incidents"] == []
     assert "was disabled" not in job.output()

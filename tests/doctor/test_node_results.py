@@ -129,5 +129,5 @@ def test_facts_unavailable_on_every_node_are_no_difference() -> None:
 def test_an_untested_version_of_a_framework_is_a_note() -> None:
     facts = with_("python", libraries={"accelerate": "1.100.0", "transformers": "5.0.1", "unknown": "1.0"})
     (note,) = (result for result in judge_node("a", facts) if result not in judge_node("a", WELL))
-    assert note.severity is Severity.NOTE
+    assert note.weight is Severity.NOTE
     assert note.text.startswith("accelerate 1.100.0 is outside the versions")

@@ -3,8 +3,6 @@
 import json
 import re
 import signal
-import subprocess
-import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -90,12 +88,8 @@ def line_of(script: str, marker: str) -> str:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("recorder", ["python", pytest.param("native", marks=pytest.mark.system("g++"))])
-def test_mismatches_of_many_buckets_are_proved_and_healthy_pauses_are_not(make_job, tmp_path, recorder) -> None:
-    if recorder == "native":
-        subprocess.run([sys.executable, "-m", "zrun.watch.native.extension"], check=True)
-    variables = {"XDG_CACHE_HOME": str(tmp_path / "empty"), "CXX": "false"} if recorder == "python" else {}
-    job = make_job(str(SCRIPTS / "buckets.py"), env=variables)
+def test_mismatches_of_many_buckets_are_proved_and_healthy_pauses_are_not(make_job) -> None:
+    job = make_job(str(SCRIPTS / "buckets.py"))
     assert job.run() == 0, job.story()
     uneven, alone = (incident for incident in job.verdict["incidents"] if not incident["suspicion"])
     for incident, op, marker in ((uneven, "all_reduce", "BACKWARD"), (alone, "broadcast", "VALIDATION")):

@@ -36,7 +36,7 @@ store_host._serve(listener.detach(), use)
 @EACH_RELEASE
 def test_a_killed_loop_with_workers_resumes_exactly(tmp_path, release):
     python, folders = python_with(release)
-    env = environment(tmp_path, "") | {"CXX": "false"}  # the native recorder takes longer to build than the job runs
+    env = environment(tmp_path, "")
     env["PYTHONPATH"] = os.pathsep.join([*map(str, folders), env["PYTHONPATH"]])
     if release not in (PINNED, NEWEST):  # test_versions.py and tests/null_gpu look up the targets in those
         resolve(python, ["python", "torch"], tmp_path, env=env)

@@ -1,9 +1,6 @@
 """Fixtures that run jobs on the null GPU; see README.md. Other folders import them from here."""
 
-import functools
 import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -23,27 +20,18 @@ def torch_version():
     return build.NEWEST
 
 
-@functools.cache
-def _build_native_recorder(version):
-    command = [sys.executable, "-m", "zrun.watch.native.extension"]
-    subprocess.run(command, env=os.environ | build.variables(version), check=True)
-
-
 @pytest.fixture
 def null_gpu_env(torch_version, tmp_path):
-    """`null_gpu_env(recorder)`: the variables that put a command on two null GPUs, with that collective recorder.
+    """`null_gpu_env()`: the variables that put a command on two null GPUs.
 
     With `compute=True`, their kernels give real results.
     """
 
-    def variables(recorder="python", *, compute=False):
+    def variables(*, compute=False):
         select = build.computing_variables if compute else build.variables
         env = select(torch_version) | {"NULL_GPU_DIR": str(tmp_path), "OMP_NUM_THREADS": "1"}
         env["PYTHONPATH"] += f"{os.pathsep}{starts.FOLDER}"
-        if recorder == "native":
-            _build_native_recorder(torch_version)
-            return env
-        return env | {"XDG_CACHE_HOME": str(tmp_path / "empty-cache"), "CXX": "false"}
+        return env
 
     return variables
 
@@ -52,8 +40,8 @@ def null_gpu_env(torch_version, tmp_path):
 def null_gpu_job(make_job, null_gpu_env):  # noqa: F811
     """`make_job` on the null GPU."""
 
-    def make(run, *, recorder="python", compute=False, env=None, **options):
-        return make_job(run, env=null_gpu_env(recorder, compute=compute) | (env or {}), **options)
+    def make(run, *, compute=False, env=None, **options):
+        return make_job(run, env=null_gpu_env(compute=compute) | (env or {}), **options)
 
     return make
 

@@ -38,9 +38,9 @@ def test_an_nccl_error_and_a_stuck_kernel_with_ddp_and_the_python_recorder(null_
     assert_unharmed(job)
 
 
-def test_a_kill_standbys_a_stuck_kernel_and_an_ecc_error_with_fsdp_and_the_native_recorder(null_gpu_job):
+def test_a_kill_standbys_a_stuck_kernel_and_an_ecc_error_with_fsdp(null_gpu_job):
     run = f"{TRAIN} --fsdp --fault kill kernel ecc --steps 50 --gate standbys-are-ready"
-    job = null_gpu_job(run, recorder="native", standby=True, extra=IMPATIENT)
+    job = null_gpu_job(run, standby=True, extra=IMPATIENT)
     job.start()
     wait_for_standbys(job, [0, 1])
     (job.folder / "standbys-are-ready").touch()

@@ -42,11 +42,11 @@ def test_under_ddp(null_gpu_job):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("strategy", "recorder", "torch_version"),
-    [("fsdp", "native", NEWEST), ("manual", "python", NEWEST), ("fsdp", "python", OLD_BACKEND)],
+    ("strategy", "torch_version"),
+    [("fsdp", NEWEST), ("manual", NEWEST), ("fsdp", OLD_BACKEND)],
 )
-def test_under_other_strategies(null_gpu_job, strategy, recorder):
-    check_named(null_gpu_job, strategy, recorder=recorder)
+def test_under_other_strategies(null_gpu_job, strategy):
+    check_named(null_gpu_job, strategy)
 
 
 @pytest.mark.long

@@ -31,7 +31,7 @@ def reference_of(script, variables):
 @pytest.fixture
 def tell(request, tmp_path_factory):
     def tell_story(story):
-        variables = request.getfixturevalue("null_gpu_env")("native", compute=True) if story.null_gpu else {}
+        variables = request.getfixturevalue("null_gpu_env")(compute=True) if story.null_gpu else {}
         reference = reference_of(story.script, variables)
         assert read_records(reference)[1, 0].lines[-1]["device"] == ("cuda" if story.null_gpu else "cpu")
         variables |= dict(setting for event in story.events for setting in event.null_gpu_settings)

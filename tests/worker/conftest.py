@@ -1,6 +1,6 @@
 """Fixtures that give each test the directories and heartbeats that an agent would create."""
 
-import shutil
+import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -9,8 +9,6 @@ from typing import Any
 
 import pytest
 from tests.worker.stage import Stage
-
-from zrun.core.host.private_files import make_folder
 
 
 @pytest.fixture
@@ -39,12 +37,8 @@ def bare(make_stage: Callable[..., Stage]) -> Stage:
 
 @pytest.fixture(scope="session")
 def cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A cache directory with the native library, which is compiled once per machine."""
-    command = [sys.executable, "-m", "zrun.watch.native.extension"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    """A cache directory with the native library."""
     folder = tmp_path_factory.mktemp("cache")
-    place = folder / "zrun" / "recorder"
-    make_folder(place)
-    shutil.copy2(done.stdout.strip(), place)
+    command = [sys.executable, "-m", "zrun.watch.native.extension"]
+    subprocess.run(command, env=os.environ | {"XDG_CACHE_HOME": str(folder)}, check=True)
     return folder

@@ -34,8 +34,6 @@ _LIST_S: Final = 1.0
 """Listing the job's processes reads a file for each of their threads."""
 _STANDBY_BYTES: Final = 256 << 20
 """What a standby is expected to use, until a larger one has been measured."""
-_COMPILER_BYTES: Final = 3 << 29
-"""The native recorder is built only from what all uses leave."""
 _OF_RANKS: Final = {RankMemory.SNAPSHOTS: Use.SNAPSHOTS, RankMemory.STAGING: Use.STAGING}
 _CONSEQUENCES: Final = {
     Use.SNAPSHOTS: "its snapshots, so a restart resumes from disk",
@@ -108,7 +106,6 @@ class HostMemory:
         return HostMemoryChanged(
             standbys_fit=not self._budget.after_oom and self.limit(Use.STANDBYS) >= standbys_need,
             standbys_given_up=Use.STANDBYS in self._limits.given_up and bool(standbys),
-            compiler_fits=self.limit(Use.MIRRORS) - self._held[Use.MIRRORS] >= _COMPILER_BYTES,
             freeing=self._freeing is not None and not self._freeing.done(),
         )
 

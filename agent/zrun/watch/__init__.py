@@ -13,7 +13,7 @@ crashes, hangs and slowness. Start with steps/training.py.
     rank/               the rank's context, its signals, and its connections to the other ranks
     objects/            reads tensors and models, whatever wraps or shards them
     process/            imports, child processes and named resources
-    native/             the optional C++ library
+    native/             the optional C++ library for faster checksums
     hook_installer.py   installs the features of the hook table, for all layers that are on
 
 The later layers are zrun.restart, zrun.state and zrun.capture. This one imports none of them. They add their savers

@@ -1,6 +1,6 @@
 """`counted.py KIND`: trains as a `loop`, `session` or `trainer`, and writes zrun's calls in each step to calls.json.
 
-Those of the Python recorder are left out, so that the count does not depend on whether the native one is built.
+Those of the collective recorder are left out, because they grow with the number of collectives.
 """
 
 import json

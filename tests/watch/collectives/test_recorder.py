@@ -1,12 +1,10 @@
-"""The native and Python recorders record each collective's entry, group and completion."""
+"""The recorder records each collective's entry, group and completion."""
 
-import shutil
 from collections import defaultdict
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
-from tests.worker.stage import Stage, until
+from tests.worker.stage import Stage
 
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.ipc.heartbeat_reader import CollectiveRecord
@@ -73,15 +71,6 @@ for backend in ("aot_eager", "inductor"):
 dist.destroy_process_group()
 """
 
-STUCK = """
-import ctypes, torch, torch.distributed as dist
-torch.set_num_threads(1)
-dist.init_process_group("gloo")
-work = dist.all_reduce(torch.ones(3), async_op=True)
-if dist.get_rank() == 0:
-    ctypes.PyDLL(None).sleep(300)
-"""
-
 LATE = """
 import time, torch, torch.distributed as dist
 torch.set_num_threads(1)
@@ -108,24 +97,14 @@ os._exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
 """
 
 
-@pytest.fixture(params=[pytest.param("built", marks=pytest.mark.system("g++")), "in Python"])
-def recorder(request: pytest.FixtureRequest, tmp_path: Path) -> dict[str, str]:
-    """The variables under which a rank takes this recorder."""
-    if request.param == "built":
-        return {"XDG_CACHE_HOME": str(request.getfixturevalue("cache"))}
-    return {"XDG_CACHE_HOME": str(tmp_path / "empty")}
-
-
 @pytest.fixture
-def rings(make_stage: MakeStage, recorder: dict[str, str]) -> dict[int, list[CollectiveRecord]]:
-    stage = make_stage(4, env=recorder)
+def rings(make_stage: MakeStage) -> dict[int, list[CollectiveRecord]]:
+    stage = make_stage(4)
     stage.script(EVERY_WAY)
     assert stage.launch("train.py").wait() == 0, stage.story()
-    built = "empty" not in recorder["XDG_CACHE_HOME"]
     for rank in range(4):
         state = stage.heartbeat(rank).read()
         assert Flag.RECORDER in state.flags
-        assert (Flag.BUILT_RECORDER in state.flags) is built
         assert state.coll_seq == state.coll_done
         assert not stage.notes("warning", rank)
     return {rank: stage.heartbeat(rank).ring() for rank in range(4)}
@@ -176,8 +155,8 @@ def test_only_a_collective_that_its_caller_waits_for_is_blocking(rings: dict[int
 
 
 @pytest.mark.long
-def test_a_rank_that_waits_for_another_has_waited(make_stage: MakeStage, recorder: dict[str, str]) -> None:
-    stage = make_stage(2, env=recorder)
+def test_a_rank_that_waits_for_another_has_waited(make_stage: MakeStage) -> None:
+    stage = make_stage(2)
     stage.script(LATE)
     assert stage.launch("train.py").wait() == 0, stage.story()
     waited = [stage.heartbeat(rank).read().account.seconds()["ranks"] for rank in range(2)]
@@ -198,46 +177,16 @@ def test_the_timeout_of_each_group_is_reported(make_stage: MakeStage) -> None:
 
 
 @pytest.mark.long
-def test_compiled_collectives_are_seen_once_a_call_and_no_phantoms_of_the_compilation(
-    make_stage: MakeStage, recorder: dict[str, str]
-) -> None:
-    stage = make_stage(2, env=recorder)
+def test_compiled_collectives_are_seen_once_a_call_and_no_phantoms_of_the_compilation(make_stage: MakeStage) -> None:
+    stage = make_stage(2)
     stage.script(COMPILED)
     assert stage.launch("train.py").wait() == 0, stage.story()
     seen = [(record.op, record.bytes) for record in stage.heartbeat(0).ring()]
     assert seen == [("all_reduce", 12)] * 6
 
 
-@pytest.mark.system("g++")
-def test_the_built_recorder_sees_a_collective_end_while_the_gil_is_stuck(make_stage: MakeStage, cache: Path) -> None:
-    stage = make_stage(2, env={"XDG_CACHE_HOME": str(cache)})
-    stage.script(STUCK)
-    stage.launch("train.py")
-    state = until("rank 0 left its all_reduce", lambda: (s := stage.heartbeat(0).read()).coll_done == 1 and s)
-    assert state.coll_op == "all_reduce"
-
-
-def test_a_forked_child_writes_nothing_into_the_heartbeat(make_stage: MakeStage, recorder: dict[str, str]) -> None:
-    stage = make_stage(1, env=recorder)
+def test_a_forked_child_writes_nothing_into_the_heartbeat(make_stage: MakeStage) -> None:
+    stage = make_stage(1)
     stage.script(FORKED)
     assert stage.launch("train.py").wait() == 0, stage.story()
     assert [(record.op, record.bytes) for record in stage.heartbeat(0).ring()] == [("all_reduce", 12)]
-
-
-@pytest.mark.long
-@pytest.mark.system("g++")
-@pytest.mark.disables_hooks  # the native CRC-32, which is in the same library
-def test_a_library_that_others_could_have_written_is_refused_and_python_records(
-    make_stage: MakeStage, cache: Path, tmp_path: Path
-) -> None:
-    theirs = tmp_path / "theirs"
-    shutil.copytree(cache, theirs)
-    next(theirs.rglob("*.so")).chmod(0o777)
-    stage = make_stage(1, env={"XDG_CACHE_HOME": str(theirs)})
-    stage.script("import torch.distributed as dist; dist.init_process_group('gloo'); dist.barrier()")
-    assert stage.launch("train.py").wait() == 0, stage.story()
-    assert "is writable by other users" in stage.note("warning")["message"]
-    state = stage.heartbeat().read()
-    assert Flag.RECORDER in state.flags
-    assert Flag.BUILT_RECORDER not in state.flags
-    assert state.coll_seq == 1

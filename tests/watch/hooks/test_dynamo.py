@@ -12,7 +12,6 @@ SCRIPT = Path(__file__).with_name("compiled.py")
 
 
 def test_frames_graphs_and_breaks_are_those_of_plain_python_and_steps_are_still_counted(stage):
-    stage.env["XDG_CACHE_HOME"] = str(stage.folder)  # no native recorder
     assert stage.run(SCRIPT, "rank.json") == 0, stage.story()
     plain = starts.run([sys.executable, str(SCRIPT), "plain.json"], cwd=stage.folder)
     assert plain.returncode == 0, plain.stderr
@@ -22,7 +21,7 @@ def test_frames_graphs_and_breaks_are_those_of_plain_python_and_steps_are_still_
     assert rank["steps"] == dict.fromkeys(expected["steps"], 4)
     assert stage.notes("warning") == []
     heartbeat = stage.heartbeat().read()
-    assert heartbeat.flags & (Flag.RECORDER | Flag.BUILT_RECORDER) == Flag.RECORDER
+    assert Flag.RECORDER in heartbeat.flags
     assert heartbeat.coll_seq >= 8
 
 

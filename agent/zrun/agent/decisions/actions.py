@@ -105,13 +105,6 @@ class AppendRankLog:
 
 
 @dataclass(frozen=True, slots=True)
-class BuildRecorder:
-    """Compile the native library in the background, for use by the next attempt."""
-
-    why: str
-
-
-@dataclass(frozen=True, slots=True)
 class PrepareStandbys:
     """Start one process per rank that preloads modules and waits. Answered by StandbyReady or StandbyLost."""
 
@@ -180,7 +173,6 @@ NodeAction = (
     | KillAll
     | Collect
     | AppendRankLog
-    | BuildRecorder
     | PrepareStandbys
     | PrepareSpare
     | DropStandbys

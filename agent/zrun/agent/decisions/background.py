@@ -1,15 +1,13 @@
-"""Decides when to start standbys and when to compile the native collective recorder.
+"""Decides when to start standbys.
 
-Both wait until training has started. Standbys are also started on a spare node, and again after one is lost. Both
-need room in the memory budget.
+They start once training has, on a spare node, and again after one is lost. They need room in the memory budget.
 """
 
 from typing import Final
 
 from zrun.agent.decisions import events as e
-from zrun.agent.decisions.actions import BuildRecorder, DropStandbys, EnsureShim, PrepareSpare, PrepareStandbys
+from zrun.agent.decisions.actions import DropStandbys, EnsureShim, PrepareSpare, PrepareStandbys
 from zrun.agent.decisions.state import NodeState
-from zrun.core.ipc.heartbeat import Flag
 from zrun.wire.order import JobOrder
 from zrun.wire.report import Doing
 
@@ -17,10 +15,6 @@ TRIES: Final = 8
 """Sets of standbys tried between two launches. Each failure may exclude one more package from preloading."""
 UNSEEN_S: Final = 60.0
 """A script without visible steps is assumed to be training after this long."""
-BUILD_S: Final = 60.0
-"""The time that an attempt must have left for the build, which ends with it. That takes about 30 s of CPU time."""
-PACE_S: Final = 10.0
-"""How long steps are counted before their pace predicts the attempt's end."""
 
 
 def drive_standbys(state: NodeState) -> None:
@@ -94,29 +88,3 @@ def reset_after_launch(state: NodeState) -> None:
     """Reset after a launch, which has either used or dropped the standbys."""
     forget(state)
     state.standby_tries = 0
-
-
-def drive_recorder(state: NodeState) -> None:
-    """Request the build at most once per attempt, and only if the attempt is likely to outlast it."""
-    record = state.record
-    workers = list(record.workers.values())
-    beats = [worker.heartbeat for worker in workers if worker.heartbeat is not None]
-    if record.recorder_requested or state.doing != Doing.RUNNING or not beats or len(beats) < len(workers):
-        return
-    if not any(Flag.RECORDER in worker.flags and Flag.BUILT_RECORDER not in worker.flags for worker in workers):
-        return
-    completed = min(beat.completed for beat in beats)
-    if completed <= 0:
-        return
-    since, first = record.first_progress = record.first_progress or (state.now, completed)
-    steps_left = max(beat.total_steps for beat in beats) - completed
-    if state.host_memory.compiler_fits and _outlasts_build(state.now - since, completed - first, steps_left):
-        record.recorder_requested = True
-        state.out.append(BuildRecorder("the ranks are using the slower Python recorder"))
-
-
-def _outlasts_build(trained_s: float, steps: int, steps_left: int) -> bool:
-    """`steps_left` is negative if the job's length is unknown. It is then expected to last as long again."""
-    if steps_left < 0:
-        return trained_s >= BUILD_S
-    return trained_s >= PACE_S and steps > 0 and steps_left * trained_s / steps >= BUILD_S

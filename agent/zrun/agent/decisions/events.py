@@ -74,7 +74,6 @@ class HostMemoryChanged:
     standbys_fit: bool = True
     standbys_given_up: bool = False
     freeing: bool = False
-    compiler_fits: bool = True
 
 
 @dataclass(frozen=True, slots=True)

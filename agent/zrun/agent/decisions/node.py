@@ -83,7 +83,6 @@ class NodeMachine:
             stop.drive_ending(state, ending)
         stop.drive_save(state)
         exit_summary.drive_last_lines(state)
-        background.drive_recorder(state)
         background.drive_standbys(state)
         self._drive_begin()
 

@@ -75,9 +75,6 @@ class AttemptRecord:
     linger_dump_requested: bool = False
     linger_dump_done: bool = False
     ask: StopProposal | None = None
-    recorder_requested: bool = False
-    first_progress: tuple[float, int] | None = None
-    """When all ranks were first seen with a completed step, and that step."""
     sequence: int = 0
     saving: bool = False
     common: CommonAnswer | None = None

@@ -273,9 +273,6 @@ class JobRunner(Job):
             case a.AppendRankLog(rank, text):
                 if self.attempt is not None:
                     self.attempt.logs.append_message(rank, f"[zrun: {text}]", "warning")
-            case a.BuildRecorder(why) if self.shim is not None:
-                self.log.info("building recorder", why=why)
-                launcher.ranks.build_recorder(self.shim)
             case a.PrepareStandbys(why) if self.shim is not None:
                 self.log.info("preparing standbys", why=why)
                 launcher.ranks.prepare(self.shim)
@@ -286,7 +283,7 @@ class JobRunner(Job):
                 self.log.warning("dropping standbys", why=why)
                 launcher.ranks.forget()
                 self.shim.drop_standbys()
-            case a.BuildRecorder() | a.PrepareStandbys() | a.PrepareSpare() | a.DropStandbys():
+            case a.PrepareStandbys() | a.PrepareSpare() | a.DropStandbys():
                 pass  # the shim is lost
             case a.PersistSnapshot(plan, request):
                 self.log.info("writing the newest snapshot to disk")

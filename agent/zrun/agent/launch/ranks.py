@@ -264,13 +264,6 @@ class RankLauncher:
                 variables = as_the_command_sees(variables)
             shim.standby(rank, argv, variables, launch.spec.workdir, self._node_dir / "standby.log")
 
-    def build_recorder(self, shim: ShimClient) -> None:
-        """Compile the native library in the background, for the torch version of the running ranks."""
-        if (launch := self._launch) is not None:
-            argv = ["nice", "-n", "19", torchrun.python_of(launch.spec), "-m", "zrun.watch.native.extension"]
-            log = self._node_dir / "recorder.log"
-            shim.spawn_background("recorder", argv, launch.environment, launch.spec.workdir, log)
-
     def forget(self) -> None:
         """Forget all standbys, after they were dropped or their shim died."""
         self._made_for = None

@@ -24,8 +24,6 @@ LOOP_STUCK_S: Final = 30.0
 SHIM_TIMEOUT_S: Final = MAX_PAUSE_S
 """A shim that is silent for this long, on the stall-tolerant clock, is killed and replaced."""
 WATCH_S: Final = 0.25
-BACKGROUND_ID: Final = 0
-"""The spawn id of background processes, whose exit is ignored."""
 HANG_UP_S: Final = 2.0
 
 
@@ -163,10 +161,6 @@ class ShimClient:
         if ranks is not None:
             request["ranks"] = list(ranks)
         self._send(request)
-
-    def spawn_background(self, name: str, argv: Sequence[str], env: dict[str, str], cwd: str, log: Path) -> None:
-        """Start a background process. It is killed with the attempt, even if unfinished."""
-        self._send(_spawn_request(name, BACKGROUND_ID, argv, env, cwd, log))
 
     def standby(self, rank: int, argv: Sequence[str], env: dict[str, str], cwd: str, log: Path) -> None:
         """Start a standby for `rank`. Answered by "standby-started", and then "standby-ready" or "standby-gone"."""

@@ -1,4 +1,4 @@
-"""The Python collective recorder, used until recorder.cpp is built. It costs about 15 µs per call.
+"""The collective recorder. It costs about 15 µs per call.
 
 A kernel at the BackendSelect key (below autograd, above every backend) records the entry, redispatches and holds the
 Work. The rank leaves the collective when the Work completes. This is checked at the next collective, at the end of a
@@ -6,7 +6,7 @@ step and every 50 ms, so a rank in `work.wait()` counts as inside. A Work that c
 complete when the rank moves on. Nothing is recorded while another thread holds the GIL. Each group's collectives are
 left in order, but apart from those of other groups, which may stay pending for long.
 
-A device collective is left as soon as it is enqueued, and its Work is never touched: see device_watch/markers.py. An
+A device collective is left as soon as it is enqueued, and its Work is never touched: see watch/device/markers.py. An
 error in the recorder disables it and never reaches the script.
 """
 

@@ -1,9 +1,8 @@
 """Installs the recorder that writes this rank's collectives to its heartbeat.
 
-The native recorder is used if it is built, and the Python one otherwise. Both see what patching torch.distributed would
-miss: DDP's reducer, FSDP2 and functional collectives.
+It sees what patching torch.distributed would miss: DDP's reducer, FSDP2 and functional collectives.
 
-They are kernels at the dispatch key BackendSelect, which every c10d call passes. The autograd keys would miss inference
+It has kernels at the dispatch key BackendSelect, which every c10d call passes. The autograd keys would miss inference
 mode and functional collectives. gloo's reduce-scatter never reports completion, so it counts as finished at the next
 collective or at the end of the step.
 """
@@ -12,16 +11,16 @@ import torch
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Flag
-from zrun.watch.collectives import native_recorder
-from zrun.watch.device.monitor import DeviceMonitor, MarkerSource
+from zrun.watch.device.markers import Markers
+from zrun.watch.device.monitor import DeviceMonitor
 from zrun.watch.rank.context import RankContext
 
-_installed: list[MarkerSource] = []
+_installed: list[Markers] = []
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    """If neither recorder works with this torch, warn and train without one."""
-    markers = _install_native(rank) or _install_python(patches, rank)
+    """If the recorder does not work with this torch, warn and train without one."""
+    markers = _attach(patches, rank)
     if markers is not None:
         _installed.append(markers)
         rank.pollers.append(DeviceMonitor(rank, markers).poll)
@@ -37,19 +36,7 @@ def collective_device() -> torch.device | None:
     return _installed[0].device() if _installed else None
 
 
-def _install_native(rank: RankContext) -> MarkerSource | None:
-    try:
-        recorder = native_recorder.attach(rank)
-    except Exception as error:  # the Python recorder takes over
-        rank.warn(f"the native recorder cannot be used: {type(error).__name__}: {error}")
-        return None
-    if recorder is not None:
-        rank.step_pollers.append(recorder.poll)
-        rank.raise_flag(Flag.BUILT_RECORDER)
-    return recorder
-
-
-def _install_python(patches: Patches, rank: RankContext) -> MarkerSource | None:
+def _attach(patches: Patches, rank: RankContext) -> Markers | None:
     try:
         from zrun.watch.collectives.python_recorder import Recorder
 

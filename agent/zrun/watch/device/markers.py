@@ -1,4 +1,4 @@
-"""Tracks which collectives the device has reached, for the Python recorder. recorder.cpp does the same natively.
+"""Tracks which collectives the device has reached.
 
 The host only enqueues a device collective. A marker is an event recorded on the caller's stream just before it, so
 the marker completes once the device could start the collective. Work objects are not used: synchronous calls have

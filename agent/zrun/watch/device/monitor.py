@@ -1,15 +1,16 @@
 """Publishes the device's position in the heartbeat while the host makes no progress. It queries nothing otherwise."""
 
 import time
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import torch
 
 from zrun.core.hooks.patches import is_on
-from zrun.core.ipc.device_status import DevicePosition, DeviceStatus
+from zrun.core.ipc.device_status import DeviceStatus
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.watch.device.abort import abort_communicators
+from zrun.watch.device.markers import Markers
 from zrun.watch.device.threads import start_thread
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
@@ -18,18 +19,10 @@ _INTERVAL_S: Final = 0.25
 _HOST_STILL_S: Final = 0.5
 
 
-class MarkerSource(Protocol):
-    """See markers.Markers."""
-
-    def device(self) -> torch.device | None: ...
-
-    def positions(self) -> list[DevicePosition] | None: ...
-
-
 class DeviceMonitor:
     """A poller that starts the monitor thread after the first device collective, and the abort thread on request."""
 
-    def __init__(self, rank: RankContext, markers: MarkerSource) -> None:
+    def __init__(self, rank: RankContext, markers: Markers) -> None:
         self._rank = rank
         self._markers = markers
         self._started = self._aborting = False

@@ -1,7 +1,7 @@
-"""Builds and loads the optional native library: the collective recorder and a fast CRC-32.
+"""Builds and loads the optional native library, a fast CRC-32. It depends on neither torch nor Python.
 
-The library is cached in `$XDG_CACHE_HOME/zrun/recorder/` per torch version, architecture and source. Ranks only load
-it. Building is slow and needs a compiler, so the agent runs this module in the background.
+The user builds it by running this module. It is cached in `$XDG_CACHE_HOME/zrun/native/` per architecture and source.
+Jobs only load it.
 """
 
 import ctypes
@@ -11,26 +11,20 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 from typing import Final
-
-import torch
 
 from zrun.core import env
 from zrun.core.host import trust
 from zrun.core.host.private_files import make_folder
 
-_ABANDONED_S: Final = 3600.0
-_BUILDING: Final = ".building-"
-_SOURCES: Final = (Path(__file__).parents[1] / "collectives/recorder.cpp", Path(__file__).with_name("crc32.cpp"))
+_SOURCE: Final = Path(__file__).with_name("crc32.cpp")
 
 
 def cache_path() -> Path:
-    """Return the cache path of the library for this torch version, architecture and source. Raises UntrustedError."""
-    digest = hashlib.sha256(b"".join(source.read_bytes() for source in _SOURCES)).hexdigest()[:12]
-    abi = int(torch._C._GLIBCXX_USE_CXX11_ABI)  # noqa: SLF001 - no public accessor
-    return trust.cache_folder() / "recorder" / f"{torch.__version__}-{platform.machine()}-abi{abi}-{digest}.so"
+    """Return the cache path of the library for this architecture and source. Raises UntrustedError."""
+    digest = hashlib.sha256(_SOURCE.read_bytes()).hexdigest()[:12]
+    return trust.cache_folder() / "native" / f"crc32-{platform.machine()}-{digest}.so"
 
 
 def load() -> ctypes.CDLL | None:
@@ -45,7 +39,7 @@ def load() -> ctypes.CDLL | None:
     if not path.exists():
         return None
     if why := trust.why_untrusted(path):
-        raise trust.UntrustedError(f"{why}; remove it so that zrun rebuilds the library")
+        raise trust.UntrustedError(f"{why}; remove the library, and build it again")
     return ctypes.CDLL(str(path))
 
 
@@ -55,43 +49,15 @@ def build() -> str:
     compiler = env.get("CXX") or shutil.which("g++") or shutil.which("c++") or shutil.which("clang++")
     if compiler is None:
         return "no C++ compiler (g++, c++, clang++) was found"
-    home = Path(torch.__file__).parent
-    if not (home / "include/ATen").is_dir() and (Path(sys.base_prefix) / "include/ATen").is_dir():
-        home = Path(sys.base_prefix)  # conda-forge installs libtorch and its headers into the environment's prefix
     make_folder(path.parent)
     if why := trust.why_untrusted(path.parent):
         return why
-    _remove_abandoned_builds(path.parent)
-    place = Path(tempfile.mkdtemp(prefix=_BUILDING, dir=path.parent))
+
+    place = Path(tempfile.mkdtemp(prefix=".building-", dir=path.parent))
     made = place / path.name
-    command = [
-        compiler,
-        "-std=c++20",
-        "-O2",
-        "-fPIC",
-        "-shared",
-        "-DUSE_DISTRIBUTED",
-        "-DUSE_C10D_GLOO",
-        f"-D_GLIBCXX_USE_CXX11_ABI={int(torch._C._GLIBCXX_USE_CXX11_ABI)}",  # noqa: SLF001
-        f"-I{home / 'include'}",
-        f"-I{home / 'include/torch/csrc/api/include'}",
-        *map(str, _SOURCES),
-        "-o",
-        str(made),
-        f"-L{home / 'lib'}",
-        "-ltorch_cpu",
-        "-lc10",
-        f"-Wl,-rpath,{home / 'lib'}",
-    ]
+    command = [compiler, "-std=c++17", "-O2", "-fPIC", "-shared", str(_SOURCE), "-o", str(made)]
     try:
-        done = subprocess.run(
-            command,
-            capture_output=True,
-            text=True,
-            errors="replace",
-            check=False,
-            env=env.snapshot() | {"TMPDIR": str(place)},
-        )
+        done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
         if done.returncode:
             first = next((line for line in done.stderr.splitlines() if "error" in line), done.stderr.strip()[-200:])
             return f"{compiler} exited with code {done.returncode}: {first}"
@@ -102,13 +68,6 @@ def build() -> str:
     finally:
         shutil.rmtree(place, ignore_errors=True)
     return ""
-
-
-def _remove_abandoned_builds(folder: Path) -> None:
-    """Remove the directories of interrupted builds, which also hold the compiler's temporary files."""
-    for begun in folder.glob(f"{_BUILDING}*"):
-        if time.time() - begun.stat().st_mtime > _ABANDONED_S:
-            shutil.rmtree(begun, ignore_errors=True)
 
 
 def main() -> int:

@@ -4,7 +4,7 @@ import struct
 from typing import Final, NamedTuple
 
 POSITION: Final = struct.Struct("<6Q")
-"""A DevicePosition, in the heartbeat and in recorder.cpp."""
+"""A DevicePosition in the heartbeat."""
 MAX_GROUPS: Final = 32
 _HEADER: Final = struct.Struct("<3dQ")
 PACKED_SIZE: Final = _HEADER.size + MAX_GROUPS * POSITION.size

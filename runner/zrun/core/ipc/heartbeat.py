@@ -178,7 +178,7 @@ class Flag(IntFlag):
     STOPPED_SAFE = 128
     """This rank obeyed a stop request at the stop step."""
     BUILT_RECORDER = 256
-    """The native recorder is in use, which works even while the GIL is held."""
+    """Set only by ranks of zrun 0.5.0 and earlier."""
     REPLACED = 512
     """The process has called exec. The block is not updated until zrun's worker runs in the new program."""
     MEETING = 1024
