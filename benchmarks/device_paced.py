@@ -1,16 +1,16 @@
 """The cost of a healthy step and of a fault when a device sets the pace. Emulated, on the null GPU of the tests.
 
-    python -m benchmarks.device_paced [--seconds 300] [--step-s 0.4] [--jobs session trainer]
+    python -m benchmarks.device_paced [--pairs 5] [--seconds 300] [--step-s 0.4] [--jobs session trainer]
     python -m benchmarks.device_paced --faults [--trials 3] [--steps 100] [--step-s 1]
 
 Two ranks run torch's real CUDA, NCCL and FSDP2 code, while the "GPU" only waits. The model is narrow, but has the 144
 tensors of GPT-2's blocks, and so needs as much host time. Copying a rank's state to the host takes a third of a step.
 
 The first form prints the mean step under zrun, on default settings, as a ratio to torchrun's. It counts from the end of
-the first step, so every snapshot is in it. The target is at most 1.01 over five minutes. `session` is FSDP2 with
-Session, and `trainer` an unedited Trainer with DDP. Nothing changes over time under torchrun, so it runs for only 40 s,
-and its steps after the warm-up are extrapolated. It runs before and after zrun, because the machine's speed drifts by
-as much as the target allows. The median step shows the part of the cost that is due neither to snapshots nor the start.
+the first step, so every snapshot is in it. `session` is FSDP2 with Session, and `trainer` an unedited Trainer with DDP.
+Nothing changes over time under torchrun, so it runs for only 40 s, and its steps after the warm-up are extrapolated.
+The median step shows the part of the cost that is due neither to snapshots nor the start. The noise is the ratio of
+each torchrun job to the one before.
 
 With `--faults`, each trial runs the FSDP2 job under torchrun without checkpoints or faults, under torchrun with
 `dcp.async_save`, and under zrun; the last two lose rank 1 at the same seeded random moment. Their order alternates.
@@ -33,6 +33,8 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
+
+from benchmarks import pairs
 
 BLOCKS, WIDTH = 12, 160
 RANK_MB = BLOCKS * 14 * WIDTH * WIDTH * 12 / 2 / 1e6
@@ -100,17 +102,24 @@ def best_dcp_interval(step_s: float, steps: int) -> int:
     return every
 
 
-def compare_steps(job: str, seconds: float, step_s: float) -> None:
+def compare_steps(job: str, seconds: float, step_s: float, count: int) -> None:
     spans = {span_s: round(span_s / step_s) for span_s in (min(EARLY_S, seconds), seconds)}
-    before, watched, after = (
-        run(launcher, step_s, f"--job={job}", f"--steps={longest(spans.values()) + 1}")
-        for launcher, longest in (("torchrun", min), ("zrun", max), ("torchrun", min))
-    )
+    lengths = {"zrun": max(spans.values()), "torchrun": min(spans.values())}
+
+    def run_side(launcher: str, _pair: int) -> Result:
+        return run(launcher, step_s, f"--job={job}", f"--steps={lengths[launcher] + 1}")
+
+    watched, bare = pairs.alternate(count, list(lengths), run_side)
+
+    pairs.print_heading(count, list(lengths))
     measures = {f"first {span_s:.0f} s": partial(Result.mean_s, steps=steps) for span_s, steps in spans.items()}
     for name, measure in (measures | {"median step": Result.median_s}).items():
-        ours, first, second = map(measure, (watched, before, after))
-        ratio = 2 * ours / (first + second)
-        print(f"{job:8}{name:12}{ratio:.4f} x torchrun ({ours:.4f} s; {first:.4f} s and {second:.4f} s)", flush=True)
+        baselines = [measure(result) for result in bare]
+        pairs.print_row(f"{job}, {name}", [measure(result) for result in watched], baselines)
+        if count > 1:
+            print(
+                "  noise of two bare runs:", pairs.summarize([after / before for before, after in pairwise(baselines)])
+            )
 
 
 def compare_faults(args: argparse.Namespace) -> None:
@@ -144,6 +153,7 @@ def compare_faults(args: argparse.Namespace) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    pairs.add_pairs_option(parser)
     parser.add_argument("--seconds", type=float, default=300)
     parser.add_argument("--jobs", nargs="+", choices=("session", "trainer"), default=("session", "trainer"))
     parser.add_argument("--faults", action="store_true")
@@ -156,7 +166,7 @@ def main() -> None:
         compare_faults(args)
     else:
         for job in args.jobs:
-            compare_steps(job, args.seconds, args.step_s)
+            compare_steps(job, args.seconds, args.step_s, args.pairs)
 
 
 if __name__ == "__main__":

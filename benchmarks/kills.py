@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from benchmarks.recover import wait
 
-TIMEOUT_S: Final = 600.0
+TIMEOUT_S: Final = 1800.0
 Mark = dict[str, Any]
 
 

@@ -11,12 +11,12 @@ two checkpoints and over the course of a step. The baseline's pause for a save i
 The kills are shared among `--trials` jobs per launcher, and the order of the launchers alternates. A kill waits for the
 job's first checkpoint, and for three steps of the current processes. Under zrun it also waits for the standbys and for
 `--warm-up` steps, because snapshots are more frequent early in an attempt. They keep thinning out after that, so a job
-without the copy at a fault repeats more steps with a longer warm-up.
+repeats more steps with a longer warm-up.
 
 Each kill prints the seconds until the end of the first new step, and their parts:
 
     detect   until zrun has recorded the fault
-    save     until the survivor has copied its state, or declined to
+    save     until the survivor has no snapshot under way
     start    until the script's first line runs again
     set-up   the script's imports, model and optimizer
     restore  until the first step begins
