@@ -329,6 +329,37 @@ def test_the_real_launcher_decides(folder, command, rank, arguments):
     assert any(name.startswith(("ACCELERATE_", "CROSS_")) for name in folder.seen(rank)["env"])
 
 
+SAVES_SLOWLY = """
+import signal, sys, time
+signals = []
+for number in (signal.SIGINT, signal.SIGTERM):
+    signal.signal(number, lambda *_: signals.append(1))
+print("training", file=open("stages", "a"), flush=True)
+while not signals:
+    time.sleep(0.02)
+time.sleep(7)  # Accelerate allows five seconds
+print("saved", file=open("stages", "a"), flush=True)
+sys.exit(1)
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("launcher", "number", "state"),
+    [
+        ("accelerate launch", signal.SIGTERM, "PREEMPTED"),
+        ("python -m accelerate.commands.launch", signal.SIGINT, "STOPPED"),
+    ],
+)
+def test_accelerate_lets_its_single_process_finish_a_save(folder, launcher, number, state):
+    folder.write("slow.py", SAVES_SLOWLY)
+    command = folder.type(*launcher.split(), "slow.py")
+    folder.reaches("training")
+    os.killpg(command.pid, number)
+    folder.finish()
+    assert (folder.stages, folder.verdict["state"]) == (["training", "saved"], state), folder.output()
+
+
 @pytest.mark.extended
 def test_fabric_gets_the_ranks_that_it_asks_for(folder):
     fails_once = FAILS_ONCE.replace('"RANK"', '"LOCAL_RANK"')  # Fabric's launcher sets no RANK

@@ -6,6 +6,7 @@ This runs in the Python processes below a user's command, and in a rank. It does
 import dataclasses
 import json
 import os
+import signal
 import sys
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -274,10 +275,28 @@ def _hook_accelerate(hooks: Patches) -> None:
         with Guard("the take-over of this launch", _warn):
             if CommandFolder.from_env() and command[0] == sys.executable:
                 launch = Launch(command[1:], sys.executable, is_single=True)
+                _install("single-launcher-stop", _hook_accelerate_stop, _accelerate_command())
                 return stand_in.command_for(launch, command), variables
         return command, variables
 
     hooks.around("prepare_simple_launcher_cmd_env", prepare)
+
+
+def _accelerate_command() -> ModuleType:
+    """Return the module of `accelerate launch`, which `python -m` runs as the main one."""
+    return sys.modules.get("accelerate.commands.launch") or sys.modules["__main__"]
+
+
+def _hook_accelerate_stop(hooks: Patches) -> None:
+    """After a signal, Accelerate soon kills all its descendants. Those include zrun's, which hold the snapshots."""
+
+    def terminate(original: Callable[..., Any], process: Any, /, *args: Any, **kwargs: Any) -> Any:
+        with Guard("the wait for this launch's job", _warn):
+            is_interrupt = sys.exc_info()[0] is KeyboardInterrupt
+            stand_in.await_stop(signal.SIGINT if is_interrupt else signal.SIGTERM)
+        return original(process, *args, **kwargs)
+
+    hooks.around("_terminate_process_tree", terminate)
 
 
 # Lightning and Fabric

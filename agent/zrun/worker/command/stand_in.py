@@ -95,6 +95,17 @@ def main(launch: str, otherwise: list[str]) -> NoReturn:
     sys.exit(status)
 
 
+def await_stop(number: int) -> None:
+    """For a launcher that has got this signal: pass it and later ones to the command's jobs, until they have ended."""
+    folder = CommandFolder.from_env()
+    if folder is None:
+        return
+    with handling_signals(folder.relay):
+        folder.relay(number)
+        while folder.running():
+            time.sleep(_POLL_S)
+
+
 def report_escape(why: str, words: list[str]) -> None:
     folder = CommandFolder.from_env()
     redactor = Redactor(folder.context().secret_values(env.snapshot()).values() if folder else ())

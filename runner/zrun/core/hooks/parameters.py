@@ -12,6 +12,7 @@ from typing import Any, Final
 
 _CALLBACK: Final = "_, args, state, ..."
 _BY_MODULE: Final = {
+    "accelerate.commands.launch": {"_terminate_process_tree": "_, ..."},
     "argparse": {"ArgumentParser._parse_known_args": "_, _, _, ..."},
     "multiprocessing.process": {"BaseProcess.start": "_"},
     "torch": {

@@ -964,6 +964,13 @@ _LAUNCHERS: Final = (
         (Hook("prepare_simple_launcher_cmd_env", "Runs that process as a job"),),
     ),
     Feature(
+        "single-launcher-stop",
+        ("accelerate.commands.launch",),
+        None,
+        "`accelerate launch` kills the job of its single process 5 s after a signal, even during the last save",
+        (Hook("_terminate_process_tree", "Waits for the job to stop", required=False, versions=">=1.16"),),
+    ),
+    Feature(
         "lightning-launcher",
         _LIGHTNING_LAUNCHERS,
         None,
