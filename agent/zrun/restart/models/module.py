@@ -4,7 +4,7 @@ The prefixes added by DDP, torch.compile, activation checkpointing and engines a
 a user's submodule called `module` keeps its name.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final
@@ -98,59 +98,61 @@ class ModuleIndex:
 
 
 def index_module(model: nn.Module) -> ModuleIndex:
-    found = ModuleIndex()
-    seen: dict[int, str] = {}
-    for name, module, ddp in _walk(model, "", None):
-        if (wrapper := found.modules.get(name)) is not None:
-            found.wrappers[f"{name}<{type(wrapper).__name__}>"] = wrapper
-        found.modules[name] = module
-        if isinstance(module, DistributedDataParallel):
-            found.ddp[name] = module
-        if (adapter := adapter_of(module)) is not None:
-            found.adapters[f"{name}<{len(found.adapters)}>" if name in found.adapters else name] = adapter
-            for owner, attribute, parameter in adapter.parameters():
-                found.replaced.setdefault(id(owner), {})[attribute] = parameter
-        _take_parameters(found, seen, name, module, ddp)
-        _take_buffers(found, seen, name, module, ddp)
-        if type(module).get_extra_state is not nn.Module.get_extra_state:
-            found.extra[name] = module
-    return found
+    index = ModuleIndex()
+    _take_module(index, {}, "", model, None)
+    return index
 
 
-@dataclass(frozen=True, slots=True)
 class _EnclosingDdp:
-    """The DDP that encloses a module, and its name in the whole model."""
+    """The DDP that encloses a module. `name` is its name in the whole model."""
 
-    ddp: DistributedDataParallel
-    name: str
+    def __init__(self, ddp: DistributedDataParallel, name: str) -> None:
+        self.ddp = ddp
+        self._prefix = f"{name}."
+        # Ranks of other groups may hold another tensor of the same name, and a hook may let the parameters diverge.
+        has_all_ranks = dist.get_world_size(ddp.process_group) == dist.get_world_size()
+        self._keeps_equal = has_all_ranks and averages_gradients(ddp)
 
     def keeps(self, name: str) -> bool:
-        if dist.get_world_size(self.ddp.process_group) != dist.get_world_size():
-            return False  # ranks of other groups may hold another tensor of the same name
-        if not averages_gradients(self.ddp):
-            return False  # such a hook may let the ranks' parameters diverge
-        return name.removeprefix(f"{self.name}.") not in self.ddp.parameters_to_ignore
+        return self._keeps_equal and name.removeprefix(self._prefix) not in self.ddp.parameters_to_ignore
 
 
-def _walk(
-    module: nn.Module, name: str, ddp: _EnclosingDdp | None
-) -> Iterator[tuple[str, nn.Module, _EnclosingDdp | None]]:
-    yield name, module, ddp
-    if isinstance(module, DistributedDataParallel):
-        yield from _walk(module.module, name, _EnclosingDdp(module, name))
-        return
+def _take_module(
+    found: ModuleIndex, seen: dict[int, str], name: str, module: nn.Module, ddp: _EnclosingDdp | None
+) -> None:
+    """Add a module and those below it. `seen` has the first name of each tensor by its id."""
+    if (wrapper := found.modules.get(name)) is not None:
+        found.wrappers[f"{name}<{type(wrapper).__name__}>"] = wrapper
+    found.modules[name] = module
     adapter = adapter_of(module)
+    if adapter is not None:
+        found.adapters[f"{name}<{len(found.adapters)}>" if name in found.adapters else name] = adapter
+        for owner, attribute, parameter in adapter.parameters():
+            found.replaced.setdefault(id(owner), {})[attribute] = parameter
+
+    _take_parameters(found, seen, name, module, ddp)
+    _take_buffers(found, seen, name, module, ddp)
+    if type(module).get_extra_state is not nn.Module.get_extra_state:
+        found.extra[name] = module
+
+    if isinstance(module, DistributedDataParallel):
+        found.ddp[name] = module
+        _take_module(found, seen, name, module.module, _EnclosingDdp(module, name))
+        return
+    prefix = f"{name}." if name else ""
     for child_name, child in module.named_children():
         wrapper_only = child_name in _WRAPPED or (adapter is not None and child_name == adapter.wrapped)
-        yield from _walk(child, name if wrapper_only else f"{name}.{child_name}" if name else child_name, ddp)
+        _take_module(found, seen, name if wrapper_only else prefix + child_name, child, ddp)
 
 
 def _take_parameters(
     found: ModuleIndex, seen: dict[int, str], prefix: str, module: nn.Module, ddp: _EnclosingDdp | None
 ) -> None:
-    registered = module._parameters.items()  # noqa: SLF001 - named_parameters() would leave ties out
-    replaced = found.replaced.get(id(module), {})  # first, because FSDP reorders the registered ones
-    for own, parameter in (*replaced.items(), *(item for item in registered if item[0] not in replaced)):
+    parameters: Iterable[tuple[str, nn.Parameter | None]]
+    parameters = module._parameters.items()  # noqa: SLF001 - named_parameters() would leave ties out
+    if replaced := found.replaced.get(id(module)):  # these come first, because FSDP reorders the registered ones
+        parameters = [*replaced.items(), *(item for item in parameters if item[0] not in replaced)]
+    for own, parameter in parameters:
         if parameter is None:
             continue
         name = f"{prefix}.{own}" if prefix else own

@@ -32,13 +32,23 @@ def overrides_state_dict(kind: type) -> bool:
 
 
 def has_custom_state(owner: Any) -> bool:
+    return overrides_state_dict(type(owner)) or has_custom_hooks(owner)
+
+
+def has_custom_hooks(owner: Any) -> bool:
+    """Whether this object changes the state_dict() that its class has."""
     attributes = vars(owner)
-    hooks = [hook for name in (*_HOOKS, *_PRE_HOOKS) for hook in attributes.get(name, {}).values()]
+    hooks = []
+    for table in filter(None, map(attributes.get, _HOOKS + _PRE_HOOKS)):
+        hooks += table.values()
     if "state_dict" in attributes:
         hooks.append(attributes["state_dict"])
-    return overrides_state_dict(type(owner)) or any(
-        not str(getattr(getattr(hook, "func", hook), "__module__", "")).startswith(_STANDARD) for hook in hooks
-    )
+    return not all(map(_is_standard, hooks))
+
+
+def _is_standard(hook: Any) -> bool:
+    function = getattr(hook, "func", hook)
+    return str(getattr(function, "__module__", "")).startswith(_STANDARD)
 
 
 class CustomState:

@@ -160,9 +160,10 @@ class OptimizerState:
         """Add the state's tensors to `shards` and everything else to `values`."""
         tensors: dict[str, torch.Tensor] = {}
         settings = encode_settings(self.name, self.optimizer.param_groups, tensors)
-        groups = [{"settings": own, "names": names} for own, names in zip(settings, self.names(), strict=True)]
+        group_names = self.names()
+        groups = [{"settings": own, "names": names} for own, names in zip(settings, group_names, strict=True)]
         values[self.name] = {"kind": get_class_name(self.optimizer), "groups": groups}
-        if self._inner is self.optimizer and self.began() != self.names():
+        if self._inner is self.optimizer and self.began() != group_names:
             values[self.name]["began"] = self.began()
         shards.extend(make_shard(name, tensor, Replication.OWN) for name, tensor in tensors.items())
         for parameter, state in self._inner.state.items():
@@ -174,10 +175,12 @@ class OptimizerState:
     def _save_entry(self, parameter: torch.Tensor, state: Any, shards: list[Shard], values: dict[str, Any]) -> None:
         name = self._name(parameter)
         tensors: dict[str, torch.Tensor] = {}
-        values[f"{self.name}/{name}"] = encode(_plain(state), f"{self.name}/{name}", tensors)
+        path = f"{self.name}/{name}"
+        values[path] = encode(_plain(state), path, tensors)
         # A plain tensor in the state of a sharded parameter may differ between ranks.
         copies = Replication.OWN if is_sharded(parameter) else self._copies(name)
-        shards.extend(make_shard(key, tensor, copies) for key, tensor in tensors.items())
+        for key, tensor in tensors.items():
+            shards.append(make_shard(key, tensor, copies))
         self.tensors |= tensors
 
     def _updated(self) -> Groups:

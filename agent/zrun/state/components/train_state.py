@@ -27,6 +27,7 @@ from zrun.state.components.custom_state import (
     CustomState,
     OmittedState,
     by_location,
+    has_custom_hooks,
     has_custom_state,
     overrides_state_dict,
 )
@@ -224,7 +225,7 @@ class TrainState:
         for model in self.models.values():
             for module in model.modules():
                 # Parameters that an evaluation left unsharded would look like whole ones.
-                if hasattr(module, "set_reshard_after_forward") and hasattr(module, "reshard"):
+                if hasattr(type(module), "set_reshard_after_forward") and hasattr(module, "reshard"):
                     module.reshard()  # type: ignore[operator]
         self._newest = {component: index_module(model) for component, model in self.models.items()}
         self._engines = EngineState(self._newest)
@@ -519,8 +520,10 @@ def _custom_modules(component: str, model: ModuleIndex) -> list[CustomState]:
     """The outermost modules with a custom state_dict(), which includes that of their submodules."""
     found: list[CustomState] = []
     covered = {id(adapter.engine) for adapter in model.adapters.values()}
-    for name, module in (model.wrappers | model.modules).items():
-        if id(module) not in covered and has_custom_state(module):
+    modules = model.wrappers | model.modules
+    custom_classes = set(filter(overrides_state_dict, set(map(type, modules.values()))))
+    for name, module in modules.items():
+        if id(module) not in covered and (type(module) in custom_classes or has_custom_hooks(module)):
             covered.update(map(id, module.modules()))
             inside = index_module(module)
             if inside.adapters or any(id(one) in model.replaced for one in module.modules()):
@@ -577,21 +580,21 @@ def _model_shards(component: str, model: ModuleIndex, without: Container[str] = 
         if (places := model.segments.get(id(tensor))) is not None:
             shards += [shard for place in places for shard in shards_of(f"{component}/{name}", *place)]
             continue
-        copies = (
-            Replication.EQUAL
-            if name in model.synced
-            else Replication.FIRST
-            if name in model.broadcast
-            else Replication.OWN
-        )
-        shards += [
-            make_shard(key, inner, copies) for key, inner in inner_tensors(f"{component}/{name}", tensor).items()
-        ]
+        if name in model.synced:
+            copies = Replication.EQUAL
+        elif name in model.broadcast:
+            copies = Replication.FIRST
+        else:
+            copies = Replication.OWN
+        for key, inner in inner_tensors(f"{component}/{name}", tensor).items():
+            shards.append(make_shard(key, inner, copies))
     return shards
 
 
 def _check_unique_names(shards: Sequence[Shard]) -> None:
     """A rank may hold several shards of a tensor, but at different positions."""
+    if len({shard.name for shard in shards}) == len(shards):
+        return
     seen: set[tuple[str, tuple[int, ...]]] = set()
     for shard in shards:
         place = shard.name, shard.offsets if any(shard.offsets) else ()

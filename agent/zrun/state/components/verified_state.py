@@ -12,6 +12,7 @@ from zrun.core.errors import CheckpointError
 from zrun.state.components.progress import Progress
 from zrun.state.components.replicas import Comparison, Replicas
 from zrun.state.components.train_state import TrainState
+from zrun.state.tensors.collector import collector_paused
 from zrun.state.tensors.values import encode
 from zrun.watch.objects import devices
 from zrun.watch.objects.shards import Shard
@@ -38,6 +39,7 @@ class HostCopy:
     """Waits for the digests of the copies. The result is empty if they could not be computed."""
 
 
+@collector_paused()
 def capture(
     train_state: TrainState, progress: Progress, replicas: Replicas, aborted: Callable[[], bool]
 ) -> CapturedState:

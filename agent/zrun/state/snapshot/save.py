@@ -25,6 +25,7 @@ from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.snapshot import slot as snapshot_slot
 from zrun.state.snapshot.slot import CopyOrigin, Slot
+from zrun.state.tensors.collector import collector_paused
 from zrun.state.tensors.families import describe_shard
 from zrun.state.tensors.side_copy import SideCopy, SideStream
 from zrun.state.tensors.staging import Spread
@@ -107,6 +108,7 @@ class Snapshots:
             self._share = _find_share(state, self._origin.rank, self._neighbours)
         return self._share
 
+    @collector_paused()
     def take(
         self, state: CapturedState, overlap: Overlap | None = None, omitted: Mapping[int, str] | None = None
     ) -> Snapshot:

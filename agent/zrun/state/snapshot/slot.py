@@ -114,7 +114,7 @@ class Slot:
         self._fingerprints = {}
         self.digests = {index: one for index, one in self.digests.items() if index in unchanged}
         pairs = {at: pair for at, pair in enumerate(zip(self.copies, tensors, strict=True)) if at not in unchanged}
-        copy_pairs([(target, dense(source)) for at, (target, source) in pairs.items() if at not in later], threads)
+        copy_pairs([(target, _detached(source)) for at, (target, source) in pairs.items() if at not in later], threads)
         self._fingerprints = dict(fingerprints or {})
         return {index: pair for index, pair in pairs.items() if index in later}
 
@@ -163,6 +163,13 @@ class Slot:
                 f"there is too little host memory: this node's copies need {wanted >> 20} MiB, "
                 f"and training can spare {allowed >> 20} MiB"
             )
+
+
+def _detached(tensor: torch.Tensor) -> torch.Tensor:
+    """Like `dense`, but makes no further tensor object for a shard, which is usually detached already."""
+    if tensor.requires_grad or tensor.layout is not torch.strided:
+        return dense(tensor)
+    return tensor
 
 
 def map_file(path: str, size: int) -> mmap.mmap:

@@ -29,8 +29,9 @@ def record(shards: Iterable[Shard], model_device: torch.device) -> dict[str, str
     """Return the values that say where the shards are."""
     kinds = {PREFIX: model_device.type}
     for shard in shards:
-        if shard.local.device.type != model_device.type:
-            kinds[PREFIX + shard.name] = shard.local.device.type
+        device = shard.local.device
+        if device != model_device and device.type != model_device.type:  # reading a type is the slow part
+            kinds[PREFIX + shard.name] = device.type
     return kinds
 
 

@@ -111,18 +111,19 @@ def copy_pairs(pairs: Sequence[Pair], threads: int) -> None:
 
     Device copies are issued by the calling thread, because the current stream is per thread.
     """
-    for target, source in pairs:
-        if not source.is_cpu:
-            copy_to_host(target, source)
-    _copy_on_host([(target, source) for target, source in pairs if source.is_cpu], threads)
-    synchronize(accelerators(source for _, source in pairs))
+    on_device = [pair for pair in pairs if not pair[1].is_cpu]
+    for target, source in on_device:
+        copy_to_host(target, source)
+    _copy_on_host([pair for pair in pairs if pair[1].is_cpu], threads)
+    synchronize(accelerators(source for _, source in on_device))
 
 
-def _copy_on_host(pairs: Sequence[Pair], threads: int) -> None:
-    pieces = [piece for target, source in pairs for piece in _pieces(target, source)]
-    if threads == 1 or sum(target.nbytes for target, _ in pieces) < _MIN_THREADED_BYTES:
-        _copy_all(pieces)
+def _copy_on_host(pairs: list[Pair], threads: int) -> None:
+    if threads == 1 or sum(target.nbytes for target, _ in pairs) < _MIN_THREADED_BYTES:
+        _copy_all(pairs)
         return
+
+    pieces = [piece for target, source in pairs for piece in _pieces(target, source)]
     lots: list[list[Pair]] = [[] for _ in range(threads)]
     loads = [0] * threads
     for piece in pieces:

@@ -31,6 +31,9 @@ def encode(value: Any, where: str, tensors: dict[str, torch.Tensor] | None = Non
     kind = type(value)
     if value is None or kind in _AS_IS:
         return value
+    if kind is torch.Tensor and tensors is not None:  # most of an optimizer's values
+        tensors[where] = value
+        return {"~tensor": where}
     if kind is str:
         return hide_in_state(value)
     if isinstance(value, float) and (kind is float or kind.__module__ == "numpy"):
