@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/internals/architecture.md"
-WALKS = ("A launch", "A step", "A restart", "Taking over a launch")
+WALKS = ("A launch", "A step", "A hang", "A restart", "Taking over a launch")
 CITATION = re.compile(r"`([\w.]+)` in \[([^]]+)\]\(([^)]+)\)")
 """For example: `Viewer.run` in [cli/launcher/follow.py](../../runner/zrun/cli/launcher/follow.py)"""
 

@@ -3,8 +3,8 @@
 One *source* tells the Training where the loop is. Of those that are present, the first in this list counts:
 
     Session             the script's own loop                               session/loop.py
-    FrameworkSteps      Trainer, Lightning or another library's adapter     sources/framework.py
-    OptimizerSteps      any other script, by its calls of optimizer.step()  sources/optimizers.py
+    FrameworkSteps      Trainer, Lightning or another library's adapter     framework.py
+    OptimizerSteps      any other script, by its calls of optimizer.step()  optimizers.py
 
 The source calls, on every rank:
 
