@@ -1,5 +1,6 @@
 """What a node other than the first keeps of a job: where its coordinator is, and how it ended."""
 
+import socket
 from types import SimpleNamespace
 
 import pytest
@@ -8,9 +9,11 @@ from zrun.cli.launcher import join
 from zrun.cli.main import main
 from zrun.client import registry
 from zrun.client.lookup import read_address, read_token
-from zrun.core.errors import Exit
+from zrun.core.errors import Exit, UnreachableError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
+from zrun.launch.rendezvous import Rendezvous
+from zrun.spec.job import JobSpec
 
 
 @pytest.fixture
@@ -52,3 +55,31 @@ def test_commands_claim_no_more_of_a_finished_job_than_this_node_knows(folder, c
     assert "not on this node" in capsys.readouterr().err
     assert main(["rm", "train", "--yes"]) == Exit.DONE
     assert not folder.root.exists()
+
+
+def wait_for_first_node(port, tmp_path, monkeypatch, timeout_s=600):
+    """Try three times, and then learn that the launch was passed over."""
+    monkeypatch.setattr(join, "_EXPLAIN_S", 0.0)
+    monkeypatch.setattr(join, "_RETRY_S", 0.0)
+    rendezvous = Rendezvous("127.0.0.1", port, "", 1, None, timeout_s, 0)
+    observer = SimpleNamespace(is_passed_over=iter([False, False, False, True]).__next__)
+    join._wait_for_job(JobSpec("train", []), rendezvous, tmp_path, "b", observer)
+
+
+def test_a_waiting_node_says_once_what_it_tried_and_what_the_answer_was(tmp_path, monkeypatch, capsys):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        port = closed.getsockname()[1]
+        wait_for_first_node(port, tmp_path, monkeypatch)
+        [line] = capsys.readouterr().err.splitlines()
+        assert f"tried 127.0.0.1:{port}, which is this machine itself: " in line
+        assert line.endswith("Connection refused")
+
+        with pytest.raises(UnreachableError, match="Connection refused"):
+            wait_for_first_node(port, tmp_path, monkeypatch, timeout_s=0)
+
+
+def test_a_waiting_node_says_that_a_name_does_not_resolve(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(join, "resolve", lambda _: [])
+    wait_for_first_node(1, tmp_path, monkeypatch)
+    assert "does not resolve" in capsys.readouterr().err

@@ -4,6 +4,8 @@ The agent reads the coordinator's address and token from a private folder for ea
 back at another address, rewriting them keeps the agent alive, and with it the snapshots in this node's memory.
 """
 
+import ipaddress
+import math
 import signal
 import subprocess
 import tempfile
@@ -46,8 +48,11 @@ from zrun.spec.field_types import units
 from zrun.spec.job import JobSpec
 
 _RETRY_S: Final = 0.5
+_EXPLAIN_S: Final = 30.0
+"""A node that has waited this long for the first node says what it has tried."""
 _HEALTH_S: Final = 6.0
 """Long enough for the agent to take a second SIGINT as the order to kill."""
+_LONGEST_ANSWER: Final = 600
 _TASK_PATIENCE_S: Final = 45.0
 """Under srun, how long a node without ranks waits for a silent first node. Slurm never starts a dead task again."""
 
@@ -249,12 +254,15 @@ def _wait_for_job(
 ) -> _Job | None:
     """Return the first node's job once it is live, or None if the first node has passed this launch over."""
     deadline, locked_out_at = time.monotonic() + rendezvous.timeout_s, None
+    explain_at = time.monotonic() + _EXPLAIN_S
     while not observer.is_passed_over():
+        answers: list[str] = []
         try:
-            if job := _find_job(spec, rendezvous, runs_dir):
+            if job := _find_job(spec, rendezvous, runs_dir, answers.append):
                 return None if observer.is_passed_over() else job  # it may be the job of the next launch
             locked_out_at = None
         except _LockedOutError as error:
+            answers.append(str(error))
             locked_out_at = locked_out_at or time.monotonic()
             if time.monotonic() >= min(deadline, locked_out_at + node_access.token_wait_s(runs_dir)):
                 with Client(error.address, "") as client:
@@ -262,19 +270,37 @@ def _wait_for_job(
                 raise
         if locked_out_at is None and time.monotonic() >= deadline:
             raise UnreachableError(
-                f"no job started at {rendezvous.host}:{rendezvous.port} within {rendezvous.timeout_s} s",
+                f"no job started at {rendezvous.host}:{rendezvous.port} within {rendezvous.timeout_s} s: "
+                + console.one_line("; ".join(answers), _LONGEST_ANSWER),
                 "run the same command on that node, and check that the port is open",
             )
+        if time.monotonic() >= explain_at:
+            explain_at = math.inf
+            tried = console.one_line("; ".join(answers), _LONGEST_ANSWER)
+            console.say(f"zrun: still waiting for the first node after {_EXPLAIN_S:g} s: {tried}")
         time.sleep(_RETRY_S)
     return None
 
 
-def _find_job(spec: JobSpec, rendezvous: Rendezvous, runs_dir: Path) -> _Job | None:
-    """Return the live job at the endpoint, if any. Raises NotAllowedError without its token, or UsageError."""
-    for host in resolve(rendezvous.host):
+def _find_job(
+    spec: JobSpec, rendezvous: Rendezvous, runs_dir: Path, tell: Callable[[str], None] = lambda _: None
+) -> _Job | None:
+    """Return the live job at the endpoint, or else `tell` what each of its addresses has answered.
+
+    Raises NotAllowedError without the job's token, or UsageError.
+    """
+    hosts = resolve(rendezvous.host)
+    if not hosts:
+        tell(f"the name {rendezvous.host} does not resolve")
+
+    for host in hosts:
         address = f"http://{f'[{host}]' if ':' in host else host}:{rendezvous.port}"
         with Client(address, "") as client:
-            if not client.healthy():
+            try:
+                client.call("GET", "/healthz")
+            except ZrunError as error:
+                place = ", which is this machine itself" if ipaddress.ip_address(host).is_loopback else ""
+                tell(f"tried {urlsplit(address).netloc}{place}: {error.__cause__ or error}")
                 continue
             address = client.address  # after a referral, if the port is the store's
         url = urlsplit(address)
@@ -283,10 +309,12 @@ def _find_job(spec: JobSpec, rendezvous: Rendezvous, runs_dir: Path) -> _Job | N
                 with suppress(NotAllowedError), Client(address, token) as client:
                     # A finished job is that of the previous command, whose coordinator is about to exit.
                     if (live := next((job for job in client.jobs() if job["state"] not in FINAL), None)) is None:
+                        tell(f"the coordinator at {url.netloc} has no live job")
                         return None
                     _check_same_job(spec, client.read(live["job"], "settings")["job_file"])
                     return _Job(live["job"], address, token, Path(live["run_dir"]), live["submitted"])
-            except UnreachableError:
+            except UnreachableError as error:
+                tell(str(error))
                 return None
         raise _LockedOutError(address, runs_dir)
     return None
