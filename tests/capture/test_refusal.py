@@ -35,3 +35,7 @@ def test_the_named_setting_exempts_the_nearest_holder_with_a_name(monkeypatch, p
     assert exemptions.Exemptions().covers(holder)
     assert not exemptions.Exemptions().covers("main.model")
     assert len(reason.partition(" is odd")[0]) <= 60
+
+
+def test_no_exemption_is_suggested_for_a_private_attribute():
+    assert refuse_value("main.dataset._indices", "differs").reason == "main.dataset._indices differs"

@@ -71,8 +71,8 @@ def test_one_ranks_slow_loader_makes_a_straggler_until_it_recovers(world):  # no
     training = Training(world())
     status = training.runs(40, data_s=(0.0, 0.2))
     (finding,) = status["findings"]
-    assert finding["text"].startswith("rank 1 is 5 x as slow")
-    assert "200 ms more per step waiting for data" in finding["text"]
+    assert finding["text"].startswith("rank 1 spends 200 ms more per step waiting for data than its peers")
+    assert finding["evidence"]["factor"] == 5
     assert [(rank["time"]["data"], rank["time"]["ranks"]) for rank in status["nodes"][0]["ranks"]] == [
         (0, 0.8),
         (0.8, 0),

@@ -33,6 +33,9 @@ class RefusalError(CheckpointError):
 
 def refuse_value(path: str, problem: str) -> RefusalError:
     """Return the refusal of the value at `path`, with the setting that exempts it."""
+    if path.rpartition(".")[2].startswith("_"):  # the user cannot tell whether the training needs a private attribute
+        return RefusalError(f"{_shorten(path)} {problem}")
+
     name = _NOT_IN_SETTING.sub("*", _UNNAMED_ENDS.sub("", path))
     setting = shlex.quote(f"checkpoint.transient={_shorten(name)}")
     return RefusalError(f"{_shorten(path)} {problem}; if the training does not depend on it, add --set {setting}")

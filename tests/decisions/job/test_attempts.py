@@ -222,7 +222,7 @@ def test_a_cut_off_node_is_waited_for_until_its_lease_ran_out() -> None:
     play = running(spec_of(nodes=2), nodes="ab")
     play.given(heard("c"))
     play.given(verified(1, 60), ended("a", 1, killed(0)), heard("a", "failed", 1), heard("a", "idle", 1))
-    assert "waiting for the workers on b (running) to exit" in play.job.reason
+    assert "waiting for the workers on b to exit" in play.job.reason
     play >> gone("b")
     play >> After(2.9)
     assert play.job.attempt == 1

@@ -2,9 +2,11 @@
 
 import io
 import runpy
+import sys
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 import torch
@@ -156,9 +158,11 @@ def test_a_restart_that_has_loaded_nothing_says_so(start):
         ("# cfg.trainer.resume_from\nfound = guess(words)", ["lr=1"], "trainer.resume_from={checkpoint}"),
         ("# @click.option('--resume-path')\nfound = guess(words)", [], "--resume-path {checkpoint}"),
         ("def main(do_resume=0): return guess(words)\nfound = main()", ["--lr=1"], "--do_resume {checkpoint}"),
+        ("found = guess(words)", ["--lr=1"], ""),
     ],
 )
-def test_the_advice_names_the_setting_of_another_parser(tmp_path, source, words, expected):
+def test_the_advice_names_the_setting_of_another_parser(tmp_path, monkeypatch, source, words, expected):
+    monkeypatch.setitem(sys.modules, "hydra", ModuleType("hydra"))  # imported, but not in use
     (script := tmp_path / "train.py").write_text(source)
     variables = {"guess": resume_names.guess_arguments, "words": words}
     with ThreadPoolExecutor() as pool:  # this file must not be on the stack

@@ -107,7 +107,7 @@ class Handover:
         if not (lacking or cut) or not self.is_shared(save.id.attempt, min(save.created, default=None)):
             return
         if moved := latest.set_aside(latest.without_whole_checkpoint(save, self._saves), self._preserved):
-            defect = f"lacks {lacking}" if lacking else f"has an incomplete {cut[0]}"
+            defect = f"has an incomplete {cut[0]}" if cut else f"lacks {lacking}"
             self._rank.warn(
                 f"the save after step {save.id.step} was cut off and {defect}. It is now in {moved[0].parent}"
             )
@@ -240,5 +240,7 @@ class Handover:
         if self._is_export_refused() or (is_export and not self.suggestion):
             return "That save holds no optimizer state. Have the script save and load all that it needs to resume."
         setting = "--restart-args=" if self._rank.settings.torchrun_form else "restart.args: "
-        example = shlex.quote(self.suggest_arguments())
-        return f"Tell zrun how the script resumes, for example with {setting}{example}."
+        example = self.suggest_arguments()
+        if not example:
+            return f"Tell zrun how the script resumes, with {setting.rstrip(':= ')}."
+        return f"Tell zrun how the script resumes, for example with {setting}{shlex.quote(example)}."

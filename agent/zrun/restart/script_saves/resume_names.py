@@ -33,12 +33,20 @@ _NOT_THE_SCRIPT: Final = {"zrun", "torch", *sys.stdlib_module_names}
 
 
 def guess_arguments(command_line: list[str]) -> str:
-    """Return an example of `restart.args`, in the syntax of the script's command line."""
+    """Return an example of `restart.args`, in the syntax of the command line, or "" if the script shows no name."""
     names = [name for name in _names_in_use() if not _COUNTS.search(name)]
     likely = (name for pattern in (USUAL, RARER) for name in names if pattern.fullmatch(_last_part(name)))
-    name = next(likely, "ckpt_path" if "ckpt_path" in names else "resume")
-    has_settings = any(map(_SETTING.match, command_line)) and not any(word.startswith("--") for word in command_line)
-    return f"{name}={{checkpoint}}" if has_settings or "hydra" in sys.modules else f"--{name} {{checkpoint}}"
+    name = next(likely, "ckpt_path" if "ckpt_path" in names else "")
+    if not name:
+        return ""
+
+    has_settings = any(map(_SETTING.match, command_line))
+    has_options = any(word.startswith("--") for word in command_line)
+    # A program may import Hydra and still parse its options itself.
+    runs_in_hydra = any(frame.f_globals.get("__name__") == "hydra.main" for frame, _ in traceback.walk_stack(None))
+    if runs_in_hydra or (has_settings and not has_options):
+        return f"{name}={{checkpoint}}"
+    return f"--{name} {{checkpoint}}"
 
 
 def _last_part(name: str) -> str:

@@ -363,7 +363,8 @@ class Tracker:
         file = self.earlier.pop(path, None)
         if file is None or not path.is_file() or (file.kind and self.resumption.has_resumed()):
             return
-        self._keep(path, file, root, "was never loaded" if file.kind else "is being replaced", in_place=in_place)
+        fate = "was never loaded, and the script is deleting or replacing it" if file.kind else "is being replaced"
+        self._keep(path, file, root, fate, in_place=in_place)
 
     def _keep(self, path: Path, file: SavedFile, root: Path, fate: str, *, in_place: bool) -> Path | None:
         """Keep an earlier attempt's file in the store, and return its place."""

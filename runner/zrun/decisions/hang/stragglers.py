@@ -70,6 +70,12 @@ class Straggler:
     def text(self) -> str:
         who = f"{self.who} ({format_ranks(self.ranks)})" if self.stages else self.who
         peers = "the other stages" if self.stages else "its peers"
+        if self.part == "data":  # the rank may be as fast as the others, and read for all of them
+            return (
+                f"{who} spends {self.extra_s * 1e3:.0f} ms more per step waiting for data than {peers}, over "
+                f"{self.steps} steps; they wait for it {self.lost:.0%} of the time"
+            )
+
         clauses = (
             f"{who} is {self.factor:.2g} x as slow as {peers} over {self.steps} steps",
             self.part and f"it spends {self.extra_s * 1e3:.0f} ms more per step {_PARTS[self.part]}",

@@ -295,7 +295,14 @@ def describe_active_nodes(job: Job) -> list[str]:
     active = list(islice((node for node in nodes if not is_down(job, node)), _MAX_DESCRIBED + 1))
     if len(active) > _MAX_DESCRIBED:
         return [f"more than {_MAX_DESCRIBED} nodes"]
-    return [f"{node.name} ({_describe_state(node)})" for node in reversed(active)]
+    return [_name_with_delay(node) for node in reversed(active)]
+
+
+def _name_with_delay(node: Member) -> str:
+    """Add the node's state only if that explains why it is waited for."""
+    if node.silent or not node.fresh or node.doing is Doing.IDLE:
+        return f"{node.name} ({_describe_state(node)})"
+    return node.name
 
 
 def describe_stray_nodes(job: Job) -> list[str]:

@@ -28,6 +28,7 @@ _NOT_IN_SCRIPT_SAVE: Final = {
     "optimizer-differs": "the optimizer's state",
     "learning-rate-differs": "the learning rate",
     "batch-differs": "the position in the data",
+    "loss-differs": "something that affects the loss",
 }
 """What a resume from the script's checkpoint has been seen to lack, likewise."""
 
@@ -148,9 +149,9 @@ def _suggest_arguments(spec: JobSpec, save: ScriptSave, *, is_ignored: bool) -> 
     setting = "restart.args: " if spec.torchrun is None else "--restart-args="
     if spec.restart.args:
         return f"Check that {setting.rstrip(':= ')} makes the script load it."
-    if not save.arguments:
-        return ""
     lead_in = "Tell zrun how it resumes" if is_ignored else "If it needs an option for that, name it"
+    if not save.arguments:
+        return f"{lead_in}, with {setting.rstrip(':= ')}."
     return f"{lead_in}, as in {setting}{shlex.quote(save.arguments)}."
 
 
