@@ -7,6 +7,7 @@ from msgspec import structs
 from playwright.sync_api import expect
 from tests.dashboard import stage
 
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.rows import RowFlag
 from zrun.spec.job import Restart, Watchdog
@@ -71,7 +72,23 @@ def test_a_bug_gets_advice_instead_of_a_resume_command(tmp_path, open_page, monk
     monkeypatch.setattr(stage, "SAVE_STEPS", stage.TOTAL)  # with a checkpoint, the advice would go on to a resume
     with closing(stage.Show(tmp_path, sizes=(2,))) as show:
         page = open_page(show.begin(), f"#/{show.job}")
-        show.fault(lambda *at: replace(stage.raised(*at), exception="TypeError", where="<b>data</b>.py:10"), 1)
+        place = {"where": "<b>data</b>.py:10", "traceback": '  File "/work/<b>data</b>.py", line 10, in read\n'}
+        show.fault(lambda *at: replace(stage.raised(*at), exception="TypeError", **place), 1)
         expect(page.locator(".actions")).to_contain_text("Next fix the error at <b>data</b>.py:10")
         expect(page.locator(".actions")).not_to_contain_text("zrun resume")
+        page.close()
+
+
+def test_ranks_that_took_different_paths_are_listed_and_none_has_crashed(tmp_path, open_page):
+    def exits(rank, node, step):
+        return Failure(rank, node, FailureKind.EARLY, 1.0, exit_code=0, step=step, phase="done")
+
+    with closing(stage.Show(tmp_path, sizes=(2,))) as show:
+        page = open_page(show.begin(), f"#/{show.job}")
+        show.fault(exits, 1)
+        show.runs_again(2)
+        page.locator(".incident-list a").first.click()
+        expect(page.locator(".cause h2")).to_have_text("the ranks took different paths")
+        expect(page.locator(".paths tbody td")).to_contain_text(["rank 1", "exited with code 0"])
+        expect(page.locator("article.incident")).not_to_contain_text("crash")
         page.close()

@@ -36,26 +36,24 @@ WAYS = [
         "mesh.py crossed 25",
         [0, 1],
         "deadlock",
-        "wait for each other across groups",
+        "the ranks took different paths: rank 0 in all_reduce",
         "rank 0 is in all_reduce #25 of group 1 and waits for rank 1",
         nproc=4,
     ),
     Stuck("mesh.py late 25", [3], "not-arrived", "rank 3 missing", "no CPU used", nproc=4),
-    Stuck(
-        "mesh.py kinds 25", [0, 1], "mismatched", "different collectives: rank 0 all_reduce; rank 1 broadcast", nproc=4
-    ),
+    Stuck("mesh.py kinds 25", [0, 1], "mismatched", "; rank 1 in broadcast at ", nproc=4),
     Stuck("stuck.py sleep 1 25", [1], "not-arrived", "1 of 2 ranks in all_reduce #{next}; rank 1 missing"),
     Stuck("stuck.py spin 0 25", [0], "not-arrived", "busy with"),
     Stuck("stuck.py stop 1 25", [1], "stopped", "rank 1 stopped by a signal"),
     Stuck("stuck.py loader 0 25", [0, 1], "all-in-loader", "all 2 ranks in the data loader"),
     Stuck("stuck.py one-loader 1 25", [1], "in-loader", "in its data loader"),
-    Stuck("stuck.py early 1 25", [1], "early", "rank 1 ended with code 0 before the others", fault="crash"),
-    Stuck("stuck.py missing 1 25", [0, 1], "mismatched", "different collectives: rank 0 all_reduce; rank 1 barrier"),
+    Stuck("stuck.py early 1 25", [1], "early", "; rank 1 exited with code 0", fault="crash"),
+    Stuck("stuck.py missing 1 25", [0, 1], "mismatched", "; rank 1 in barrier at "),
     Stuck(
         "stuck.py extra 1 25",
         [1],
         "mismatched",
-        "rank 1 all_reduce #{next}; rank 0 went on without it",
+        "; rank 1 in all_reduce at ",
         memory="5 steps",
     ),
 ]
@@ -93,8 +91,10 @@ def test_mismatches_of_many_buckets_are_proved_and_healthy_pauses_are_not(make_j
     assert job.run() == 0, job.story()
     uneven, alone = (incident for incident in job.verdict["incidents"] if not incident["suspicion"])
     for incident, op, marker in ((uneven, "all_reduce", "BACKWARD"), (alone, "broadcast", "VALIDATION")):
-        sides = f"rank 0 at \\S*{line_of('buckets.py', marker)}, rank 1 at \\S*{line_of('buckets.py', 'BARRIER')}"
-        assert re.search(f"different collectives: rank 0 {op}; rank 1 barrier .*{sides}", incident["headline"])
+        first, second = incident["paths"]
+        assert (first["collective"], second["collective"]) == (op, "barrier")
+        assert first["where"].endswith(line_of("buckets.py", marker))
+        assert second["where"].endswith(line_of("buckets.py", "BARRIER"))
         assert "different collectives" not in " ".join(incident["because"])
 
 

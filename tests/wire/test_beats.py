@@ -72,6 +72,7 @@ def test_per_step_changes_travel_in_the_heartbeat(name: str) -> None:
         "metrics": {"loss": 1.0},
         "phase_names": {"0": "x"},
         "standbys": [5],
+        "sharded_modules": {"0": {"7:5": "vision"}},
         "standings": {"0": [[1]]},
         "memory": MemoryCopy(1, 2),
         "held": HeldMemory(standbys=5),

@@ -11,6 +11,7 @@ from zrun.agent.decisions.state import NodeState
 from zrun.agent.monitor.activity import grown_files
 from zrun.agent.monitor.heartbeats import moved_at
 from zrun.core.ipc.first_steps import merge_measurements
+from zrun.core.ipc.group_position import GroupPosition, find_modules
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.ipc.rows import pack_rows
 from zrun.core.ipc.time_account import pack_accounts
@@ -34,6 +35,7 @@ def build_job_report(
     moved = {
         rank: moved_at(worker.heartbeat) for rank, worker in record.workers.items() if worker.heartbeat is not None
     }
+    standings = attempt.heartbeats.standings(record.workers, now) if attempt is not None else {}
     return JobReport(
         doing=state.doing,
         attempt=record.attempt,
@@ -68,7 +70,8 @@ def build_job_report(
         phase_names=_phase_names(record.workers.values()),
         stages={str(worker.rank): sorted(worker.stages) for worker in record.workers.values() if worker.stages},
         master_port=record.port,
-        standings=_group_positions(state, attempt, now),
+        standings={str(rank): [position.pack() for position in positions] for rank, positions in standings.items()},
+        sharded_modules=_sharded_modules(state, attempt, standings),
         collective_timeout_s=record.collective_timeout_s,
         standbys=standbys,
         collective_limit_s=record.collective_limit_s,
@@ -145,9 +148,14 @@ def _measured(workers: Collection[WorkerRecord]) -> dict[str, Any]:
     )
 
 
-def _group_positions(state: NodeState, attempt: Attempt | None, now: float) -> dict[str, list[list[int]]]:
-    found = attempt.heartbeats.standings(state.record.workers, now) if attempt is not None else {}
-    return {str(rank): [one.pack() for one in standings] for rank, standings in found.items()}
+def _sharded_modules(
+    state: NodeState, attempt: Attempt | None, standings: dict[int, list[GroupPosition]]
+) -> dict[str, dict[str, str]]:
+    modules = {}
+    for rank, worker in state.record.workers.items():
+        if attempt is not None and worker.sharded_modules and rank in standings:
+            modules[str(rank)] = find_modules(standings[rank], attempt.heartbeats.ring(rank), worker.sharded_modules)
+    return modules
 
 
 def urgent_fields(state: NodeState) -> tuple[object, ...]:

@@ -16,11 +16,13 @@ from zrun.coordinator.slowness import check_stragglers
 from zrun.coordinator.stop_deadline import check_deadline, find_new_deadline
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RowFlag
-from zrun.decisions.events import Suspected, Suspended
+from zrun.decisions.events import RankPath, Suspected, Suspended
 from zrun.decisions.hang.collective_timeout import collective_limit
+from zrun.decisions.hang.paths import add_source_lines, find_paths
 from zrun.decisions.hang.patience import patience_s
 from zrun.decisions.hang.timeout_conflicts import check_collective_timeout
 from zrun.decisions.job.state import LARGE_NODES, AttemptRecord
+from zrun.decisions.root_cause.disagreement import shows_disagreement
 from zrun.decisions.transitions import LEAVING, TRAINING
 from zrun.wire.report import JobReport
 
@@ -106,7 +108,10 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     if not events and detector.standing is not None and job.journaled.suspected is not None:
         events = [detector.standing]  # its source line may have arrived since
     for event in events:
-        news = _with_context(job, event, reports) if isinstance(event, Suspected) else event
+        news = event
+        if isinstance(event, Suspected):
+            paths = find_paths(rows, standings, reports) if shows_disagreement(event) and not event.cleared else []
+            news = _with_context(job, event, reports, paths)
         if _is_new(job, news):
             cluster.emit(job.id, news)
     if detector.standing is None and now - watch.since >= SETTLED_S:
@@ -117,7 +122,7 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     _check_timeout_conflicts(cluster, job, reports)
 
 
-def _with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport]) -> Suspected:
+def _with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport], paths: list[RankPath]) -> Suspected:
     """Add the newest snapshot, which the patience depends on, and the source lines once the stacks were taken."""
     incident = job.state.open_incident
     collected = [one for one in reports if incident and incident.suspicion and one.collected == incident.number]
@@ -131,8 +136,13 @@ def _with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport]
         side_lines={rank: lines[str(rank)] for rank in event.sides if str(rank) in lines},
         loader_line=loader_lines.get(first),
         calls={rank: calls[str(rank)] for rank in (event.ranks[0], *event.sides) if str(rank) in calls},
+        paths=add_source_lines(paths, _by_rank(lines), _by_rank(calls)),
         snapshot_step=min((one.memory.step if one.memory else 0 for one in reports), default=0),
     )
+
+
+def _by_rank(texts: dict[str, str]) -> dict[int, str]:
+    return {int(rank): text for rank, text in texts.items() if rank.isdecimal()}
 
 
 def _is_due(job: JobRecord, now: float) -> bool:
@@ -181,6 +191,8 @@ def _is_new(job: JobRecord, event: Suspected | Suspended) -> bool:
     before = job.journaled.suspected
     if event.cleared or before is None:
         return not event.cleared or before is not None
+    if {path.where for path in before.paths} != {path.where for path in event.paths}:
+        return True
     fields = ("attempt", "ranks", "kind", "provable", "busy", "where", "timed_out", "on_device", "on_purpose")
     return any(getattr(before, name) != getattr(event, name) for name in (*fields, "own_code", "side_lines"))
 

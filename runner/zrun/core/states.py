@@ -50,6 +50,8 @@ UNCHARGED: Final = frozenset({FaultClass.REFUSAL, FaultClass.EXIT})
 """The classes that are no faults, and that a job file cannot name."""
 REQUESTED: Final = "asked for"
 """The cause of an attempt started by a launch or `zrun resume`. Scripts see it in ZRUN_RESTART_CAUSE."""
+DIFFERENT_PATHS: Final = "the ranks took different paths"
+"""Messages say this in place of a fault class, when ranks disagree."""
 
 
 def name_fault(fault: str) -> str:

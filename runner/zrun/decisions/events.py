@@ -199,6 +199,26 @@ class FindingReported(_Event, frozen=True, tag="FindingReported"):
     finding: Finding
 
 
+class RankPath(msgspec.Struct, frozen=True):
+    """Ranks that are at the same place, in a job whose ranks have taken different paths."""
+
+    ranks: tuple[int, ...]
+    phase: str | None = None
+    step: int = 0
+    collective: str | None = None
+    """The operation that they wait in, or have failed in."""
+    bytes: int | None = None
+    """Its size, if the sizes are what differs."""
+    module: str | None = None
+    """The FSDP module that it serves."""
+    on_device: bool = False
+    where: str | None = None
+    inside: str | None = None
+    """The library function below `where`."""
+    exited: bool = False
+    """Their script has ended with code 0."""
+
+
 class Suspected(_Event, frozen=True, tag="Suspected"):
     """The hang detector suspects these ranks or, with `cleared`, has seen them make progress again."""
 
@@ -242,13 +262,19 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
     """The source line of a loader worker that the first suspect waits for."""
     calls: dict[int, str] = {}
     """The library function below `where` and each of `side_lines`, by rank."""
+    paths: list[RankPath] = []
+    """The groups of ranks, if they have taken different paths."""
 
 
 class RollCalled(_Event, frozen=True, tag="RollCalled"):
-    """The ranks' positions explain a failure: their collectives or sizes differ at the same sequence number."""
+    """The ranks' positions may explain a failure."""
 
     attempt: int
     because: list[str]
+    """How their collectives or sizes differ at the same sequence number, if they do."""
+    paths: list[RankPath] = []
+    exit_node: str = ""
+    """The node of the first rank that has exited with code 0."""
 
 
 class Suspended(_Event, frozen=True, tag="Suspended"):

@@ -26,6 +26,7 @@ class JobBeat(msgspec.Struct, frozen=True, array_like=True):
     held: HeldMemory = HeldMemory()
     accounts: bytes = b""
     usage: NodeUsage | None = None
+    sharded_modules: dict[str, dict[str, str]] = {}
 
 
 class VitalsBeat(msgspec.Struct, frozen=True, array_like=True):

@@ -244,6 +244,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """Like `source_lines`, for a busy loader worker of a rank that waits for its loader."""
     source_calls: dict[str, str] = {}
     """The library function below each of `source_lines`, if there is one."""
+    sharded_modules: dict[str, dict[str, str]] = {}
+    """rank -> the FSDP modules of the collectives in `standings`, by `collective_key`."""
     usage: NodeUsage | None = None
     """The latest sample of `attempt`."""
     findings: list[Finding] = []

@@ -24,7 +24,7 @@ from tests.decisions.playbook import (
 from zrun.cli.output.verdict import format_verdict
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.diagnosis.growth import Growth, Resource, Role
-from zrun.decisions.advice.table import TABLE
+from zrun.decisions.advice.table import TABLE, advise
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.status import verdict_view
 from zrun.spec.job import Restart
@@ -267,3 +267,24 @@ def test_every_field_of_the_table_is_one_that_the_evidence_supplies():
     assert used == {
         *["at", "suspects", "grown", "usual", "others", "allowed", "option", "step", "workers", "timeout", "setting"]
     }
+
+
+CALLER = '  File "/work/train.py", line 10, in main\n    call()\n'
+
+
+@pytest.mark.parametrize(
+    ("failure", "has_raised"),
+    [
+        (raised(1, traceback=CALLER), True),
+        (raised(1, traceback=f'{CALLER}  File "/usr/lib/python3.11/pathlib.py", line 3, in open\n'), True),
+        (raised(1, "SyntaxError", traceback='  File "/work/train.py", line 10\n    x =\n'), True),
+        (raised(1, traceback=f'{CALLER}  File "/env/site-packages/torch/c10d.py", line 3, in init\n'), False),
+        (raised(1, traceback=CALLER, where="train.py:14", noticed="was still handling ValueError"), False),
+        (raised(1, "RuntimeError", traceback=CALLER, code="device-error"), False),
+        (killed(1, signal="SIGSEGV", where="train.py:10"), False),
+    ],
+)
+def test_the_advice_names_a_line_only_if_that_line_has_raised(failure, has_raised):
+    job = fails(running(), 1, failure).job
+    expected = "fix the error at train.py:10" if has_raised else "fix the error"
+    assert advise(job, job.incidents[0], recurs=True) == expected

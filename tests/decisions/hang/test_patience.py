@@ -241,5 +241,6 @@ def test_a_proved_mismatch_is_explained_once_and_is_not_called_a_pause() -> None
     verdict = play.job.incidents[-1].verdict
     assert " ".join([verdict.headline, *verdict.because]).count(what) == 1
     assert play.job.incidents[-1].hint == (
-        "give all ranks the same number of batches, and make them call the same collectives in the same order"
+        "make all ranks call the same collectives in the same order: look for a call that only some make, or for "
+        "different numbers of batches"
     )

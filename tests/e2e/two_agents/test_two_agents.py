@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import pytest
 from tests.e2e.conftest import SCRIPTS, until
+from tests.e2e.test_hangs import line_of
 from tests.e2e.two_agents.conftest import APART, Cluster, alive
 
 TOY = f"{SCRIPTS / 'toy.py'} --steps 12"
@@ -105,3 +106,13 @@ def test_a_worker_killed_after_a_notice_is_charged_as_a_preemption(
     assert (job.incident["class"], job.incident["rank"]) == ("preemption", 1)
     assert any("evicted" in reason for reason in job.incident["because"])
     assert [a["outcome"] for a in job.verdict["attempts"]] == ["fault", "finished"]
+
+
+@pytest.mark.long
+def test_ranks_on_two_nodes_that_take_different_paths_get_one_verdict(make_cluster: Callable[..., Cluster]) -> None:
+    job = make_cluster("a", "b").job(f"{SCRIPTS / 'different_paths.py'} fsdp2:save fsdp2:skip")
+    assert job.run() == 0, job.story()
+    save, skip = (incident["paths"] for incident in job.verdict["incidents"] if not incident["suspicion"])
+    assert [(path["ranks"], path["exited"]) for path in save] == [([0], False), ([1], True)]
+    assert save[0]["where"].endswith(line_of("different_paths.py", "GATHER"))
+    assert [path["module"] for path in skip] == ["vision", "text"]

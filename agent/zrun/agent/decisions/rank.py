@@ -68,6 +68,8 @@ class WorkerRecord:
     """Those that include every rank of the attempt."""
     stages: set[int] = field(default_factory=set)
     """The pipeline stages that it runs."""
+    sharded_modules: dict[int, str] = field(default_factory=dict)
+    """The names of its FSDP modules, by their numbers in the heartbeat."""
     bound: list[int] = field(default_factory=list)
     """The inodes of the newest sockets that its Python code has bound."""
     summary_written: bool = False

@@ -218,6 +218,8 @@ class AttemptRecord:
                 self.collective_limit_s = max(self.collective_limit_s, float(note.get("limit_s") or 0.0))
             case RankEventKind.PIPELINE_STAGE:
                 worker.stages.add(int(note.get("index") or 0))
+            case RankEventKind.SHARDED_MODULE:
+                worker.sharded_modules[int(note.get("index") or 0)] = str(note.get("name"))
             case RankEventKind.BOUND:
                 worker.bound = [*worker.bound, int(note.get("inode") or 0)][-MAX_FILES:]
             case RankEventKind.APPENDS:

@@ -20,20 +20,46 @@ export function IncidentPage() {
   }, [job, number, short?.open, short?.resolution, short?.decision, short?.recovered_s]);
   const incident = found?.value ? { ...short, ...found.value } : short;
   if (!incident) return html`<section class="card nothing"><h2>There is no incident ${route.value.rest} here.</h2><p><a href=${address(job)}>Back to the job</a></p></section>`;
-  const [what, where] = splitHeadline(incident.headline);
+  const hasPaths = incident.paths?.length > 0;
+  const [what, where] = hasPaths ? ["the ranks took different paths", ""] : splitHeadline(incident.headline);
+  const kind = incident.class === "poison" ? "bad data" : incident.class;
   return html`<article class="incident">
     <header class=${`card cause ${incident.suspicion ? "warn" : incident.open ? "bad" : "past"}`}>
-      <p class="dim">Incident ${incident.id} of ${jobHistory.value.incidents_total} · ${incident.class === "poison" ? "bad data" : incident.class}${incident.suspicion ? ", suspected" : ""} · attempt ${incident.attempt} · ${moment(incident.at)}</p>
+      <p class="dim">Incident ${incident.id} of ${jobHistory.value.incidents_total} · ${hasPaths ? "disagreement" : kind}${incident.suspicion ? ", suspected" : ""} · attempt ${incident.attempt} · ${moment(incident.at)}</p>
       <h2>${what}</h2>
       ${where && html`<p class="where">${where}</p>`}
-      ${incident.frames?.length > 0 && html`<pre tabindex="0" aria-label="Where it happened">${plain(incident.frames.join("\n"))}</pre>`}
+      ${hasPaths && html`<${Paths} paths=${incident.paths} />`}
+      ${!hasPaths && incident.frames?.length > 0 && html`<pre tabindex="0" aria-label="Where it happened">${plain(incident.frames.join("\n"))}</pre>`}
       <${Cost} incident=${incident} /></header>
-    <div class="columns"><div><section class="card"><h2>Why this is the cause</h2><ul class="because">${incident.because.map((reason) => html`<li>${plain(reason)}</li>`)}</ul><${Facts} incident=${incident} /></section>
+    <div class="columns"><div><section class="card"><h2>Why this is the cause</h2><ul class="because">${incident.because.map((reason) => html`<li>${plain(reason)}</li>`)}</ul>${!hasPaths && html`<${Facts} incident=${incident} />`}</section>
       ${found === null ? html`<p class="ghost tall" aria-busy="true"></p>` : found.error ? html`<p class="card dim">${found.error} ${found.hint}</p>` : html`<${Evidence} incident=${found.value} />`}</div>
       <div><${CostCard} cost=${incident.cost} />
         <section class="card decided"><h2>Decisions</h2><${Decisions} incident=${incident} events=${events} /></section></div></div>
     <nav class="pager" aria-label="Other incidents">${number > 1 ? html`<a href=${address(job, "incidents", number - 1)}>← incident ${number - 1}</a>` : html`<span></span>`}
       ${number < jobHistory.value.incidents_total && html`<a href=${address(job, "incidents", number + 1)}>incident ${number + 1} →</a>`}</nav></article>`;
+}
+
+/** One row for each group of ranks that are at the same place. */
+function Paths({ paths }) {
+  const hasModules = paths.some((path) => path.module);
+  const columns = ["ranks", "where", "phase", "step", "collective", ...(hasModules ? ["module"] : [])];
+  return html`<div class="scroll" tabindex="0"><table class="paths">
+    <thead><tr>${columns.map((name) => html`<th scope="col">${name}</th>`)}</tr></thead>
+    <tbody>${paths.map((path) => html`<tr>
+      <td>${ranks(path.ranks, path.ranks_total)}</td>
+      <td>${plain(describePlace(path))}</td>
+      <td>${plain(path.phase ?? "")}</td>
+      <td>${path.step || ""}</td>
+      <td>${path.collective}${path.bytes !== null && ` of ${path.bytes} bytes`}</td>
+      ${hasModules && html`<td>${plain(path.module ?? "")}</td>`}
+    </tr>`)}</tbody></table></div>`;
+}
+
+function describePlace(path) {
+  if (path.exited) return "exited with code 0";
+  if (!path.where) return "";
+  const line = path.on_device ? `at or before ${path.where}` : path.where;
+  return path.inside ? `${line}, inside ${path.inside}` : line;
 }
 
 function Facts({ incident }) {
@@ -91,7 +117,7 @@ function TextTail({ text }) {
 /** Shows the root cause before secondary failures. */
 function Evidence({ incident }) {
   const failures = incident.failures ?? [];
-  const caused = (group) => incident.ranks.length === 0 || group.ranks.some((rank) => incident.ranks.includes(rank));
+  const caused = (group) => incident.paths?.length > 0 || incident.ranks.length === 0 || group.ranks.some((rank) => incident.ranks.includes(rank));
   const tracebacks = groupByText(failures, (f) => f.traceback);
   const lines = groupByText(failures, (f) => (f.last_lines ?? []).join("\n"));
   const stacks = (incident.stack_groups ?? []).filter((group) => !tracebacks.some(({ text }) => text.trim() === group.stack.trim())); // skip stacks that repeat a traceback

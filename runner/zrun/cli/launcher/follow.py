@@ -425,7 +425,9 @@ class Viewer:
     def _is_new_cause(self, incident: IncidentSummary) -> bool:
         """Note the cause as shown. It is the same cause if further ranks have since failed in the same way."""
         what: tuple[Any, ...] = (incident["id"], incident["attempt"])
-        if incident["class"] != FaultClass.HANG:  # a hang's stacks come late
+        if incident["paths"]:
+            what += ("paths",)
+        elif incident["class"] != FaultClass.HANG:  # a hang's stacks come late
             what += (incident["exception"], incident["signal"], incident["where"])
         causes = {(*what, rank) for rank in incident["ranks"]} or {(*what, incident["node"])}
         new = self._shown_causes.isdisjoint(causes)
@@ -521,8 +523,10 @@ def _is_restart_in_doubt(status: StatusView, incident: IncidentSummary) -> bool:
 
 
 def _awaits_source_line(status: StatusView, incident: IncidentSummary) -> bool:
-    """Whether a hang may still get its source line, which can come as late as the end of its ranks."""
+    """Whether a hang or a disagreement may still get its source lines, which can come as late as its ranks' end."""
     undecided = incident["open"] and not incident["decision"]
+    if incident["paths"]:
+        return status["state"] == JobState.RECOVERING and undecided
     is_hang = status["state"] == JobState.RECOVERING and incident["class"] == FaultClass.HANG
     return is_hang and undecided and not incident["where"]
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from zrun.cli.output.console import format_duration, size
-from zrun.core.states import name_fault
+from zrun.core.states import DIFFERENT_PATHS, name_fault
 from zrun.core.strings.formatting import format_list, truncate
 from zrun.decisions.views.account import describe_skipped, without_cause
 
@@ -59,6 +59,8 @@ class Story:
     def _tell_course(self, name: str, record: _Record) -> str:
         if name == "incident-opened":
             self._cause = record["headline"]
+            if self._cause.startswith(DIFFERENT_PATHS):
+                return f"incident {record['incident']}: {self._cause}"
             kind = "pause" if record["suspicion"] else name_fault(record["class"])
             return f"incident {record['incident']} ({kind}): {record['headline']}"
         if name == "incident-closed":

@@ -106,6 +106,8 @@ def _format_history(status: JobVerdict, fatal: IncidentSummary | None) -> list[s
 
 def _signature(fault: IncidentSummary) -> tuple[object, ...]:
     """What tells two faults apart for a reader, which excludes their numbers."""
+    if fault["paths"]:  # the symptom varies
+        return tuple(sorted({path["where"] or "" for path in fault["paths"]}))
     message = fault["message"] if fault["exception"] else _describe(fault)
     return fault["class"], fault["exception"], fault["where"], re.sub(r"\d+", "", message or "")
 
@@ -255,6 +257,8 @@ def _describe(incident: IncidentSummary) -> str:
 
 def _format_evidence(incident: IncidentSummary) -> list[str]:
     """Format what the verdict's first line leaves out. `zrun incidents` has the ids and counters."""
+    if incident["paths"]:
+        return _rows("where", incident["details"])
     said = _describe(incident)
     frames = incident["frames"][-_FRAMES:]
     where = incident["where"]
@@ -277,6 +281,12 @@ def _format_evidence(incident: IncidentSummary) -> list[str]:
 
 def format_cause(incident: IncidentSummary) -> list[str]:
     """Format an incident's root cause in full."""
+    if incident["paths"] and incident["description"]:
+        return [
+            _row("because", incident["description"]),
+            *_rows("where", incident["details"]),
+            *_rows("why", incident["because"][:_REASONS]),
+        ]
     lines = [_row("because", headline(incident))]
     if incident["where"] and incident["where"] not in lines[0]:
         lines.append(_row("where", format_call(incident["where"], incident["inside"])))
@@ -294,7 +304,7 @@ def format_cause(incident: IncidentSummary) -> list[str]:
 def _format_aftermath(incident: IncidentSummary) -> list[str]:
     lines = []
     if incident["followed"]:
-        lines.append(_row("followed", format_ranks(incident["followed"])))
+        lines.append(_row("others", f"{format_ranks(incident['followed'])} ended as a result"))
     has_traceback = incident["exception"] and incident["frames"]  # the last lines repeat it
     if not has_traceback and incident["class"] != FaultClass.OOM:  # the kernel's kill leaves no words
         printed = [line for line in incident["last_lines"] if not line.startswith("zrun: ")]
@@ -304,6 +314,8 @@ def _format_aftermath(incident: IncidentSummary) -> list[str]:
 
 def headline(incident: IncidentSummary) -> str:
     """`crash of rank 1 on node a: ValueError: bad sample`."""
+    if incident["paths"]:
+        return one_line(incident["headline"])  # no rank has crashed, and none is known to be the wrong one
     if incident["class"] in {FaultClass.OOM, FaultClass.DISK} and incident["description"]:
         return one_line(incident["description"])  # the names of these classes are no nouns for a fault
     fault = name_fault(incident["class"]) or "incident"
@@ -402,7 +414,7 @@ def format_attempt(attempt: AttemptSummary, before: AttemptSummary | None = None
 def _log(run_dir: str, fatal: IncidentSummary | None, status: JobVerdict) -> str:
     attempts = status["attempts"]
     last = attempts[-1]["attempt"] or len(attempts) if attempts else 0
-    if fatal is not None and fatal["rank"] is not None:
+    if fatal is not None and fatal["rank"] is not None and not fatal["paths"]:
         return f"{run_dir}/logs/attempt-{fatal['attempt'] or last}/rank-{fatal['rank']}.jsonl"
     return f"{run_dir}/logs/attempt-{last}/" if last else run_dir
 

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from zrun.coordinator.nodes.roll_call import call_roll
 from zrun.coordinator.nodes.table import NodeEntry, NodeTable
 from zrun.core.diagnosis.error_codes import LINGERING_MARKER, UNKILLABLE_MARKER
 from zrun.core.ipc.heartbeat import Phase
@@ -39,7 +40,6 @@ from zrun.decisions.events import (
     Suspended,
     Waits,
 )
-from zrun.decisions.hang.wait_graph import describe_mismatch
 from zrun.wire.findings import Finding, is_new_finding
 from zrun.wire.metrics import BadLoss, is_news, with_course
 from zrun.wire.report import MAX_FILES, Doing, JobReport
@@ -215,7 +215,7 @@ def derive_events(
     if report.failures and summary.failures.get((seen.node, report.attempt)) != report.failures:
         found.append(RankEnded(seen.node, report.attempt, report.failures, _age(seen, report)))
     if report.failures and report.attempt == assignment.attempt != summary.rolled:
-        found += _check_roll_call(job, table, assignment)
+        found += call_roll(job, table, assignment.attempt, assignment.nodes, report)
     heard = _node_heard_event(job, seen, report, assignment.devices)
     if _has_changed(summary.heard.get(seen.node), heard):
         found.insert(0 if report.doing in _STATE_FIRST else len(found), heard)
@@ -230,13 +230,6 @@ def _done_by_all(
     if own is None or (summary.started == assignment.attempt and (assignment.attempt, own) <= summary.verified):
         return None
     return table.completed(job, assignment.attempt, assignment.nodes)
-
-
-def _check_roll_call(job: str, table: NodeTable, assignment: Assignment) -> list[Event]:
-    """After a rank failure, check whether mismatched collective positions explain it."""
-    positions = [table.nodes[node].standings(job) for node in assignment.nodes if node in table.nodes]
-    because = describe_mismatch({rank: at for of_node in positions for rank, at in of_node.items()})
-    return [RollCalled(assignment.attempt, list(because))] if because else []
 
 
 def _node_heard_event(job: str, seen: NodeEntry, report: JobReport, devices: tuple[int, ...] | None) -> NodeHeard:

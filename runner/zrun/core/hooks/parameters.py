@@ -32,6 +32,7 @@ _BY_MODULE: Final = {
         "_create_c10d_store": "hostname, port, rank, ...",
         "_rendezvous_helper": "_, _, ...",
     },
+    "torch.distributed.fsdp._runtime_utils": {"_unshard": "state, handle, ...", "_reduce_grad": "state, handle, ..."},
     "torch.distributed.launcher.api": {"launch_agent": "config, entrypoint, args, ..."},
     "transformers.trainer": {
         "Trainer.train": "_, resume_from_checkpoint, ...",

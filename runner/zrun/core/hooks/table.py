@@ -108,6 +108,8 @@ _SAVE_IS_A_STEP: Final = "a save counts as part of its step"
 _AS_PLAIN_LOOP: Final = "steps are detected as in plain torch, and a stop or preemption saves nothing"
 _SAVES_ON_REQUEST: Final = "Reports the step, and saves or stops if zrun has asked for that"
 _LEAVES_OUT_EXTRA: Final = "Leaves the extra saves out of the rotation"
+_NO_MODULE: Final = "a report of ranks that took different paths names no module"
+_MARKS_MODULE: Final = "Records which module a collective serves"
 _NEW_RUN: Final = "each attempt starts a new run"
 _WRONG_BLAME: Final = "a rank that fails because of another rank's `finally` block may be blamed"
 _IN_CLEANUP: Final = "Records an exception in flight before the call can affect another rank"
@@ -580,6 +582,20 @@ _TORCH: Final = (
                 for name in ("abort", "shutdown", "all_gather_single", "all_to_all_single", "reduce_scatter_single")
             ),
         ),
+    ),
+    Feature(
+        "fsdp1-modules",
+        ("torch.distributed.fsdp._runtime_utils",),
+        "watch.collectives.sharded_modules:install_fsdp1",
+        _NO_MODULE,
+        _hooks("_unshard _reduce_grad", _MARKS_MODULE),
+    ),
+    Feature(
+        "fsdp2-modules",
+        ("torch.distributed.fsdp._fully_shard._fsdp_param_group",),
+        "watch.collectives.sharded_modules:install_fsdp2",
+        _NO_MODULE,
+        _hooks("unshard post_backward", _MARKS_MODULE, prefix="FSDPParamGroup."),
     ),
     Feature(
         "pipeline-stages",

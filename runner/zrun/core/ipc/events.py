@@ -74,6 +74,8 @@ class RankEventKind(StrEnum):
     """step, batch: a batch was skipped as ordered."""
     GROUP = "group"
     """code, name, timeout_s (0 if unknown): a process group that this rank belongs to."""
+    SHARDED_MODULE = "sharded-module"
+    """index, name: the heartbeat marks the collectives of this FSDP module with this number."""
     PIPELINE_STAGE = "pipeline-stage"
     """index: a pipeline stage that this rank runs."""
     MEASURED = "measured"

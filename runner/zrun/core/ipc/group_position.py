@@ -1,6 +1,6 @@
 """A rank's position in a process group, which is its newest collective there and its oldest unfinished one."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import Any, Final
@@ -12,14 +12,16 @@ from zrun.core.ipc.heartbeat_reader import CollectiveRecord
 POINT_TO_POINT: Final = frozenset({"send", "recv", "recv_any_source"})
 """These involve only two ranks, so they do not advance the group's sequence number."""
 _SIZES_FOLLOW: Final = -1
+_DEVICE_LEAD: Final = 4
+"""A device with several streams may have reached this many collectives beyond the one that blocks it."""
 
 
 @dataclass(frozen=True, slots=True)
 class GroupPosition:
     """A rank's newest collective in one group.
 
-    `sequence` counts from 1, and `bytes` is the size of the rank's input. `inside` means that the rank has left neither
-    this collective nor a later one of another group.
+    `sequence` counts from 1, and `bytes` is the size of its first tensor argument. `inside` means that the rank has
+    left neither this collective nor a later one of another group.
     """
 
     group: int
@@ -98,6 +100,27 @@ def position_on_device(at: DevicePosition, records: Sequence[CollectiveRecord]) 
     before = takewhile(sizes.__contains__, range(at.sequence - 1, 0, -1))
     position = GroupPosition(at.group, at.sequence, op, at.size, inside=False, on_device=True, op_since=at.op_since)
     return replace(position, earlier_bytes=tuple(sizes[sequence] for sequence in before))
+
+
+def collective_key(group: int, sequence: int) -> str:
+    return f"{group}:{sequence}"
+
+
+def find_modules(
+    positions: Iterable[GroupPosition], records: Iterable[CollectiveRecord], names: Mapping[int, str]
+) -> dict[str, str]:
+    """Name the sharded modules of the collectives that a rank may be waiting in, by `collective_key`."""
+    candidates = set()
+    for position in positions:
+        lead = _DEVICE_LEAD if position.on_device else 0
+        for sequence in (position.first_unfinished.sequence, *range(position.sequence - lead, position.sequence + 1)):
+            candidates.add((position.group, sequence))
+
+    return {
+        collective_key(record.group, record.group_sequence): names[record.module]
+        for record in records
+        if record.module in names and (record.group, record.group_sequence) in candidates
+    }
 
 
 def name_collective(op: str, count: int, positions: Sequence[GroupPosition]) -> str:

@@ -109,8 +109,9 @@ RING_AT: Final = 2048
 assert ORDER_REASON_AT + ORDER_REASON_SIZE <= RING_AT
 RING_SLOTS: Final = 64
 SLOT_SIZE: Final = 64
-RING: Final = struct.Struct("<QQddQIBBxxQ")
-"""sequence, bytes, entered at, left at (0 while inside), sequence in its group, group, op, blocking, step."""
+RING: Final = struct.Struct("<QQddQIBBHQ")
+"""sequence, bytes, entered at, left at (0 while inside), sequence in its group, group, op, blocking, module, step."""
+MAX_MODULES: Final = 0xFFFF
 assert RING.size <= SLOT_SIZE
 
 DEVICE_LOCK: Final = 6144

@@ -84,6 +84,8 @@ class CollectiveRecord:
     """Counted from 1 on its group: the number by which ranks are compared."""
     blocking: bool = False
     """The caller is blocked until the collective completes."""
+    module: int = 0
+    """The number of the sharded module that it serves, or 0."""
 
 
 class HeartbeatReader:
@@ -194,10 +196,10 @@ class HeartbeatReader:
 
     def _records(self, start: int, slots: int, after: int) -> Iterator[CollectiveRecord]:
         for at in range(start, start + slots * d.SLOT_SIZE, d.SLOT_SIZE):
-            seq, size, entered, left, of_group, group, op, blocking, step = d.RING.unpack_from(self._map, at)
+            seq, size, entered, left, of_group, group, op, blocking, module, step = d.RING.unpack_from(self._map, at)
             if seq > after:
                 name = d.OPS[op] if op < len(d.OPS) else "other"
-                yield CollectiveRecord(seq, name, group, size, entered, left, step, of_group, bool(blocking))
+                yield CollectiveRecord(seq, name, group, size, entered, left, step, of_group, bool(blocking), module)
 
     def request_flight_dump(self) -> None:
         """Ask the rank to dump torch's flight recorder."""

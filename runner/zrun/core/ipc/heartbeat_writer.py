@@ -57,6 +57,8 @@ class HeartbeatWriter:
         self._flags: set[int] = set()
         self._put_flags()  # clear any flags from before an exec
         self.time = TimeKeeper(self._map, self.rank)
+        self.module = 0
+        """The number of the sharded module that the next collectives serve, or 0."""
         self.phase = self._read_phase()
         """The current phase, and its own name or ""."""
         self._progress = 0
@@ -222,7 +224,7 @@ class HeartbeatWriter:
         of_group = self._group_seqs.get(group, 0) + (op not in _PAIRED)
         self._group_seqs[group] = of_group
         slot = d.RING_AT + (sequence % d.RING_SLOTS) * d.SLOT_SIZE
-        record = d.RING.pack(sequence, size, now, 0.0, of_group, group, op, blocking, self.step())
+        record = d.RING.pack(sequence, size, now, 0.0, of_group, group, op, blocking, self.module, self.step())
         self._map[slot : slot + d.RING.size] = record
         self._unfinished[sequence] = record
         d.U64.pack_into(self._map, d.COLL_GROUP_SEQ, of_group)

@@ -75,6 +75,11 @@ class RankRow:
     meeting: bool = False
     """It waits for the other ranks in one of zrun's own exchanges."""
 
+    @property
+    def has_finished(self) -> bool:
+        """Whether the script has finished. A lingering process is not a hang; its agent terminates it."""
+        return RowFlag.FINISHED in self.flags or self.phase is Phase.DONE
+
     def pack(self) -> bytes:
         """64 bytes. For a stopped rank `cpu` carries minus the seconds it has been stopped."""
         batch = self.batch or BatchId(0, 0, 0)

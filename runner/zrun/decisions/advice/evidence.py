@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final
 
+from zrun.core.diagnosis.device_errors import DEVICE_CODES
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure
 from zrun.core.diagnosis.gpu_memory import Filler, find_fillers, parse_figures
@@ -15,7 +16,9 @@ from zrun.core.strings.formatting import format_size
 from zrun.decisions.hang.timeouts import format_seconds
 from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.root_cause.classify import Weight, is_collective_timeout, short_type, text_of, weigh
-from zrun.decisions.root_cause.formatting import explain_uneven_steps, find_call
+from zrun.decisions.root_cause.disagreement import is_refused_by_ddp, ranks_disagree
+from zrun.decisions.root_cause.excerpt import raised_at
+from zrun.decisions.root_cause.formatting import find_call
 from zrun.decisions.root_cause.signature import failure_signature
 from zrun.decisions.root_cause.verdict import Verdict
 
@@ -31,7 +34,7 @@ class Cause(Enum):
     DISK = auto()
     SETUP = auto()
     OUT_OF_STEP = auto()
-    """The ranks do not call the same collectives."""
+    """The ranks have taken different paths."""
     SCRIPT_TIMEOUT = auto()
     """A timeout that the script has set, and that no setting of zrun changes, ended a wait for other ranks."""
     HANG = auto()
@@ -71,6 +74,10 @@ class Sign(Enum):
     """It repeats, on a sample that is not known to be training data."""
     NO_INODES = auto()
     FILE_TOO_LARGE = auto()
+    REFUSED_BY_DDP = auto()
+    SHARDED_MODULE = auto()
+    """Ranks wait in a collective of FSDP."""
+    ONLY_SIZES_DIFFER = auto()
 
 
 @dataclass(slots=True)
@@ -138,6 +145,10 @@ def gather(job: Job, incident: Incident, verdict: Verdict, *, recurs: bool = Fal
     where = (failure.where if failure else None) or (stall.where if stall else None)
     # Above a library's function, the user's line is only a call of fit(), or an installed program's stub.
     evidence.words["at"] = f" at {where}" if where and not find_library_call(incident) else ""
+    if evidence.cause is Cause.ERROR and not _has_raised_there(failure):
+        evidence.words["at"] = ""
+    if evidence.cause is Cause.OUT_OF_STEP:
+        _add_paths(evidence, verdict)
     if recurs or (failure is not None and short_type(failure) in _BUGS):
         evidence.signs.add(Sign.REPEATS)
     if evidence.cause in {Cause.HANG, Cause.SCRIPT_TIMEOUT}:
@@ -173,7 +184,7 @@ def _find_cause(incident: Incident, verdict: Verdict) -> Cause:
         return Cause.OTHER
     if failure is not None and (exhausted := _find_exhausted(failure)) is not None:
         return exhausted
-    if _is_out_of_step(incident, verdict):
+    if ranks_disagree(verdict, incident.suspected, incident.roll):
         return Cause.OUT_OF_STEP
     if verdict.fault is FaultClass.HANG and _find_timeout(incident) is not None:
         return Cause.SCRIPT_TIMEOUT
@@ -188,17 +199,23 @@ def _find_exhausted(failure: Failure) -> Cause | None:
     return Cause.SHARED_MEMORY if "shm_bytes" in failure.measurements else _CAUSE_OF_CODE.get(failure.code)
 
 
-def _is_out_of_step(incident: Incident, verdict: Verdict) -> bool:
-    stall = incident.suspected
-    failure = verdict.failure
-    if verdict.fault is FaultClass.HANG:
-        is_proved = stall is not None and stall.provable and stall.kind in {"mismatched", "deadlock"}
-        return is_proved or bool(incident.roll)
-    if verdict.fault is not FaultClass.CRASH or failure is None:
+def _has_raised_there(failure: Failure | None) -> bool:
+    """Whether the failure's line has raised it. Errors of a device or a peer surface at any line that waits."""
+    if failure is None or not failure.where or failure.code in DEVICE_CODES or weigh(failure) is Weight.ECHO:
         return False
-    # A rank that has raised an error of its own may enter other collectives as it cleans up.
-    is_symptom = bool(failure.abort_message) or weigh(failure) is not Weight.CAUSE
-    return bool(explain_uneven_steps(failure, incident.failures) or (incident.roll and is_symptom))
+    if not failure.traceback:
+        return bool(failure.exception) and not failure.noticed
+    return raised_at(failure.traceback, failure.where)
+
+
+def _add_paths(evidence: Evidence, verdict: Verdict) -> None:
+    if verdict.failure is not None and is_refused_by_ddp(verdict.failure):
+        evidence.signs.add(Sign.REFUSED_BY_DDP)
+    if any(path.module for path in verdict.paths):
+        evidence.signs.add(Sign.SHARDED_MODULE)
+    places = {(path.where, path.inside, path.step) for path in verdict.paths}
+    if len(places) == 1 and all(path.bytes is not None for path in verdict.paths):
+        evidence.signs.add(Sign.ONLY_SIZES_DIFFER)
 
 
 def _find_phase(job: Job, incident: Incident, failure: Failure | None) -> When:

@@ -107,8 +107,21 @@ TABLE: Final[dict[Cause, tuple[Row, ...]]] = {
     Cause.OUT_OF_STEP: (
         Row(
             None,
+            Sign.REFUSED_BY_DDP,
+            "make all ranks use the same parameters in each step, or set DDP's find_unused_parameters",
+        ),
+        Row(
             None,
-            "give all ranks the same number of batches, and make them call the same collectives in the same order",
+            Sign.SHARDED_MODULE,
+            "make all ranks run and save each sharded module together: look for a call or a module that some skip, or "
+            "for different numbers of batches or generated tokens",
+        ),
+        Row(None, Sign.ONLY_SIZES_DIFFER, "make all ranks pass tensors of the same size and type to that collective"),
+        Row(
+            None,
+            None,
+            "make all ranks call the same collectives in the same order: look for a call that only some make, or for "
+            "different numbers of batches",
         ),
     ),
     Cause.SCRIPT_TIMEOUT: (

@@ -226,7 +226,7 @@ class HangDetector:
             return []  # a rank's failure is already being reported, and it explains why the others wait
         self._update_history(rows, now)
         names, standing = phase_names or {}, resolve_waits(rows, standings or {})
-        running = [row for _, row in sorted(rows.items()) if not _has_finished(row)]
+        running = [row for _, row in sorted(rows.items()) if not row.has_finished]
         self._learn(running, resumed_step, names)
         seen = [
             self._observe(row, nodes.get(row.rank, ""), names.get(row.rank, ""), standing.get(row.rank, ()), now)
@@ -265,7 +265,7 @@ class HangDetector:
             history.stopped = row.state == "T"
             if RowFlag.IO_MOVING in row.flags:
                 history.files_moved_at = now
-            if _has_finished(row):
+            if row.has_finished:
                 history.finished_at = min(history.finished_at, now)
             if not row.step:
                 history.rate.record(row, now)
@@ -361,7 +361,8 @@ class HangDetector:
             return None
         rest = [s for s in seen if s not in stopped]
         frozen = {s.node for s in stopped} - running_nodes
-        whole = frozen == {s.node for s in stopped} and len({s.node for s in seen}) > 1
+        # A node's only rank says nothing about its node.
+        whole = frozen == {s.node for s in stopped} and len(stopped) > len(frozen) and len({s.node for s in seen}) > 1
         diagnosis = Diagnosis("node-frozen" if whole else "stopped", stopped, rest)
         waiting = [s for s in rest if s.inside]
         place = collective_of(diagnosis) if waiting else None
@@ -383,7 +384,7 @@ class HangDetector:
         self, rows: Mapping[int, RankRow], seen: Sequence[ObservedRank], nodes: Mapping[int, str], now: float
     ) -> _Suspicion | None:
         """Detect a rank that exited with code 0 while all others remain in a collective, which proves a hang."""
-        left = [row for row in rows.values() if _has_finished(row)]
+        left = [row for row in rows.values() if row.has_finished]
         if not left or not seen or not all(s.awaits_peers for s in seen):
             return None
         leaving = all(s.row.phase in {Phase.EXIT, Phase.DONE} for s in seen)
@@ -613,8 +614,3 @@ class HangDetector:
 
 def _diagnose(seen: Sequence[ObservedRank]) -> Diagnosis:
     return narrow_suspects(excuse_meetings(diagnose_device_stall(seen) or diagnose_stall(seen), seen))
-
-
-def _has_finished(row: RankRow) -> bool:
-    """Return whether the script has finished. A lingering process is not a hang; its agent terminates it."""
-    return RowFlag.FINISHED in row.flags or row.phase is Phase.DONE

@@ -68,22 +68,35 @@ def diagnose_device_stall(seen: Sequence[ObservedRank]) -> Diagnosis | None:
     return Diagnosis.among(seen, "device-stuck" if cause.kind == "not-arrived" else cause.kind, awaited, cause.because)
 
 
-def _find_mismatch(seen: Sequence[ObservedRank]) -> Diagnosis | None:
-    """Compare the collectives at the position of each group's slowest member."""
+def compare_devices(standings: Standings) -> dict[int, GroupPosition]:
+    """Return the collectives at the position of a group's slowest device, if they differ there."""
     groups: dict[int, dict[int, GroupPosition]] = defaultdict(dict)
-    for one in seen:
-        for standing in one.standings:
+    for rank, positions in standings.items():
+        for standing in positions:
             if standing.on_device and standing.op not in POINT_TO_POINT:
-                groups[standing.group][one.rank] = standing
+                groups[standing.group][rank] = standing
+
     for members in groups.values():
         slowest = min(standing.sequence for standing in members.values())
         there = {rank: s.back_to(slowest) for rank, s in members.items() if s.op_since <= slowest}
         any_known = max((standing.bytes for standing in there.values()), default=0)
         there = {rank: replace(s, bytes=s.bytes or any_known) for rank, s in there.items()}
-        if cause := find_mismatch(there):
-            [(usual, count)] = Counter(standing.op for standing in there.values()).most_common(1)
-            odd = {rank for rank, standing in there.items() if standing.op != usual}
-            named = odd if odd and 2 * count > len(members) else there.keys()
-            diagnosis = Diagnosis.among(seen, "mismatched", [s for s in seen if s.rank in named], cause.because)
-            return replace(diagnosis, certain=True, sides=cause.sides)
-    return None
+        if find_mismatch(there):
+            return there
+    return {}
+
+
+def _find_mismatch(seen: Sequence[ObservedRank]) -> Diagnosis | None:
+    """Name the ranks whose collective differs from that of their group's majority, or else all that were compared."""
+    positions = compare_devices({s.rank: s.standings for s in seen})
+    cause = find_mismatch(positions)
+    if cause is None:
+        return None
+
+    group = positions[cause.culprits[0]].group
+    group_size = sum(standing.group == group and standing.on_device for s in seen for standing in s.standings)
+    [(usual, count)] = Counter(standing.op for standing in positions.values()).most_common(1)
+    odd = {rank for rank, standing in positions.items() if standing.op != usual}
+    named = odd if odd and 2 * count > group_size else positions.keys()
+    diagnosis = Diagnosis.among(seen, "mismatched", [s for s in seen if s.rank in named], cause.because)
+    return replace(diagnosis, certain=True, sides=cause.sides)

@@ -26,12 +26,13 @@ _SAME_SIZE: Final = frozenset(
         "all_reduce",
         "broadcast",
         "reduce",
+        "all_gather",
         "all_gather_into_tensor",
         "reduce_scatter_tensor",
         "allreduce_coalesced",
     }
 )
-"""Collectives to which every rank must contribute the same number of bytes."""
+"""Collectives whose recorded size must be equal on all ranks. That of an all-gather is the size of all its outputs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,11 +182,18 @@ def _prove_mismatch(standings: Standings) -> WaitCause | None:
 
 def describe_mismatch(standings: Standings) -> tuple[str, ...]:
     """Describe a mismatch among the ranks' latest collectives, which they may have left after a failure."""
+    cause = find_mismatch(find_mismatched_positions(standings))
+    return cause.because if cause is not None else ()
+
+
+def find_mismatched_positions(standings: Standings) -> dict[int, GroupPosition]:
+    """Return the collective of each rank in that mismatch, or nothing."""
     for members in _by_group(standings):
         oldest = {rank: here.first_unfinished for rank, here in members.items()}
-        if cause := find_mismatch(oldest) or find_mismatch(members):
-            return cause.because
-    return ()
+        for positions in (oldest, members):
+            if cause := find_mismatch(positions):
+                return {rank: positions[rank] for rank in cause.culprits}
+    return {}
 
 
 def _find_cycles(waits: _WaitGraph, reached: Mapping[_Position, frozenset[int]]) -> tuple[int, ...]:

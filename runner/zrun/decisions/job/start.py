@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from zrun.core.diagnosis.risks import describe_checks
-from zrun.core.states import REQUESTED, FaultClass, name_fault
+from zrun.core.states import DIFFERENT_PATHS, REQUESTED, FaultClass, name_fault
 from zrun.decisions.events import (
     AttemptStarted,
     CheckpointCommitted,
@@ -97,6 +97,13 @@ def try_to_start(context: EventContext) -> None:
         _start_attempt(context, placement.nodes, placement.reason)
 
 
+def _name_cause(job: Job, incident: Incident) -> str:
+    has_paths = incident.verdict is not None and bool(incident.verdict.paths)
+    if has_paths and incident.fault is FaultClass.CRASH and job.policy >= Policy.V7:
+        return DIFFERENT_PATHS
+    return name_fault(incident.fault)
+
+
 def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -> None:
     job = context.job
     incident = job.open_incident
@@ -108,7 +115,7 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
         job.launched_after = form.earlier_attempts
     number = (job.attempt or job.launched_after) + 1
     asked = job.pending_stop.why if job.pending_stop is not None else REQUESTED
-    cause = "" if number == 1 else f"incident {incident.number}: {name_fault(incident.fault)}" if incident else asked
+    cause = "" if number == 1 else f"incident {incident.number}: {_name_cause(job, incident)}" if incident else asked
     where = choose_addresses([job.nodes[name] for name in nodes], context.spec.placement.interface)
     if form is not None and job.policy >= Policy.V3 and context.spec.placement.interface == "auto":
         where = move_first_node(job.nodes[nodes[0]], where)

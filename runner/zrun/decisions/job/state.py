@@ -11,7 +11,7 @@ from typing import Any, Final, Literal
 from zrun.core.diagnosis.failure import Failure
 from zrun.core.ids import JobId
 from zrun.core.states import FaultClass, JobState
-from zrun.decisions.events import ScriptSaved, Suspected
+from zrun.decisions.events import RollCalled, ScriptSaved, Suspected
 from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.verdict import Verdict
 from zrun.decisions.scheduling.capacity import Devices
@@ -289,8 +289,8 @@ class Incident:
     failures: list[Failure] = field(default_factory=list)
     """All failures in time order."""
     lost_nodes: list[str] = field(default_factory=list)
-    roll: tuple[str, ...] = ()
-    """Collective mismatches observed at the time of the failure."""
+    roll: RollCalled | None = None
+    """The ranks' positions at the time of the failure."""
     verdict: Verdict | None = None
     decision: str = ""
     """The restart decision and its reason."""

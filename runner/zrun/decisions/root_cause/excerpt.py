@@ -13,6 +13,8 @@ _NEXT_IN_CHAIN: Final = re.compile(
     r"^[\s|+-]*(?:The above exception was the direct cause|During handling of the above exception)", re.MULTILINE
 )
 _FRAME: Final = re.compile(r'^[ |]*File "(.+)", line (\d+), in (.+)\n(?:[ |]* {4}(?!File ")(\S.*))?', re.MULTILINE)
+_PLACE: Final = re.compile(r'^[ |]*File "(.+)", line (\d+)(?:,|$)', re.MULTILINE)
+"""A frame of a traceback, or the place of a SyntaxError."""
 _DUMPED: Final = re.compile(r'^ +File "(.+)", line (\d+) in (.+)$', re.MULTILINE)
 _IMPORT: Final = re.compile(r"(?:from \S+ )?import \S")
 _USER_CODE: Final = UserCode(ours=tuple(folder(root) for root in zrun.__path__))
@@ -43,6 +45,26 @@ def raised_by_user_code(traceback: str | None) -> bool:
     """Return whether a `raise` in user code started the chain, so that its message is not from torch."""
     frames = _FRAME.findall(_NEXT_IN_CHAIN.split(traceback or "", maxsplit=1)[0])
     return bool(frames) and _USER_CODE.has(frames[-1][0]) and frames[-1][3].startswith("raise")
+
+
+def raising_file(traceback: str | None) -> str:
+    """Return the file of the frame that started the chain, or ""."""
+    frames = _root_frames(traceback or "")
+    return frames[-1][0] if frames else ""
+
+
+def raised_at(traceback: str, where: str) -> bool:
+    """Return whether the line `where` started the chain, by itself or through the standard library.
+
+    torch and other packages also raise for their settings, and from signal handlers that may interrupt any line.
+    """
+    places = _PLACE.findall(_NEXT_IN_CHAIN.split(traceback, maxsplit=1)[0])
+    place = _USER_CODE.innermost(places)
+    if place is None or not f"/{place[0]}:{place[1]}".endswith(f"/{where}"):
+        return False
+
+    functions = [(file, name) for file, _, name, _ in reversed(_root_frames(traceback))]
+    return _USER_CODE.library_call(functions, in_torch=True) is None
 
 
 def raised_by_import(traceback: str | None) -> bool:

@@ -8,7 +8,6 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.diagnosis.gpu_memory import parse_figures
 from zrun.core.diagnosis.user_code import format_call
-from zrun.core.ipc.heartbeat import Phase
 from zrun.core.strings.formatting import format_ranks, format_size
 from zrun.decisions.events import Suspected
 from zrun.decisions.root_cause.classify import Weight, lost_loader_worker, short_type, text_of, weigh
@@ -162,21 +161,6 @@ def explain_root_cause(cause: Failure, alike: Sequence[Failure], rest: Sequence[
             f"{who} {what}, {min(f.at for f in rivals) - cause.at:.2f} s before the next failure that could be a cause"
         )
     return f"{who} {what}; no other failure could be a cause"
-
-
-def explain_uneven_steps(cause: Failure, failures: Sequence[Failure]) -> list[str]:
-    """Return a reason if the cause is a rank that finished its script while others showed a later step.
-
-    A plain loop shows the next step as soon as one completes, so those ranks may also be past their loop.
-    """
-    done = cause.completed_step
-    if cause.kind is not FailureKind.EARLY or cause.phase != Phase.DONE.label or not done:
-        return []
-    further = [f.rank for f in failures if f.phase == Phase.STEP.label and f.step is not None and f.step > done]
-    if not further:
-        return []
-    finished = f"rank {cause.rank} finished its script after step {done}, without {format_ranks(further)}"
-    return [f"{finished}: the ranks may have different numbers of batches, or call different collectives"]
 
 
 def describe_failure(failure: Failure) -> str:

@@ -52,6 +52,7 @@ def blame_node(verdict: Verdict, node: str, problem: str) -> Verdict:
     return replace(
         verdict,
         fault=FaultClass.HARDWARE,
+        paths=(),
         headline=f"node {node}: {problem}",
         because=(f"{SYMPTOM}{verdict.headline}", *verdict.because),
     )

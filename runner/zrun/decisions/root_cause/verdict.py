@@ -10,7 +10,7 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.diagnosis.user_code import format_call
 from zrun.core.states import FaultClass
 from zrun.core.strings.formatting import format_ranks
-from zrun.decisions.events import Suspected
+from zrun.decisions.events import RankPath, Suspected
 from zrun.decisions.root_cause.classify import (
     Weight,
     find_disk_full_line,
@@ -27,7 +27,6 @@ from zrun.decisions.root_cause.formatting import (
     describe_secondary_failures,
     explain_crash,
     explain_root_cause,
-    explain_uneven_steps,
     find_call,
     format_headline,
     format_nodes,
@@ -53,6 +52,8 @@ class Verdict:
     """Ranks that failed in the same way as the root cause, including its own rank."""
     same_as: str
     """The failure's signature, which ignores numbers such as process ids, addresses and steps."""
+    paths: tuple[RankPath, ...] = ()
+    """The groups of ranks, if the cause is that they have taken different paths."""
 
 
 def find_root_cause(
@@ -142,7 +143,7 @@ def _failure_verdict(
     fault, why = _classify(cause, ran_before=ran_before)
     reasons = [
         explain_root_cause(cause, alike, rest),
-        *(explain_uneven_steps(cause, rest) or why),
+        *why,
         *describe_secondary_failures(rest, since=cause.at),
     ]
     if lost_nodes:

@@ -5,11 +5,13 @@ from typing import Final
 
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.diagnosis.gpu_memory import parse_figures
-from zrun.core.states import FaultClass
+from zrun.core.states import DIFFERENT_PATHS, FaultClass
 from zrun.core.strings.formatting import format_list, format_ranks, format_ranks_with
 from zrun.decisions.advice.evidence import Cause, Evidence, Sign, When, gather, has_timed_out
 from zrun.decisions.events import Suspected
 from zrun.decisions.job.state import Incident, Job
+from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.disagreement import list_paths
 from zrun.decisions.root_cause.formatting import SYMPTOM, restates_cause, truncate_line
 from zrun.decisions.root_cause.verdict import Verdict
 
@@ -32,6 +34,8 @@ def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str,
     verdict = incident.verdict
     if verdict is None or incident.suspicion:
         return "", []
+    if verdict.paths:
+        return DIFFERENT_PATHS, _describe_paths(verdict)
     evidence = gather(job, incident, verdict)
     failure = verdict.failure
     attempt = job.find_attempt(incident.attempt)
@@ -54,6 +58,17 @@ def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str,
     return truncate_line(sentence or _without_ids(incident.headline)), [*map(_without_ids, reasons)]
 
 
+def _describe_paths(verdict: Verdict) -> list[str]:
+    """List the groups of ranks, and any error that says more than that a peer is gone."""
+    reasons = list_paths(verdict.paths)
+    failure = verdict.failure
+    if failure is not None and failure.exception and weigh(failure) < Weight.ECHO:
+        reasons.append(truncate_line(f"{format_ranks(verdict.alike)} raised {failure.describe()}"))
+    elif failure is not None and failure.noticed:
+        reasons.append(f"rank {failure.rank} {failure.noticed}")
+    return reasons
+
+
 def _describe_exhaustion(who: str, failure: Failure, evidence: Evidence) -> str:
     during = " before the first step" if evidence.when is When.START else _DURING.get(evidence.when, "")
     text = f"{who} ran out of {_EXHAUSTED[evidence.cause]}{during}"
@@ -70,8 +85,6 @@ def _describe_crash(who: str, failure: Failure, evidence: Evidence) -> str | Non
         what = f"{'were' if who.startswith('ranks') else 'was'} {failure.describe()}"
     elif failure.kind is FailureKind.EXITED:
         what = failure.describe()
-    elif failure.kind is FailureKind.EARLY:
-        what = "ended with code 0 before the others"
     else:
         return None
     during = _DURING.get(evidence.when)

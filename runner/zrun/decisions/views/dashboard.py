@@ -149,9 +149,10 @@ def rank_rows(job: Job, reports: LiveReports, first: int, count: int) -> list[Pl
 def _root_cause_ranks(job: Job) -> list[int] | None:
     """Return the root cause of the latest attempt's failure, or else the ranks that failed unasked; None if unknown."""
     found = (i.verdict.alike for i in reversed(job.incidents) if i.attempt == job.attempt and i.verdict is not None)
-    if cause := next(found, ()):
-        return list(cause)
     ends = [end for on_node in job.current.ends.values() for end in on_node] if job.current else []
+    if cause := next(found, ()):
+        exited = {end.rank for end in ends if end.kind is FailureKind.EARLY}
+        return [rank for rank in cause if rank not in exited]
     return [end.rank for end in ends if end.kind is not FailureKind.ENDED_BY_US] if ends else None
 
 
@@ -167,6 +168,7 @@ def _truncate_incident(job: Job, incident: Incident, wall_clock: WallClock) -> T
         "ranks": result["ranks"][:_MOST_RANKS],
         "followed": result["followed"][:_MOST_RANKS],
         "nodes": result["nodes"][:_MOST_RANKS],
+        "paths": [{**path, "ranks": path["ranks"][:_MOST_RANKS]} for path in result["paths"][:_MOST_RANKS]],
         "followed_total": len(result["followed"]),
         "last_lines": [],
     }

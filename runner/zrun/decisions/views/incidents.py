@@ -1,14 +1,16 @@
 """Builds the JSON views of an incident: root cause, secondary failures and cost."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
+
+from msgspec import structs
 
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.states import FaultClass
 from zrun.core.strings.text import map_leaves
 from zrun.decisions.advice.evidence import find_library_call
-from zrun.decisions.events import Suspected
+from zrun.decisions.events import RankPath, Suspected
 from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.root_cause.excerpt import excerpt
 from zrun.decisions.views.cause import describe_cause
@@ -72,6 +74,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "after_step": failure.completed_step if failure else None,
             "description": description,
             "details": details,
+            "paths": _path_views(incident),
             "frames": excerpt(failure.traceback if failure else None),
             "peak_rss_bytes": failure.peak_rss_bytes if failure else None,
             "growth": growth.to_dict() if growth is not None else None,
@@ -132,6 +135,15 @@ def is_unresolved(job: Job, incident: Incident) -> bool:
     if attempt is None or attempt.ended_at is None or attempt.outcome == "finished":
         return False
     return incident.closed_at == attempt.ended_at
+
+
+def _path_views(incident: Incident) -> list[dict[str, Any]]:
+    paths: Sequence[RankPath] = ()
+    if incident.verdict is not None:
+        paths = incident.verdict.paths
+    elif incident.suspected is not None and not incident.suspected.cleared:
+        paths = incident.suspected.paths
+    return [structs.asdict(path) | {"ranks": list(path.ranks), "ranks_total": len(path.ranks)} for path in paths]
 
 
 def _stall_of_culprit(incident: Incident) -> Suspected | None:

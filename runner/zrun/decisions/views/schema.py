@@ -213,6 +213,22 @@ class IncidentCost(TypedDict):
     repeated_s: float | None
 
 
+class PathStatus(TypedDict):
+    """Ranks that are at the same place. `bytes` is set if the sizes differ, and `exited` after an exit with code 0."""
+
+    ranks: list[int]
+    ranks_total: int
+    phase: str | None
+    step: int
+    collective: str | None
+    bytes: int | None
+    module: str | None
+    on_device: bool
+    where: str | None
+    inside: str | None
+    exited: bool
+
+
 class IncidentFields(_FaultClassKey):
     """Keys of every incident view. `ranks` share the root cause; `followed` are ranks with secondary failures."""
 
@@ -240,6 +256,8 @@ class IncidentFields(_FaultClassKey):
     """The cause of a fault in one sentence, without ids and counters."""
     details: NotRequired[list[str]]
     """Those of `because` that add to `description`."""
+    paths: NotRequired[list[PathStatus]]
+    """The groups of ranks, if the cause is that they took different paths."""
     frames: list[str]
     peak_rss_bytes: int | None
     growth: NotRequired[dict[str, Any] | None]

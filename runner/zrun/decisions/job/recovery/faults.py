@@ -21,6 +21,7 @@ from zrun.decisions.job.recovery.restart_rules import first_match
 from zrun.decisions.job.state import AttemptRecord, Incident, Job, Member
 from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.disagreement import attribute_to_paths, find_unreported_exits, summarize_paths
 from zrun.decisions.root_cause.formatting import with_source_lines
 from zrun.decisions.root_cause.growth import attribute_to_growth
 from zrun.decisions.root_cause.hardware import attribute_to_hardware
@@ -161,7 +162,7 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
     if incident.suspected is not None and incident.suspected.own_code is not event.own_code and is_adaptive(job):
         context.cancel_timers(PATIENCE)  # another minimum applies
     incident.suspected = event
-    incident.headline = with_source_lines(event)
+    incident.headline = summarize_paths(event.paths) if event.paths else with_source_lines(event)
     context.update_incident(incident)
     act = context.spec.watchdog.on_hang
     if context.spec.observe:
@@ -212,10 +213,10 @@ def _wait_in_full(context: EventContext, incident: Incident, event: Suspected, r
 
 
 def handle_roll_call(context: EventContext, event: RollCalled) -> None:
-    """Add a collective mismatch to the explanation of this attempt's incident."""
+    """Add the ranks' positions to the explanation of this attempt's incident."""
     incident = _current_incident(context.job)
-    if incident is not None and event.attempt == context.job.attempt and not incident.roll:
-        incident.roll = tuple(event.because)
+    if incident is not None and event.attempt == context.job.attempt and incident.roll is None:
+        incident.roll = event
         update_verdict(context)
 
 
@@ -261,16 +262,19 @@ def update_verdict(context: EventContext) -> None:
     failures = incident.failures
     if incident.lost_nodes and _lost_coordinator(context.job):
         failures = [failure for failure in failures if failure.kind is not FailureKind.NODE]
+    if incident.roll is not None and not incident.lost_nodes:
+        failures = [*failures, *find_unreported_exits(failures, incident.roll)]
     verdict = find_root_cause(failures, incident.suspected, incident.lost_nodes, ran_before=_ran_before(context.job))
     if verdict.fault is FaultClass.NODE and len(incident.lost_nodes) > 1 and _lost_coordinator(context.job):
         # Slurm's requeue also ends the agents of healthy nodes, and no coordinator has seen which one failed.
         nodes = ", ".join(incident.lost_nodes)
         verdict = replace(verdict, headline=f"the attempt on {nodes} was lost together with its coordinator")
     names_mismatch = incident.suspected is not None and incident.suspected.kind == "mismatched"
-    if not (names_mismatch and verdict.fault is FaultClass.HANG):
-        verdict = replace(verdict, because=(*verdict.because[:1], *incident.roll, *verdict.because[1:]))
+    if incident.roll is not None and not (names_mismatch and verdict.fault is FaultClass.HANG):
+        verdict = replace(verdict, because=(*verdict.because[:1], *incident.roll.because, *verdict.because[1:]))
     verdict = _explain_patience(incident, verdict)
     verdict = _reclassify(context.job, verdict, incident.lost_nodes, incident.failures)
+    verdict = attribute_to_paths(verdict, failures, incident.suspected, incident.roll)
     if verdict != incident.verdict:
         incident.verdict, incident.fault, incident.headline = verdict, verdict.fault, _headline(context.job, verdict)
         context.update_incident(incident)
@@ -286,7 +290,7 @@ def _headline(job: Job, verdict: Verdict) -> str:
         return f"{verdict.headline}; ended after {format_duration(lasted_s)}"
     symptom = verdict.fault is FaultClass.CRASH and verdict.failure and weigh(verdict.failure) is Weight.ECHO
     waiting = job.current is not None and len(job.current.assignments) > 1 and not job.current.down
-    return PEER_LOST if symptom and waiting else verdict.headline
+    return PEER_LOST if symptom and waiting and not verdict.paths else verdict.headline
 
 
 def _lost_coordinator(job: Job) -> bool:
@@ -360,6 +364,7 @@ def _confirm_incident(context: EventContext, failures: Sequence[Failure], lost_n
     lost_nodes = [lost_node] if lost_node else []
     verdict = find_root_cause(failures, suspicion, lost_nodes, ran_before=_ran_before(context.job))
     verdict = _reclassify(context.job, verdict, lost_nodes, failures)
+    verdict = attribute_to_paths(verdict, failures, suspicion, None)
     headline = summary if summary and verdict.failure is None else _headline(context.job, verdict)
     if incident is None:
         incident = context.open_incident(verdict.fault, headline)

@@ -444,15 +444,18 @@ def _decide_by_budget(job: Job, attempt: AttemptRecord, fault: FaultClass, prefi
     spec, limit = job.spec, budget_limit(job, fault)
     restart = spec.restart if spec is not None else Restart()
     used = job.spent.by_class.get(fault, 0)
+    # Ranks that disagree use the budget of their symptom, but none of them has crashed.
+    verdict = job.open_incident.verdict if job.open_incident is not None else None
+    kind = "" if verdict is not None and verdict.paths else f"{fault} "
     if limit is None:
-        return Decision(True, f"{prefix}{fault} restarts are unlimited", _backoff(job, attempt, restart, fault), fault)
+        return Decision(True, f"{prefix}{kind}restarts are unlimited", _backoff(job, attempt, restart, fault), fault)
     if used >= limit:
         return Decision(restart=False, reason=f"the {fault} budget of {limit} is exhausted without progress")
     if job.spent.restarts >= restart.max_restarts:
         return Decision(restart=False, reason=f"max_restarts of {restart.max_restarts} is exhausted without progress")
     wait = _backoff(job, attempt, restart, fault)
     most = min(limit, used + restart.max_restarts - job.spent.restarts)
-    reason = f"{prefix}{fault} restart {used + 1} of {most}" + (f" in {wait:g} s" if wait else "")
+    reason = f"{prefix}{kind}restart {used + 1} of {most}" + (f" in {wait:g} s" if wait else "")
     return Decision(True, reason, wait, fault)
 
 

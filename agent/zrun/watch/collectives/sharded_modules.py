@@ -1,0 +1,75 @@
+"""Marks each of FSDP's collectives with the module that it serves, for the report on ranks that disagree.
+
+A stack could not tell that module: a GPU's host has moved on, and gloo aborts the process if the sizes differ. So the
+heartbeat has a number with each collective, and the agent learns each number's name once.
+"""
+
+from typing import Any, Final
+
+from zrun.core.hooks.dynamo import Observation
+from zrun.core.hooks.patches import Patches
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import MAX_MODULES
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+_ROOT: Final = "(root)"
+
+
+class _ModuleMarks:
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+        self._numbers: dict[str, int] = {}
+
+    def mark_call(self, name: str | None) -> Observation:
+        """Attribute a call's collectives to a module. Its name is None until FSDP's first forward pass."""
+        heartbeat = self._rank.heartbeat
+        if heartbeat is None or name is None:
+            return
+
+        if name not in self._numbers and len(self._numbers) < MAX_MODULES:
+            self._numbers[name] = len(self._numbers) + 1
+            self._rank.note(RankEventKind.SHARDED_MODULE, index=self._numbers[name], name=name or _ROOT)
+
+        outer_module = heartbeat.module
+        heartbeat.module = self._numbers.get(name, 0)
+        yield
+        heartbeat.module = outer_module
+
+
+def install_fsdp2(patches: Patches, rank: RankContext) -> None:
+    marks = rank.part(_ModuleMarks)
+    guard = Guard(patches.feature.name, rank.warn)
+
+    def observer(group: Any, /, *_: Any, **__: Any) -> Observation:
+        yield from marks.mark_call(group._module_fqn)  # noqa: SLF001
+
+    patches.observe("FSDPParamGroup.unshard", observer, guard)
+    patches.observe("FSDPParamGroup.post_backward", observer, guard)
+
+
+def install_fsdp1(patches: Patches, rank: RankContext) -> None:
+    marks = rank.part(_ModuleMarks)
+    guard = Guard(patches.feature.name, rank.warn)
+
+    def observer(state: Any, handle: Any, *_: Any, **__: Any) -> Observation:
+        if handle:
+            yield from marks.mark_call(_name_flat_module(state, handle.flat_param))
+
+    patches.observe("_unshard", observer, guard)
+    patches.observe("_reduce_grad", observer, guard)
+
+
+def _name_flat_module(state: Any, flat_parameter: Any) -> str | None:
+    """FSDP1 names only parameters: from the root, and from their sharded module. The difference names that module."""
+    names_from_root = state._exec_order_data.param_to_fqn  # noqa: SLF001
+    originals = flat_parameter._params  # noqa: SLF001 - None without use_orig_params
+    names = names_from_root.get(flat_parameter)
+    if not names and originals:
+        names = names_from_root.get(originals[0])
+    if not names:
+        return None
+
+    # Only the name from the root is free of activation checkpointing's wrappers.
+    local_name = flat_parameter._fqns[0].replace("_checkpoint_wrapped_module.", "")  # noqa: SLF001
+    return str(names[0]).removesuffix(local_name).rstrip(".")

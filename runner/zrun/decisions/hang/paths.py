@@ -1,0 +1,80 @@
+"""Groups the ranks by where they are, once they have taken different paths through the script. Pure.
+
+The coordinator journals the groups. root_cause/disagreement.py decides whether they are an incident's cause.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from msgspec import structs
+
+from zrun.core.ipc.group_position import GroupPosition, collective_key
+from zrun.core.ipc.rows import RankRow
+from zrun.decisions.events import RankPath
+from zrun.decisions.hang.device_stall import compare_devices, resolve_waits
+from zrun.decisions.hang.wait_graph import Standings, find_mismatched_positions
+from zrun.wire.report import JobReport
+
+
+def find_paths(rows: Mapping[int, RankRow], standings: Standings, reports: Sequence[JobReport]) -> list[RankPath]:
+    """Return the groups of all ranks, without their source lines. `reports` are those of the attempt's nodes."""
+    phase_names = {rank: name for report in reports for rank, name in report.phase_names.items()}
+    modules = {rank: names for report in reports for rank, names in report.sharded_modules.items()}
+
+    mismatched = compare_devices(standings) or find_mismatched_positions(standings)
+    sizes_differ = len({position.op for position in mismatched.values()}) == 1
+    positions = _find_waits(resolve_waits(rows, standings)) | mismatched
+
+    paths = []
+    for rank, row in sorted(rows.items()):
+        if row.has_finished:
+            paths.append(RankPath((rank,), step=row.step, exited=True))
+            continue
+
+        path = RankPath((rank,), phase_names.get(str(rank), row.phase.label), row.step)
+        position = positions.get(rank)
+        if position is not None:
+            module = modules.get(str(rank), {}).get(collective_key(position.group, position.sequence))
+            path = structs.replace(path, collective=position.op, module=module, on_device=position.on_device)
+            if sizes_differ and rank in mismatched:
+                path = structs.replace(path, bytes=position.bytes)
+        paths.append(path)
+    return merge_paths(paths)
+
+
+def _find_waits(standings: Standings) -> dict[int, GroupPosition]:
+    """Return the collective that each rank waits in. After an error, that is one which a peer has not reached."""
+    reached_by_all: dict[int, int] = {}
+    for positions in standings.values():
+        for position in positions:
+            if position.sequence:  # 0 may only mean that the heartbeat has forgotten the group
+                reached = reached_by_all.get(position.group, position.sequence)
+                reached_by_all[position.group] = min(reached, position.sequence)
+
+    waits = {}
+    for rank, positions in standings.items():
+        for position in positions:  # the most recently used group comes last
+            if position.inside or position.sequence > reached_by_all.get(position.group, 0):
+                waits[rank] = position.first_unfinished
+    return waits
+
+
+def add_source_lines(paths: Iterable[RankPath], lines: Mapping[int, str], calls: Mapping[int, str]) -> list[RankPath]:
+    """Split the groups by their ranks' lines in the user's code, and by the library functions below those."""
+    single_paths = []
+    for path in paths:
+        for rank in path.ranks:
+            single_path = structs.replace(path, ranks=(rank,))
+            if rank in lines and not path.exited:
+                single_path = structs.replace(single_path, where=lines[rank], inside=calls.get(rank))
+            single_paths.append(single_path)
+    return merge_paths(single_paths)
+
+
+def merge_paths(paths: Iterable[RankPath]) -> list[RankPath]:
+    """Join the groups that differ only in their ranks, and order them by their first rank."""
+    ranks_by_place: dict[RankPath, list[int]] = {}
+    for path in paths:
+        ranks_by_place.setdefault(structs.replace(path, ranks=()), []).extend(path.ranks)
+
+    merged = [structs.replace(place, ranks=tuple(sorted(ranks))) for place, ranks in ranks_by_place.items()]
+    return sorted(merged, key=lambda path: path.ranks)

@@ -1,0 +1,168 @@
+"""Gives one verdict when the ranks have taken different paths through the script.
+
+That shows as an early exit, as different collectives or as different sizes, and ends in a hang, an abort or a lost
+peer. Any of the ranks may have the bug, so the verdict lists them all, in groups. It keeps its fault class, which
+selects the restart budget.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from msgspec import structs
+
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.diagnosis.user_code import format_call
+from zrun.core.ipc.heartbeat import Phase
+from zrun.core.states import DIFFERENT_PATHS, FaultClass
+from zrun.core.strings.formatting import format_ranks
+from zrun.decisions.events import RankPath, RollCalled, Suspected
+from zrun.decisions.hang.paths import add_source_lines
+from zrun.decisions.root_cause.classify import Weight, is_collective_timeout, weigh
+from zrun.decisions.root_cause.excerpt import raising_file
+from zrun.decisions.root_cause.formatting import find_call, truncate_line
+from zrun.decisions.root_cause.verdict import Verdict
+
+_KINDS: Final = frozenset({"early-exit", "mismatched", "deadlock"})
+"""The kinds of hang in which the ranks may disagree."""
+_MAX_LISTED: Final = 4
+
+
+def attribute_to_paths(
+    verdict: Verdict, failures: Sequence[Failure], stall: Suspected | None, roll: RollCalled | None
+) -> Verdict:
+    """Return the verdict with the groups of ranks, if their disagreement is its cause."""
+    if not ranks_disagree(verdict, stall, roll):
+        return verdict
+
+    paths = roll.paths if roll is not None else []
+    if stall is not None and stall.paths:  # these were seen before any rank was disturbed
+        paths = stall.paths
+    if not paths and _has_exited(verdict):
+        paths = [_path_of(failure) for failure in failures if failure.rank >= 0]
+    if not paths:  # as in the journal of an earlier release
+        return verdict
+
+    paths = _mark_exits(paths, failures)
+    lines = {failure.rank: failure.where for failure in failures if failure.where}
+    calls = {failure.rank: call for failure in failures if (call := find_call(failure))}
+    paths = add_source_lines(paths, lines, calls)
+    return replace(verdict, headline=summarize_paths(paths), paths=tuple(paths))
+
+
+def ranks_disagree(verdict: Verdict, stall: Suspected | None, roll: RollCalled | None) -> bool:
+    """Return whether the verdict's hang or failure is only the symptom of different paths."""
+    failure = verdict.failure
+    has_mismatch = roll is not None and bool(roll.because)
+    if failure is not None and failure.growth is not None:
+        return False
+    if verdict.fault is FaultClass.HANG:
+        return has_mismatch or (stall is not None and shows_disagreement(stall))
+    if verdict.fault is not FaultClass.CRASH:
+        return False
+    if failure is None:
+        return stall is not None and stall.kind == "early-exit"
+    if _has_exited(verdict):
+        return True
+    if roll is not None and is_refused_by_ddp(failure):
+        return any(path.collective and set(path.ranks).isdisjoint(verdict.alike) for path in roll.paths)
+
+    # A rank that has raised an error of its own may enter other collectives as it cleans up.
+    is_symptom = failure.code == ErrorCode.NATIVE_ABORT or weigh(failure) is not Weight.CAUSE
+    return has_mismatch and is_symptom
+
+
+def shows_disagreement(stall: Suspected) -> bool:
+    """An unproved deadlock does not count, because a rank with an asynchronous collective may be stuck elsewhere."""
+    return stall.kind in _KINDS and (stall.provable or stall.kind == "mismatched")
+
+
+def is_refused_by_ddp(failure: Failure) -> bool:
+    """Whether DDP itself has raised, as it does in the step after one in which a rank left out an all-reduce."""
+    is_plain_error = failure.exception == "RuntimeError" and failure.code == FailureKind.RAISED
+    in_ddp = raising_file(failure.traceback).endswith("/torch/nn/parallel/distributed.py")
+    return is_plain_error and in_ddp and weigh(failure) is Weight.CAUSE
+
+
+def find_unreported_exits(failures: Sequence[Failure], roll: RollCalled) -> list[Failure]:
+    """Return the early exit that explains a lost peer. Its agent reports none unless a rank of its node fails."""
+    symptoms = [failure for failure in failures if weigh(failure) is not Weight.OURS]
+    exits = [path for path in roll.paths if path.exited]
+    if not symptoms or not exits:
+        return []
+    if any(weigh(failure) is not Weight.ECHO or is_collective_timeout(failure) for failure in symptoms):
+        return []
+
+    first_at = min(failure.at for failure in symptoms)
+    return [
+        Failure(exits[0].ranks[0], roll.exit_node, FailureKind.EARLY, first_at, exit_code=0, phase=Phase.DONE.label)
+    ]
+
+
+def _has_exited(verdict: Verdict) -> bool:
+    return verdict.failure is not None and verdict.failure.kind is FailureKind.EARLY
+
+
+def _mark_exits(paths: Sequence[RankPath], failures: Sequence[Failure]) -> list[RankPath]:
+    """The groups may predate an exit, and no heartbeat shows a call of os._exit()."""
+    known_exits = {rank for path in paths if path.exited for rank in path.ranks}
+    new_exits = {
+        failure.rank: _path_of(failure)
+        for failure in failures
+        if failure.kind is FailureKind.EARLY and failure.rank not in known_exits
+    }
+
+    marked = list(new_exits.values())
+    for path in paths:
+        remaining = tuple(rank for rank in path.ranks if rank not in new_exits)
+        marked.append(structs.replace(path, ranks=remaining))
+    return marked
+
+
+def _path_of(failure: Failure) -> RankPath:
+    if failure.kind is FailureKind.EARLY:
+        return RankPath((failure.rank,), step=failure.step or 0, exited=True)
+    operation = (failure.collective or "").partition(" #")[0]
+    return RankPath((failure.rank,), failure.phase, failure.step or 0, operation or None)
+
+
+def summarize_paths(paths: Sequence[RankPath]) -> str:
+    """Return the headline: the cause, and the groups on one line."""
+    return truncate_line(f"{DIFFERENT_PATHS}: {'; '.join(list_paths(paths))}")
+
+
+def list_paths(paths: Sequence[RankPath]) -> list[str]:
+    """Describe a few groups. One of each collective comes first, so that no side of the disagreement is left out."""
+    sides: dict[tuple[bool, str | None], RankPath] = {}
+    for path in paths:
+        sides.setdefault((path.exited, path.collective), path)
+    by_priority = list(dict.fromkeys([*sides.values(), *paths]))
+
+    listed = sorted(by_priority[:_MAX_LISTED], key=lambda path: path.ranks)
+    texts = [_describe_path(path) for path in listed]
+    omitted = [rank for path in by_priority[_MAX_LISTED:] for rank in path.ranks]
+    if omitted:
+        texts.append(f"{format_ranks(omitted)} elsewhere")
+    return texts
+
+
+def _describe_path(path: RankPath) -> str:
+    """`ranks 0-2 in all_gather_into_tensor for module vision at train.py:20 (phase step, step 31)`."""
+    text = format_ranks(path.ranks)
+    if path.exited:
+        return f"{text} exited with code 0" + (f" (step {path.step})" if path.step else "")
+
+    if path.collective:
+        text += f" in {path.collective}"
+    if path.bytes is not None:
+        text += f" of {path.bytes} bytes"
+    if path.module:
+        text += f" for module {path.module}"
+    if path.where:
+        # A host only enqueues its device's collectives, so it may be past the line that called this one.
+        preposition = "at or before" if path.on_device else "at"
+        text += f" {preposition} {format_call(path.where, path.inside)}"
+
+    step = f", step {path.step}" if path.step else ""
+    return f"{text} (phase {path.phase or 'unknown'}{step})"

@@ -1,0 +1,56 @@
+"""The common ways in which ranks take different paths all get the same verdict, with each rank's place."""
+
+import pytest
+from tests.e2e.conftest import SCRIPTS
+from tests.e2e.test_hangs import line_of
+from tests.null_gpu.conftest import incidents, null_gpu_env, null_gpu_job, torch_version  # noqa: F401 - fixtures
+
+pytestmark = pytest.mark.long
+
+SCRIPT = "different_paths.py"
+MANY_RESTARTS = "max_restarts: 20, budgets: {crash: 20, hang: 20}"
+EXITED = None
+GATHER = "all_gather_into_tensor"
+
+# The line's marker, the collective and the module: of rank 0, and of the other ranks.
+ON_CPU = {
+    "ddp:save": [("SAVED", "barrier", None), EXITED],
+    "ddp:uneven": [("BACKWARD", "all_reduce", None), EXITED],
+    "ddp:skip": [("BACKWARD", "all_reduce", None), ("FORWARD", None, None)],
+    "ddp:generate": [("COLLECT", "all_gather", None), ("COLLECT", "all_gather", None)],
+    "fsdp2:save": [("GATHER", "allgather_coalesced", None), EXITED],
+    "fsdp2:uneven": [("FORWARD", GATHER, "(root)"), EXITED],
+    "fsdp2:skip": [("VISION", GATHER, "vision"), ("TEXT", GATHER, "text")],
+    "fsdp2:generate": [("VISION", GATHER, "vision"), ("GENERATED", "barrier", None)],
+}
+ON_GPU = {
+    "fsdp1:save": [("GATHER", GATHER, "(root)"), EXITED],
+    "fsdp1:skip": [("VISION", GATHER, "vision"), ("TEXT", GATHER, "text")],
+    "fsdp2:generate": [("GENERATE", GATHER, "vision"), ("GENERATED", "barrier", None)],
+    "ddp:uneven": [("BACKWARD", "all_reduce", None), EXITED],
+    "ddp:skip": [("BACKWARD", "all_reduce", None), ("FORWARD", None, None)],
+}
+
+
+def check(job, ways):
+    assert job.run(timeout=300) == 0, job.story()
+    for incident, (way, places) in zip(incidents(job), ways.items(), strict=True):
+        assert incident["description"] == "the ranks took different paths", way
+        assert [path["ranks"] for path in incident["paths"]] == [[0], [1]], way
+        assert incident["headline"] in job.output()
+        for path, place in zip(incident["paths"], places, strict=True):
+            assert path["exited"] == (place is EXITED), way
+            if place is not EXITED:
+                marker, collective, module = place
+                assert path["where"].endswith(line_of(SCRIPT, marker)), way
+                assert (path["collective"], path["module"]) == (collective, module), way
+    assert "crash" not in job.output()
+
+
+def test_on_cpus(make_job, tmp_path):
+    env = {"XDG_CACHE_HOME": str(tmp_path / "empty"), "CXX": "false"}
+    check(make_job(f"{SCRIPTS / SCRIPT} {' '.join(ON_CPU)}", restart=MANY_RESTARTS, env=env), ON_CPU)
+
+
+def test_on_gpus(null_gpu_job):  # noqa: F811
+    check(null_gpu_job(f"{SCRIPTS / SCRIPT} {' '.join(ON_GPU)}", restart=MANY_RESTARTS), ON_GPU)
