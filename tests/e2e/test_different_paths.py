@@ -1,5 +1,7 @@
 """The common ways in which ranks take different paths all get the same verdict, with each rank's place."""
 
+from pathlib import Path
+
 import pytest
 from tests.e2e.conftest import SCRIPTS
 from tests.e2e.test_hangs import line_of
@@ -23,12 +25,11 @@ ON_CPU = {
     "fsdp2:skip": [("VISION", GATHER, "vision"), ("TEXT", GATHER, "text")],
     "fsdp2:generate": [("VISION", GATHER, "vision"), ("GENERATED", "barrier", None)],
 }
+# The null GPU completes collectives that do not match, so only the rank with more of them is left waiting.
 ON_GPU = {
     "fsdp1:save": [("GATHER", GATHER, "(root)"), EXITED],
-    "fsdp1:skip": [("VISION", GATHER, "vision"), ("TEXT", GATHER, "text")],
-    "fsdp2:generate": [("GENERATE", GATHER, "vision"), ("GENERATED", "barrier", None)],
-    "ddp:uneven": [("BACKWARD", "all_reduce", None), EXITED],
-    "ddp:skip": [("BACKWARD", "all_reduce", None), ("FORWARD", None, None)],
+    "fsdp1:skip": [("READ", "reduce_scatter_tensor", "text"), EXITED],
+    "ddp:skip": [("READ", "all_reduce", None), ("FORWARD", None, None)],
 }
 
 
@@ -52,5 +53,13 @@ def test_on_cpus(make_job, tmp_path):
     check(make_job(f"{SCRIPTS / SCRIPT} {' '.join(ON_CPU)}", restart=MANY_RESTARTS, env=env), ON_CPU)
 
 
-def test_on_gpus(null_gpu_job):  # noqa: F811
-    check(null_gpu_job(f"{SCRIPTS / SCRIPT} {' '.join(ON_GPU)}", restart=MANY_RESTARTS), ON_GPU)
+def test_on_gpus(null_gpu_job, tmp_path):  # noqa: F811
+    job = null_gpu_job(f"{SCRIPTS / SCRIPT} {' '.join(ON_GPU)}", restart=MANY_RESTARTS)
+
+    # Outside site-packages, the null GPU's torch would count as the user's code.
+    [folder] = [entry for entry in job.env["PYTHONPATH"].split(":") if Path(entry, "torch").is_dir()]
+    (tmp_path / "site-packages").symlink_to(folder)
+    job.env["PYTHONPATH"] = job.env["PYTHONPATH"].replace(folder, str(tmp_path / "site-packages"))
+
+    check(job, ON_GPU)
+    assert all(incident["paths"][0]["ran_ahead"] for incident in incidents(job))

@@ -211,7 +211,8 @@ class RankPath(msgspec.Struct, frozen=True):
     """Its size, if the sizes are what differs."""
     module: str | None = None
     """The FSDP module that it serves."""
-    on_device: bool = False
+    ran_ahead: bool = False
+    """They have only enqueued it, as on a GPU, so `where` may be after the line that called it."""
     where: str | None = None
     inside: str | None = None
     """The library function below `where`."""

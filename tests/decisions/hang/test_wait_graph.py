@@ -102,7 +102,7 @@ def test_ranks_that_only_wait_for_a_mismatch_are_not_suspected() -> None:
 def test_different_sizes_are_a_mismatch_where_sizes_have_to_agree() -> None:
     found = knot({0: [held(WORLD, 17, size=8)], 1: [held(WORLD, 17, size=16)]})
     assert found.because == ("different sizes in all_reduce #17: rank 0 8 bytes; rank 1 16 bytes",)
-    uneven = {0: [held(WORLD, 17, "all_gather", 8)], 1: [held(WORLD, 17, "all_gather", 16)]}
+    uneven = {0: [held(WORLD, 17, "all_to_all", 8)], 1: [held(WORLD, 17, "all_to_all", 16)]}
     assert knot(uneven).kind == "stalled-in-collective"
 
 

@@ -63,7 +63,7 @@ for step in range(steps):
     is_text_only = form == "skip" and not is_first and step == steps - 2
     loss = model(batch, not is_text_only).sum()  # FORWARD
     loss.backward()  # BACKWARD
-    loss.item()
+    loss.item()  # READ
     optimizer.step()
     optimizer.zero_grad()
 

@@ -58,7 +58,7 @@ function Paths({ paths }) {
 function describePlace(path) {
   if (path.exited) return "exited with code 0";
   if (!path.where) return "";
-  const line = path.on_device ? `at or before ${path.where}` : path.where;
+  const line = path.ran_ahead ? `at or before ${path.where}` : path.where;
   return path.inside ? `${line}, inside ${path.inside}` : line;
 }
 

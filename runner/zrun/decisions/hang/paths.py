@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec import structs
 
 from zrun.core.ipc.group_position import GroupPosition, collective_key
-from zrun.core.ipc.rows import RankRow
+from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.decisions.events import RankPath
 from zrun.decisions.hang.device_stall import compare_devices, resolve_waits
 from zrun.decisions.hang.wait_graph import Standings, find_mismatched_positions
@@ -34,7 +34,9 @@ def find_paths(rows: Mapping[int, RankRow], standings: Standings, reports: Seque
         position = positions.get(rank)
         if position is not None:
             module = modules.get(str(rank), {}).get(collective_key(position.group, position.sequence))
-            path = structs.replace(path, collective=position.op, module=module, on_device=position.on_device)
+            has_returned = not position.inside and RowFlag.ERROR_REPORT not in row.flags
+            ran_ahead = position.on_device or has_returned
+            path = structs.replace(path, collective=position.op, module=module, ran_ahead=ran_ahead)
             if sizes_differ and rank in mismatched:
                 path = structs.replace(path, bytes=position.bytes)
         paths.append(path)

@@ -160,8 +160,7 @@ def _describe_path(path: RankPath) -> str:
     if path.module:
         text += f" for module {path.module}"
     if path.where:
-        # A host only enqueues its device's collectives, so it may be past the line that called this one.
-        preposition = "at or before" if path.on_device else "at"
+        preposition = "at or before" if path.ran_ahead else "at"
         text += f" {preposition} {format_call(path.where, path.inside)}"
 
     step = f", step {path.step}" if path.step else ""

@@ -223,7 +223,7 @@ class PathStatus(TypedDict):
     collective: str | None
     bytes: int | None
     module: str | None
-    on_device: bool
+    ran_ahead: bool
     where: str | None
     inside: str | None
     exited: bool
