@@ -48,9 +48,8 @@ def check(job, ways):
     assert "crash" not in job.output()
 
 
-def test_on_cpus(make_job, tmp_path):
-    env = {"XDG_CACHE_HOME": str(tmp_path / "empty"), "CXX": "false"}
-    check(make_job(f"{SCRIPTS / SCRIPT} {' '.join(ON_CPU)}", restart=MANY_RESTARTS, env=env), ON_CPU)
+def test_on_cpus(make_job):
+    check(make_job(f"{SCRIPTS / SCRIPT} {' '.join(ON_CPU)}", restart=MANY_RESTARTS), ON_CPU)
 
 
 def test_on_gpus(null_gpu_job, tmp_path):  # noqa: F811
