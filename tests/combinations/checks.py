@@ -91,8 +91,34 @@ def check_samples(outcome):
 
     counts = Counter(sample for batch in batches for sample in batch)
     reference_counts = Counter(sample for batch in reference_batches for sample in batch)
+    if _splits_its_stream(outcome.row):
+        _check_stated_loss(outcome, counts, reference_counts)
+        return
     assert not reference_counts - counts, "samples were omitted"
     assert (counts - reference_counts).total() < len(batches[-1]), "samples were repeated"
+
+
+def _splits_its_stream(row):
+    return (row.loop, row.data) == ("lightning", "stream")
+
+
+def _check_stated_loss(outcome, counts, reference_counts):
+    """A stream that the script itself shards by rank cannot be dealt out again.
+
+    The verdict must then say how many samples the interrupted epoch may repeat and omit, which is no more than it had
+    trained. The logged ids must stay within that number, the epoch must keep its length, and the next must be whole.
+    """
+    risks = " ".join(risk["what"] for risk in outcome.verdict["resume_risks"])
+    stated = re.search(r"may repeat up to (\d+) samples and omit as many", risks)
+    assert stated, risks
+
+    samples = [sample for step in outcome.steps for sample in step.samples]
+    epoch_size = len(reference_counts)
+    assert int(stated[1]) <= outcome.resumed_step * len(outcome.steps[0].samples) % epoch_size
+    assert (reference_counts - counts).total() <= int(stated[1])
+    assert (counts - reference_counts).total() <= int(stated[1])
+    assert 0 <= counts.total() - reference_counts.total() < len(outcome.steps[-1].samples)
+    assert sorted(samples[-epoch_size:]) == sorted(reference_counts)
 
 
 def check_rates(outcome):
@@ -201,12 +227,10 @@ def check_complaints(outcome):
 def _right_complaints(row):
     """Parts of the warnings and risks that are true of this row."""
     if row.event == "resize" and row.loop in ("trainer", "lightning"):
-        return [
-            "the RNG states belong to the 2 ranks that saved them",
-            "saved by 2 ranks with different values",
-            "[inexact-resume]: the number of ranks",
-            "Trainer decides which samples come next",
-        ]
+        complaints = ["the RNG states belong to the 2 ranks that saved them", "are used: the loss since the last log"]
+        if _splits_its_stream(row):
+            complaints.append("[inexact-resume]: the data cannot be dealt out again")
+        return complaints
     if (row.loop, row.source) == ("lightning", "regular"):
         return ["[inexact-resume]: Lightning's checkpoint lacks"]
     return []

@@ -4,7 +4,6 @@ import json
 
 import pytest
 from tests.combinations.checks import CHECKS, EVENT_STEP, Outcome, read_console
-from tests.combinations.gaps import gaps_of
 from tests.combinations.reference import prepare, reference_of
 from tests.combinations.starts import choose_start
 from tests.combinations.table import rows
@@ -83,20 +82,13 @@ def read_promise(row, job):
 
 
 def judge(outcome):
-    """Make every check. The row is an expected failure if exactly the checks of its gaps fail."""
-    gaps = gaps_of(outcome.row)
+    """Make every check. A row is too slow to stop at its first failure."""
     failures = []
     for check in CHECKS:
         try:
             check(outcome)
         except AssertionError as error:
-            if check not in gaps:
-                failures.append(f"{check.__name__}: {error}")
-        else:
-            if check in gaps:
-                failures.append(f"{check.__name__} passes, so remove this from gaps.py: {gaps[check]}")
+            failures.append(f"{check.__name__}: {error}")
 
     if failures:
         pytest.fail("\n\n".join(failures), pytrace=False)
-    if gaps:
-        pytest.xfail("; ".join(gaps.values()))

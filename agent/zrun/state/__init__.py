@@ -9,6 +9,7 @@ to disk. A restart restores the newest copy, and returns the loaders to their po
     components/       captures and restores models, optimizers and generators
     attributes/       the state that a script keeps in the attributes of its objects
     loaders/, data/   the position and the order of the data; Loader
+    resize/           carries that position and the schedule over to another global batch
     audit/            finds state that a resume would lack
     checkpointer.py   stores a state, through disk/ and snapshot/, which use tensors/
 

@@ -96,6 +96,10 @@ class Protection(msgspec.Struct, frozen=True):
     """session, framework or plain; generator for a plain loop inside one, which cannot be captured; or no-optimizer."""
     has_loaded: bool | None = None
     """Whether the attempt has loaded the state of an earlier one. None if that is unknown, or not decided yet."""
+    ranks: int = 0
+    """The only number of ranks on which its stream continues at the right sample, or 0 if there is no such limit."""
+    global_batches: tuple[int, ...] = ()
+    """The old and the new global batch, if the attempt has resumed with another one."""
 
 
 class MemoryCopy(msgspec.Struct, frozen=True):

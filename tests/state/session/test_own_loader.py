@@ -326,6 +326,14 @@ def test_checkpoint_interval_in_epochs(tmp_path, make):
 
 def test_fewer_replicas_continue_at_the_same_place_in_the_epoch(tmp_path, capsys):
     take(tmp_path, distributed(2), 3)
+    rest = take(tmp_path, distributed(1), 5)
+    assert [batch for _, batch in rest] == [batch.tolist() for batch in distributed(1)][6:]
+    assert "the global batch changes from 6 to 3 samples" in capsys.readouterr().err
+
+
+def test_a_state_without_a_position_in_samples_continues_at_the_same_fraction(tmp_path, capsys):
+    with patch("zrun.state.resize.resizer.Resizer.record", return_value=None):
+        take(tmp_path, distributed(2), 3)
     rest = take(tmp_path, distributed(1), 5, strict=False)
     assert [batch for _, batch in rest] == [batch.tolist() for batch in distributed(1)][6:]
     assert "inexact-resume" in capsys.readouterr().err

@@ -193,7 +193,13 @@ class AttemptRecord:
             case RankEventKind.SCRIPT_SAVED:
                 self._take_script_save(note)
             case RankEventKind.PROTECTION:
-                self.protection = Protection(str(note.get("saver")), str(note.get("loop")), note.get("has_loaded"))
+                self.protection = Protection(
+                    str(note.get("saver")),
+                    str(note.get("loop")),
+                    note.get("has_loaded"),
+                    note.get("ranks", 0),
+                    tuple(note.get("global_batches", ())),
+                )
             case RankEventKind.PRUNED:
                 self._take_pruned(note)
             case RankEventKind.DISPOSABLE:

@@ -38,6 +38,7 @@ from zrun.core.hooks.patches import Patches
 from zrun.integrations.hf import checkpoints, loop_state
 from zrun.integrations.hf.loaders import evaluation_loaders
 from zrun.integrations.hf.plan import Plan
+from zrun.integrations.hf.resize import TrainerResize
 from zrun.integrations.hf.save_adapter import TrainerSaves
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.restart.resume.source import Saved
@@ -63,7 +64,11 @@ def create(patches: Patches, trainer: Any, files: FrameworkCheckpoints, *, has_c
             allowance.expect_saves(in_shards=_saves_shards(trainer))
             if (obstacle := loop_state.find_obstacle(trainer) or earlier_obstacle()) is not None:
                 managed.step_aside(obstacle)
-    return ManagedLoop(trainer, managed, patches, has_callback=has_callback) if managed.active else None
+    if not managed.active:
+        return None
+    loop = ManagedLoop(trainer, managed, patches, has_callback=has_callback)
+    files.locate = loop.locate_checkpoint
+    return loop
 
 
 def _saves_shards(trainer: Any) -> bool:
@@ -97,6 +102,9 @@ class ManagedLoop:
         self._loading = Patches(patches.feature, patches.module)
         self._reads = Patches(patches.feature, patches.module)
         self._skipped_seeking = Patches(patches.feature, patches.module)
+        self.resize = TrainerResize(trainer, self._loading)
+        self._resizer = self.resize.resizer
+        self._step_before_epoch = 0
         self._epoch = -1
         """The current epoch, or the one before the first that this call runs."""
         self._skip = 0
@@ -124,6 +132,7 @@ class ManagedLoop:
         self._resuming = True
         self.earlier_s = saved.position.get("seconds", 0.0)
         with self.managed.restoring():
+            self._resizer.load(saved.position.get("samples"), saved.step)
             self._stub = Path(tempfile.mkdtemp(prefix="zrun-position-"))
             (self._stub / checkpoints.STATE).write_text("{}")
         for name in loop_state.LOADERS:
@@ -141,14 +150,17 @@ class ManagedLoop:
         with self._loaded.watching(partial(loop_state.find_attributes, self.trainer), self.managed.guard):
             return original(*args, **kwargs)
 
-    def plan(self, plan: Plan) -> bool:
+    def plan(self, plan: Plan, loader: Any) -> bool:
         """Take Trainer's plan, and return whether the saved training is finished. See `TrainCall.plan`."""
         self._plan = plan
         if self._saved is None:
+            with self.managed.guard:
+                self.resize.plan(plan, loader)
             return False
         with self.managed.restoring():
+            self.resize.plan(plan, loader)
             self._write_stub(self._saved)
-        return bool(self._saved.position["stopped"] or self._saved.step >= plan.max_steps)
+        return bool(self._saved.position["stopped"] or self._saved.step >= self.resize.adapt(plan).max_steps)
 
     def _write_stub(self, saved: Saved) -> None:
         trainer = self.trainer
@@ -157,7 +169,12 @@ class ManagedLoop:
         steps = math.ceil(position["batches"] / trainer.args.gradient_accumulation_steps)
         exporting = [*trainer.callback_handler.callbacks, trainer.control]
         steps += position["epoch"] * self._plan.steps_per_epoch
-        self._stub_step = steps if self._same_batches(saved) else saved.step
+        if self.resize.stub_step is not None:
+            self._stub_step = self.resize.stub_step
+        elif self._same_batches(saved):  # a state of an earlier release
+            self._stub_step = steps
+        else:
+            self._stub_step = saved.step - self._resizer.position.shift
         state = module.TrainerState(
             global_step=self._stub_step,
             train_batch_size=trainer._train_batch_size,  # noqa: SLF001 - it has no public name
@@ -174,7 +191,8 @@ class ManagedLoop:
         return [args.world_size, args.train_batch_size, args.gradient_accumulation_steps, length]
 
     def _same_batches(self, saved: Saved) -> bool:
-        return bool(saved.position["batching"] == self._batching())
+        """Return whether the saved position applies to the present batches."""
+        return self.resize.stub_step is not None or bool(saved.position["batching"] == self._batching())
 
     def wrap_reads(self, wrapper: Callable[..., Any]) -> None:
         """Put the hook of `get_batch_samples` on a subclass's override too, which need not call Trainer's."""
@@ -188,12 +206,16 @@ class ManagedLoop:
         managed = self.managed
         self._began_at = time.monotonic()
         self._end_loading()
+        loaded_step = trainer.state.global_step
+        self.resize.end_loading()
         if not self._has_begun_like_trainer():
             return
         with managed.guard:
-            epoch, steps = divmod(trainer.state.global_step, self._plan.steps_per_epoch)
+            epoch, steps = divmod(loaded_step, self._plan.steps_per_epoch)
             self._epoch = epoch - 1
             self._skip = 0 if trainer.args.ignore_data_skip else steps * trainer.args.gradient_accumulation_steps
+            namespaces = partial(_namespaces_with, "skip_first_batches", trainer)
+            self._skip = self.resize.correct_skip(self._skip, self._skipped_seeking, namespaces)
             others = OtherLoaders(partial(evaluation_loaders, trainer))
             self._reader = EpochReader(managed.guard, trainer.callback_handler.train_dataloader, others)
         make_adapter = None if self._has_callback else partial(TrainerSaves, trainer)
@@ -202,7 +224,11 @@ class ManagedLoop:
             with managed.restoring():
                 self._state.restore_loss()
                 trainer.state.log_history = managed.from_rank_zero(trainer.state.log_history)
+                self.resize.begin()
                 self._seek(self._saved)
+        else:
+            with managed.guard:
+                self.resize.begin()
 
     def _has_begun_like_trainer(self) -> bool:
         """Step aside if it has not. In a resume, end the attempt instead, because Trainer has loaded no checkpoint."""
@@ -254,9 +280,13 @@ class ManagedLoop:
     def _seek(self, saved: Saved) -> None:
         """Take the skipping over from Trainer, unless the saved position does not apply."""
         rank = current_rank()
+        batches = saved.position["batches"]
+        if self._resizer.is_resized:
+            batches = self._resizer.position.batches
+            self._reader.move_to(batches)
         self._reader.prepare(self._epoch + 1)
         # Trainer would skip more if a stream has ended in the middle of the last step's accumulation.
-        if self._same_batches(saved) and self._skip >= saved.position["batches"] > 0:
+        if self._same_batches(saved) and self._skip >= batches > 0:
             self._awaited = "skip_first_batches"
             for names in _namespaces_with("skip_first_batches", self.trainer):
                 self._skipped_seeking.around("skip_first_batches", self._skip_nothing, on=names)
@@ -296,6 +326,8 @@ class ManagedLoop:
         """End the previous epoch's last step. Call before the callbacks' `on_epoch_begin`."""
         self._restore_arguments()
         self._epoch += 1
+        self._step_before_epoch = self.trainer.state.global_step
+        self._resizer.begin_epoch(self._epoch)
         if self._in_epoch:
             self._skip = 0
             self._reader.end_epoch()
@@ -378,8 +410,18 @@ class ManagedLoop:
 
     def _position(self, *, stopped: bool) -> dict[str, Any]:
         place = {"epoch": self._epoch, "batches": self._reader.batches, "batching": self._batching()}
+        place["samples"] = self._resizer.record(self._epoch, self._reader.batches)
         assert self._began_at is not None
         return place | {"stopped": stopped, "seconds": self.earlier_s + time.monotonic() - self._began_at}
+
+    def locate_checkpoint(self) -> dict[str, Any] | None:
+        """Return the position of Trainer's save. It counts steps, because the reader stops if zrun steps aside."""
+        step = self.trainer.state.global_step
+        batches = self._skip + (step - self._step_before_epoch) * self.trainer.args.gradient_accumulation_steps
+        record = self._resizer.record(self._epoch, batches)
+        if record is None or not self._in_epoch:
+            return None
+        return record | {"step": step}
 
     # After the last step
 
@@ -396,6 +438,7 @@ class ManagedLoop:
         self._end_loading()
         self._skipped_seeking.remove()
         self._reads.remove()
+        self._resizer.close()
         self._restore_arguments()
         with suppress(ValueError):  # a forked process has no listeners
             current_rank().step_listeners.remove(self._step_counted)

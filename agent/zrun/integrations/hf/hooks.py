@@ -199,7 +199,7 @@ def _load_from_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kw
 def _set_initial_training_values(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     values = original(trainer, *args, **kwargs)
     if (call := _call_of(trainer)) is not None:
-        values = call.plan(values)
+        values = call.plan(values, args[1] if len(args) > 1 else kwargs.get("dataloader"))
     return values
 
 

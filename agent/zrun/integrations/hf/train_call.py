@@ -21,7 +21,7 @@ from zrun.restart.resume.call_matching import Call
 from zrun.restart.resume.chooser import Candidate
 from zrun.restart.resume.framework_checkpoints import Format, FrameworkCheckpoints, describe
 from zrun.restart.resume.model_changes import ModelChanges
-from zrun.restart.resume.source import ResumeSource, await_set_ups, choose_source
+from zrun.restart.resume.source import ResumeSource, await_set_ups, choose_source, find_samples
 from zrun.restart.verify.verification import verifier_of
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
@@ -128,6 +128,10 @@ class TrainCall:
             return own_state
         if isinstance(resume, str):
             self._checkpoints.report_omissions(resume)
+            if source.is_of_job or callback is not None:
+                samples = find_samples(self._checkpoints, resume, trainer.args.world_size)
+                if self.loop is not None:
+                    self.loop.resize.expect_checkpoint(samples)
             if current_rank().attempt > 1 and is_on("checkpoint-lookups"):
                 stack.enter_context(strict_lookups.until_first_step(current_rank(), resume))
         self._resume = resume
@@ -158,25 +162,30 @@ class TrainCall:
         weights = {name.removeprefix("base_model.model."): tensor for name, tensor in weights.items()}
         return importlib.import_module("peft").set_peft_model_state_dict(model, weights, model.active_adapters()[0])
 
-    def plan(self, values: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Return Trainer's initial values, but with no epochs if the training is finished.
+    def plan(self, values: tuple[Any, ...], loader: Any) -> tuple[Any, ...]:
+        """Return Trainer's initial values, but with the epochs that a resume needs: none if the training is finished.
 
         Trainer checks its limits only after a step, so it would train further from its final checkpoint.
         """
         rank = current_rank()
         plan = None
         is_finished = False
-        with Guard("the check for a finished training", rank.warn):
+        guard = Guard("the check for a finished training", rank.warn)
+        with guard:
             plan = read_plan(values, self.trainer.args)
-            if plan is not None and self._resume and rank.attempt > 1:
-                is_finished = _is_finished(self.trainer, self._resume, plan.max_steps)
         if plan is None:
             return values
+
         if self.loop is not None:
-            is_finished |= self.loop.plan(plan)
+            is_finished = self.loop.plan(plan, loader)
+            plan = self.loop.resize.adapt(plan)
+        if self._resume and rank.attempt > 1:
+            with guard:
+                is_finished = _is_finished(self.trainer, self._resume, plan.max_steps)
+
         if is_finished or self._restores_state:
             self._epochs = plan.epochs
-        return (0, *values[1:]) if is_finished else values
+        return (0 if is_finished else plan.epochs, *values[1:])
 
     def model_loaded(self) -> None:
         """Check the loaded weights. Call before the callbacks' `on_train_begin`, which must see them repaired."""

@@ -14,6 +14,7 @@ from zrun.core.errors import CheckpointError
 from zrun.restart.verify.results import Risk
 from zrun.state.components import rng
 from zrun.state.data.sampler_state import has_state_dict
+from zrun.state.loaders.batch_seeding import get_seeder
 from zrun.state.loaders.loader_workers import OtherLoaders, undescribed
 from zrun.state.loaders.reading import EpochReader
 from zrun.state.loaders.worker_pools import get_follower
@@ -122,12 +123,31 @@ class DataPosition:
             running = [str(number) for number, started in enumerate(state["validation_workers"]) if started]
             state["reader"]["others"] = {"named": dict.fromkeys(running, undescribed(running=True)), "unknown": []}
 
-    def fit_to_epoch(self) -> None:
-        """Call after restoring the counters. If the epoch has another length now, go to the same fraction of it."""
+    def restart_at(self, batches: int) -> None:
+        """Begin the pass of a plain DataLoader again at that batch, after a resume from Lightning's checkpoint.
+
+        Even batch 0 needs this, because Lightning has started the workers before it told the sampler the epoch.
+        """
+        seeder = get_seeder()
+        if seeder is None or not (batches or self.loaders[0].num_workers):
+            return
+        with seeder.skipping(batches):
+            iter(self._fetcher)
+        self._fetcher.fetched = batches
+        self._reader.batches = batches
+
+    def fit_to_epoch(self, *, is_resized: bool) -> None:
+        """Call after restoring the counters, which have been moved if the training `is_resized`.
+
+        If the epoch has another length for any other reason, go to the same fraction of it.
+        """
         trainer = self._trainer
         saved = self._saved
         loop = self._trainer.fit_loop
         loop._last_train_dl_reload_epoch = saved["reloaded"]
+        if is_resized:
+            saved |= {"moved": loop.epoch_loop.batch_progress.current.ready, "own": None, "fetched": None}
+            return
         if saved["batching"] == [trainer.world_size, loop.max_batches]:
             return
         current = loop.epoch_loop.batch_progress.current
@@ -135,8 +155,7 @@ class DataPosition:
         done = current.ready * loop.max_batches // before if max(before, loop.max_batches) < float("inf") else 0
         done -= done % trainer.accumulate_grad_batches
         vars(current).update(dict.fromkeys(vars(current), done))
-        saved["reader"] |= {"batches": done, "recent": [], "digest": None}
-        saved |= {"own": None, "fetched": None}
+        saved |= {"moved": done, "own": None, "fetched": None}
         current_rank().report_risk(
             Risk.INEXACT_RESUME,
             f"the number of ranks or of batches has changed, so epoch {trainer.current_epoch} continues at batch "
@@ -150,6 +169,8 @@ class DataPosition:
         self._reader = self._new_reader()
         self._at_first_read = saved["at_first_read"]
         self._reader.load_state_dict(saved["reader"])
+        if "moved" in saved:
+            self._reader.move_to(saved["moved"])
         self._reader.prepare(self._trainer.current_epoch, seeded=seeded)
         self._reader.begin_epoch()
         self.resuming = False

@@ -22,9 +22,10 @@ from zrun.integrations.lightning.data_position import DataPosition
 from zrun.integrations.lightning.hook_state import HookState, find_attributes
 from zrun.integrations.lightning.loop_state import LoopState
 from zrun.integrations.lightning.prologue import undone
+from zrun.integrations.lightning.resize import FitResize
 from zrun.integrations.lightning.save_adapter import LightningSaves
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
-from zrun.restart.resume.source import Saved
+from zrun.restart.resume.source import Saved, find_samples
 from zrun.restart.script_saves import room
 from zrun.restart.verify.results import Risk
 from zrun.state.attributes.attribute_state import LoadedAttributes
@@ -43,6 +44,7 @@ def install(patches: Patches, _rank: RankContext) -> None:
         ("_CheckpointConnector.restore_model", ManagedLoop.load),
         ("_CheckpointConnector.restore_datamodule", ManagedLoop.load),
         ("_CheckpointConnector.restore_callbacks", ManagedLoop.load),
+        ("_CheckpointConnector.restore_training_state", ManagedLoop.load_training),
         ("Trainer._run_stage", ManagedLoop.run),
         ("_FitLoop.on_advance_start", ManagedLoop.begin_epoch),
         ("_FitLoop.on_run_end", ManagedLoop.end),
@@ -84,7 +86,7 @@ def create(trainer: Any, files: FrameworkCheckpoints, *, has_callback: bool) -> 
         with managed.guard:
             allowance.expect_saves(in_shards=_saves_shards(trainer.strategy))
             if (obstacle := _find_obstacle(trainer)) is None:
-                return ManagedLoop(trainer, managed, has_callback=has_callback)
+                return ManagedLoop(trainer, managed, files, has_callback=has_callback)
             managed.step_aside(obstacle)
     return None
 
@@ -118,7 +120,9 @@ class ManagedLoop:
     `has_callback`, that seeds the batches and makes Lightning's save for a request.
     """
 
-    def __init__(self, trainer: Any, managed: ManagedTraining, *, has_callback: bool) -> None:
+    def __init__(
+        self, trainer: Any, managed: ManagedTraining, files: FrameworkCheckpoints, *, has_callback: bool
+    ) -> None:
         self.trainer = trainer
         self.managed = managed
         self.data = DataPosition(trainer, managed.guard)
@@ -127,6 +131,9 @@ class ManagedLoop:
         """ZrunCallback's values in the position."""
         self._has_callback = has_callback
         self._state = LoopState(trainer)
+        self._resize = FitResize(trainer, self.data)
+        self._files = files
+        files.locate = self._resize.record
         self._hooks: HookState
         """Once the saving has started."""
         self._loaded = LoadedAttributes()
@@ -139,18 +146,23 @@ class ManagedLoop:
 
     @property
     def is_needed(self) -> bool:
-        """Whether the hooks apply. Once Lightning has been told to load nothing, the restore must happen or fail."""
-        return self.managed.active or self._saved is not None
+        """Whether the hooks apply. Once Lightning has been told to load nothing, the restore must happen or fail.
+
+        A resize outlasts zrun's saving too.
+        """
+        return self.managed.active or self._saved is not None or self._resize.resizer.saved is not None
 
     def resume_at(self, saved: Saved) -> None:
         """Have the loop return to the `saved` position."""
         self._saved = saved
         self.facts = saved.position["facts"]
+        self._resize.resizer.load(saved.position.get("samples"), saved.step)
         progress.restoring.add(id(self.trainer))
 
     def close(self) -> None:
         _running.remove(self)
         progress.restoring.discard(id(self.trainer))
+        self._resize.close()
         self.managed.close()
 
     # Before the first step
@@ -164,9 +176,21 @@ class ManagedLoop:
         with self._loaded.watching(partial(find_attributes, trainer, [], known), self.managed.guard):
             return original()
 
+    def load_training(self, original: Callable[[], Any]) -> Any:
+        """Lightning is about to load the optimizers, the schedulers and the counters of its checkpoint, if any."""
+        path = self.trainer.ckpt_path
+        if self._saved is None and path is not None:
+            self._resize.expect_checkpoint(find_samples(self._files, str(path), self.trainer.world_size))
+            self._resize.note_schedulers()
+        return original()
+
     def run(self, original: Callable[[], Any]) -> Any:
         """Note that the real training follows. A tuner runs the fit loop earlier, for its trials."""
         self._staged = True
+        if self._resize.from_checkpoint and 0 < self.trainer.max_steps <= self.trainer.global_step:
+            self.trainer.fit_loop.setup_data()
+            with self.managed.guard:
+                self._resize.plan()  # otherwise Lightning would not begin, although a resize has left steps
         return original()
 
     def restore(self) -> None:
@@ -176,13 +200,21 @@ class ManagedLoop:
             return
         if self._saved is not None and self.before_restore is not None:
             self.before_restore()
+        if self._saved is not None:
+            self._resize.note_schedulers()
         make_adapter = None if self._has_callback else partial(LightningSaves, trainer)
         self.managed.start(self._collect, trainer.global_step, make_adapter)
         if self._saved is not None:
             with self.managed.restoring():
+                self._resize.plan()
                 self._restore_loop(finished=self._saved.position["finished"])
             progress.restoring.discard(id(trainer))
             progress.report_training(trainer)
+        else:
+            with self.managed.guard:
+                self._resize.begin()
+                if self._resize.resizer.position.shift:
+                    progress.report_training(trainer)
         self._started = True
 
     def _collect(self) -> TrainingParts:
@@ -209,6 +241,7 @@ class ManagedLoop:
         self._hooks.restore(final=finished, finished=finished)
         if finished:
             self._saved = None
+            self._resize.begin()
             self.managed.verify()
             self.managed.restore_generators()
         else:
@@ -218,6 +251,7 @@ class ManagedLoop:
     # Epochs and steps
 
     def begin_epoch(self, original: Callable[[], Any]) -> Any:
+        self._resize.resizer.begin_epoch(self.trainer.current_epoch)
         if self._saved is None or not self._started:
             return original()
         self.trainer.fit_loop.setup_data()
@@ -230,9 +264,11 @@ class ManagedLoop:
         if not self._started:
             return original()
         with managed.guard:
-            self._hooks.attribute_state.epoch_began()
+            if managed.active:
+                self._hooks.attribute_state.epoch_began()
         if self._saved is not None:
             self._return_to_safe_point()
+        self._resize.before_read(has_callback=self._has_callback)
         managed.safe_point(self.trainer.global_step, self._locate)
         result = original()
         with managed.guard:
@@ -247,7 +283,8 @@ class ManagedLoop:
             self._state.restore_counters()
             self._state.restore_metrics()
             self._hooks.restore(final=False)
-            self.data.fit_to_epoch()
+            self._resize.begin()
+            self.data.fit_to_epoch(is_resized=self._resize.resizer.is_resized)
         self.managed.verify()
         self.data.replay(seeded=self._has_callback)
         with self.managed.restoring():
@@ -271,7 +308,8 @@ class ManagedLoop:
         return original()
 
     def _position(self, *, finished: bool) -> dict[str, Any]:
-        return {"epoch": self.trainer.current_epoch, "finished": finished, "facts": self.facts}
+        position = {"epoch": self.trainer.current_epoch, "finished": finished, "facts": self.facts}
+        return position | {"samples": self._resize.record()}
 
 
 @contextmanager

@@ -20,6 +20,8 @@ _EVALUATIONS: Final = ("sanity_check", "validation", "test", "predict")
 
 restoring: set[int] = set()
 """The ids of the trainers whose step is not restored yet. Their driver calls `report_training` once it is."""
+resized_totals: dict[int, int] = {}
+"""By the id of a trainer whose global batch has changed: its last step, which Lightning's estimate misses."""
 _metrics: list[LoggedValues] = []
 """Empty while the feature lightning-metrics is off."""
 
@@ -103,7 +105,7 @@ def _total(trainer: Any) -> int | None:
     """Return the total number of steps, or None if training is unbounded or has several optimizers."""
     if len(trainer.optimizers) != 1:
         return None
-    total = trainer.estimated_stepping_batches
+    total = resized_totals.get(id(trainer)) or trainer.estimated_stepping_batches
     return int(total) if math.isfinite(total) and total > 0 else None
 
 

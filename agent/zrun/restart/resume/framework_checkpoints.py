@@ -155,6 +155,8 @@ class FrameworkCheckpoints:
         """On the leader: an earlier attempt began this training, and the script asks only for its newest state."""
         self.omitted: Callable[[], list[str]] = list
         """Returns the models and buffered tensors that have changed, and that the framework does not save."""
+        self.locate: Callable[[], dict[str, Any] | None] | None = None
+        """Returns the position in samples, which the ledger keeps beside each save."""
         self.on_failure: Callable[[Exception], None] | None = None
         """Gets the error with which the call ends."""
         self.starting_points: set[Path] = set()
@@ -340,6 +342,10 @@ class FrameworkCheckpoints:
 
     def is_visible(self, path: str) -> bool:
         return self._stamp_for_resume(path) is not None
+
+    def find_entry(self, path: str) -> Entry:
+        """On the leader: return what was recorded with a checkpoint of this training."""
+        return self._entries.get(Path(path), {})
 
     def report_omissions(self, path: str) -> None:
         """Report the objects that had changed by the time of this checkpoint, and that it does not hold."""
@@ -531,6 +537,8 @@ class FrameworkCheckpoints:
         self._guard.wrap(self._replace_extra)()
         changes = self._changes() | ({} if step is None else {"step": step})
         changes |= self._rank.part(SizeTerms).describe()
+        if self.locate is not None:
+            changes["samples"] = self._guard.wrap(self.locate)()
         if (staged := staging.current()) is not None:
             path = str(staged.target)
             changes["extra"] = True
@@ -577,6 +585,7 @@ class FrameworkCheckpoints:
         self._model = None
         self.omitted = list
         self.on_failure = None
+        self.locate = None
 
     def _record(self, event: str, **fields: Any) -> None:
         if self._tracker is not None and not self._guard.disabled:

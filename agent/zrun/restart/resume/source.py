@@ -123,6 +123,13 @@ def choose_source(
     return ResumeSource()
 
 
+def find_samples(checkpoints: FrameworkCheckpoints, path: str, world_size: int) -> dict[str, Any] | None:
+    """Return the position in samples of a checkpoint that this job has written. Collective."""
+    if current_rank().attempt == 1:
+        return None
+    return next(filter(None, _gather(checkpoints.find_entry(path).get("samples"), world_size)), None)
+
+
 def _agree(checkpoints: FrameworkCheckpoints, state: Candidate | None, gather: _Gather) -> _AgreedSource:
     """Take the leader's choice, unless it is a checkpoint that some rank does not see. Collective."""
     proposal = next(filter(None, gather(checkpoints.propose(state))), None)

@@ -108,6 +108,7 @@ class Verifier:
         self._loaded: tuple[Reference, DigestComparison] | None = None
         """The result for the weights as a framework has loaded them. It counts if no step follows."""
         self._changes_weights = False
+        self.has_other_steps = False
         self._spent_s = 0.0
         self._training.update_listeners.append(self._training_continues)
         self._training.epoch_listeners.append(self._epoch_ended)
@@ -128,6 +129,7 @@ class Verifier:
             self._restored = None
             self.repeats = None
             self._to_record.clear()
+            self.has_other_steps = False
             if self.rates is not None:
                 self.rates.stop_comparing()
         if self.guard.disabled:
@@ -272,6 +274,13 @@ class Verifier:
         self._loaded = None
         self.own_resume = None
 
+    def expect_other_steps(self) -> None:
+        """Compare no repeated step of this training, because its global batch has changed."""
+        self.has_other_steps = True
+        self.repeats = None
+        if self.rates is not None:
+            self.rates.stop_comparing()
+
     def _training_continues(self, optimizer: Any) -> None:
         """Do all that is due. `optimizer` is about to step, or is None at the start of a framework's step."""
         optimizers = self._weights.optimizers
@@ -408,7 +417,7 @@ class Verifier:
                     reference.optimizer, stepped, is_own=is_own, has_final_rates=reference.continued
                 )
             )
-        if self._training.step == save.step:
+        if self._training.step == save.step and not self.has_other_steps:
             self.repeats = self._repeats_after(save, reference, is_as_saved=self._rank.count_risks() == risks)
 
     def _repeats_after(self, save: SaveId, reference: Reference, *, is_as_saved: bool) -> RepeatedSteps:

@@ -15,6 +15,7 @@ from zrun.restart.verify.loop_measures import measure_grad_scaler
 from zrun.restart.verify.repeated_steps import DEVICE_TOLERANCE, HOST_TOLERANCE, STATE_TOLERANCE, RepeatedSteps
 from zrun.restart.verify.results import FoundRisk, Result, Risk, stream_differs
 from zrun.restart.verify.step_recorder import StepRecorder
+from zrun.restart.verify.verification import verifier_of
 from zrun.state.audit.changes import Changes
 from zrun.state.audit.inputs import Inputs
 from zrun.state.audit.unregistered import Unregistered
@@ -89,6 +90,8 @@ class Audit:
         self._recorder = StepRecorder(here, StorageThread())
         self._recorder.listener = self._compare
         earlier = self._repeat_guard.wrap(self._recorder.read)(here.attempt - 1, step) or {}
+        if verifier_of(here).has_other_steps:
+            earlier = {}
         for record in earlier.values():
             if record.step > step + 1:  # by then, rounding may have decided an overflow
                 record.parts.pop(Part.SCALER, None)

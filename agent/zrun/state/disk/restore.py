@@ -50,8 +50,15 @@ _FROZEN: Final = "frozen"
 
 _MISSING_RETRIES: Final = 5
 """Retries, with doubling delays, while only some ranks find a file. NFS clients cache failed lookups."""
-_OWN_NAMES: Final = {"progress": "run.state"}
-_UNREPORTED_PREFIXES: Final = ("rng/", "hook/", "arrival/")
+_OWN_NAMES: Final = {
+    "progress": "run.state",
+    "data/sampler": "the state of the sampler",
+    "extra:trainer-loop": "the loss since the last log line",
+    "extra:fit-loop": "the logged metrics",
+    "extra:trainer-attributes": "attributes of the trainer, its model or its callbacks",
+    "extra:fit-tensors": "attributes of the module or its callbacks",
+}
+_UNREPORTED_PREFIXES: Final = ("rng/", "hook/", "arrival/", "extra:trainer-data", "extra:fit-data", "extra:fit-hooks")
 """Keys omitted from the warning about per-rank values: rank 0's copy is either never used or always used."""
 _Outcome = tuple[str | None, set[int]]
 """Why a read has failed, or None, and the numbers of all ranks' transient errors. It is the same on every rank."""
@@ -371,7 +378,20 @@ def _per_rank_names(manifest: Manifest) -> list[str]:
     """Return the names of the values and tensors that differed between ranks."""
     values = {key for rank in manifest.values.get(RANKS, {}).values() for key in rank}
     tensors = {whole for name in manifest.tensors if (whole := without_rank(name)) != name}
-    return sorted(_OWN_NAMES.get(key, key) for key in values | tensors if not key.startswith(_UNREPORTED_PREFIXES))
+
+    unreported = [*_UNREPORTED_PREFIXES]
+    if "training" in manifest.fingerprint:  # a framework's position has each rank's own clock
+        unreported.append("progress")
+    if "dataloader" in manifest.cursor:  # its feeder reports what the data loses
+        unreported.append("data/sampler")
+    return sorted({_name_for_user(key) for key in values | tensors if not key.startswith(tuple(unreported))})
+
+
+def _name_for_user(key: str) -> str:
+    for part, name in _OWN_NAMES.items():
+        if key == part or key.startswith(f"{part}/"):
+            return name
+    return key.removeprefix("extra:")
 
 
 def _find_candidates(

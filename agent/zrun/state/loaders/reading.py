@@ -109,6 +109,11 @@ class EpochReader:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._restored = state
 
+    def move_to(self, batches: int) -> None:
+        """Return to another batch of the restored epoch, because the global batch has changed. Nothing is compared."""
+        if self._restored is not None:
+            self._restored |= {"batches": batches, "recent": [], "digest": None, "streams": None}
+
     def forget(self) -> None:
         """Do not return to the restored position, because the framework has chosen another."""
         self._restored = None

@@ -4,7 +4,7 @@ The position is an epoch and a batch within it. To resume, the sampler and the g
 the start of that epoch, which reproduces its order, and the consumed batches are skipped.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
@@ -26,6 +26,8 @@ from zrun.state.data.order_state import OrderState
 from zrun.state.data.passes import EpochPlan, IndexedPass, StreamPass
 from zrun.state.data.sampler_state import has_state_dict, inner_streams
 from zrun.state.data.seeding import GlobalSeeds, current_seeds, sample_seed
+from zrun.state.resize import dealing
+from zrun.state.resize.resizer import Resizer
 from zrun.state.session.feeder import Feeder
 from zrun.watch.objects.digests import sampled_digest
 from zrun.watch.objects.global_states import GlobalStates, current_states, preserve_states
@@ -86,6 +88,9 @@ class DataLoaderFeeder(Feeder):
         """The position and digest of the batch that was next when the state was saved, until it has been seen."""
         self._script_rng: GlobalStates | None = None
         self._compared = False
+        self._resizer = Resizer(context)
+        self._limit: int | None = None
+        self._planned_steps: int | None = None
         self._seeds = GlobalSeeds(0, 0, 0)
         """Represents the script's own seeding. Each epoch's seeds are derived from it."""
         self.recent_epochs: list[int] = []
@@ -139,7 +144,8 @@ class DataLoaderFeeder(Feeder):
 
     def sampler_state(self) -> dict[str, Any]:
         """Saved for each rank, whereas only rank 0's cursor is. Streams may end their epochs at different steps."""
-        own = {"rank": {"cursor": self.cursor(), "seeds": list(self._seeds)}}
+        samples = self._resizer.record(self.epoch, self.batch_index)
+        own = {"rank": {"cursor": self.cursor(), "seeds": list(self._seeds), "samples": samples}}
         if self._pass is None:
             return own | (self._saved or {"order": self._order.state_dict()})
         order = self._order.state_dict() if self._indexed else None
@@ -162,6 +168,16 @@ class DataLoaderFeeder(Feeder):
     def cursor_later(self) -> Callable[[], DataCursor]:
         return self.cursor().copy
 
+    def note_plan(self, schedulers: Iterable[Any], limit: int | None, planned_steps: int | None) -> None:
+        self._resizer.note_schedulers(schedulers)
+        self._limit = limit
+        self._planned_steps = planned_steps
+
+    def _begin_resizer(self) -> None:
+        batching = dealing.describe(self._loader, self._replica.size, 1, self.length)
+        self.added_steps = self._resizer.plan(batching, self._limit).shift
+        self._resizer.begin([self._loader], self._planned_steps)
+
     def seek(self, progress: Progress | None) -> None:
         cursor = progress.cursor if progress is not None else DataCursor()
         self._inherited = (
@@ -169,6 +185,7 @@ class DataLoaderFeeder(Feeder):
         )
         self._quarantined = frozenset({*self._context.settings.quarantined, *self._inherited})
         if progress is None:
+            self._begin_resizer()
             return
         own = self._saved.pop("rank", None)
         if own is not None and own["cursor"]["dataloader"]["layout"][:2] == self._layout[:2]:  # the same ranks
@@ -181,9 +198,15 @@ class DataLoaderFeeder(Feeder):
             self._saved = {}
             if progress.step and self._ranks.rank == 0:
                 self._context.warn(f"the checkpoint has no position in this data, so epoch {self.epoch} starts over")
+            self._begin_resizer()
             return
         self.batch_index = cursor["batch_index"]
-        if before["layout"] != self._layout:
+        if own is not None:
+            self._resizer.load(own.get("samples"), progress.step)
+        self._begin_resizer()
+        if self._resizer.is_resized:
+            self._follow_resize()
+        elif before["layout"] != self._layout:
             self._rescale(before["length"])
         elif own is not None:
             self._seeds = GlobalSeeds(*own["seeds"])
@@ -195,14 +218,27 @@ class DataLoaderFeeder(Feeder):
         if not self.batch_index:
             self._saved = {}
 
-    def _rescale(self, length: int | None) -> None:
-        """Continue at the same fraction of the epoch, rounded down. The saved state may be another rank's."""
+    def _follow_resize(self) -> None:
+        """Go to the resizer's batch. If the order is the same, it must be drawn from the epoch's origin again."""
+        self.batch_index = self._resizer.position.batches
+        saved = self._saved
+        if self._resizer.keeps_order and "origin" in saved:
+            self._saved = {"origin": saved["origin"], "order": saved["order"]}
+        else:
+            self._keep_shared_state()
+
+    def _keep_shared_state(self) -> None:
+        """The saved state may be another rank's."""
         saved = self._saved
         self._saved = {}
         if saved:
             origin = saved.get("origin", saved)
             generators = origin["order"]["generators"] if self._seeded_equally else []
             self._saved = {"order": origin["order"] | {"attributes": {}, "generators": generators}}
+
+    def _rescale(self, length: int | None) -> None:
+        """Without a position in samples, continue at the same fraction of the epoch, rounded down."""
+        self._keep_shared_state()
         if self.batch_index or (self._ordinal and not self._in_lockstep):
             self.batch_index = self.batch_index * (self.length or 0) // length if length and self._indexed else 0
             self._risk(
@@ -327,6 +363,7 @@ class DataLoaderFeeder(Feeder):
         self._saved = {}
 
     def close(self) -> None:
+        self._resizer.close()  # a rotated order lasts for one epoch
         if self._pass is not None:
             self._pass.close()
 

@@ -3,7 +3,7 @@
 A feeder has a position: an epoch, and the next batch in it. There is one for a Loader (loader_feeder.py), one for the
 script's own DataLoader (dataloader_feeder.py), and the base class for a Session without data. The loop calls:
 
-    attach, seek                            once; the feeder is then at the restored position
+    attach, note_plan, seek                 once; the feeder is then at the restored position
     steps():   before_step, upcoming, read, after_step                  for each step
     epochs():  begin_epoch, (upcoming, read, has_next)..., end_epoch    for each epoch
     close                                   once, also after an error
@@ -21,7 +21,7 @@ and the next attempt seeks to the saved cursor.
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from zrun.core.batches.batch_id import BatchId
@@ -49,6 +49,8 @@ class Feeder:
         self._context = context
         self.skipped: list[str] = []
         """The ids of the quarantined batches that have been passed."""
+        self.added_steps = 0
+        """After `seek`: how far changes of the global batch have moved the last step."""
         self.read_ahead_s = 0.0
         """How long `has_next` took. It counts towards the next step."""
 
@@ -70,6 +72,9 @@ class Feeder:
                 "pass your loader as Session(data=...), or give the interval in steps or as a duration",
             )
         return {}
+
+    def note_plan(self, schedulers: Iterable[Any], limit: int | None, planned_steps: int | None) -> None:
+        """Call before the restore, with the `limit` that `steps()` has got, and the length of the training."""
 
     def seek(self, progress: Progress | None) -> None:
         """Move to `progress`, or to the beginning."""

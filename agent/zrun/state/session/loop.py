@@ -106,12 +106,16 @@ class Loop:
         self.feeder = given.feeder
         fingerprint = {"seed": settings.seed, "total_steps": total, "rng": settings.rng}
         fingerprint |= self.feeder.attach(replica, self.rank, self._world_size, epoch_loop=epochs is not None)
+        limit = total
         if epochs is not None:
             fingerprint["total_epochs"] = epochs
             total = epochs * self.feeder.length if self.feeder.length else None
         if context.heartbeat is not None and total is not None:
             context.heartbeat.set_total(total)
+        self.feeder.note_plan(self.train_state.stateful.values(), limit, total)
         self._resume(fingerprint, total, strategy)
+        if context.heartbeat is not None and total is not None:
+            context.heartbeat.set_total(total + self.feeder.added_steps)
 
     def _resume(self, fingerprint: dict[str, Any], total: int | None, strategy: str) -> None:
         context = self.context
@@ -146,6 +150,8 @@ class Loop:
         self.require_unused("steps")
         self.start(total)
         feeder = self.feeder
+        if total is not None:
+            total += feeder.added_steps
         try:
             while total is None or self.step < total:
                 feeder.before_step()

@@ -7,7 +7,7 @@ import inspect
 import traceback
 from collections.abc import Callable, Sequence
 
-from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.events import RankEventFields, RankEventKind
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.saver import Saver
 
@@ -25,6 +25,8 @@ class ProtectionReporter:
         """Returns whether this attempt has loaded the state of an earlier one, or None if that is unknown."""
         self.has_early_passes = False
         """The script has made a backward pass before its first step, if it ever takes one."""
+        self.has_split_stream = False
+        self.global_batches: list[int] = []
         self._rank = rank
         self._reported: tuple[object, ...] = ()
 
@@ -38,10 +40,15 @@ class ProtectionReporter:
             saver = "zrun" if savers[0].saves_state else "program"
         if loop == "plain" and _is_in_generator():
             loop = "generator"
-        facts = (saver, loop, self.has_loaded())
+        facts = (saver, loop, self.has_loaded(), self.has_split_stream, self.global_batches)
         if facts != self._reported:
             self._reported = facts
-            self._rank.note(RankEventKind.PROTECTION, saver=saver, loop=loop, has_loaded=facts[2])
+            fields: RankEventFields = {"saver": saver, "loop": loop, "has_loaded": facts[2]}
+            if self.has_split_stream:
+                fields["ranks"] = self._rank.world_size
+            if self.global_batches:
+                fields["global_batches"] = self.global_batches
+            self._rank.note(RankEventKind.PROTECTION, **fields)
 
 
 def _is_in_generator() -> bool:

@@ -389,6 +389,8 @@ def format_origin(attempt: AttemptSummary, before: AttemptSummary | None = None)
         if resumed["step"] and attempt["first_step"] and not checks:
             checks = ", not checked"
         text = f", from step {resumed['step']} ({resumed['tier']}){checks}"
+    if sizes := attempt["global_batches"]:
+        text += f", global batch {sizes[1]} instead of {sizes[0]}"
     if names := [one["path"].rpartition("/")[2] for one in attempt["skipped"]]:
         text += f", skipped unusable {format_list(names, 1)}"
     return text

@@ -22,6 +22,7 @@ _BY_MODULE: Final = {
     },
     "torch.amp.grad_scaler": {"GradScaler.step": "_, optimizer, ..."},
     "torch.serialization": {"save": "obj, f, ..."},
+    "torch.utils.data": {"BatchSampler.__iter__": "_", "DistributedSampler.__iter__": "_"},
     "torch.utils.data.dataloader": {
         "_BaseDataLoaderIter._next_index": "_",
         "_MultiProcessingDataLoaderIter.__init__": "_, _, ...",
@@ -36,6 +37,7 @@ _BY_MODULE: Final = {
     "torch.distributed.launcher.api": {"launch_agent": "config, entrypoint, args, ..."},
     "transformers.trainer": {
         "Trainer.train": "_, resume_from_checkpoint, ...",
+        "Trainer.set_initial_training_values": "_, _, dataloader, ...",
         "Trainer.get_batch_samples": "_, epoch_iterator, ...",
         "Trainer._maybe_log_save_evaluate": "_, tr_loss, ...",
         "CallbackHandler.on_train_begin": _CALLBACK,

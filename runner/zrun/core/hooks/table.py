@@ -789,6 +789,7 @@ _LIBRARIES: Final = (
                 "Notes which attributes the starting checkpoint sets",
                 prefix="_CheckpointConnector.",
             ),
+            Hook("_CheckpointConnector.restore_training_state", "Notes the schedulers as the script has built them"),
             Hook("Trainer._run_stage", "Tells the training from a tuner's trials"),
             Hook("Trainer.save_checkpoint", "Has the step's state copied too"),
             Hook("_FitLoop.on_run_start", "Restores zrun's state"),
@@ -1038,6 +1039,17 @@ _ON_REQUEST: Final = (
             *_hooks(
                 "__init__ _reset", "Skips the batches that were read before a restart", prefix="_BaseDataLoaderIter."
             ),
+        ),
+        layer=Layer.STATE,
+    ),
+    Feature(
+        "sample-order",
+        ("torch.utils.data",),
+        None,
+        "after a change of the global batch, an epoch may repeat up to two global batches instead of one",
+        _hooks(
+            "BatchSampler.__iter__ DistributedSampler.__iter__",
+            "After a change of the global batch, pads that epoch with samples that it has not trained yet",
         ),
         layer=Layer.STATE,
     ),

@@ -148,6 +148,7 @@ class RankEventFields(TypedDict, total=False):
     saver: str
     loop: str
     has_loaded: bool | None
+    global_batches: list[int]
     equal: bool
     part: str
     # Errors

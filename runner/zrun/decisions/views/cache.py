@@ -84,6 +84,7 @@ def attempt_summary(job: Job, attempt: AttemptRecord, now: float | None, wall_cl
         "resumed_step": resumed["step"] if resumed else attempt.resumed_step,
         "resume_verified": attempt.resume_verified,
         "resume_checks": dict(attempt.resume_checks) if attempt.resumed_step else {},
+        "global_batches": list(attempt.protection.global_batches) if attempt.protection is not None else [],
         "cause": f"incident {attempt.incident}" if attempt.incident is not None else None,
         "began_because": attempt.cause or None,
         "skipped": cast("list[SkippedCheckpoint]", list(attempt.skipped)),

@@ -164,6 +164,7 @@ class AttemptSummary(TypedDict):
     `resume_verified` says whether its weights then equalled those at the save, and is null if they were not compared.
     `resume_checks` says the same of each part that was compared: `weights`, `optimizer` and `data`. Its `state`
     is false if a resume risk names anything else.
+    `global_batches` has the old and the new global batch if it resumed with another one, and is otherwise empty.
     `started_over` says that it trained from the beginning, although there was a checkpoint.
     `lost_work` says that zrun saw it begin at step 1 after an earlier attempt had trained, whatever had been saved.
     `watched` is false if its ranks left the work to other processes, so that its steps are unknown.
@@ -182,6 +183,7 @@ class AttemptSummary(TypedDict):
     resumed_step: NotRequired[int | None]
     resume_verified: NotRequired[bool | None]
     resume_checks: NotRequired[dict[str, bool]]
+    global_batches: NotRequired[list[int]]
     cause: str | None
     began_because: str | None
     skipped: list[SkippedCheckpoint]

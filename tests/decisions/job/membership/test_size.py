@@ -3,10 +3,10 @@
 import pytest
 from tests.decisions.playbook import After, asks, committed, fails, heard, raised, running, silent, started
 
-from zrun.decisions.events import ScriptSaved
+from zrun.decisions.events import ProtectionReported, ScriptSaved
 from zrun.decisions.transitions import Stage
 from zrun.spec.job import JobSpec, Placement
-from zrun.wire.report import MemoryCopy, ScriptSave
+from zrun.wire.report import MemoryCopy, Protection, ScriptSave
 
 
 def elastic(**more):
@@ -57,3 +57,13 @@ def test_a_job_gives_up_an_allocation_that_is_too_small_also_after_a_resume():
     play.given(asks("resume"), heard("a", boot="a2"), After(10))
     assert (play.job.stage, play.job.attempt) == (Stage.WAITING, 1)
     assert play.given(After(301)).done().stage is Stage.PREEMPTED
+
+
+def test_a_job_whose_ranks_read_their_own_streams_waits_once_it_has_a_position():
+    stream = ProtectionReported(1, Protection("zrun", "framework", ranks=4))
+    assert lose_a_node(stream).done().current.nodes == ("a",)
+
+    play = lose_a_node(stream, committed(1, 70))
+    assert play.job.stage is Stage.RETRYING
+    assert "each rank reads its own stream" in play.job.reason
+    assert play.given(heard("c")).done().current.nodes == ("a", "c")

@@ -2,6 +2,8 @@
 
 zrun's own state loads on any number of ranks, but a script's checkpoint may not. The job leaves the size of such a
 checkpoint only if zrun's state is recent enough to stand in for it. The ranks choose their source by the same rule.
+
+A stream that each rank reads for itself has no position on another number of ranks, so its job keeps its size too.
 """
 
 from msgspec import structs
@@ -15,6 +17,26 @@ from zrun.spec.job import JobSpec
 
 def required_nodes(job: Job) -> int | None:
     """Return the number of nodes that the next attempt needs, or None if its whole range will do."""
+    return _nodes_for_checkpoint(job) or _nodes_for_stream(job)
+
+
+def _nodes_for_stream(job: Job) -> int | None:
+    spec = job.spec
+    if spec is None or spec.nodes_min >= spec.nodes_max or spec.checkpoint.resume == "never":
+        return None
+    reader = next((attempt for attempt in reversed(job.attempts) if attempt.protection is not None), None)
+    if reader is None or reader.protection is None or not reader.protection.ranks:
+        return None
+
+    nodes = _count_nodes(spec, reader, reader.protection.ranks)
+    is_discarded = job.fresh and reader.number <= job.launched_after
+    has_position = job.script_save is not None or _find_state_step(job, nodes) > 0
+    if is_discarded or not has_position or not spec.nodes_min <= nodes <= spec.nodes_max:
+        return None
+    return nodes
+
+
+def _nodes_for_checkpoint(job: Job) -> int | None:
     spec = job.spec
     saved = job.script_save
     if spec is None or spec.nodes_min >= spec.nodes_max or saved is None or not saved.save.ranks:
@@ -42,7 +64,9 @@ def narrow_range(job: Job, spec: JobSpec) -> JobSpec:
 
 def describe_requirement(job: Job) -> str:
     """Say why the job cannot use its range of nodes, or return ""."""
-    if job.script_save is None or required_nodes(job) is None:
+    if _nodes_for_stream(job) is not None:
+        return "each rank reads its own stream, so another number of ranks would repeat and omit samples"
+    if job.script_save is None or _nodes_for_checkpoint(job) is None:
         return ""
     save = job.script_save.save
     return f"the checkpoint of step {save.step} loads only on {save.ranks} ranks, and zrun has no recent state"

@@ -1,0 +1,142 @@
+"""Describes how a loader deals its samples out to the ranks, and rotates their order for one epoch.
+
+The order is the same on any number of ranks if torch's DistributedSampler or Accelerate does the dealing. Of any other
+loader, zrun knows only that each rank keeps its own order while the ranks stay the same.
+"""
+
+import copy
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from itertools import chain, cycle, islice
+from typing import Any, Final
+
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, SequentialSampler
+
+from zrun.core.hooks.patches import Patches, acquire, is_on
+from zrun.state.data.passes import layers, length_of, unwrap
+from zrun.state.resize.arithmetic import Batching
+from zrun.watch.rank.context import current_rank
+
+_FEATURE: Final = "sample-order"
+
+
+def describe(loader: Any, replicas: int, accumulation: int, length: int | None) -> Batching:
+    """Describe a loader of which each epoch reads `length` batches, for that many data-parallel `replicas`."""
+    unknown = Batching(current_rank().world_size, replicas, accumulation, length, counts_samples=False)
+    base = _find_base(loader)
+    if base is None:
+        return unknown
+
+    dealer = _find_accelerate_dealer(loader)
+    batch_sampler = _find_batch_sampler(base)
+    if batch_sampler is None:
+        return unknown
+
+    sampler = batch_sampler.sampler
+    if dealer is not None:
+        replicas = 1 if dealer.split_batches else getattr(dealer, "num_processes", replicas)
+    elif isinstance(sampler, DistributedSampler):
+        replicas = sampler.num_replicas
+    batch = batch_sampler.batch_size * replicas
+
+    if dealer is base.dataset:
+        batch = dealer.batch_size * replicas  # with split_batches, the loader's own size is already divided
+        order = _name_stream(base, batch)
+    elif isinstance(base.dataset, IterableDataset):
+        order = _name_stream(base, batch_sampler.batch_size)
+    else:
+        order = _name_sampler(sampler)
+    if dealer is None and type(sampler) is not DistributedSampler and replicas > 1:
+        order += f" on each of {replicas} ranks"
+
+    padding = 0
+    if length is not None and length == length_of(loader) and is_on(_FEATURE) and not batch_sampler.drop_last:
+        if dealer is None and type(sampler) is DistributedSampler:
+            padding = max(0, sampler.total_size - (length_of(sampler.dataset) or 0))
+        elif getattr(dealer, "even_batches", False) and type(batch_sampler) is BatchSampler:
+            padding = length * batch - len(sampler)
+    return replace(unknown, batch=batch, padding=padding, order=order, counts_samples=True)
+
+
+def needs_same_ranks(loader: Any) -> bool:
+    """Return whether this is a stream that another number of ranks cannot continue at the same sample."""
+    base = _find_base(loader)
+    if base is None:
+        return isinstance(loader, IterableDataset)
+    if not isinstance(base.dataset, IterableDataset):
+        return False
+
+    dealer = _find_accelerate_dealer(loader)
+    return dealer is None or (dealer is base.dataset and base.num_workers > 1)
+
+
+def _find_base(loader: Any) -> Any:
+    if layers(loader) and isinstance(unwrap(loader), DataLoader):
+        return unwrap(loader)
+    return None
+
+
+def _find_accelerate_dealer(loader: Any) -> Any:
+    """Return the DataLoaderDispatcher, BatchSamplerShard or IterableDatasetShard, or None."""
+    base = unwrap(loader)
+    for part in (layers(loader)[-1], base.batch_sampler, base.dataset):
+        if type(part).__module__ == "accelerate.data_loader" and "split_batches" in vars(part):
+            return part
+    return None
+
+
+def _find_batch_sampler(base: Any) -> Any:
+    """Return the sampler that cuts the order into batches of one size, or None."""
+    batch_sampler = base.batch_sampler
+    if type(batch_sampler).__module__ == "accelerate.data_loader":
+        batch_sampler = batch_sampler.batch_sampler
+    is_of_torch = type(batch_sampler).__module__.startswith(("torch.", "torchdata."))
+    if isinstance(batch_sampler, BatchSampler) and is_of_torch:
+        return batch_sampler
+    return None
+
+
+def _name_stream(base: Any, turn: int) -> str:
+    """Several workers take turns, each with that many samples."""
+    if base.num_workers > 1:
+        return f"stream of {base.num_workers} workers, {turn} at a time"
+    return "stream"
+
+
+def _name_sampler(sampler: Any) -> str:
+    if type(sampler) is SequentialSampler:
+        return f"{len(sampler)} in sequence"
+    if type(sampler) is DistributedSampler:
+        order = f"with seed {sampler.seed}" if sampler.shuffle else "in sequence"
+        return f"{length_of(sampler.dataset)} {order}"
+    # A sampler that groups by length has a batch size of its own.
+    return f"{length_of(sampler)} from {type(sampler).__name__}, grouped by {getattr(sampler, 'batch_size', 1)}"
+
+
+def rotate(loader: Any, offset: int) -> Patches | None:
+    """Move the last `offset` samples of the loader's order to its front, until the result is removed."""
+    patches = acquire(_FEATURE)
+    if patches is None:
+        return None
+    batch_sampler = _find_batch_sampler(unwrap(loader))
+
+    def rotate_batches(original: Callable[[Any], Iterator[Any]], instance: Any) -> Iterator[Any]:
+        if instance is not batch_sampler:
+            return original(instance)
+        order = list(chain.from_iterable(original(instance)))
+        return original(BatchSampler(order[-offset:] + order[:-offset], instance.batch_size, drop_last=False))
+
+    def rotate_shares(original: Callable[[Any], Iterator[Any]], instance: Any) -> Iterator[Any]:
+        if instance is not batch_sampler.sampler:
+            return original(instance)
+        whole = copy.copy(instance)
+        vars(whole).update(num_replicas=1, rank=0, num_samples=len(whole.dataset), total_size=len(whole.dataset))
+        order = list(original(whole))
+        padded = cycle(order[-offset:] + order[:-offset])
+        return islice(padded, instance.rank, instance.total_size, instance.num_replicas)
+
+    if _find_accelerate_dealer(loader) is None:
+        patches.around("DistributedSampler.__iter__", rotate_shares)
+    else:
+        patches.around("BatchSampler.__iter__", rotate_batches)
+    return patches

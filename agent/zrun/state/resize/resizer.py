@@ -1,0 +1,169 @@
+"""Carries a training's place in its data and in its schedule over to another global batch, and reports that."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, replace
+from typing import TYPE_CHECKING, Any
+
+from zrun.restart.verify.results import Risk
+from zrun.restart.verify.verification import verifier_of
+from zrun.state.resize import arithmetic, dealing
+from zrun.state.resize.arithmetic import Batching, Lead, Position
+from zrun.state.resize.schedules import Schedule, find_schedules
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import training_of
+
+if TYPE_CHECKING:
+    from zrun.core.hooks.patches import Patches
+
+
+class Resizer:
+    """Belongs to one training on one rank. No method is collective. The loop calls:
+
+        load                in a resume, with the `record` of the save
+        note_schedulers     before their state is loaded
+        plan                once the loader exists; it changes nothing but `position`, so it may be repeated
+        begin               after the restore; the loop then seeks to `position` as in any resume
+        begin_epoch, follow, record, close
+
+    A resize lasts: its shift, its offset and the leads of its schedules are in every later record, and apply again
+    after an ordinary restart. A save of an earlier release has no record, and `saved` is then None.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self.saved: Position | None = None
+        self.position = Position(Batching(0, 0))
+        """Where this attempt begins."""
+        self._rank = rank
+        self._guard = Guard("the move of the learning rate schedule", rank.warn)
+        self._schedules: list[Schedule] = []
+        self._leads: list[Any] = []
+        self._fields: dict[str, Any] = {}
+        self._rotation: Patches | None = None
+        self._varies = False
+        """The script changes its batch size or accumulation while it trains, so only other ranks are a resize."""
+
+    @property
+    def is_resized(self) -> bool:
+        return self.saved is not None and not self.position.batching.has_size_of(self.saved.batching)
+
+    @property
+    def keeps_order(self) -> bool:
+        return self.saved is not None and arithmetic.has_same_order(self.saved.batching, self.position.batching)
+
+    def load(self, record: Mapping[str, Any] | None, step: int) -> None:
+        if record is not None:
+            fields = {name: record[name] for name in ("limit", "epoch", "batches", "offset", "shift")}
+            self.saved = Position(Batching(**record["batching"]), step=step, **fields)
+            self._leads = record["leads"]
+            self._varies = record["varies"]
+
+    def note_schedulers(self, schedulers: Iterable[Any]) -> None:
+        with self._guard:
+            self._schedules = find_schedules(schedulers)
+
+    def plan(self, batching: Batching, limit: int | None) -> Position:
+        """Return the position at which the training continues. `limit` is the script's `max_steps`, if it has one."""
+        if self.saved is None:
+            self.position = Position(batching, limit)
+        else:
+            if self._varies and batching.ranks == self.saved.batching.ranks:
+                self.saved = replace(self.saved, batching=batching)
+            self.position = arithmetic.carry_over(self.saved, batching, limit)
+        self._fields = {"batching": asdict(batching), "limit": limit, "shift": self.position.shift}
+        return self.position
+
+    def begin(self, loaders: Sequence[Any], planned_steps: int | None) -> None:
+        """Adapt the order and the schedules. `planned_steps` is the training's length as the script computes it."""
+        protection = training_of(self._rank).protection
+        protection.has_split_stream = any(map(dealing.needs_same_ranks, loaders))
+        protection.is_due = True
+        if self.saved is None:
+            return
+
+        if self.position.offset:
+            self._rotation = dealing.rotate(loaders[0], self.position.offset)
+        for schedule, lead in zip(self._schedules, self._leads, strict=False):
+            schedule.lead = None if lead is None else Lead(*lead)
+
+        if self.is_resized:
+            verifier_of(self._rank).expect_other_steps()
+            self._report(self.saved)
+            for schedule in self._schedules:
+                self._move_schedule(schedule, self.saved, planned_steps)
+
+        for schedule in self._schedules:
+            schedule.apply_lead()
+        self._leads = [schedule.lead and list(schedule.lead) for schedule in self._schedules]
+
+    def _move_schedule(self, schedule: Schedule, saved: Position, planned_steps: int | None) -> None:
+        counts_epochs = schedule.count <= saved.epoch + 1 and schedule.count < saved.planned_step
+        if counts_epochs or not saved.planned_step:
+            return
+
+        pace = schedule.count / saved.planned_step  # below 1 if the script accumulates by itself
+        target = round(pace * self.position.planned_step)
+        end = None if planned_steps is None else round(pace * planned_steps)
+        if not self._guard.wrap(schedule.move)(target, end):
+            self._rank.report_risk(
+                Risk.INEXACT_RESUME,
+                f"zrun could not fit {type(schedule.scheduler).__name__} to the new global batch, so the learning "
+                "rate may jump, or end its schedule at another time than the training",
+                "Keep the global batch, by changing the accumulation or the batch size along with the ranks.",
+            )
+
+    def _report(self, saved: Position) -> None:
+        position = self.position
+        old = saved.batching
+        new = position.batching
+        unit = "samples" if new.counts_samples else "batches"
+        uncertain = arithmetic.count_uncertain(saved, position)
+
+        if old.global_batch != new.global_batch and self._rank.rank == 0:
+            message = f"the global batch changes from {old.global_batch} to {new.global_batch} {unit}"
+            if saved.samples and self.keeps_order and not saved.ends_epoch:
+                message += f"; epoch {saved.epoch} continues after {position.samples} of its {unit}"
+                if position.samples < saved.samples:
+                    message += f", and repeats {saved.samples - position.samples} to fill a step"
+            if position.limit is not None:
+                message += f"; the last step is {position.limit + position.shift}"
+            self._rank.say(message)
+            if old.counts_samples and new.counts_samples:
+                training_of(self._rank).protection.global_batches = [old.global_batch, new.global_batch]
+
+        if uncertain:
+            self._rank.report_risk(
+                Risk.INEXACT_RESUME,
+                f"the data cannot be dealt out again at the new size, so epoch {saved.epoch} may repeat up to "
+                f"{uncertain} {unit} and omit as many",
+                f"Keep the number of ranks ({old.ranks}) and the batch size, or let a DistributedSampler, Accelerate "
+                "or zrun's Loader divide the data.",
+            )
+
+    def begin_epoch(self, epoch: int) -> None:
+        if epoch != self.position.epoch:
+            self._end_rotation()
+
+    def follow(self, batching: Batching) -> None:
+        """Note the present batching, if the script can change it while it trains."""
+        if self._fields:
+            self._varies |= not batching.has_size_of(self.position.batching)
+            self._fields["batching"] = asdict(batching)
+
+    def record(self, epoch: int, batches: int) -> dict[str, Any] | None:
+        """Return the JSON that a save needs after this many batches of the epoch. None before `plan`."""
+        if not self._fields:
+            return None
+        offset = self.position.offset if epoch == self.position.epoch else 0
+        place = {"epoch": epoch, "batches": batches, "offset": offset}
+        return self._fields | place | {"leads": self._leads, "varies": self._varies}
+
+    def close(self) -> None:
+        """Let go of the script's objects."""
+        self._end_rotation()
+        self._schedules = []
+
+    def _end_rotation(self) -> None:
+        if self._rotation is not None:
+            self._rotation.remove()
+            self._rotation = None

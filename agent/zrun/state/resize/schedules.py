@@ -1,0 +1,211 @@
+"""Continues a learning rate schedule without a jump, although the script has built it for another number of steps.
+
+The restored scheduler counts steps of the old size. So it goes to the point at which the schedule that the script has
+built now gives the saved rate. That point lies between the old count, for a part of fixed length such as a warm-up,
+and the same share of the training. A schedule that does not depend on the size stays where it is.
+"""
+
+import math
+import warnings
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Final
+
+import torch
+from torch.optim.lr_scheduler import LambdaLR, ReduceLROnPlateau
+from torch.utils._pytree import tree_map_only
+
+from zrun.state.resize.arithmetic import Lead, find_rate
+
+_ROUNDING_STEPS: Final = 2
+_RATE_TOLERANCE: Final = 0.05
+"""For a peak that falls between two steps of the new schedule."""
+
+
+def find_schedules(schedulers: Iterable[Any]) -> list["Schedule"]:
+    """Return those that go by a count of steps. Call before their state is loaded."""
+    schedules = []
+    for outer in schedulers:
+        scheduler = getattr(outer, "scheduler", outer)  # Accelerate's wrapper
+        has_count = hasattr(scheduler, "last_epoch") or hasattr(scheduler, "last_batch_iteration")
+        if isinstance(scheduler, LambdaLR) and type(scheduler).get_lr is LambdaLR.get_lr:
+            schedules.append(Schedule(scheduler))
+        elif has_count and hasattr(scheduler, "optimizer") and not isinstance(scheduler, ReduceLROnPlateau):
+            schedules.append(SteppedSchedule(scheduler))
+    return schedules
+
+
+class Schedule:
+    """A LambdaLR, which can be read at any point. It takes the new count, and a `lead` makes up for the rest."""
+
+    def __init__(self, scheduler: Any) -> None:
+        self.scheduler = scheduler
+        self.lead: Lead | None = None
+
+    @property
+    def count(self) -> int:
+        if hasattr(self.scheduler, "last_epoch"):
+            return int(self.scheduler.last_epoch)
+        return int(self.scheduler.last_batch_iteration) + 1  # DeepSpeed's
+
+    def move(self, target: int, end: int | None) -> bool:
+        """Continue near the count `target`, of `end` in all. Return False if no point there has the saved rate."""
+        scheduler = self.scheduler
+        saved_rates = [float(rate) for rate in scheduler.get_last_lr()]
+        group = saved_rates.index(max(saved_rates))
+        old_point = self.count if self.lead is None else self.lead.locate(self.count)
+
+        def rate_at(point: float) -> float:
+            return float(scheduler.base_lrs[group] * _interpolate(scheduler.lr_lambdas[group], point))
+
+        counts = _counts_between(old_point, target)
+        rates = _collect(map(rate_at, counts))
+        point = _find_point(rates, saved_rates[group], target - counts.start)
+        if point is None:
+            return False
+
+        point += counts.start
+        # Most schedules have a warm-up of fixed length, so only a later part shows that the whole is fixed.
+        is_fixed = math.isclose(point, old_point) and rate_at(point + 1) <= rate_at(point)
+        if is_fixed or (end is not None and max(point, target) >= end):
+            end = None
+        scheduler.last_epoch = target
+        self.lead = None if point == target else Lead(point - target, target, end)
+        return True
+
+    def apply_lead(self) -> None:
+        """Call once in each attempt, because the script builds the functions again."""
+        if self.lead is not None and isinstance(self.scheduler, LambdaLR):
+            functions = self.scheduler.lr_lambdas
+            self.scheduler.lr_lambdas = [partial(_read_ahead, function, self.lead) for function in functions]
+
+
+class SteppedSchedule(Schedule):
+    """Any other scheduler. Its saved state includes its old length, so it is stepped again from its built state."""
+
+    def __init__(self, scheduler: Any) -> None:
+        super().__init__(scheduler)
+        self._built_count = self.count
+        self._built_state = _copy(scheduler.state_dict())
+        self._built_groups = self._read_groups()
+
+    def move(self, target: int, end: int | None) -> bool:  # noqa: ARG002
+        saved_state = _copy(self.scheduler.state_dict())
+        saved_groups = self._read_groups()
+        is_moved = False
+        try:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # about steps without the optimizer's
+                is_moved = not self._built_count and self._step_to_rate(target, saved_state, saved_groups)
+        finally:
+            self._write_groups(saved_groups)
+            if not is_moved:
+                self.scheduler.load_state_dict(saved_state)
+        return is_moved
+
+    def _step_to_rate(self, target: int, saved_state: Any, saved_groups: list[dict[str, Any]]) -> bool:
+        old_count = self.count
+        saved_rate = self._rate()
+        counts = _counts_between(old_count, target)
+
+        self._rewind(saved_state, saved_groups)
+        rates = _collect(map(self._step_until, counts))
+        point = _find_point(rates, saved_rate, target - counts.start)
+
+        self._rewind(saved_state, saved_groups)
+        has_old_rate = any(math.isclose(rate, saved_rate) for rate in _collect(map(self._step_until, [old_count])))
+        if has_old_rate and self.scheduler.state_dict() == saved_state:
+            return True
+        if point is None:
+            return False
+
+        count = counts.start + round(point)
+        if abs(count - target) <= _ROUNDING_STEPS:  # OneCycleLR raises if it gets one step too many
+            count = target
+        self._rewind(saved_state, saved_groups)
+        self._step_until(count)
+        return True
+
+    def _rewind(self, saved_state: Any, saved_groups: list[dict[str, Any]]) -> None:
+        """Return to count 0. A base rate that the script now scales by the ranks has no effect, as in any resume."""
+        state = _copy(self._built_state)
+        _keep_base_rates(state, saved_state)
+        self.scheduler.load_state_dict(state)
+
+        groups = []
+        for built, saved in zip(self._built_groups, saved_groups, strict=True):
+            scale = saved["initial_lr"] / built["initial_lr"] if built.get("initial_lr") else 1
+            groups.append({"lr": built["lr"] * scale})
+        self._write_groups(groups)
+
+    def _step_until(self, count: int) -> float:
+        for _ in range(count - self.count):
+            self.scheduler.step()
+        return self._rate()
+
+    def _rate(self) -> float:
+        return max(float(group["lr"]) for group in self.scheduler.optimizer.param_groups)
+
+    def _read_groups(self) -> list[dict[str, Any]]:
+        names = ("lr", "initial_lr", "momentum", "betas")
+        groups = self.scheduler.optimizer.param_groups
+        return [{name: _copy(group[name]) for name in names if name in group} for group in groups]
+
+    def _write_groups(self, settings: list[dict[str, Any]]) -> None:
+        for group, values in zip(self.scheduler.optimizer.param_groups, settings, strict=True):
+            for name, value in values.items():
+                if isinstance(group[name], torch.Tensor):
+                    group[name].fill_(value)
+                else:
+                    group[name] = value
+
+
+def _counts_between(old_point: float, target: int) -> range:
+    first = math.floor(min(old_point, target)) - _ROUNDING_STEPS
+    last = math.ceil(max(old_point, target)) + _ROUNDING_STEPS
+    return range(max(0, first), last + 1)
+
+
+def _collect(rates: Iterable[float]) -> list[float]:
+    """Stop at the schedule's end, beyond which it may raise, or give a complex number."""
+    collected = []
+    try:
+        for rate in rates:
+            collected.append(rate)  # noqa: PERF402 - those before an error count
+    except (ValueError, LookupError, ArithmeticError, AssertionError, TypeError):
+        pass
+    return collected
+
+
+def _find_point(rates: list[float], rate: float, preferred: int) -> float | None:
+    point = find_rate(rates, rate, preferred)
+    if point is None and rates:
+        closest = min(rates, key=lambda other: abs(other - rate))
+        if math.isclose(closest, rate, rel_tol=_RATE_TOLERANCE):
+            return find_rate(rates, closest, preferred)
+    return point
+
+
+def _read_ahead(function: Callable[[int], float], lead: Lead, count: int) -> float:
+    return _interpolate(function, lead.locate(count))
+
+
+def _interpolate(function: Callable[[int], float], point: float) -> float:
+    """The script's function may accept only whole numbers."""
+    count = math.floor(point)
+    value = function(count)
+    if point == count:
+        return value
+    return value + (point - count) * (function(count + 1) - value)
+
+
+def _keep_base_rates(state: dict[str, Any], saved: dict[str, Any]) -> None:
+    if "base_lrs" in saved:
+        state["base_lrs"] = _copy(saved["base_lrs"])
+    for inner, saved_inner in zip(state.get("_schedulers", ()), saved.get("_schedulers", ()), strict=False):
+        _keep_base_rates(inner, saved_inner)
+
+
+def _copy(value: Any) -> Any:
+    """Copy containers and tensors, but no other object that a scheduler refers to."""
+    return tree_map_only(torch.Tensor, torch.Tensor.clone, value)
