@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
-from types import FunctionType, SimpleNamespace
+from types import FunctionType, MethodType, SimpleNamespace
 from typing import Any, Final
 from zlib import crc32
 
@@ -99,6 +99,11 @@ def _names_by_member(base: type) -> dict[str, set[str]]:
             if is_frameworks == (module_of(function).partition(".")[0] in FRAMEWORKS):
                 found[name] |= names_in(function)
     return found
+
+
+def _is_own_method(owner: Any, key: str, value: Any) -> bool:
+    """Whether the attribute only repeats the class's method, as `forward` does once Lightning has redirected it."""
+    return type(value) is MethodType and value.__self__ is owner and value.__func__ is getattr(type(owner), key, None)
 
 
 class _Names:
@@ -192,6 +197,8 @@ class Attributes:
         is_saved_elsewhere = self._knows_metrics and id(owner) in self._known
         declared = _metric_states(owner) if is_module and not is_saved_elsewhere else ()
         for key, value in attributes.items():
+            if _is_own_method(owner, key, value):
+                continue
             if key in declared:
                 counts = True
             elif is_module:  # wrappers and engines put attributes of their own on any module
