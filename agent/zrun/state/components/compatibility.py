@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from zrun.formats.checkpoint.manifest import Manifest, without_rank
+from zrun.state.resize.arithmetic import Batching, Position, limit_follows_size
 
 _NOT_COMPONENTS: Final = ("progress",)
 _STAGE: Final = re.compile(r":stage-\d+-of-\d+\Z")
@@ -47,8 +48,22 @@ def find_differences(
     found += _compare_classes(layout.stateful, manifest)
     for name, kind in layout.optimizers.items():
         found += _compare_optimizer(name, kind, layout.groups[name], manifest, names_too="parameters" not in allowed)
-    found += _compare_fingerprints(fingerprint, manifest.fingerprint)
-    return found
+
+    free_keys = {"batching", "total_steps"} if _has_scaled_total(fingerprint, manifest) else {"batching"}
+    differences = _compare_fingerprints(fingerprint, manifest.fingerprint)
+    return found + [difference for difference in differences if difference.key not in free_keys]
+
+
+def _has_scaled_total(fingerprint: Mapping[str, Any], manifest: Manifest) -> bool:
+    """Return whether a Session's `total_steps` stands for the same samples as before, at another global batch."""
+    saved = manifest.fingerprint
+    if not (saved.get("batching") and fingerprint.get("batching") and fingerprint.get("total_steps")):
+        return False
+
+    old = Batching(**saved["batching"])
+    new = Batching(**fingerprint["batching"])
+    position = Position(old, saved.get("total_steps"), epoch=manifest.cursor.get("epoch", 0))
+    return old.global_batch != new.global_batch and limit_follows_size(position, new, fingerprint["total_steps"])
 
 
 def _saved_components(manifest: Manifest) -> set[str]:

@@ -91,7 +91,7 @@ def carry_over(saved: Position, batching: Batching, limit: int | None) -> Positi
     if not batching.has_size_of(saved.batching):
         batches, offset = _find_batch(saved, batching)
         position = replace(position, batches=batches, offset=offset)
-        if limit is None or _limit_follows_size(saved, batching, limit):
+        if limit is None or limit_follows_size(saved, batching, limit):
             return replace(position, shift=saved.step - _find_planned_step(saved, position))
     elif batching != saved.batching:  # other data
         position = replace(position, offset=0)
@@ -125,7 +125,7 @@ def _find_batch(saved: Position, new: Batching) -> tuple[int, int]:
     return steps * new.accumulation, 0
 
 
-def _limit_follows_size(saved: Position, new: Batching, limit: int) -> bool:
+def limit_follows_size(saved: Position, new: Batching, limit: int) -> bool:
     """Return whether the new limit stands for as many samples as the old one, apart from rounding in each epoch."""
     if saved.limit is None or saved.limit == limit:
         return False

@@ -103,7 +103,10 @@ class Resizer:
 
         pace = schedule.count / saved.planned_step  # below 1 if the script accumulates by itself
         target = round(pace * self.position.planned_step)
-        end = None if planned_steps is None else round(pace * planned_steps)
+        # Epochs give no last step to a script that leaves them early, or that has several optimizers.
+        end = None
+        if planned_steps is not None and (saved.limit is not None or saved.step_in_data == saved.planned_step):
+            end = round(pace * planned_steps)
         if not self._guard.wrap(schedule.move)(target, end):
             self._rank.report_risk(
                 Risk.INEXACT_RESUME,

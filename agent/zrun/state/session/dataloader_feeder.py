@@ -6,6 +6,7 @@ the start of that epoch, which reproduces its order, and the consumed batches ar
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import asdict
 from functools import partial
 from typing import Any, Final
 
@@ -130,7 +131,8 @@ class DataLoaderFeeder(Feeder):
             self._risk(f"{type(self._base).__name__} overrides __iter__ and may keep state", "use a plain DataLoader")
         elif not self._indexed and getattr(self._base, "persistent_workers", False):
             self._risk("persistent workers carry a stream's state across epochs", "set persistent_workers=False")
-        return {"data": self._fingerprint, "order": self.kind}
+        self._batching = dealing.describe(self._loader, replica.size, 1, self.length)
+        return {"data": self._fingerprint, "order": self.kind, "batching": asdict(self._batching)}
 
     def _risk(self, what: str, hint: str) -> None:
         self._context.report_risk(Risk.INEXACT_RESUME, what, hint)
@@ -174,8 +176,7 @@ class DataLoaderFeeder(Feeder):
         self._planned_steps = planned_steps
 
     def _begin_resizer(self) -> None:
-        batching = dealing.describe(self._loader, self._replica.size, 1, self.length)
-        self.added_steps = self._resizer.plan(batching, self._limit).shift
+        self.added_steps = self._resizer.plan(self._batching, self._limit).shift
         self._resizer.begin([self._loader], self._planned_steps)
 
     def seek(self, progress: Progress | None) -> None:
