@@ -22,7 +22,7 @@ class FitResize:
     script has computed that from the size.
 
     Lightning's own checkpoint has those counters, but its loader begins the epoch again. zrun skips to the position
-    only with torch's own samplers, because a script may restore any other by itself.
+    only from a resize on, and only with torch's own samplers, because a script may restore any other by itself.
     """
 
     def __init__(self, trainer: Any, data: DataPosition) -> None:
@@ -118,6 +118,9 @@ class FitResize:
         position = self.resizer.position
         if has_callback and not (self.resizer.is_resized or position.offset):
             return
+        if position.batches and not (self.resizer.is_resized or position.offset or position.shift):
+            return  # the script's dataset may find its place by itself
+
         batches = trainer.fit_loop.epoch_loop.batch_progress.current.ready
         if (self._epoch, batches) == (position.epoch, position.batches) and self._can_skip():
             self._data.restart_at(batches)
