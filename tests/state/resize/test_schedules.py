@@ -98,6 +98,16 @@ def test_a_schedule_that_ignores_the_size_goes_on_by_steps(name):
     assert rates == train(FIXED[name], [(1, len(rates))])
 
 
+@pytest.mark.parametrize(("old", "new"), [(2, 3), (3, 1)])
+def test_a_final_decay_of_fixed_length_continues(old, new, risks):
+    def make_scheduler(optimizer, steps):
+        return lr_scheduler.LambdaLR(optimizer, lambda step: min(1, (steps - step) / 40))
+
+    rates = train(make_scheduler, [(old, 570), (new, SAMPLES)])
+    assert largest_change([*rates, 0]) < 1.6 / 40
+    assert risks == []
+
+
 def test_a_base_rate_that_is_scaled_by_the_ranks_causes_no_jump():
     attempts = [(2, 30), (3, SAMPLES)]
     assert train(warm_cosine, attempts, lambda ranks: ranks / 2) == pytest.approx(train(warm_cosine, attempts))

@@ -1,8 +1,8 @@
 """Continues a learning rate schedule without a jump, although the script has built it for another number of steps.
 
 The restored scheduler counts steps of the old size. So it goes to the point at which the schedule that the script has
-built now gives the saved rate. That point lies between the old count, for a part of fixed length such as a warm-up,
-and the same share of the training. A schedule that does not depend on the size stays where it is.
+built now gives the saved rate. That point is at the same share of the training, unless a part such as a warm-up has a
+fixed length. A schedule that does not depend on the size stays where it is.
 """
 
 import math
@@ -58,10 +58,12 @@ class Schedule:
         def rate_at(point: float) -> float:
             return float(scheduler.base_lrs[group] * _interpolate(scheduler.lr_lambdas[group], point))
 
-        counts = _counts_between(old_point, target)
+        counts = _counts_to_search(old_point, target, end)
         rates = _collect(map(rate_at, counts))
         point = _find_point(rates, saved_rates[group], target - counts.start)
         if point is None:
+            scheduler.last_epoch = target
+            self.lead = None
             return False
 
         point += counts.start
@@ -89,24 +91,24 @@ class SteppedSchedule(Schedule):
         self._built_state = _copy(scheduler.state_dict())
         self._built_groups = self._read_groups()
 
-    def move(self, target: int, end: int | None) -> bool:  # noqa: ARG002
+    def move(self, target: int, end: int | None) -> bool:
         saved_state = _copy(self.scheduler.state_dict())
         saved_groups = self._read_groups()
         is_moved = False
         try:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")  # about steps without the optimizer's
-                is_moved = not self._built_count and self._step_to_rate(target, saved_state, saved_groups)
+                is_moved = not self._built_count and self._step_to_rate(target, end, saved_state, saved_groups)
         finally:
             self._write_groups(saved_groups)
             if not is_moved:
                 self.scheduler.load_state_dict(saved_state)
         return is_moved
 
-    def _step_to_rate(self, target: int, saved_state: Any, saved_groups: list[dict[str, Any]]) -> bool:
+    def _step_to_rate(self, target: int, end: int | None, saved_state: Any, saved_groups: list[dict[str, Any]]) -> bool:
         old_count = self.count
         saved_rate = self._rate()
-        counts = _counts_between(old_count, target)
+        counts = _counts_to_search(old_count, target, end)
 
         self._rewind(saved_state, saved_groups)
         rates = _collect(map(self._step_until, counts))
@@ -160,9 +162,12 @@ class SteppedSchedule(Schedule):
                     group[name] = value
 
 
-def _counts_between(old_point: float, target: int) -> range:
-    first = math.floor(min(old_point, target)) - _ROUNDING_STEPS
-    last = math.ceil(max(old_point, target)) + _ROUNDING_STEPS
+def _counts_to_search(old_point: float, target: int, end: int | None) -> range:
+    points = [old_point, target]
+    if end is not None and 2 * target > end:  # a final decay of fixed length has as many steps left as before
+        points.append(max(end / 2, end - (end - target) * old_point / target))
+    first = math.floor(min(points)) - _ROUNDING_STEPS
+    last = math.ceil(max(points)) + _ROUNDING_STEPS
     return range(max(0, first), last + 1)
 
 
