@@ -82,6 +82,12 @@ def test_imports_are_followed_through_local_modules(tmp_path, source, expected):
     assert imports_zrun(["-m", "train"], [str(tmp_path)]) is expected
 
 
+def test_a_torch_on_pythonpath_is_not_searched(tmp_path):
+    (tmp_path / "torch.py").write_text("import zrun")
+    (tmp_path / "train.py").write_text("import torch")
+    assert not imports_zrun([str(tmp_path / "train.py")], [str(tmp_path)])
+
+
 @pytest.fixture
 def rank(install):
     rank = RankContext(0, 1, 1, RankSettings())

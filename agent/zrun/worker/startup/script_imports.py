@@ -35,15 +35,20 @@ def imports_package(
     if follows_tools and Path(arguments[0]).parent.name == "bin":
         packages = {name.partition(".")[0] for name in _imports(Path(arguments[0]))} - sys.stdlib_module_names
     seen: set[tuple[Path, str]] = set()
+    listed = set(pending)
     for count, file in enumerate(pending):  # grows while it is read
         for name in _imports(file) if count < _MAX_FILES else ():
             top, level = name.partition(".")[0], len(name) - len(name.lstrip("."))
             if top in wanted:
                 return True
+            if top == "torch":  # on PYTHONPATH it looks local, and would use up all the files and seconds of each start
+                continue
             for root in file.absolute().parents[level - 1 : level] if level else roots if top in packages else local:
                 if (root, name) not in seen:
                     seen.add((root, name))
-                    pending.extend(source for source in _sources(root, name[level:]) if source not in pending)
+                    sources = [source for source in _sources(root, name[level:]) if source not in listed]
+                    listed.update(sources)
+                    pending.extend(sources)
     return False
 
 
