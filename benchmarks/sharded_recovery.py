@@ -13,7 +13,9 @@ later one. trainer_kills.py explains the output.
 """
 
 import argparse
+import os
 import re
+import shutil
 import signal
 import tempfile
 from pathlib import Path
@@ -22,7 +24,7 @@ from typing import Final
 from benchmarks import pairs
 from benchmarks.kills import Kill, draw_kills
 from benchmarks.trainer_kills import LAUNCHERS, Recovery, print_comparison, recover, running_job
-from tests.null_gpu.build import computing_variables
+from tests.null_gpu import build
 
 EXAMPLE: Final = Path(__file__).resolve().parents[1] / "examples/sharded"
 PLANNED_STEPS: Final = 10_000
@@ -73,6 +75,21 @@ def copy_example(folder: Path, save_steps: int) -> None:
     (folder / "train.py").write_text(FIRST_LINES + source)
 
 
+def install_null_gpu(folder: Path) -> dict[str, str]:
+    """Install its kernels like a package, and return the job's variables.
+
+    From the tests' folder they would count as the user's code, and no standby preloads a torch that imports such code.
+    """
+    packages = folder / "site-packages"
+    shutil.copytree(build.HERE / "autoload", packages)
+    shutil.copy(build.HERE / "compute.py", packages / "null_gpu.py")
+    (entry_points,) = packages.glob("*/entry_points.txt")
+    entry_points.write_text("[torch.backends]\nnull_gpu = null_gpu:install\n")
+
+    python_path = f"{build.packages(build.NEWEST)}{os.pathsep}{packages}"
+    return build.computing_variables() | {"PYTHONPATH": python_path, "NULL_GPU_DIR": str(folder)}
+
+
 def compare(options: argparse.Namespace) -> None:
     fifth = options.save_steps // 5
     earliest_step = options.saves_before * options.save_steps + 2 * fifth
@@ -82,7 +99,7 @@ def compare(options: argparse.Namespace) -> None:
     def run(launcher: str, pair: int) -> Recovery:
         with tempfile.TemporaryDirectory(prefix="zrun-bench-") as folder:
             copy_example(Path(folder), options.save_steps)
-            variables = computing_variables() | {"NULL_GPU_DIR": folder, "HF_HOME": f"{folder}/huggingface"}
+            variables = install_null_gpu(Path(folder)) | {"HF_HOME": f"{folder}/huggingface"}
             with running_job(launcher, Path(folder), 2, script, variables) as job:
                 return recover(launcher, job, Kill(earliest_step + kills[pair].steps, kills[pair].fraction))
 
