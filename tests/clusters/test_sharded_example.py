@@ -84,7 +84,15 @@ class ShardedJob:
         assert self.job.verdict["resume_risks"] == []
         assert [line for line in self.job.output().splitlines() if COMPLAINT.search(line)] == []
         self._check_batch_ids()
+        self._check_seeks()
         return self.job.verdict
+
+    def _check_seeks(self):
+        """Each restart has passed over all but the last three batches. The first two steps leave none to pass over."""
+        for number, attempt in enumerate(self.job.verdict["attempts"][1:], 2):
+            step = attempt["resumed_step"]
+            messages = [line["msg"] for line in self.job.log_lines(number, 0)]
+            assert step <= 2 or f"zrun: a seek has passed over {2 * step - 3} batches of the data" in messages, number
 
     def _check_batch_ids(self):
         """Each rank has a batch of its own in each step, and the same one in every attempt."""

@@ -10,6 +10,7 @@ to disk. A restart restores the newest copy, and returns the loaders to their po
     attributes/       the state that a script keeps in the attributes of its objects
     loaders/, data/   the position and the order of the data; Loader
     resize/           carries that position and the schedule over to another global batch
+    marks/            the states of streams and datasets, with which the data cursor in loaders/ seeks
     audit/            finds state that a resume would lack
     checkpointer.py   stores a state, through disk/ and snapshot/, which use tensors/
 

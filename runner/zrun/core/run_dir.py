@@ -149,6 +149,10 @@ class RunFolder:
         """The samples that the ranks read from the script's own DataLoader (formats/batches/records.py)."""
         return self.batches / f"attempt-{attempt}"
 
+    def data_positions(self, rank: int) -> Path:
+        """A rank's positions in the data at the framework's last checkpoints."""
+        return self.root / "positions" / f"rank-{rank}"
+
     @property
     def metrics(self) -> Path:
         return self.root / "metrics"

@@ -100,6 +100,10 @@ class Protection(msgspec.Struct, frozen=True):
     """The only number of ranks on which its stream continues at the right sample, or 0 if there is no such limit."""
     global_batches: tuple[int, ...] = ()
     """The old and the new global batch, if the attempt has resumed with another one."""
+    reread_s: int = 0
+    """About how long a resume would read data again, or 0 if that is only a moment."""
+    missing: tuple[str, ...] = ()
+    """The attributes of its datasets that change, and that a resume would not restore."""
 
 
 class MemoryCopy(msgspec.Struct, frozen=True):

@@ -117,6 +117,15 @@ def test_the_snapshot_that_was_restored_counts_while_the_job_lives():
     assert (resume_point_view(job, 0)["step"], verdict_view(job)["resume_point"]["step"]) == (25, 0)
 
 
+def test_the_cost_of_a_reread_and_a_datasets_attributes_are_named_in_advance():
+    facts = Protection("zrun", "framework", reread_s=200, missing=("Planned.cursor",))
+    point = resume_point_view(running().given(ProtectionReported(1, facts)).job, 95)
+    assert (point["reread_s"], point["missing"]) == (200, ["Planned.cursor"])
+    assert point["text"] == (
+        "resume from zrun's snapshot of step 95, without Planned.cursor, and read its data again for about 3m 20s"
+    )
+
+
 def test_a_missing_mirror_says_what_the_loss_of_a_node_would_cost():
     job = running().given(ZRUN, committed(1, 40)).job
     assert resume_point_view(job, 95, ["", ""])["missing_mirror"] is None

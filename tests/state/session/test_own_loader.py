@@ -36,6 +36,7 @@ from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.formats.checkpoint.manifest import scan
 from zrun.state.data.seeding import seed_sample
+from zrun.state.marks import track
 from zrun.watch.steps.stops import StopHandler
 from zrun.worker import Loader, Session
 
@@ -98,9 +99,10 @@ class Wrapper(IterableDataset):
 
 class SeekableStream(IterableDataset):
     position = 0
+    length = 12
 
     def __iter__(self):
-        while self.position < 12:
+        while self.position < self.length:
             READ.append(self.position)
             self.position += 1
             yield self.position
@@ -188,7 +190,22 @@ def test_resumed_loop_matches_the_loop_without_zrun(tmp_path, name):
     expected, reads = train(LOADERS[name], session=False), len(READ)
     READ.clear()
     assert train_with_crashes(tmp_path, LOADERS[name], CRASHES) == expected
-    assert len(READ) <= reads + 3 * len(CRASHES), "only the batch of a crashed step is loaded twice"
+    if name != "stateful-stream":  # the check of a seek reads as many batches as this epoch has
+        assert len(READ) <= reads + 3 * len(CRASHES), "only the batch of a crashed step is loaded twice"
+
+
+def test_a_stream_with_a_state_seeks_in_a_plain_loader(tmp_path, monkeypatch):
+    monkeypatch.setattr(track, "_TIME_SHARE", float("inf"))
+    monkeypatch.setattr(SeekableStream, "length", 90)
+
+    def make():
+        return DataLoader(SeekableStream(), 3)
+
+    expected = train(make, session=False)
+    reads = len(READ)
+    READ.clear()
+    assert train_with_crashes(tmp_path, make, [25, 55]) == expected
+    assert len(READ) <= reads + 2 * 3 * 6, "a restart loads the crashed batch again, and five for the check"
 
 
 @pytest.mark.long
@@ -554,5 +571,8 @@ def test_hugging_face_streaming_recipes(tmp_path, workers):
     for set_epoch in (True, False):
         expected = train(seeking, session=False, set_epoch=set_epoch)
         assert train_with_crashes(tmp_path / str(set_epoch), seeking, CRASHES, set_epoch=set_epoch) == expected
-    with pytest.raises(ResumeRiskError, match="yields other data"):  # its state_dict() omits the shuffle buffer
-        train_with_crashes(tmp_path / "b", lambda: stateful(stream(True)), [2])
+
+    def losing_its_buffer():
+        return stateful(stream(True))
+
+    assert train_with_crashes(tmp_path / "b", losing_its_buffer, [3]) == train(losing_its_buffer, session=False)

@@ -199,6 +199,8 @@ class AttemptRecord:
                     note.get("has_loaded"),
                     note.get("ranks", 0),
                     tuple(note.get("global_batches", ())),
+                    note.get("reread_s", 0),
+                    tuple(note.get("missing", ())),
                 )
             case RankEventKind.PRUNED:
                 self._take_pruned(note)

@@ -98,4 +98,4 @@ def resume_warnings(args: Any, dataset: Any) -> Iterator[str]:
     if getattr(args, "auto_find_batch_size", False):
         yield "auto_find_batch_size=True: a resume is exact only from the batch size that was found"
     if not hasattr(dataset, "__len__"):
-        yield "the dataset has no length: on resume, Trainer reads it again from the start and treats it as one epoch"
+        yield "the dataset has no length: without zrun, a resume reads it again from the start, as one epoch"

@@ -45,8 +45,11 @@ from zrun.restart.resume.source import Saved
 from zrun.restart.verify.results import Risk
 from zrun.state.attributes.attribute_state import AttributeState, LoadedAttributes
 from zrun.state.audit.usage import functions_of
+from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.loader_workers import OtherLoaders
 from zrun.state.loaders.reading import EpochReader
+from zrun.state.loaders.sources import is_stream
+from zrun.state.resume import checkpoint_positions
 from zrun.state.resume.managed_state import ManagedTraining, TrainingParts
 from zrun.state.resume.state_sequence import earlier_obstacle, reject_earlier_states
 from zrun.state.tensors import allowance
@@ -111,6 +114,10 @@ class ManagedLoop:
         """How many batches of the first epoch Trainer skips by itself."""
         self._plan = Plan(0, 0, 0)
         self._resuming = False
+        self._kept_position: dict[str, Any] | None = None
+        """That of Trainer's checkpoint. It applies only once Trainer skips, because a subclass may seek by itself."""
+        self._drops_batches = False
+        """The resume has no saved position, so it reads the batches that Trainer would skip."""
         self._awaited: str | None = None
         """The function with which a resumed loop is expected to find its place in the data, until it has called it."""
         self._in_epoch = False
@@ -217,7 +224,9 @@ class ManagedLoop:
             namespaces = partial(_namespaces_with, "skip_first_batches", trainer)
             self._skip = self.resize.correct_skip(self._skip, self._skipped_seeking, namespaces)
             others = OtherLoaders(partial(evaluation_loaders, trainer))
-            self._reader = EpochReader(managed.guard, trainer.callback_handler.train_dataloader, others)
+            loader = trainer.callback_handler.train_dataloader
+            cursor = Cursor([loader], managed.guard.wrap(managed.gather))
+            self._reader = EpochReader(managed.guard, loader, others, cursor)
         make_adapter = None if self._has_callback else partial(TrainerSaves, trainer)
         managed.start(self._collect, trainer.state.global_step, make_adapter)
         if self._saved is not None:
@@ -229,6 +238,8 @@ class ManagedLoop:
         else:
             with managed.guard:
                 self.resize.begin()
+                if managed.active and trainer.state.global_step:
+                    self._seek_from_checkpoint()
 
     def _has_begun_like_trainer(self) -> bool:
         """Step aside if it has not. In a resume, end the attempt instead, because Trainer has loaded no checkpoint."""
@@ -287,9 +298,7 @@ class ManagedLoop:
         self._reader.prepare(self._epoch + 1)
         # Trainer would skip more if a stream has ended in the middle of the last step's accumulation.
         if self._same_batches(saved) and self._skip >= batches > 0:
-            self._awaited = "skip_first_batches"
-            for names in _namespaces_with("skip_first_batches", self.trainer):
-                self._skipped_seeking.around("skip_first_batches", self._skip_nothing, on=names)
+            self._take_over_skipping()
             return
         self._awaited = None if self._skip else "_load_rng_state"
         self._reader.forget()
@@ -301,8 +310,41 @@ class ManagedLoop:
         elif rank.rank == 0 and self.trainer.args.ignore_data_skip:
             rank.warn("ignore_data_skip=True: a resumed epoch restarts at its first batch")
 
+    def _seek_from_checkpoint(self) -> None:
+        """After Trainer has loaded its own checkpoint, use the position that `framework_saves` has kept."""
+        reader = self._reader
+        is_resized = self._resizer.is_resized
+        epoch = self._epoch + 1
+        kept = checkpoint_positions.load(self.managed, self.trainer.state.global_step, is_resized=is_resized)
+        if kept is not None and kept["epoch"] == epoch - 1 and not self._skip:
+            reader.datasets.restore(kept["reader"]["datasets"], "now")
+        if not self._skip:
+            return
+
+        if kept is not None and kept["epoch"] == epoch and (is_resized or kept["reader"]["batches"] == self._skip):
+            self._kept_position = kept["reader"]
+        elif reader.cursor.is_used and is_stream(self.trainer.callback_handler.train_dataloader):
+            # Trainer would skip in silence, and in a copy of the loader, which the cursor does not follow.
+            self._drops_batches = True
+        else:
+            return
+        self._resuming = True
+        self._take_over_skipping()
+
+    def _take_over_skipping(self) -> None:
+        self._awaited = "skip_first_batches"
+        for names in _namespaces_with("skip_first_batches", self.trainer):
+            self._skipped_seeking.around("skip_first_batches", self._skip_nothing, on=names)
+
     def _skip_nothing(self, _original: Callable[..., Any], dataloader: Any, *_: Any, **__: Any) -> Any:
         self._awaited = None
+        if self._kept_position is not None:
+            self._reader.load_state_dict(self._kept_position)
+            self._kept_position = None
+            if self._resizer.is_resized:
+                self._reader.move_to(self._skip)
+            self._reader.prepare(self._epoch)
+            self._reader.begin_epoch()
         return dataloader
 
     def _skip_generators(self, *_: Any, **__: Any) -> None:
@@ -350,18 +392,25 @@ class ManagedLoop:
         if self._resuming:
             self._resuming = False
             self._return_to_batch(iterator)
-            self._restore_attributes(final=True)
-            self.managed.restore_generators()
+            if self._saved is not None:
+                self._restore_attributes(final=True)
+                self.managed.restore_generators()
         self._safe_point()
         return map(self._reader.read, repeat(iterator.__next__)) if self.managed.active else iterator
 
     def _return_to_batch(self, iterator: Iterator[Any]) -> None:
-        if self._awaited is None:
-            loader = self.trainer.callback_handler.train_dataloader
-            self._reader.replay(iterator, by_index="Dispatcher" not in type(loader).__name__)
-        else:  # it may have skipped the trained batches already
+        if self._awaited is not None:  # it may have skipped the trained batches already
             self._reader.forget()
             self._reader.batches = self._skip
+            self._reader.cursor.end_pass()
+        elif self._drops_batches:
+            self._reader.drop(iterator, self._skip)
+        else:
+            loader = self.trainer.callback_handler.train_dataloader
+            self._reader.seek()
+            self._reader.replay(iterator, by_index="Dispatcher" not in type(loader).__name__)
+
+        if self._awaited is not None and self._saved is not None:
             current_rank().report_risk(
                 Risk.INEXACT_RESUME,
                 self._unlike(f"resumes without {self._awaited}, so zrun does not know which batches come next"),
@@ -387,6 +436,14 @@ class ManagedLoop:
             self._state.follow_loss(args[0] if args else kwargs["tr_loss"])
             if self._attribute_state is not None and self.managed.active:
                 self._attribute_state.step_ended()
+
+    def framework_saves(self) -> None:
+        """Keep the position for the checkpoint that Trainer is about to write, unless its step number tells all."""
+        reader = self._reader
+        with self.managed.guard:
+            if self.managed.active and (reader.cursor.is_used or any(reader.datasets.survey())):
+                position = {"epoch": self._epoch, "reader": reader.state_dict()}
+                checkpoint_positions.save(self.managed, self.trainer.state.global_step, position)
 
     def logged(self) -> None:
         """Note that Trainer has logged, evaluated and saved, as far as that was due."""
@@ -438,6 +495,7 @@ class ManagedLoop:
         self._end_loading()
         self._skipped_seeking.remove()
         self._reads.remove()
+        self._reader.cursor.end_pass()
         self._resizer.close()
         self._restore_arguments()
         with suppress(ValueError):  # a forked process has no listeners

@@ -282,6 +282,8 @@ def _maybe_log_save_evaluate(original: _Original, trainer: Any, /, *args: Any, *
 @_outermost
 def _save_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     call = _call_of(trainer)
+    if (loop := _loop_of(trainer)) is not None:
+        loop.framework_saves()
     keeping_best = nullcontext() if _on.retention is None else _on.retention(trainer)
     recording = nullcontext() if call is None else call.saving()
     with keeping_best, recording:

@@ -246,6 +246,6 @@ def _resume_warnings(loaders: list[Any], done: int) -> Iterator[str]:
         if not hasattr(loader, "_index_sampler"):
             yield f"{type(loader).__name__} restarts its epoch on resume; give it state_dict() and load_state_dict()"
         elif isinstance(loader.dataset, IterableDataset):
-            yield "an iterable dataset restarts its epoch on resume; use a loader with state_dict()"
+            yield "an iterable dataset may restart its epoch on resume; use a loader with state_dict()"
         elif len(loader) < done:
             yield "a loader that was exhausted within the epoch restarts on resume; give all loaders the same length"

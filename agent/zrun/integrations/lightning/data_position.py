@@ -3,23 +3,23 @@
 # ruff: noqa: SLF001
 
 from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
 from itertools import repeat
 from types import SimpleNamespace
 from typing import Any, Final
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from zrun.core.errors import CheckpointError
 from zrun.restart.verify.results import Risk
 from zrun.state.components import rng
 from zrun.state.data.sampler_state import has_state_dict
 from zrun.state.loaders.batch_seeding import get_seeder
+from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.loader_workers import OtherLoaders, undescribed
 from zrun.state.loaders.reading import EpochReader
 from zrun.state.loaders.worker_pools import get_follower
-from zrun.state.tensors.values import encode
-from zrun.watch.guard import Guard
+from zrun.state.resume import checkpoint_positions
+from zrun.state.resume.managed_state import ManagedTraining
+from zrun.watch.objects.global_states import preserve_states
 from zrun.watch.rank.context import current_rank
 
 _ALWAYS_REREAD: Final = 3
@@ -29,18 +29,18 @@ _ALWAYS_REREAD: Final = 3
 class DataPosition:
     """An extra that follows Lightning's fetcher. `begin_epoch` and `read` are its `__iter__` and `__next__`.
 
-    Loaders with a state_dict() return to the position by themselves, as in Lightning's own resume. For the others, an
-    EpochReader repeats the epoch's shuffle and skips.
+    Each epoch has an EpochReader, which returns to the position. Their cursor lasts as long as the loaders do.
     """
 
-    def __init__(self, trainer: Any, guard: Guard) -> None:
+    def __init__(self, trainer: Any, managed: ManagedTraining) -> None:
         self.resuming = False
         """The epoch's iterator is left to `replay`."""
         self._trainer = trainer
-        self._guard = guard
+        self._managed = managed
+        self._guard = managed.guard
         get_follower()  # the sanity check may start persistent workers before the training's loader exists
         self._others = OtherLoaders(self._validation_loaders)
-        self._reader = EpochReader(guard, None)
+        self._reader = EpochReader(self._guard, None)
         self._at_first_read: dict[str, Any] | None = None
         """A sampler may shuffle only then, and in epoch 0 hooks run between `__iter__` and that read."""
         self._replaying = False
@@ -72,7 +72,15 @@ class DataPosition:
     def _new_reader(self) -> EpochReader:
         loaders = self.loaders
         together = loaders[0] if len(loaders) == 1 else SimpleNamespace(loaders=loaders)
-        return EpochReader(self._guard, together, self._others)
+        cursor = self._reader.cursor
+        cursor.end_pass()
+        if list(map(id, cursor.loaders)) != list(map(id, loaders)):
+            cursor = Cursor(loaders, self._guard.wrap(self._managed.gather))
+        return EpochReader(self._guard, together, self._others, cursor)
+
+    def end_pass(self) -> None:
+        """Let the streams begin their next pass as if no seek had been made."""
+        self._reader.cursor.end_pass()
 
     def begin_epoch(self, original: Callable[[], Any]) -> Any:
         if self.resuming and self._fetcher.iterator is not None:
@@ -102,20 +110,38 @@ class DataPosition:
         return {
             "reader": self._reader.state_dict(),
             "at_first_read": self._at_first_read,
-            "own": self._own_states(),
             "fetched": [self._fetcher.fetched, self._fetcher.done],
             "batching": [self._trainer.world_size, loop.max_batches],
             "reloaded": loop._last_train_dl_reload_epoch,
         }
 
-    def _own_states(self) -> dict[str, Any] | None:
-        """They are ahead by the batch that the fetcher has read from a loader without a length."""
-        if all(map(has_state_dict, self.loaders)):
-            states = {"loaders": [loader.state_dict() for loader in self.loaders], "ahead": self._fetcher.batches}
-            with suppress(CheckpointError):
-                encode(states, "", {})
-                return states
-        return None
+    def keep_for_checkpoint(self) -> None:
+        """Keep the position for the checkpoint that Lightning is about to write, if only zrun can seek to it."""
+        trainer = self._trainer
+        if not self._reader.cursor.is_used or self._fetcher is None or self._fetcher.done:
+            return
+        position = self.state_dict()
+        can_seek = all(stream.get("mark") for stream in position["reader"]["streams"])
+        if can_seek and not any(map(has_state_dict, self.loaders)):
+            checkpoint_positions.save(self._managed, trainer.global_step, position | {"place": self._place()})
+
+    def _place(self) -> list[int]:
+        loop = self._trainer.fit_loop
+        return [self._trainer.current_epoch, loop.epoch_loop.batch_progress.current.processed]
+
+    def seek_from_checkpoint(self, *, seeded: bool) -> None:
+        """Return to the position of Lightning's checkpoint, at which a stream would begin again. Collective."""
+        trainer = self._trainer
+        kept = None
+        with self._guard:
+            kept = checkpoint_positions.load(self._managed, trainer.global_step)
+        if kept is None or kept["place"] != self._place():
+            return
+        if trainer.datamodule is not None and trainer.datamodule.state_dict():  # the script may seek by itself
+            return
+        self._saved = kept
+        with preserve_states():
+            self.replay(seeded=seeded)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._saved = state
@@ -176,22 +202,27 @@ class DataPosition:
         self.resuming = False
         self._replaying = True
         try:
-            if saved["own"] is not None:
-                self._seek(saved["own"], saved["reader"]["batches"], seeded=seeded)
-            elif self._is_indexed() and saved["reader"]["batches"] > _ALWAYS_REREAD:
-                self._reader.replay(self._skipping_batches(), by_index=True)
+            if saved.get("own") is not None:
+                self._load_own_states(saved["own"], saved["reader"]["batches"], seeded=seeded)
             else:
-                self._reader.replay(self._batches(), by_index=False)
+                self._return_to_batch(saved["reader"]["batches"])
         finally:
             self._replaying = False
         fetcher.fetched, fetcher.done = saved["fetched"] or (self._reader.batches + len(fetcher.batches), False)
 
-    def _seek(self, own: dict[str, Any], batches: int, *, seeded: bool) -> None:
+    def _return_to_batch(self, batches: int) -> None:
+        self._reader.seek()
+        if self._is_indexed() and batches > _ALWAYS_REREAD:
+            self._reader.replay(self._skipping_batches(), by_index=True)
+        else:
+            self._reader.replay(self._batches(), by_index=False)
+
+    def _load_own_states(self, own: dict[str, Any], batches: int, *, seeded: bool) -> None:
+        """Releases up to 0.5.0 saved the loaders' states, and the batch that the fetcher had read ahead."""
         has_workers = any(getattr(loader, "num_workers", 0) for loader in self.loaders)
         if batches and has_workers and not seeded and self._trainer.is_global_zero:
             current_rank().warn("a loader with state_dict() does not restore the random numbers that its workers draw")
-        for loader, state in zip(self.loaders, own["loaders"], strict=True):
-            loader.load_state_dict(state)
+        self._reader.cursor.load_unchecked(own["loaders"], batches + len(own["ahead"]))
         iter(self._fetcher)
         self._fetcher.batches[:0] = own["ahead"]
         self._reader.forget()
@@ -209,6 +240,6 @@ class DataPosition:
 
     def _batches(self) -> Iterator[Any]:
         fetcher = iter(self._fetcher)
-        if self._at_first_read is not None:
+        if self._at_first_read is not None and not self._reader.batches:
             rng.apply(self._at_first_read)
         return (batch for batch, *_ in map(next, repeat(fetcher)))

@@ -70,6 +70,8 @@ def _fetch(method: Callable[..., Any], original: Callable[..., Any], fetcher: An
     for loop in _running:
         if loop.is_needed and loop.data.owns(fetcher):
             return method(loop.data, partial(original, fetcher))
+        if method is DataPosition.begin_epoch and loop.data.owns(fetcher):
+            loop.data.end_pass()
     return original(fetcher)
 
 
@@ -125,7 +127,7 @@ class ManagedLoop:
     ) -> None:
         self.trainer = trainer
         self.managed = managed
-        self.data = DataPosition(trainer, managed.guard)
+        self.data = DataPosition(trainer, managed)
         self.before_restore: Callable[[], None] | None = None
         self.facts: dict[str, Any] = {}
         """ZrunCallback's values in the position."""
@@ -163,6 +165,7 @@ class ManagedLoop:
         _running.remove(self)
         progress.restoring.discard(id(self.trainer))
         self._resize.close()
+        self.data.end_pass()
         self.managed.close()
 
     # Before the first step
@@ -268,6 +271,8 @@ class ManagedLoop:
                 self._hooks.attribute_state.epoch_began()
         if self._saved is not None:
             self._return_to_safe_point()
+        elif self._resize.from_checkpoint and managed.active and not self._resize.resizer.is_resized:
+            self.data.seek_from_checkpoint(seeded=self._has_callback)
         self._resize.before_read(has_callback=self._has_callback)
         managed.safe_point(self.trainer.global_step, self._locate)
         result = original()
@@ -297,6 +302,9 @@ class ManagedLoop:
     def framework_saves(self) -> None:
         """Note that Lightning writes a checkpoint of the current step."""
         self._framework_saved = self.trainer.global_step
+        with self.managed.guard:
+            if self._started and self.managed.active:
+                self.data.keep_for_checkpoint()
 
     def end(self, original: Callable[[], Any]) -> Any:
         """Take the last snapshot before `on_train_end`, which may replace the weights."""

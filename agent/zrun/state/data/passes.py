@@ -7,7 +7,6 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
-from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 from itertools import count, islice, tee
@@ -190,58 +189,6 @@ class IndexedPass:
             plan.on_pass(position, indices)
             if position >= plan.start and position not in plan.quarantined:
                 yield position, indices
-
-
-class StreamPass:
-    """For an iterable dataset. It seeks with the loader's `saved` state_dict(), or else by reading.
-
-    `has_next` has to read the next batch, so the state of a `stateful` loader is copied before that.
-    """
-
-    def __init__(self, loader: Any, plan: EpochPlan, *, stateful: bool, saved: Any = None) -> None:
-        self._loader, self._plan, self._stateful, self._state = loader, plan, stateful, saved
-        if saved is not None:
-            loader.load_state_dict(saved)
-        self._positions = count(0 if saved is None else plan.start)
-        self._batches = iter(loader)
-        self._generators = PrivateRng(plan.order_seeds)
-        self._next: tuple[int, Any] | None = None
-        self.end: int | None = None
-        """The number of batches in the epoch, once its end has been read."""
-        plan.on_order(False)
-
-    def read(self) -> Any:
-        (_, batch), self._next = self._next or self._fetch(), None
-        return batch
-
-    def has_next(self) -> bool:
-        if self._next is None:
-            if self._stateful:
-                self._state = deepcopy(self._loader.state_dict())
-            self._next = self._fetch()
-        return self._next[1] is not END
-
-    def state_dict(self) -> dict[str, Any]:
-        if self._next is None:  # the script has left the loop in the middle of a step
-            return {"next": None, "loader": self._loader.state_dict() if self._stateful else None}
-        return {"next": [self._next[0], sampled_digest(self._next[1])], "loader": self._state}
-
-    def close(self) -> None:
-        self._batches = iter(())
-
-    def _fetch(self) -> tuple[int, Any]:
-        while True:
-            position = next(self._positions)
-            with self._generators.use():
-                if self._stateful:
-                    self._plan.order_seeds.derive(0, position).apply()
-                batch = next(self._batches, END)
-            if batch is END:
-                self.end = position if self.end is None else self.end
-                return position, END
-            self._plan.on_pass(position, batch)
-            if position >= self._plan.start and position not in self._plan.quarantined:
-                return position, batch
 
 
 def start_workers(loader: Any) -> None:

@@ -77,7 +77,7 @@ class SamplerState:
         self._sampler = sampler
         self._excluded = (dataset, sampler, *outer)
         attributes = self._attributes()
-        self._initial = {name: _signature(value) for name, value in attributes.items()}
+        self._initial = {name: signature_of(value) for name, value in attributes.items()}
         if baseline is Baseline.FIRST_SEEN:
             with suppress(TypeError):  # it has no hash, or no weak references
                 self._initial = _first_seen.setdefault(sampler, self._initial)
@@ -107,7 +107,7 @@ class SamplerState:
         changed = {
             name: value
             for name, value in self._attributes().items()
-            if _signature(value) not in (None, self._initial.get(name))
+            if signature_of(value) not in (None, self._initial.get(name))
         }
         if undoing:
             defaults = {name: getattr(type(self._sampler), name, self) for name in changed}
@@ -120,7 +120,7 @@ class SamplerState:
         if "own" in state and self._own:
             self._sampler.load_state_dict(state["own"])
         for name, value in state.get("changed", {}).items():
-            set_attribute(self._sampler, name, _update(attributes_of(self._sampler).get(name), value))
+            set_attribute(self._sampler, name, updated(attributes_of(self._sampler).get(name), value))
         for name, inner in self._inner.items():
             inner.load_state_dict(state.get("inner", {}).get(name, {}))
 
@@ -131,7 +131,7 @@ def _leads_to_sampler(name: str, value: Any) -> bool:
     return wraps_one or name.endswith("sampler")
 
 
-def _update(current: Any, saved: Any) -> Any:
+def updated(current: Any, saved: Any) -> Any:
     """Update in place where possible: the script may change the weights through another reference."""
     if type(current) is not type(saved):
         return saved
@@ -174,7 +174,7 @@ class _Exact(Walker):
         return tensor.dtype, tensor.shape, checksum(tensor)
 
 
-def _signature(value: Any) -> tuple[Any, ...] | None:
+def signature_of(value: Any) -> tuple[Any, ...] | None:
     """Compares equal for equal data; None for anything but plain data."""
     walker = _Exact()
     fingerprint = walker.fingerprint(value)

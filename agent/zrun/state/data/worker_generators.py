@@ -39,7 +39,7 @@ States = dict[str, State]
 
 def find(holders: Mapping[str, Any]) -> dict[str, Any]:
     """Return the global generators, those that `holders` reach, and those in global variables of the user's modules."""
-    return _global_generators() | _named([*_held_by(holders), *_in_global_variables()])
+    return find_global() | _named([*_held_by(holders), *_in_global_variables()])
 
 
 def find_held(holders: Mapping[str, Any]) -> dict[str, Any]:
@@ -47,7 +47,7 @@ def find_held(holders: Mapping[str, Any]) -> dict[str, Any]:
     return _named(_held_by(holders))
 
 
-def _global_generators() -> dict[str, Any]:
+def find_global() -> dict[str, Any]:
     """The functions of Python's and NumPy's modules are methods of one generator."""
     modules: dict[str, Any] = {"python": random, "numpy": numpy_random()}
     found = {name: module.random.__self__ for name, module in modules.items() if module is not None}
@@ -57,7 +57,7 @@ def _global_generators() -> dict[str, Any]:
 def _named(candidates: list[tuple[str, Any]]) -> dict[str, Any]:
     """Give each generator a name that it has in another attempt too: its place, its class and a number."""
     found = {}
-    seen = set(map(id, _global_generators().values()))
+    seen = set(map(id, find_global().values()))
     counts: Counter[str] = Counter()
     for place, generator in candidates:
         if id(generator) not in seen and _has_state(generator):

@@ -79,9 +79,16 @@ class TrainingWorkers:
             state["inside"] = _pack(first.before(position), followed)
         return state
 
-    def restore(self, saved: Mapping[str, Any], *, quietly: bool = False) -> None:
-        """Return the workers to the start of the saved epoch. Call before the rank's generators are restored."""
-        if _restore(self.loader, saved, quietly=quietly) and saved.get("inside") is not None:
+    @property
+    def changed_counters(self) -> set[str]:
+        return set() if self._followed is None else self._followed.changed_counters
+
+    def restore(self, saved: Mapping[str, Any], *, quietly: bool = False, seeks: bool = False) -> None:
+        """Return the workers to the start of the saved epoch. Call before the rank's generators are restored.
+
+        If the cursor `seeks` in all of them, persistent workers lose nothing.
+        """
+        if _restore(self.loader, saved, quietly=quietly, seeks=seeks) and saved.get("inside") is not None:
             self._inside = saved["position"], _unpack(saved["inside"])
 
     def plan(self, position: int) -> bool:
@@ -174,7 +181,7 @@ def _is_running(loader: Any) -> bool:
     return bool(loader.persistent_workers and loader._iterator is not None)
 
 
-def _restore(loader: Any, saved: Mapping[str, Any], *, quietly: bool) -> bool:
+def _restore(loader: Any, saved: Mapping[str, Any], *, quietly: bool, seeks: bool = False) -> bool:
     """Start, restore or stop persistent workers as saved. Return whether the saved marks fit this loader."""
     rank = current_rank()
     is_own = saved.get("ranks") == rank.world_size  # otherwise every rank has rank 0's state
@@ -197,6 +204,8 @@ def _restore(loader: Any, saved: Mapping[str, Any], *, quietly: bool) -> bool:
         follower.start(loader, origin)
     elif loader._iterator is None:
         iter(loader)
+    if seeks:
+        return fits
     name = type(loader.dataset).__name__
     if rank.rank == 0 and isinstance(loader.dataset, IterableDataset):
         rank.warn(f"the persistent workers of the stream {name} start again, and may have lost what it kept in them")

@@ -7,28 +7,35 @@ last batch must then be the one that was trained on; if it is not, the data depe
 reported.
 
 Loader workers have generators of their own, which loader_workers.py saves and restores. epoch_order.py does so for
-the other attributes of the samplers.
+the other attributes of the samplers. A map-style loader skips by index. In a stream, the data cursor seeks if it can.
 """
 
 import random
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
+from functools import partial
 from itertools import islice
 from types import SimpleNamespace
 from typing import Any, Final
 
 import torch
 
+from zrun.restart.verify.results import Agreed
 from zrun.state.components import rng
 from zrun.state.data import generators, worker_generators
 from zrun.state.loaders.batch_seeding import get_seeder
+from zrun.state.loaders.cursor import Cursor
+from zrun.state.loaders.epoch_datasets import EpochDatasets
 from zrun.state.loaders.epoch_order import EpochOrder
 from zrun.state.loaders.loader_workers import OtherLoaders, TrainingWorkers, base_of, undescribed
+from zrun.state.loaders.outcome import Quality
+from zrun.state.loaders.progress import RereadProgress, rereading
 from zrun.watch.guard import Guard
 from zrun.watch.objects import digests
 from zrun.watch.objects.global_states import current_states
 from zrun.watch.rank.context import current_rank
+from zrun.watch.steps.training import training_of
 
 _RECORDED_READS: Final = 2
 _REREAD_WITH_WORKERS: Final = 256
@@ -63,12 +70,15 @@ class EpochReader:
     """Follows one training's reads from `loader`, and is saved as an extra. `guard` covers the bookkeeping.
 
     Several loaders that are read together are given as an object with the list `loaders`. `others` are the training's
-    other loaders, of which only the generators and persistent workers are saved.
+    other loaders, of which only the generators and persistent workers are saved. Without a `cursor`, the datasets
+    are the caller's to save, and a stream is read again.
     """
 
     _order_class = EpochOrder
 
-    def __init__(self, guard: Guard, loader: Any, others: OtherLoaders | None = None) -> None:
+    def __init__(
+        self, guard: Guard, loader: Any, others: OtherLoaders | None = None, cursor: Cursor | None = None
+    ) -> None:
         self.batches = 0
         """How many batches of the current epoch have been read."""
         self._guard = guard
@@ -76,6 +86,8 @@ class EpochReader:
         bases = map(base_of, loader.loaders if isinstance(loader, SimpleNamespace) else [loader])
         self._workers = [TrainingWorkers(base) for base in bases if base is not None]
         self._order = self._order_class([one.loader for one in self._workers])
+        self.cursor = cursor or Cursor([])
+        self.datasets = EpochDatasets([one.loader for one in self._workers] if cursor else [], _RECORDED_READS)
         direct = _find_generators(loader)
         self._places = direct | _find_nested_generators([one.loader for one in self._workers], direct)
         self._places_of_read = direct if self._has_workers else self._places
@@ -87,6 +99,8 @@ class EpochReader:
         self._last: list[tuple[Any, int]] | None = None
         """The values in the last batch, with the versions of tensors."""
         self._restored: dict[str, Any] | None = None
+        self._seeded = False
+        self._reads = 0
 
     @property
     def _has_workers(self) -> bool:
@@ -94,6 +108,8 @@ class EpochReader:
 
     def state_dict(self) -> dict[str, Any]:
         of_others = {name: _own_states(_find_generators(one)) for name, one in self._others.find(()).items()}
+        datasets = self.datasets.state_dict()
+        self._report_missing()
         return {
             "batches": self.batches,
             "own": _own_states(self._places),
@@ -104,15 +120,17 @@ class EpochReader:
             "workers": [one.state_dict(_unread(self.batches)) for one in self._workers],
             "others": self._others.state_dict([one.loader for one in self._workers]),
             "own_of_others": {name: states for name, states in of_others.items() if states},
+            "streams": self.cursor.state_dict(_unread(self.batches), self.batches),
+            "datasets": datasets,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._restored = state
 
     def move_to(self, batches: int) -> None:
-        """Return to another batch of the restored epoch, because the global batch has changed. Nothing is compared."""
+        """Return to another batch of the restored epoch, because the global batch has changed."""
         if self._restored is not None:
-            self._restored |= {"batches": batches, "recent": [], "digest": None, "streams": None}
+            self._restored |= {"batches": batches, "recent": [], "digest": None}
 
     def forget(self) -> None:
         """Do not return to the restored position, because the framework has chosen another."""
@@ -127,14 +145,17 @@ class EpochReader:
         saved = self._restored
         if saved is None:
             return
+        self._seeded = seeded
+        self.cursor.load_state_dict(saved.get("streams"))
         states = saved.get("workers", [undescribed(running=epoch > 0)] * len(self._workers))
         for workers, state in zip(self._workers, states, strict=False):
-            workers.restore(state, quietly=seeded)
+            workers.restore(state, quietly=seeded, seeks=self.cursor.restores_workers())
         if "others" in saved:
             self._others.restore(saved["others"], quietly=seeded or "workers" not in saved)
         of_others = saved.get("own_of_others", {})
         for name, loader in self._others.find(list(of_others)).items():
             _set_own_states(_find_generators(loader), of_others.get(name, {}))
+        self.datasets.restore(saved.get("datasets"), "now" if saved["start"] is None else "start")
         if saved["start"] is None:  # between two epochs
             self._order.restore(saved.get("order"), "now")
         _set_own_states(self._places, saved["own"])
@@ -147,8 +168,7 @@ class EpochReader:
                 workers.begin_epoch()
             if self._restored is not None and self._restored["start"] is not None:
                 self._start = _GeneratorRecord(self._places, self._restored["start"])
-                self._start.apply(self._places)
-                self._order.restore(self._restored.get("order"), "start")
+                self._return_to_start(self._restored)
                 position = _unread(self._restored["batches"])
                 self._planned = len(self._workers) == 1 and self._workers[0].plan(position)
             else:
@@ -156,8 +176,18 @@ class EpochReader:
                 self._start = _GeneratorRecord(self._places)
                 self.batches = skipped
             self._order.begin_epoch()
+            self.datasets.begin_epoch()
+            self.cursor.begin_pass()
+
+    def _return_to_start(self, saved: dict[str, Any]) -> None:
+        assert self._start is not None
+        self._start.apply(self._places)
+        self._order.restore(saved.get("order"), "start")
+        self.datasets.restore(saved.get("datasets"), "start")
 
     def end_epoch(self) -> None:
+        self.cursor.end_pass()
+        self.datasets.end_epoch()
         self.batches = 0
         self._start = None
         self._last = None
@@ -178,16 +208,39 @@ class EpochReader:
     def read(self, fetch: Callable[[], Any]) -> Any:
         """Return the batch that `fetch` reads."""
         record = None
+        attributes = None
         if not self._guard.disabled:
             with self._guard:
                 record = _GeneratorRecord(self._places_of_read)
+                if self.datasets.are_changing:
+                    attributes = self.datasets.before_read()
         batch = fetch()
         self.batches += 1
         if record is not None:
             with self._guard:
                 self._recent.append(record)
+                self.datasets.recent.append(attributes)
+                self._reads += 1
+                if self._reads.bit_count() == 1:  # a survey is slow, and snapshots may be rare
+                    self.datasets.survey()
+                    self._report_missing()
+                if self.cursor.is_used:
+                    self.cursor.report_cost()
                 self._last = [(leaf, digests.version_of(leaf)) for leaf in islice(digests.leaves(batch), _LEAVES)]
         return batch
+
+    def _report_missing(self) -> None:
+        missing = self.datasets.missing
+        for workers in self._workers:
+            missing += [f"{name} in the loader's workers" for name in sorted(workers.changed_counters)]
+        training_of(current_rank()).protection.note_missing(missing)
+
+    def seek(self) -> None:
+        """Pass over most of the trained batches of a stream. Call before the pass begins, then `replay`. Collective."""
+        if (saved := self._restored) is not None:
+            unread = max(0, saved["batches"] - len(saved["recent"]) - 1)
+            if self.cursor.seek(unread, partial(self._undo_seek, saved)):
+                self.batches = unread
 
     def replay(self, iterator: Iterator[Any], *, by_index: bool) -> None:
         """After a resume, advance a new iterator to the saved position. Errors of the loader are the script's.
@@ -199,32 +252,54 @@ class EpochReader:
         if saved is None:
             return
         target = saved["batches"]
-        recent = [_GeneratorRecord(self._places, one) for one in saved["recent"]]
-        unread = _unread(target)
         rereads = self._has_workers and not self._planned and target <= _REREAD_WITH_WORKERS
-        seeder = get_seeder() if by_index and unread > 0 and not rereads else None
-        while self.batches < target:
-            if (left := target - self.batches) <= len(recent):
-                recent[-left].apply(self._places)
-            skips = seeder.skips if seeder is not None else 0
-            with seeder.skipping(unread) if seeder is not None else nullcontext():
-                try:
-                    current_rank().rereading = True
-                    self.read(iterator.__next__)
-                except StopIteration:
-                    break
-                finally:
-                    current_rank().rereading = False
-            if seeder is not None and seeder.skips > skips:  # otherwise it is a stream, or was created earlier
-                self.batches += unread
-            seeder = None
+        self._read_up_to(iterator, saved, by_index=by_index and not (rereads or self.cursor.is_used))
+
         self._end_plans()
         _set_own_states(self._places, saved["own"])
         self._order.restore(saved.get("order"), "now")
+        self.datasets.catch_up(saved.get("datasets"), 0)
         for workers in self._workers if target else ():
             workers.check_order()
-        if self.batches != target or saved["digest"] not in {None, self._digest()}:
+        differs = self.batches != target or saved["digest"] not in {None, self._digest()}
+        if differs and not self.cursor.has_reported_risk:
             self._report_difference()
+        elif self.cursor.outcome.quality == Quality.EXACT and saved["digest"] is not None:
+            Agreed.DATA.report(current_rank())
+
+    def drop(self, iterator: Iterator[Any], batches: int) -> None:
+        """Read the first `batches` of an epoch of which nothing is saved, in the place of the framework's skipping."""
+        self.batches = 0
+        self._read_up_to(iterator, {"batches": batches, "recent": []}, by_index=False)
+
+    def _undo_seek(self, saved: dict[str, Any]) -> None:
+        self.datasets.undo_changes(saved.get("datasets"))  # persistent workers got their copies in the first epoch
+        for workers, state in zip(self._workers, saved["workers"], strict=False):
+            workers.restore(state, quietly=self._seeded)
+            workers.begin_epoch()
+        self._return_to_start(saved)
+
+    def _read_up_to(self, iterator: Iterator[Any], saved: dict[str, Any], *, by_index: bool) -> None:
+        target = saved["batches"]
+        recent = [_GeneratorRecord(self._places, one) for one in saved["recent"]]
+        unread = _unread(target)
+        seeder = get_seeder() if by_index and unread > 0 else None
+        progress = RereadProgress(target, self.cursor.outcome.reason)
+
+        while self.batches < target:
+            if (left := target - self.batches) <= len(recent):
+                recent[-left].apply(self._places)
+                self.datasets.catch_up(saved.get("datasets"), left)
+            skips = seeder.skips if seeder is not None else 0
+            with seeder.skipping(unread) if seeder is not None else nullcontext(), rereading():
+                try:
+                    self.read(iterator.__next__)
+                except StopIteration:
+                    break
+            if seeder is not None and seeder.skips > skips:  # otherwise it is a stream, or was created earlier
+                self.batches += unread
+            seeder = None
+            progress.advance(self.batches)
 
     def _report_difference(self) -> None:
         current_rank().report_risk(
@@ -233,7 +308,7 @@ class EpochReader:
             "zrun restores only the random generators that it finds in loader workers. If just the augmentation "
             "depends on something else in them, such as a counter, no sample is repeated or lost."
             if self._has_workers
-            else "Make the order of the samples depend only on a seed and on the epoch that set_epoch() receives.",
+            else "Make the order of the samples depend only on a seed and on the epoch.",
         )
 
     def _digest(self) -> int | None:

@@ -5,7 +5,7 @@
     Pool            one for each set of worker processes, which is one for each of torch's iterators
     PoolPass        one for each pass over the data. Only persistent workers make several.
 
-Workers report their generators with each batch (state/data/worker_reports.py). torch gives batch n of a pass to worker
+Workers report their generators with each batch (worker_reports.py). torch gives batch n of a pass to worker
 n % num_workers, and each worker answers in order. So the state of the workers before any recent batch is known, however
 far they have read ahead. To continue there, a new pass skips the earlier indices, starts with the right worker, and
 first sends each worker its state.
@@ -26,9 +26,11 @@ from torch.utils.data import IterableDataset
 
 from zrun.core.hooks.patches import acquire
 from zrun.restart.verify.results import Risk
-from zrun.state.data import worker_reports
 from zrun.state.data.worker_generators import States
-from zrun.state.data.worker_reports import Report, Restore, Setup
+from zrun.state.loaders import worker_reports
+from zrun.state.loaders.worker_reports import Report, Restore, Setup
+from zrun.state.marks.in_worker import SeekingInit, TakeState
+from zrun.state.marks.stream_state import TakenState
 from zrun.watch.guard import Guard
 from zrun.watch.objects.global_states import preserve_states
 from zrun.watch.rank.context import current_rank
@@ -78,6 +80,12 @@ class Followed:
     """The next pass is empty, and only starts the workers."""
     seed: int | None = None
     """Replaces the base seed of the next workers."""
+    stream_parts: list[dict[str, Any]] | None = None
+    """The next workers continue their streams from these parts of the cursor's mark, and take turns in this order."""
+    busy_s: list[float] = field(default_factory=list)
+    """How long each worker has worked on the pass that has reported last."""
+    changed_counters: set[str] = field(default_factory=set)
+    """The attributes of the dataset that change in the workers."""
 
 
 class PoolPass:
@@ -89,6 +97,7 @@ class PoolPass:
         """None if the workers were started for this pass."""
         self.began = next(clock)
         self.skipped = 0
+        self.busy_s = [0.0] * pool.size
         self._history: list[deque[tuple[int, States]]] = [deque(maxlen=depth) for _ in range(pool.size)]
         if origin is not None:
             self.start_from(origin)
@@ -128,6 +137,9 @@ class Pool:
         self.seed = 0
         self.failed = False
         self.current: PoolPass | None = None
+        self.stream_states: dict[int, TakenState] = {}
+        """The answers to `request_stream_states`, by the number of the batch that each has come with."""
+        self.seeking: SeekingInit | None = None
         self._per_worker: int = loader.prefetch_factor + 1
         """How many answers a worker can owe."""
         self._inbox: deque[Report] = deque(maxlen=self.size * self._per_worker)  # nobody empties it after an error
@@ -171,6 +183,7 @@ class Pool:
             self.followed.drawn.update(report.changed)
             if isinstance(report.number, int):
                 self._unanswered.pop(report.number, None)
+                self._collect_for_cursor(self.current, report)
                 if report.initial is not None:
                     self.current.add(report.worker, -1, report.initial)
                 self.current.add(report.worker, self.current.skipped + report.number, states)
@@ -183,6 +196,19 @@ class Pool:
                     "Use the global generators, or a few that the dataset's __init__ or worker_init_fn creates.",
                 )
 
+    def _collect_for_cursor(self, current: PoolPass, report: Report) -> None:
+        current.busy_s[report.worker] += report.busy_s
+        self.followed.busy_s = current.busy_s
+        self.followed.changed_counters.update(report.changed_counters)
+        if report.stream_state is not None:
+            self.stream_states[report.number] = report.stream_state
+
+    def request_stream_states(self, batches: Any) -> None:
+        """Have each worker take the state of its stream before the next batch that is requested of it."""
+        for queue, is_active in zip(batches._index_queues, batches._workers_status, strict=True):
+            if is_active:
+                queue.put(TakeState())
+
     def before_request(self, batches: Any) -> None:
         """Call before the iterator takes indices from its sampler."""
         self.collect()
@@ -193,6 +219,10 @@ class Pool:
         self.current = PoolPass(self, origin, self._per_worker + _LOOK_BACK + 1)
         self._tasks = batches._task_info
         self._unanswered.clear()
+        self.stream_states.clear()
+        if self.seeking is not None:
+            batches._worker_queue_idx_cycle = itertools.cycle([part["worker"] for part in self.seeking.parts])
+            self.seeking = None
         self._restored = None
         if self.followed.first is None and not self.followed.idle:
             self.followed.first = self.current
@@ -302,10 +332,14 @@ class PoolFollower:
                 loader.persistent_workers and not training_of(current_rank()).uses_session
             )
             if wanted and not self.guard.disabled:
-                self._pools[batches] = Pool(self.follow(loader), loader)
+                pool = Pool(self.follow(loader), loader)
+                self._pools[batches] = pool
                 context = loader.multiprocessing_context or torch.multiprocessing
                 process = functools.partial(self._process, context, batches, loader)
                 seen = _View(loader, multiprocessing_context=_View(context, Process=process))
+                if pool.followed.stream_parts is not None:
+                    pool.seeking = SeekingInit(loader.worker_init_fn, pool.followed.stream_parts)
+                    seen = _View(seen, worker_init_fn=pool.seeking)
         original(batches, seen, *args, **kwargs)
 
     def _process(self, context: Any, batches: Any, loader: Any, /, *args: Any, **options: Any) -> Any:
@@ -320,7 +354,7 @@ class PoolFollower:
                 arguments[seed_at] = pool.seed
                 answers = batches._worker_result_queue
                 (requests,) = (one for one in arguments if type(one) is type(answers) and one is not answers)
-                setup = Setup(pool.address, requests, answers, loader.collate_fn, loader.worker_init_fn)
+                setup = Setup(pool.address, requests, answers, loader.collate_fn, loader.worker_init_fn, pool.seeking)
 
                 # The shield against SIGTERM and the stack dumps know a loader's worker by the name of its target.
                 loop = options["target"]

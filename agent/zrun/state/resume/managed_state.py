@@ -106,7 +106,7 @@ class ManagedTraining(Saver, DiskPolicy):
         self._sequence = self._context.part(StateSequence)
         self._saver = self._sequence.saver
         self._extra_saver: ExtraSaver | None = None
-        self._id = ""
+        self.id = ""
         self._match = TrainingMatch.BEGINS
         self._saved: Saved | None = None
         """What `start` restores."""
@@ -185,13 +185,13 @@ class ManagedTraining(Saver, DiskPolicy):
         if is_leader and owner == self._checkpoints.id and sequence.settings.rollback_step is not None:
             self._checkpoints.roll_back()
         match = self._checkpoints.match(owner) if is_leader else None
-        self._id, match = ranks.broadcast_from_rank_zero([self._checkpoints.id, match])
+        self.id, match = ranks.broadcast_from_rank_zero([self._checkpoints.id, match])
         if match is None:
             self.step_aside("the training could not be identified")
             return None
 
         self._match = TrainingMatch(match)
-        if owner == self._id and self._match is TrainingMatch.CONTINUES:
+        if owner == self.id and self._match is TrainingMatch.CONTINUES:
             self._offered_step = values["step"]
             return Candidate(_STATE, values["step"], Origin.STATE, values["attempt"])
         if self._match is TrainingMatch.REPEATS:
@@ -205,7 +205,7 @@ class ManagedTraining(Saver, DiskPolicy):
                 "Keep the model and the learning rate the same in every attempt, and give each training of a script "
                 "its own output directory.",
             )
-        elif is_leader and owner == self._id:  # the script asks for another starting point
+        elif is_leader and owner == self.id:  # the script asks for another starting point
             reject_earlier_states()
         return None
 
@@ -300,7 +300,7 @@ class ManagedTraining(Saver, DiskPolicy):
         is_trial = self._offered_step > done
         if is_trial:
             self._unclaimed_step = self._sequence.step
-        self._saver.adopt({"training": self._id}, strategy, self._context.rank, claims=not is_trial)
+        self._saver.adopt({"training": self.id}, strategy, self._context.rank, claims=not is_trial)
         self._saver.save_initial(None)
 
     def _move_to(self, done: int, job_step: int) -> None:
@@ -315,7 +315,7 @@ class ManagedTraining(Saver, DiskPolicy):
                 raise CheckpointError("zrun's saving was switched off before it could restore")
             state, strategy = self._attach(build)
             self._checkpoints.optimizers_built(settings.of_groups(state.param_groups()), restored=True)
-            restored = self._saver.restore({"training": self._id}, None, strategy, context.rank)
+            restored = self._saver.restore({"training": self.id}, None, strategy, context.rank)
         if restored is None or restored.run_state["step"] != saved.step:
             raise CheckpointError(
                 f"zrun's state of step {saved.step} turned out to be unusable",
@@ -426,7 +426,7 @@ class ManagedTraining(Saver, DiskPolicy):
         self._done = step
         self._sequence.step = step + self._offset
         self._sequence.values = {
-            "training": self._id,
+            "training": self.id,
             "attempt": self._context.attempt,
             "step": step,
             "position": position,

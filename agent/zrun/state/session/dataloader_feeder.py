@@ -24,12 +24,15 @@ from zrun.state.components.progress import Progress
 from zrun.state.data import passes
 from zrun.state.data.loader import Share
 from zrun.state.data.order_state import OrderState
-from zrun.state.data.passes import EpochPlan, IndexedPass, StreamPass
+from zrun.state.data.passes import EpochPlan, IndexedPass
 from zrun.state.data.sampler_state import has_state_dict, inner_streams
 from zrun.state.data.seeding import GlobalSeeds, current_seeds, sample_seed
+from zrun.state.loaders import dispatch
+from zrun.state.loaders.cursor import Cursor
 from zrun.state.resize import dealing
 from zrun.state.resize.resizer import Resizer
 from zrun.state.session.feeder import Feeder
+from zrun.state.session.stream_pass import StreamPass
 from zrun.watch.objects.digests import sampled_digest
 from zrun.watch.objects.global_states import GlobalStates, current_states, preserve_states
 from zrun.watch.objects.indices import describe_indices
@@ -111,6 +114,9 @@ class DataLoaderFeeder(Feeder):
         self._seeds = current_seeds()._replace(torch=torch.initial_seed() % (1 << 63))
         self._replica = replica
         self._ranks = Consensus(rank, world_size)
+        # Only a dispatcher's ranks are sure to be in the same epoch, and only they depend on each other's seek.
+        gather = self._ranks.gather if dispatch.is_dispatcher(self._loader) else None
+        self._streams = Cursor([] if self._indexed else [self._loader], gather)
         self._layout = [world_size, replica.size, self.length]
         if not self._indexed:
             self._layout += [getattr(self._base, name, None) for name in ("num_workers", "batch_size")]
@@ -149,7 +155,7 @@ class DataLoaderFeeder(Feeder):
         samples = self._resizer.record(self.epoch, self.batch_index)
         own = {"rank": {"cursor": self.cursor(), "seeds": list(self._seeds), "samples": samples}}
         if self._pass is None:
-            return own | (self._saved or {"order": self._order.state_dict()})
+            return own | (self._saved or {"order": self._order.state_dict(), "streams": self._streams.state_dict(0, 0)})
         order = self._order.state_dict() if self._indexed else None
         return own | {"order": order, "origin": self._origin, **self._pass.state_dict()}
 
@@ -216,6 +222,7 @@ class DataLoaderFeeder(Feeder):
                 passes.start_workers(self._loader)
         if self._saved:
             self._order.load_state_dict(self._saved.get("origin", self._saved)["order"])
+            self._streams.load_state_dict(self._saved.get("streams"))
         if not self.batch_index:
             self._saved = {}
 
@@ -355,9 +362,7 @@ class DataLoaderFeeder(Feeder):
     def end_epoch(self, epoch: int, step: int) -> None:
         self._pass_quarantined(step + 1)
         self.close()
-        if self._stateful and hasattr(self.dataset, "_starting_state_dict"):
-            # A Hugging Face stream would start later epochs at the restored position.
-            self.dataset.load_state_dict(None)
+        self._streams.end_pass()
         self.epoch = epoch + 1
         self.batch_index = 0
         self._pass = None
@@ -383,8 +388,7 @@ class DataLoaderFeeder(Feeder):
             self._base.load_state_dict({})  # discards the iterator that an early state_dict() has created
         if resumed := "origin" in saved:
             self._origin = saved["origin"]
-            self._order.load_state_dict(self._origin["order"])
-            rng.apply(self._origin["rng"])
+            self._return_to_origin()
         else:
             self._origin = {"order": self._order.state_dict(), "rng": rng.capture(devices=False)}
         self._expected = saved.get("next")
@@ -403,7 +407,19 @@ class DataLoaderFeeder(Feeder):
         plan = EpochPlan(self.batch_index, quarantined, seed, order_seeds, on_order, self._on_pass)
         if self._indexed:
             return IndexedPass(self._loader, plan)
-        return StreamPass(self._loader, plan, stateful=self._stateful, saved=saved.get("loader"))
+
+        stream = StreamPass(self._loader, plan, self._streams, seeds_reads=self._stateful)
+        if not resumed:
+            stream.begin()
+            return stream
+        stream.resume(saved, self._return_to_origin)
+        if self._streams.has_reported_risk:
+            self._expected = None
+        return stream
+
+    def _return_to_origin(self) -> None:
+        self._order.load_state_dict(self._origin["order"])
+        rng.apply(self._origin["rng"])
 
     def _on_pass(self, position: int, content: Any) -> None:
         if position < self.batch_index:

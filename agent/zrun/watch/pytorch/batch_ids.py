@@ -14,7 +14,8 @@ import dis
 import inspect
 import sys
 from collections import deque
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any, Final
 
@@ -101,6 +102,15 @@ class ReceivedBatches:
         self._parts = 0
         self._passes = 0
         self._computed: object = None
+
+    @contextmanager
+    def dropping(self) -> Iterator[None]:
+        """Surround reads that bypass the script's wrappers, and so say nothing about how far those read ahead."""
+        self.for_all_ranks = []
+        try:
+            yield
+        finally:
+            self.for_all_ranks = None
 
     def name_pass(self, dataset: Any) -> str:
         """Return the name of a new pass in the record of batches."""

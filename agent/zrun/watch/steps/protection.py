@@ -6,10 +6,14 @@ This module must not import torch.
 import inspect
 import traceback
 from collections.abc import Callable, Sequence
+from typing import Final
 
 from zrun.core.ipc.events import RankEventFields, RankEventKind
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.saver import Saver
+
+_NOTABLE_REREAD_S: Final = 5.0
+_MAX_NAMES: Final = 3
 
 
 class ProtectionReporter:
@@ -21,6 +25,8 @@ class ProtectionReporter:
     def __init__(self, rank: RankContext) -> None:
         self.is_due = True
         """Something may have changed."""
+        self.reread_s = 0
+        self.missing: list[str] = []
         self.has_loaded: Callable[[], bool | None] = lambda: None
         """Returns whether this attempt has loaded the state of an earlier one, or None if that is unknown."""
         self.has_early_passes = False
@@ -29,6 +35,19 @@ class ProtectionReporter:
         self.global_batches: list[int] = []
         self._rank = rank
         self._reported: tuple[object, ...] = ()
+
+    def note_reread(self, seconds: float) -> None:
+        """Note for how long a resume would read data again. Each report is journaled, so small changes wait."""
+        rounded = round(seconds) if seconds >= _NOTABLE_REREAD_S else 0
+        if abs(rounded - self.reread_s) > self.reread_s / 4:
+            self.reread_s = rounded
+            self.is_due = True
+
+    def note_missing(self, names: list[str]) -> None:
+        """Note the attributes of the datasets that a resume would not restore."""
+        if names[:_MAX_NAMES] != self.missing:
+            self.missing = names[:_MAX_NAMES]
+            self.is_due = True
 
     def report(self, savers: Sequence[Saver], loop: str) -> None:
         """See Protection in wire/report.py for the values."""
@@ -40,7 +59,15 @@ class ProtectionReporter:
             saver = "zrun" if savers[0].saves_state else "program"
         if loop == "plain" and _is_in_generator():
             loop = "generator"
-        facts = (saver, loop, self.has_loaded(), self.has_split_stream, self.global_batches)
+        facts = (
+            saver,
+            loop,
+            self.has_loaded(),
+            self.has_split_stream,
+            self.global_batches,
+            self.reread_s,
+            self.missing,
+        )
         if facts != self._reported:
             self._reported = facts
             fields: RankEventFields = {"saver": saver, "loop": loop, "has_loaded": facts[2]}
@@ -48,6 +75,10 @@ class ProtectionReporter:
                 fields["ranks"] = self._rank.world_size
             if self.global_batches:
                 fields["global_batches"] = self.global_batches
+            if self.reread_s:
+                fields["reread_s"] = self.reread_s
+            if self.missing:
+                fields["missing"] = self.missing
             self._rank.note(RankEventKind.PROTECTION, **fields)
 
 

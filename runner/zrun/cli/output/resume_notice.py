@@ -8,6 +8,8 @@ from zrun.decisions.views.decoding import last_attempt
 from zrun.decisions.views.schema import JobStatus, ResumePointStatus
 
 _FIRST_STEPS: Final = 3
+_GROWTH: Final = 10
+"""The line is repeated when the time of a re-read has grown by this factor."""
 _SETTLE_S: Final = 2.0
 """zrun needs a few steps to find a loop and to take its first snapshot, and the agent a moment to report that."""
 
@@ -23,6 +25,7 @@ class ResumeNotice:
         self._shown: tuple[object, ...] | None = None
         self._held: tuple[object, ...] | None = None
         self._held_since = 0.0
+        self._shown_reread_s = 0
 
     def update(self, status: JobStatus, now: float) -> str | None:
         """Return the line to print for this status, if one is due."""
@@ -35,8 +38,10 @@ class ResumeNotice:
             self._held = kind
             self._held_since = now
         is_settling = point["source"] == ResumeKind.START and now - self._held_since < _SETTLE_S
-        if kind == self._shown or is_settling:
+        reread_s = point.get("reread_s", 0)
+        if (kind == self._shown and reread_s <= _GROWTH * self._shown_reread_s) or is_settling:
             return None
+        self._shown_reread_s = reread_s
         self._shown = kind
         return describe_resume_point(point, "a fault now would make the job")
 

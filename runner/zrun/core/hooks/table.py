@@ -710,6 +710,7 @@ _LIBRARIES: Final = (
             *_hooks("CallbackHandler.on_epoch_begin Trainer.get_batch_samples", "Takes snapshots, saves and stops"),
             Hook("CallbackHandler.on_step_begin", "Acknowledges a request to stop or save"),
             Hook("Trainer._maybe_log_save_evaluate", "Follows the loss since the last log line"),
+            Hook("Trainer._save_checkpoint", "Keeps the checkpoint's position in a stream"),
             *_hooks("Trainer._load_best_model CallbackHandler.on_train_end", "Takes the last snapshot"),
             *_hooks(
                 "_load_from_checkpoint _load_optimizer_and_scheduler _load_scaler _load_callback_state _load_rng_state",
@@ -717,7 +718,8 @@ _LIBRARIES: Final = (
                 Kind.INSTANCE,
                 prefix="Trainer.",
             ),
-            *_hooks("deepspeed_load_checkpoint skip_first_batches", "Skipped in a resume from zrun's state"),
+            Hook("deepspeed_load_checkpoint", "Skipped in a resume from zrun's state"),
+            Hook("skip_first_batches", "Skipped where zrun returns the loader to its position"),
             Hook("speed_metrics", "Adds the time of earlier attempts", required=False),
         ),
         needs=("trainer-resume", "trainer-steps"),
@@ -1061,6 +1063,17 @@ _ON_REQUEST: Final = (
         (
             Hook("_MultiProcessingDataLoaderIter.__init__", "Starts workers that report their generators"),
             Hook("_BaseDataLoaderIter._next_index", "Records the workers' generators, and restores them"),
+        ),
+        layer=Layer.STATE,
+    ),
+    Feature(
+        "data-cursor",
+        _LOADER,
+        None,
+        "a resume reads a stream again from the start of the epoch, even if it has a `state_dict()`",
+        (
+            Hook("DataLoader.__iter__", "Follows the training's pass over a stream, and takes the stream's state"),
+            Hook("_BaseDataLoaderIter.__next__", "Continues the count of batches after a seek"),
         ),
         layer=Layer.STATE,
     ),

@@ -148,6 +148,8 @@ class RankEventFields(TypedDict, total=False):
     saver: str
     loop: str
     has_loaded: bool | None
+    reread_s: int
+    missing: list[str]
     global_batches: list[int]
     equal: bool
     part: str

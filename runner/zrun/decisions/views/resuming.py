@@ -1,10 +1,12 @@
 """Words the answer of `find_resume_point` for the status object, the verdict and the dashboard."""
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Final
 
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.core.states import JobState
+from zrun.core.strings.formatting import format_duration
 from zrun.decisions.job.recovery.resume_point import ResumePoint, find_resume_point
 from zrun.decisions.job.state import Job
 from zrun.decisions.views.schema import ResumePointStatus
@@ -40,7 +42,16 @@ def resume_point_view(
     if point is None:
         return None
 
+    reread_s = 0
+    protection = next((attempt.protection for attempt in reversed(job.attempts) if attempt.protection), None)
+    if protection is not None and point.source is not ResumeKind.START:
+        point = replace(point, missing=(*point.missing, *protection.missing))
+        reread_s = protection.reread_s
+
     text = describe_point(point)
+    if reread_s:
+        text += f", and read its data again for about {format_duration(reread_s)}"
+
     missing_mirror = None
     if is_live and snapshot_step:
         missing_mirror = next(filter(None, missing_mirrors), None)
@@ -61,6 +72,7 @@ def resume_point_view(
         "advice": point.advice or None,
         "zrun_saves": is_saving,
         "missing_mirror": missing_mirror,
+        "reread_s": reread_s,
         "text": text,
     }
 

@@ -337,6 +337,7 @@ class ResumePointStatus(TypedDict):
     to load its checkpoint, and `missing` names what is known not to be restored. At the start, `obstacle` is the
     reason, and `advice` the option that helps. `zrun_saves` says that zrun is saving the training's state itself.
     `missing_mirror` says why the snapshots would not survive the loss of a node.
+    `reread_s` estimates for how long the resume would read data again.
     `text` completes the sentence "The job would".
     """
 
@@ -350,6 +351,7 @@ class ResumePointStatus(TypedDict):
     advice: str | None
     zrun_saves: bool
     missing_mirror: NotRequired[str | None]
+    reread_s: NotRequired[int]
     text: str
 
 

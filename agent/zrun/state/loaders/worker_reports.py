@@ -7,12 +7,14 @@ A worker answers with (number, batch). The report takes the place of the number,
 into an inbox and gives the plain number again. So torch, the thread that pins memory and the script receive what they
 always do, and a batch that raises has a report too.
 
-The rank sends a `Restore` through the queue of indices, so it takes effect between two known batches.
+The rank sends a `Restore` through the queue of indices, so it takes effect between two known batches. The data
+cursor's `TakeState` goes the same way.
 
 Skipping batches does not advance a worker's generators, and rereading the epoch could take hours. Asking the workers at
 a snapshot would make it wait, and they have read ahead by then.
 """
 
+import time
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -24,6 +26,8 @@ from torch.utils.data import get_worker_info
 
 from zrun.state.data import worker_generators
 from zrun.state.data.worker_generators import States
+from zrun.state.marks.in_worker import SeekingInit, TakeState, WorkerData
+from zrun.state.marks.stream_state import TakenState
 
 
 class Report(NamedTuple):
@@ -37,6 +41,11 @@ class Report(NamedTuple):
     changed: States
     problem: str
     """Why the worker cannot report or restore all its generators."""
+    busy_s: float
+    """How long the answer took."""
+    stream_state: TakenState | None
+    """The state before this batch, if the rank has asked for it."""
+    changed_counters: list[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +69,7 @@ class Setup(NamedTuple):
     answers: Any
     collate_fn: Any
     init_fn: Any
+    seeking: SeekingInit | None
 
 
 inboxes: weakref.WeakValueDictionary[int, deque[Report]] = weakref.WeakValueDictionary()
@@ -125,6 +135,13 @@ class _Worker:
         self._dropped_error: ExceptionWrapper | None = None
         self._problem = ""
         self._failed = False
+        self._data: WorkerData | None = None
+        self._wants_state = False
+        self._stream_state: TakenState | None = None
+        self._changed_counters: list[str] = []
+        self._asked_at = 0.0
+        self._restored: frozenset[str] = frozenset()
+        """The generators that had been drawn from before a Restore."""
 
     def get(self, *args: Any, **kwargs: Any) -> Any:
         self._info = self._info or get_worker_info()
@@ -133,11 +150,21 @@ class _Worker:
                 if (own_request := self._attempt(self._steps.popleft())) is not None:
                     return own_request
             request = self._setup.requests.get(*args, **kwargs)
-            if not isinstance(request, Restore):
+            if isinstance(request, TakeState):
+                self._wants_state = True
+            elif isinstance(request, Restore):
+                self._plan(request)
+            else:
                 break
-            self._plan(request)
+
         if self._states is None:
             self._attempt(self._begin)
+        if isinstance(request, tuple) and self._wants_state:
+            self._stream_state = self._attempt(self._take_state) or TakenState(None, self._problem)
+        elif not isinstance(request, tuple) and self._data is not None:  # a new pass, or the worker's end
+            self._attempt(self._data.end_pass)
+        self._wants_state = False
+        self._asked_at = time.monotonic()
         return request
 
     def put(self, answer: tuple[Any, Any]) -> None:
@@ -153,7 +180,11 @@ class _Worker:
                 batch = self._dropped_error
             self._dropped_error = None
         changed = self._attempt(self._changes) or {}
-        report = Report(self._info.id, number, self._initial, changed, self._problem)
+        busy_s = time.monotonic() - self._asked_at
+        of_data = (busy_s, self._stream_state, self._changed_counters)
+        report = Report(self._info.id, number, self._initial, changed, self._problem, *of_data)
+        self._stream_state = None
+        self._changed_counters = []
         self._initial = None
         self._setup.answers.put((_Envelope(self._setup.address, report), batch))
 
@@ -178,16 +209,27 @@ class _Worker:
 
     def _begin(self) -> None:
         self._search()
+        self._data = self._data or WorkerData(self._info, self._setup.seeking, self._generators)
         self._states = self._read()
         self._initial = self._states
 
+    def _take_state(self) -> TakenState:
+        assert self._data is not None
+        self._data.drawn |= self._restored
+        return self._data.take_state(self._read())
+
     def _changes(self) -> States:
+        assert self._data is not None
         self._answered += 1
         if self._answered.bit_count() == 1:  # loading a batch may create a generator, and a search is slow
             self._search()
+            self._changed_counters = self._data.changed_counters()
+
         before = self._states or {}
         self._states = self._read()
-        return {name: state for name, state in self._states.items() if state != before.get(name)}
+        changed = {name: state for name, state in self._states.items() if state != before.get(name)}
+        self._data.drawn.update(changed)
+        return changed
 
     def _plan(self, restore: Restore) -> None:
         def missing() -> list[str]:
@@ -204,5 +246,6 @@ class _Worker:
                 worker_generators.write(self._generators[name], restore.states[name])
 
         self._states = None
+        self._restored = restore.drawn
         self._steps += [probe, write]
         self._steps += [lambda request=request: (None, request) for request in restore.pending]  # type: ignore[misc]

@@ -1,0 +1,197 @@
+"""The data cursor, which returns a stream to a batch after a restart. Trainer, Lightning and Session all use it.
+
+    while training   A `Track` counts a loader's batches, and keeps the digests of the last ones. Now and then, its
+                     source takes a `Mark`: the stream's own state_dict() before one batch.
+    in a save        The cursor stores a mark from before the last trained batch, and the digests since.
+    in a resume      It loads the mark, reads up to the position, and compares the digests. The ranks then agree on
+                     whether they keep the seek, or read the epoch again.
+
+The cursor works on the loader inside the framework's wrappers, so it does not matter how far those read ahead.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
+from functools import partial
+from typing import Any, Final
+
+from zrun.core.hooks.patches import acquire
+from zrun.core.strings.formatting import format_duration
+from zrun.restart.verify.results import Risk
+from zrun.state.data.sampler_state import has_state_dict
+from zrun.state.loaders.loader_cursor import LoaderCursor, Reading
+from zrun.state.loaders.loader_workers import base_of
+from zrun.state.loaders.outcome import Outcome, Quality, combine, keeps_seek
+from zrun.state.loaders.sources import is_stream
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import current_rank
+from zrun.watch.steps.training import training_of
+
+FEATURE: Final = "data-cursor"
+
+Gather = Callable[[Any], list[Any] | None]
+"""Returns every rank's JSON value, or None if zrun's connection among the ranks has failed."""
+
+
+class Cursor:
+    """Follows `loaders` that are read together, if each is over a stream or has a state. Otherwise it does nothing.
+
+        an epoch    begin_pass, [the framework iterates], state_dict, ..., end_pass
+        a resume    load_state_dict, seek, [the framework iterates, and drops the last trained batches], ...
+
+    `begin_pass` and `seek` hook the loaders' `__iter__` until the framework has called it. So a callback that looks at
+    a batch later on gets a pass of its own. With `gather`, `seek` is collective.
+    """
+
+    def __init__(self, loaders: Sequence[Any], gather: Gather | None = None) -> None:
+        self.loaders = list(loaders)
+        self.outcome = Outcome(Quality.FAILED)
+        """That of the last seek, on all ranks together."""
+        self._rank = current_rank()
+        self._gather = gather
+        self._guard = Guard("the data cursor", self._rank.warn)
+        self._cursors: list[LoaderCursor] = []
+        self._awaited: list[LoaderCursor] = []
+        self._saved: list[dict[str, Any]] = []
+
+        pairs = [(loader, _base_or_self(loader)) for loader in loaders]
+        is_wanted = all(is_stream(base) or (base is loader and has_state_dict(base)) for loader, base in pairs)
+        self._patches = acquire(FEATURE) if pairs and is_wanted else None
+        if self._patches is not None:
+            with self._guard:
+                self._cursors = [LoaderCursor(loader, base, self._patches) for loader, base in pairs]
+        self.is_used = bool(self._cursors)
+
+    @property
+    def has_reported_risk(self) -> bool:
+        """Whether the last seek was kept although it failed its check."""
+        return self.outcome.quality == Quality.DOUBTFUL and keeps_seek(self.outcome, strict=self._rank.settings.strict)
+
+    # Passes
+
+    def begin_pass(self) -> None:
+        """Follow the next pass over each loader."""
+        if self._patches is None:
+            return
+        with self._guard:
+            self._awaited = list(self._cursors)
+            for cursor in self._cursors:
+                self._patches.around("DataLoader.__iter__", self._iterate, on=type(cursor.base))
+
+    def _iterate(self, original: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
+        cursor = next((cursor for cursor in self._awaited if cursor.base is loader), None)
+        if cursor is None:
+            return original(loader)
+        self._awaited.remove(cursor)
+        if not self._awaited:
+            self.close()
+        return cursor.follow(partial(original, loader))
+
+    def end_pass(self) -> None:
+        self.close()
+        for cursor in self._cursors:
+            cursor.end_pass()
+
+    def close(self) -> None:
+        """Remove the hooks of a pass that has not begun."""
+        self._awaited = []
+        if self._patches is not None:
+            self._patches.remove()
+
+    def report_cost(self) -> None:
+        """Tell the resume point for how long a resume would read. Call after each read."""
+        if self._cursors and self._rank.rank == 0:
+            seconds = sum(cursor.resume_cost_s() for cursor in self._cursors)
+            training_of(self._rank).protection.note_reread(seconds)
+
+    # Saving and resuming
+
+    def state_dict(self, unread: int, batches: int) -> list[dict[str, Any]]:
+        """Return the state after `batches` were trained on, of which a resume passes over the first `unread`."""
+        return [cursor.state_dict(unread, batches) for cursor in self._cursors]
+
+    def load_state_dict(self, state: list[dict[str, Any]] | None) -> None:
+        if state is None or len(state) != len(self._cursors):
+            state = [{} for _ in self._cursors]
+        self.end_pass()
+        self._saved = state
+        for cursor, saved in zip(self._cursors, state, strict=True):
+            cursor.restore_counters(saved)
+
+    def restores_workers(self) -> bool:
+        """Return whether a seek would give all persistent workers what their streams had kept in them."""
+        pairs = zip(self._cursors, self._saved, strict=False)
+        return bool(self._saved) and all(cursor.restores_workers(saved) for cursor, saved in pairs)
+
+    def seek(self, unread: int, reset: Callable[[], None], reading: Reading = nullcontext) -> bool:
+        """Have the next pass begin after `unread` batches, and return True; or else have it begin at the start.
+
+        Args:
+            unread: How many batches to pass over. The caller must drop at least one more.
+            reset: Returns the generators and the datasets' attributes to the start of the epoch, after a failed seek.
+            reading: Surrounds each read.
+
+        """
+        has_begun = any(cursor.track is not None for cursor in self._cursors)  # a wrapper has been too early
+        pairs = [] if has_begun else list(zip(self._cursors, self._saved, strict=False))
+        self._saved = []
+        self.close()
+
+        outcomes = [cursor.seek(saved, unread, reading) for cursor, saved in pairs if unread]
+        self.outcome = combine(outcomes or [Outcome(Quality.FAILED)])
+        if self._gather is not None:
+            of_ranks = self._gather(self.outcome) or [Outcome(Quality.FAILED)]
+            self.outcome = combine([Outcome(*values) for values in of_ranks])
+
+        is_kept = keeps_seek(self.outcome, strict=self._rank.settings.strict)
+        if not is_kept:
+            self._return_to_start(pairs, reset, reading)
+        if unread and pairs:
+            self._report(unread, is_kept=is_kept)
+        if not has_begun:
+            self.begin_pass()
+        return is_kept
+
+    def _return_to_start(
+        self, pairs: list[tuple[LoaderCursor, dict[str, Any]]], reset: Callable[[], None], reading: Reading
+    ) -> None:
+        if any(cursor.track is not None for cursor, _ in pairs):
+            for cursor, _ in pairs:
+                cursor.undo()
+            reset()
+        for cursor, saved in pairs:
+            cursor.rewind(saved, reading, reset)
+
+    def _report(self, unread: int, *, is_kept: bool) -> None:
+        rank = self._rank
+        reason = self.outcome.reason
+        if self.has_reported_risk:
+            rank.report_risk(
+                Risk.INEXACT_RESUME,
+                f"{reason}, so some samples may be omitted or repeated",
+                f"zrun kept the seek, because reading the epoch again would take {format_duration(self.outcome.read_s)}"
+                ". Include any shuffle buffer and random state in state_dict(), or set checkpoint.strict.",
+            )
+        elif is_kept and rank.rank == 0:
+            rank.say_in_log(f"a seek has passed over {unread:,} batches of the data")
+        elif reason and rank.rank == 0:
+            rank.say_in_log(f"reading the data again from the start of the epoch: {reason}")
+
+    def load_unchecked(self, states: Sequence[Any], position: int) -> None:
+        """Have the next pass continue from the loaders' own states, as a release up to 0.5.0 has saved them."""
+        self.end_pass()
+        if self._cursors:
+            for cursor, state in zip(self._cursors, states, strict=True):
+                cursor.load_unchecked(state, position)
+        else:
+            for loader, state in zip(self.loaders, states, strict=True):
+                loader.load_state_dict(state)
+        self.begin_pass()
+
+
+def _base_or_self(loader: Any) -> Any:
+    """Return the DataLoader inside any wrappers, unless the wrapper is a loader with a state of its own."""
+    base = base_of(loader)
+    is_accelerates = getattr(loader, "__dict__", {}).get("base_dataloader") is base
+    if base is None or (has_state_dict(type(loader)) and not is_accelerates):
+        return loader
+    return base

@@ -1,0 +1,76 @@
+"""What the cursor knows of Accelerate's wrappers around a DataLoader."""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import torch
+
+from zrun.state.marks import packing
+from zrun.watch.objects.digests import leaves
+
+_PADDING_BYTES: Final = 8 << 20
+
+
+def _is_accelerates(loader: Any, name: str) -> bool:
+    return (type(loader).__module__, type(loader).__name__) == ("accelerate.data_loader", name)
+
+
+def is_dispatcher(loader: Any) -> bool:
+    """Return whether rank 0 reads this loader for all ranks."""
+    return _is_accelerates(loader, "DataLoaderDispatcher")
+
+
+def reads_per_batch(loader: Any, base: Any) -> int | None:
+    """Return how many batches this rank reads from `base` for each batch of `loader`, or None if that is unknown."""
+    if loader is base:
+        return 1
+    if getattr(loader, "skip_batches", 0):
+        return None
+    if _is_accelerates(loader, "DataLoaderShard"):
+        return 1
+    if not is_dispatcher(loader):
+        return None
+
+    if loader.state.process_index:
+        return 0
+    if loader.split_batches or getattr(loader, "submesh_tp", None):
+        return 1
+    return int(loader.state.num_processes)
+
+
+class Padding:
+    """The first samples of a pass, one for each rank, with which a dispatcher fills up the pass's last batch.
+
+    After a seek it would take other samples. So it gets the saved ones as its first round, which nobody trains on.
+    """
+
+    def __init__(self, ranks: int = 0, packed: list[str] | None = None) -> None:
+        self.packed = packed or []
+        self.missing_rows = ranks
+        self._row_bytes = _PADDING_BYTES // max(ranks, 1)
+
+    def add(self, batch: Any) -> None:
+        """Take the missing rows from a batch of the first round."""
+        rows = _first_rows(batch, self.missing_rows)
+        count = next((len(leaf) for leaf in leaves(rows) if isinstance(leaf, torch.Tensor) and leaf.ndim), 0)
+        if count and packing.fits(rows, count * self._row_bytes):
+            self.packed.append(packing.pack(rows))
+            self.missing_rows -= count
+        else:
+            self.packed = []
+            self.missing_rows = 0
+
+    def as_round(self, reads: int) -> list[Any]:
+        """Return the samples as that many batches, of which the last may be empty."""
+        batches = [packing.unpack(text) for text in self.packed]
+        if not batches:
+            return []
+        return batches + [_first_rows(batches[0], 0)] * (reads - len(batches))
+
+
+def _first_rows(batch: Any, count: int) -> Any:
+    if isinstance(batch, Mapping):
+        return {key: _first_rows(value, count) for key, value in batch.items()}
+    if isinstance(batch, (list, tuple)):
+        return [_first_rows(value, count) for value in batch]
+    return batch[:count] if isinstance(batch, torch.Tensor) and batch.ndim else batch

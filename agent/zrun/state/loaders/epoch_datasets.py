@@ -1,0 +1,83 @@
+"""Saves the changed attributes of the loaders' datasets at the moments to which a resume returns them."""
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from zrun.state.marks.dataset_attributes import Changes, DatasetAttributes, pack
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import current_rank
+
+
+class EpochDatasets:
+    """Records the attributes at the start of the epoch, before each of the last `reads`, and at the save.
+
+    Inside an epoch, a stream returns only to the start, because its iterator has a state that matches its attributes.
+    """
+
+    def __init__(self, loaders: Sequence[Any], reads: int) -> None:
+        self._guard = Guard("the saving of the dataset's attributes", current_rank().warn)
+        self._datasets: list[DatasetAttributes] = []
+        with self._guard:
+            self._datasets = [DatasetAttributes(loader.dataset) for loader in loaders]
+        self._names = [type(loader.dataset).__name__ for loader in loaders]
+        self._start: list[str | None] | None = None
+        self.are_changing = False
+        """The last survey has found changes, so each read needs `before_read`."""
+        self.recent: deque[list[Changes | None] | None] = deque(maxlen=reads)
+        """For each of the last reads, the result of `before_read`, or None."""
+
+    @property
+    def missing(self) -> list[str]:
+        return [name for dataset in self._datasets for name in dataset.missing]
+
+    def begin_epoch(self) -> None:
+        self._start = [pack(self._guard.wrap(dataset.changes)()) for dataset in self._datasets]
+
+    def end_epoch(self) -> None:
+        self._start = None
+        self.recent.clear()
+
+    def before_read(self) -> list[Changes | None]:
+        return [self._guard.wrap(dataset.changes_before_read)() for dataset in self._datasets]
+
+    def survey(self) -> list[Changes | None]:
+        """Find and return the changes of each dataset."""
+        in_epoch = self._start is not None
+        changes = []
+        for dataset in self._datasets:
+            is_midway = dataset.is_stream and in_epoch
+            changes.append(None if is_midway else self._guard.wrap(dataset.changes)())
+        self.are_changing = any(changes)
+        return changes
+
+    def _layout(self) -> list[Any]:
+        return [current_rank().world_size, *self._names]
+
+    def state_dict(self) -> dict[str, Any]:
+        now = self.survey()
+        recent = []
+        for read in self.recent:
+            # A change that cannot be saved may have come before that read.
+            pairs = zip(read or (), now, strict=False)
+            recent.append([None if current is None else pack(earlier) for earlier, current in pairs])
+        return {"layout": self._layout(), "start": self._start, "recent": recent, "now": list(map(pack, now))}
+
+    def restore(self, saved: Mapping[str, Any] | None, moment: str) -> None:
+        """Return to the `moment` "start" or "now". The state of other ranks or other data is ignored."""
+        if saved is not None and saved["layout"] == self._layout():
+            for dataset, packed in zip(self._datasets, saved[moment] or (), strict=False):
+                self._guard.wrap(dataset.restore)(packed)
+
+    def undo_changes(self, saved: Mapping[str, Any] | None) -> None:
+        """Return the datasets to how the script has created them, if `restore` can then return them to the start."""
+        if saved is not None:
+            self.restore({**saved, "created": [packed and pack({}) for packed in saved["start"]]}, "created")
+
+    def catch_up(self, saved: Mapping[str, Any] | None, reads_left: int) -> None:
+        """Give the attributes the values that they had so many reads before the save."""
+        if saved is not None and saved["layout"] == self._layout() and reads_left <= len(saved["recent"]):
+            moments = [*saved["recent"], saved["now"]]
+            for dataset, packed in zip(self._datasets, moments[-1 - reads_left], strict=False):
+                self._guard.wrap(dataset.update)(packed)
+            self.survey()

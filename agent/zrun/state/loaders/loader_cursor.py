@@ -1,0 +1,343 @@
+"""The part of the cursor that follows one loader on one rank."""
+
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
+from typing import Any, Final
+
+from torch.utils.data import DataLoader
+
+from zrun.core.diagnosis.script_errors import is_for_script
+from zrun.core.hooks.patches import Patches
+from zrun.state.data import worker_generators
+from zrun.state.loaders import dispatch, sources
+from zrun.state.loaders.outcome import Outcome, Quality
+from zrun.state.loaders.progress import RereadProgress, rereading
+from zrun.state.loaders.worker_pools import get_follower
+from zrun.state.marks import packing
+from zrun.state.marks.track import Mark, Track
+from zrun.watch.guard import Guard, summarize
+from zrun.watch.objects.digests import host_digest
+from zrun.watch.pytorch.batch_ids import ReceivedBatches
+from zrun.watch.rank.context import current_rank
+
+_LOOK_BACK: Final = 5
+"""A resume continues at most this many of the framework's batches before the last one that was read ahead."""
+
+Reading = Callable[[int], AbstractContextManager[object]]
+"""Surrounds the read of the batch at a position."""
+
+
+class LoaderCursor:
+    """Follows the passes over `base`, which is the loader inside the framework's wrapper `loader`.
+
+    `follow` gives each pass a new Track. `seek` and `rewind` start a pass by themselves, and the next `follow` hands
+    that one to the framework. An error in the bookkeeping costs the pass its marks, and never a batch.
+    """
+
+    def __init__(self, loader: Any, base: Any, patches: Patches) -> None:
+        self.base = base
+        self.name = type(getattr(base, "dataset", base)).__name__
+        self.track: Track | None = None
+        self._patches = patches
+        self._guard = Guard("the data cursor", current_rank().warn)
+        self._workers: int = base.num_workers if isinstance(base, DataLoader) else 0
+        follower = get_follower() if self._workers else None
+        self._followed = None if follower is None else follower.follow(base)
+
+        reads = dispatch.reads_per_batch(loader, base)
+        self._reads = 1 if reads is None else reads
+        self._is_dispatched = dispatch.is_dispatcher(loader)
+        self._source = sources.choose_source(base)
+        if reads is None and not self._source.obstacle:
+            self._source = sources.Source(base, f"the loader is wrapped in {type(loader).__name__}")
+
+        self._initial_counters = self._counters()
+        self._counters_at_start: dict[str, int] = {}
+        self._padding = dispatch.Padding()
+        self._opened: _Batches | None = None
+        self._last_read_at = 0.0
+        self._waited_s = 0.0
+        self._earlier_s = 0.0
+        """The part of the track's `read_s` that precedes this process's reads."""
+
+    # Reading
+
+    def follow(self, iterate: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+        """Return the iterator of a pass that the framework begins."""
+        opened = self._opened
+        self._opened = None
+        if opened is not None:
+            return opened
+
+        self._counters_at_start = self._changed_counters()
+        track = self._begin_track(None)
+        return _Batches(self, track, self._source.begin(iterate))
+
+    def _begin_track(self, mark: Mark | None) -> Track:
+        self.track = Track(max(self._workers, 1), _LOOK_BACK * self._reads)
+        self.track.obstacle = self._source.obstacle
+        if mark is not None:
+            self.track.position = mark.position
+            self.track.read_s = mark.read_s
+
+        ranks = current_rank().world_size
+        is_padded = self._is_dispatched and ranks > 1 and not (self.base.drop_last or self.track.obstacle)
+        self._padding = dispatch.Padding(ranks if is_padded and not self.track.position else 0)
+        self._last_read_at = 0.0
+        self._waited_s = 0.0
+        self._earlier_s = self.track.read_s
+        return self.track
+
+    def read(self, track: Track, batches: Iterator[Any]) -> Any:
+        if track is not self.track or self._guard.disabled:
+            return next(batches)
+        with self._guard:
+            self._source.before_read(track, batches)
+
+        began_at = time.monotonic()
+        try:
+            batch = next(batches)
+        except StopIteration:
+            raise
+        except Exception:
+            track.give_up("a read has raised an exception")
+            raise
+
+        with self._guard:
+            self._account(track, began_at)
+            digest = None if track.obstacle else host_digest(batch)
+            self._source.after_read(track, batches, digest)
+            if self._padding.missing_rows and track.position < self._reads:
+                self._padding.add(batch)
+            track.count(digest)
+        return batch
+
+    def _account(self, track: Track, began_at: float) -> None:
+        """Update the time that a re-read would take: that of the rank's reads, or that of its busiest worker."""
+        now = time.monotonic()
+        busy_s = self._followed.busy_s if self._followed is not None else None
+        if self._workers and not busy_s:  # the loader has workers of its own kind, which may have been busy all along
+            began_at = self._last_read_at or began_at
+        self._last_read_at = now
+        self._waited_s += now - began_at
+        track.read_s = self._earlier_s + max([self._waited_s, *(busy_s or ())])
+
+    def end_pass(self) -> None:
+        if self.track is not None:
+            with self._guard:
+                self._source.end_pass()
+        self.track = None
+        self._opened = None
+
+    def resume_cost_s(self) -> float:
+        """Return for how long a resume at the current position would read, if its seek passes the check."""
+        if self.track is None:
+            return 0.0
+        mark = self.track.mark_before(self.track.position)
+        return self.track.read_s - (0.0 if mark is None else mark.read_s)
+
+    # Saving
+
+    def _counters(self) -> dict[str, int]:
+        """A loader with a state may count its epochs, as litData's does. A pass without a seek needs that too."""
+        if not (self._source.has_own_state and isinstance(self.base, DataLoader)):
+            return {}
+        return {name: value for name, value in vars(self.base).items() if type(value) is int}
+
+    def _changed_counters(self) -> dict[str, int]:
+        return dict(self._counters().items() - self._initial_counters.items())
+
+    def _layout(self) -> list[Any]:
+        """What a mark depends on. The number of ranks does not matter to a stream that one rank reads for all."""
+        ranks = 0 if self._is_dispatched else current_rank().world_size
+        batch_size = self.base.batch_size if isinstance(self.base, DataLoader) else None
+        return [type(self.base).__name__, self.name, ranks, self._workers, batch_size]
+
+    def state_dict(self, unread: int, batches: int) -> dict[str, Any]:
+        """See `Cursor.state_dict`."""
+        track = self.track
+        if track is None or self._guard.disabled:
+            return {"layout": self._layout(), "counters": self._changed_counters()}
+
+        if not track.position and self._reads:
+            with self._guard:
+                self._source.take_origin(track)
+        state = track.state_dict(unread * self._reads)
+        if self._reads and state["mark"] is not None and track.position <= (batches - 1) * self._reads:
+            state |= {"mark": None, "obstacle": "a loader has begun again within the epoch"}
+        return state | {
+            "layout": self._layout(),
+            "counters": self._counters_at_start,
+            "padding": list(self._padding.packed),
+            "ranks": current_rank().world_size,
+        }
+
+    # Resuming
+
+    def restore_counters(self, saved: Mapping[str, Any]) -> None:
+        if self._initial_counters and "counters" in saved:
+            vars(self.base).update(self._initial_counters | saved["counters"])
+            self._counters_at_start = saved["counters"]
+
+    def restores_workers(self, saved: Mapping[str, Any]) -> bool:
+        """Return whether a seek gives each persistent worker the state that it takes into later epochs."""
+        has_all = bool(saved.get("mark")) and len(saved["mark"]["parts"]) == self._workers
+        return has_all and not self._source.has_own_state
+
+    def seek(self, saved: Mapping[str, Any], unread: int, reading: Reading) -> Outcome:
+        """Try to start a pass after `unread` batches of the framework. Call `undo` unless that pass is used."""
+        if not self._reads:
+            return Outcome(Quality.IDLE)
+        target = unread * self._reads
+        if self._source.obstacle or not saved.get("mark"):
+            return Outcome(Quality.FAILED, self._source.obstacle or saved.get("obstacle", ""))
+        if saved["layout"] != self._layout() or saved["mark"]["position"] >= target:
+            return Outcome(Quality.FAILED, "the number of ranks or the loader's settings have changed")
+
+        mark = Mark(**saved["mark"])
+        outcome = self._try(mark, target, saved, reading)
+        if self._opened is not None and self.track is not None:
+            self.track.state_changes = True
+            self.track.first_digests = list(saved["first_digests"])
+            self.track.origin = saved["origin"] and Mark(**saved["origin"])
+            if saved["ranks"] == current_rank().world_size:
+                self._padding = dispatch.Padding(packed=saved["padding"])
+                self._opened.substitutes = self._padding.as_round(self._reads)
+        return outcome._replace(read_s=saved["read_s"])
+
+    def rewind(self, saved: Mapping[str, Any], reading: Reading, reset: Callable[[], None]) -> None:
+        """Give a stream the state with which it began the epoch, if that leads to the epoch's first batch."""
+        if not (self._reads and saved.get("origin")) or saved["layout"] != self._layout() or self._source.obstacle:
+            return
+        origin = Mark(**saved["origin"])
+
+        # Before its first sample, a stream may still describe the previous pass. So the state needs a trial.
+        is_usable = self._source.has_own_state and not saved["counters"]
+        if origin.digest is not None:
+            is_usable = self._try(origin, 1, saved, reading).quality == Quality.EXACT
+            self.undo()
+            reset()
+        if is_usable:
+            self._open(origin)
+
+    def load_unchecked(self, state: Any, position: int) -> None:
+        """Start a pass from the loader's own state, as a release up to 0.5.0 has saved it."""
+        self._source = sources.InProcess(self.base, self.base)
+        self._open(Mark(position, [{"state": packing.pack(state), "generators": packing.pack({}), "changed": []}]))
+
+    def undo(self) -> None:
+        if self.track is not None:
+            self.track = None
+            self._opened = None
+            self._source.undo()
+
+    def _open(self, mark: Mark) -> "_Batches":
+        track = self._begin_track(mark)
+        if mark.position:
+            track.add(mark, 0.0)
+        else:
+            track.origin = mark
+        self._opened = _Batches(self, track, self._source.open(mark, lambda: iter(self.base)))
+        return self._opened
+
+    def _try(self, mark: Mark, target: int, saved: Mapping[str, Any], reading: Reading) -> Outcome:
+        """Load the mark and read up to `target`. If the stream raises, a read from its start will show that again."""
+
+        def count_from_mark(original: Callable[..., Any], batches: Any) -> Any:
+            """A batch's id and seed follow from the count of torch's iterator."""
+            is_first = self.track is not None and self.track.position == mark.position
+            is_of_loader = batches._dataset is getattr(self.base, "dataset", None)  # noqa: SLF001
+            # StatefulDataLoader restores the count, but doubles it if it has to read up to the position.
+            if is_first and is_of_loader and batches._num_yielded in (0, 2 * mark.position):  # noqa: SLF001
+                batches._num_yielded = mark.position  # noqa: SLF001
+            return original(batches)
+
+        counting = Patches(self._patches.feature, self._patches.module)
+        counting.around("_BaseDataLoaderIter.__next__", count_from_mark)
+        try:
+            with rereading(), current_rank().part(ReceivedBatches).dropping():
+                digests = self._read_from(mark, target, reading)
+        except StopIteration:
+            return Outcome(Quality.FAILED, f"after load_state_dict(), {self.name} ends too early")
+        except Exception as error:
+            if is_for_script(error):
+                raise
+            return Outcome(Quality.FAILED, f"the seek in {self.name} raised {summarize(error)}")
+        finally:
+            counting.remove()
+        return self._judge(mark, digests, saved)
+
+    def _judge(self, mark: Mark, digests: list[int | None], saved: Mapping[str, Any]) -> Outcome:
+        """Compare the `digests` of the batches after the mark with the saved ones."""
+        expected = dict(enumerate(saved["digests"], saved["position"] - len(saved["digests"])))
+        expected[mark.position] = mark.digest
+        matches = [
+            digest == expected[position]
+            for position, digest in enumerate(digests, mark.position)
+            if expected.get(position) is not None
+        ]
+
+        if digests[0] != mark.digest and digests[0] in saved["first_digests"]:
+            return Outcome(Quality.FAILED, f"after load_state_dict(), {self.name} is at its start again")
+        if not all(matches):
+            return Outcome(Quality.DOUBTFUL, f"after load_state_dict(), {self.name} yields other batches than before")
+        if matches:
+            return Outcome(Quality.EXACT)
+        if self._source.has_own_state:
+            return Outcome(Quality.TRUSTED)
+        return Outcome(Quality.DOUBTFUL, f"zrun cannot compare the batches of {self.name}, to check a seek")
+
+    def _read_from(self, mark: Mark, target: int, reading: Reading) -> list[int | None]:
+        """Return the digests of the batches, as far as they must be as before."""
+        batches = self._open(mark)
+        progress = RereadProgress(target - mark.position)
+        digests = []
+        shares_generators = False
+        for position in range(mark.position, target):
+            with reading(position):
+                before = _global_states()
+                digest = host_digest(next(batches))
+
+                # The mark has the generators of its first batch. Later ones may depend on what the steps have drawn.
+                if position > mark.position and not self._workers:
+                    shares_generators |= before != _global_states()
+            if not shares_generators:
+                digests.append(digest)
+            progress.advance(position + 1 - mark.position)
+        return digests
+
+
+def _global_states() -> list[worker_generators.State]:
+    return [worker_generators.read(generator) for generator in worker_generators.find_global().values()]
+
+
+class _Batches:
+    """Stands in for a loader's iterator. Only the framework keeps it, so workers end when they otherwise would."""
+
+    def __init__(self, cursor: LoaderCursor, track: Track, batches: Iterator[Any]) -> None:
+        self._cursor = cursor
+        self._track = track
+        self._batches: Any = batches
+        self.substitutes: list[Any] = []
+        """These take the place of the next batches."""
+
+    def __iter__(self) -> "_Batches":
+        return self
+
+    def __next__(self) -> Any:
+        batch = self._cursor.read(self._track, self._batches)
+        return self.substitutes.pop(0) if self.substitutes else batch
+
+    def __len__(self) -> int:
+        return len(self._batches)
+
+    def __bool__(self) -> bool:
+        return True
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._batches, name)
+
+    def __reduce__(self) -> Any:
+        """A copy of Lightning's trainer has None in the place of torch's iterators."""
+        return type(None), ()

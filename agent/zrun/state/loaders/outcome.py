@@ -1,0 +1,43 @@
+"""What a seek can come to, and the decision that all ranks take from their outcomes."""
+
+from collections.abc import Sequence
+from enum import IntEnum
+from typing import Final, NamedTuple
+
+REREAD_LIMIT_S: Final = 120.0
+
+
+class Quality(IntEnum):
+    """From the best to the worst."""
+
+    IDLE = 0
+    """Another rank reads for this one."""
+    EXACT = 1
+    TRUSTED = 2
+    """The batches cannot be compared, but the script has chosen a loader that restores itself."""
+    DOUBTFUL = 3
+    """The stream has reached the position, but with other batches than before, or with ones that cannot be compared."""
+    FAILED = 4
+    """There was no mark, or the stream has raised or ended."""
+
+
+class Outcome(NamedTuple):
+    """The result of one loader's seek."""
+
+    quality: int
+    reason: str = ""
+    read_s: float = 0.0
+    """How long it would take to read the epoch again instead."""
+
+
+def combine(outcomes: Sequence[Outcome]) -> Outcome:
+    """Return the worst outcome, with the time of the slowest."""
+    worst = max(outcomes, key=lambda outcome: (outcome.quality, bool(outcome.reason)))
+    return worst._replace(read_s=max(outcome.read_s for outcome in outcomes))
+
+
+def keeps_seek(outcome: Outcome, *, strict: bool) -> bool:
+    """Otherwise every rank reads the epoch again, so that none waits for another in a collective meanwhile."""
+    if outcome.quality == Quality.DOUBTFUL:
+        return not strict and outcome.read_s >= REREAD_LIMIT_S
+    return outcome.quality != Quality.FAILED

@@ -1,0 +1,159 @@
+"""Saves the attributes of a dataset that change while it is read, such as a cursor of its own.
+
+Unlike a sampler, a dataset also holds its data, caches and open files. A number may describe those, as the index of the
+open shard does, and would be wrong without them. So the changes are restored either all or not at all, and what is left
+out is listed in the resume point.
+"""
+
+import weakref
+from collections.abc import Mapping
+from contextlib import suppress
+from copy import deepcopy
+from typing import Any, Final
+
+from torch.utils.data import Dataset, IterableDataset
+
+from zrun.core.errors import CheckpointError
+from zrun.state.data.sampler_state import has_state_dict, is_plain_data, signature_of, updated
+from zrun.state.data.walker import attributes_of, dict_of, set_attribute
+from zrun.state.marks import packing
+from zrun.watch.objects.digests import SCALARS, sampled_digest, version_of
+
+_MAX_BYTES: Final = 4096 * packing.ITEM_BYTES
+_MAX_BYTES_PER_READ: Final = 256 * packing.ITEM_BYTES
+_MAX_DATASETS: Final = 16
+
+_Key = tuple[int, str]
+"""The number of a dataset among those of `nested_datasets`, and the name of its attribute."""
+Changes = dict[_Key, Any]
+
+_first_seen: Final[dict[int, tuple[dict[_Key, Any], Changes]]] = {}
+"""The signatures and the small values of each dataset by its id, because it may get a new DataLoader in each epoch."""
+
+
+def nested_datasets(dataset: Any) -> list[Any]:
+    """Return the dataset and those that it wraps. The inside of a wrapped stream with a state is its own affair."""
+    datasets = [dataset]
+    for owner in datasets:
+        for value in attributes_of(owner).values():
+            for item in value[:_MAX_DATASETS] if type(value) in (list, tuple) else [value]:
+                is_new = issubclass(type(item), Dataset) and all(item is not known for known in datasets)
+                if is_new and not _restores_itself(item) and len(datasets) < _MAX_DATASETS:
+                    datasets.append(item)
+    return datasets
+
+
+def _restores_itself(dataset: Any) -> bool:
+    return isinstance(dataset, IterableDataset) and has_state_dict(dataset)
+
+
+class DatasetAttributes:
+    """Compares the rank's copy of a dataset with how this process first saw it.
+
+    `changes` looks at every attribute. `changes_before_read` is cheap, because it copies only those that `changes`
+    has found. Both return None if a change cannot be saved.
+    """
+
+    def __init__(self, dataset: Any) -> None:
+        self.is_stream = isinstance(dataset, IterableDataset)
+        self.missing: list[str] = []
+        """The data attributes that the last call of `changes` has left out."""
+        self._datasets = nested_datasets(dataset)
+        self._changed: list[_Key] | None = []
+
+        baseline = _first_seen.get(id(dataset))
+        if baseline is None:
+            attributes = self._attributes()
+            copies = {key: deepcopy(value) for key, value in attributes.items() if _exact_signature(value)}
+            baseline = ({key: _signature(value) for key, value in attributes.items()}, copies)
+            with suppress(TypeError):  # it has no weak references
+                weakref.finalize(dataset, _first_seen.pop, id(dataset), None)
+                _first_seen[id(dataset)] = baseline
+        self._signatures, self._initial = baseline
+
+    def _attributes(self) -> Changes:
+        return {
+            (number, name): value
+            for number, dataset in enumerate(self._datasets)
+            for name, value in attributes_of(dataset).items()
+        }
+
+    def changes(self) -> Changes | None:
+        attributes = self._attributes().items()
+        changed = {key: value for key, value in attributes if _signature(value) != self._signatures.get(key)}
+        if all(map(_is_restorable, changed.values())):
+            self.missing = []
+            self._changed = list(changed)
+            return deepcopy(changed)
+
+        self._changed = None
+        if not _restores_itself(self._datasets[0]):
+            keys = [key for key, value in changed.items() if is_plain_data(value)]
+            self.missing = [f"{type(self._datasets[number]).__name__}.{name}" for number, name in keys]
+        return None
+
+    def changes_before_read(self) -> Changes | None:
+        if self.is_stream or not self._changed:
+            return None
+        attributes = self._attributes()
+        changed = {key: attributes[key] for key in self._changed if key in attributes}
+        is_cheap = packing.fits(changed, _MAX_BYTES_PER_READ) and all(map(is_plain_data, changed.values()))
+        return deepcopy(changed) if is_cheap else None
+
+    def restore(self, packed: str | None) -> None:
+        """Apply saved changes, and undo any others: a framework may have read a batch before the resume."""
+        if packed is None:
+            return
+        for number, name in self.changes() or ():
+            if (number, name) in self._initial:
+                self._set(number, name, deepcopy(self._initial[number, name]))
+            elif hasattr(type(self._datasets[number]), name):
+                getattr(self._datasets[number], "__dict__", {}).pop(name, None)
+        self.update(packed)
+
+    def update(self, packed: str | None) -> None:
+        """Apply saved changes only."""
+        if packed is not None:
+            for number, name, value in packing.unpack(packed):
+                if number < len(self._datasets):
+                    self._set(number, name, value)
+            self.changes()
+
+    def _set(self, number: int, name: str, value: Any) -> None:
+        dataset = self._datasets[number]
+        set_attribute(dataset, name, updated(attributes_of(dataset).get(name), value))
+
+
+def pack(changes: Mapping[_Key, Any] | None) -> str | None:
+    if changes is None:
+        return None
+    try:
+        return packing.pack([[*key, value] for key, value in changes.items()])
+    except CheckpointError:
+        return None
+
+
+def _is_restorable(value: Any) -> bool:
+    """A flag that has turned true may say that something outside the dataset is set up."""
+    if value is True:
+        return False
+    return _exact_signature(value) is not None
+
+
+def _exact_signature(value: Any) -> Any:
+    """Return None unless the value is plain data, and small enough to be saved."""
+    if type(value) in SCALARS and not isinstance(value, (str, bytes)):
+        return type(value), repr(value)
+    return signature_of(value) if packing.fits(value, _MAX_BYTES) else None
+
+
+def _signature(value: Any) -> Any:
+    """Return a value that changes with the attribute. Large values are sampled, and objects are entered only once."""
+    if (exact := _exact_signature(value)) is not None:
+        return exact
+    if issubclass(type(value), Dataset):
+        return id(value)
+    if is_plain_data(value) or type(value) in (list, dict):
+        return id(value), len(value), version_of(value), sampled_digest(value) if is_plain_data(value) else 0
+    members = tuple(dict_of(value).values())
+    return id(value), [repr(member) if type(member) in (int, float) else id(member) for member in members]

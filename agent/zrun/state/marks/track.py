@@ -1,0 +1,118 @@
+"""The record of one pass over a loader: its position, the digests of its last batches, and its marks."""
+
+import time
+from collections import deque
+from dataclasses import asdict, dataclass
+from typing import Any, Final
+
+_TIME_SHARE: Final = 0.0005
+"""Marks may take this share of the time."""
+_CHEAP_S: Final = 0.05
+"""A mark that costs less is also taken whenever the position has doubled, which serves short trainings."""
+_CHECKED_BATCHES: Final = 4
+"""If the marks allow it, a seek is checked by at least this many batches of each worker."""
+_DIGESTS: Final = 128
+_FIRST_DIGESTS: Final = 32
+
+
+@dataclass(slots=True)
+class Mark:
+    """The state of a stream after `position` batches of a pass."""
+
+    position: int
+    parts: list[dict[str, Any]]
+    """The states that StreamState has taken. With workers, those that had batches left, in the order of their turns."""
+    digest: int | None = None
+    """That of the next batch."""
+    read_s: float = 0.0
+    """See `Track.read_s`."""
+
+
+class Track:
+    """Decides when a mark is due, and keeps those that a save may still need.
+
+    Args:
+        workers: The number of processes that take turns at the batches.
+        look_back: How far before the current position a save may want to continue.
+
+    """
+
+    def __init__(self, workers: int, look_back: int) -> None:
+        self.position = 0
+        self.read_s = 0.0
+        """How long it would take to read the pass again up to the position."""
+        self.origin: Mark | None = None
+        """The mark at position 0."""
+        self.obstacle = ""
+        """Why the pass has no marks."""
+        self.first_digests: list[int | None] = []
+        self.state_changes = False
+        """Two marks have had different states. Some streams' state_dict() does not hold their position."""
+        self._checked = _CHECKED_BATCHES * workers
+        self._look_back = look_back
+        self._marks: deque[Mark] = deque()
+        self._digests: deque[int | None] = deque(maxlen=_DIGESTS + look_back)
+        self._cost_s = 0.0
+        self._due_at = 0.0
+        self._taken_at = 0
+
+    def count(self, digest: int | None) -> None:
+        if len(self.first_digests) == self.position < _FIRST_DIGESTS:
+            self.first_digests.append(digest)
+        self.position += 1
+        self._digests.append(digest)
+
+    def wants_mark(self) -> bool:
+        if self.obstacle:
+            return False
+        if not self._marks or time.monotonic() >= self._due_at:
+            return True
+        return self._cost_s < _CHEAP_S and self.position >= 2 * self._taken_at
+
+    def add(self, mark: Mark, cost_s: float) -> None:
+        """Keep a mark whose next batch has arrived."""
+        # One slow call may be due to a busy machine, so it takes two to put the next mark off.
+        self._due_at = time.monotonic() + min(cost_s, self._cost_s) / _TIME_SHARE
+        self._cost_s = cost_s
+        self._taken_at = mark.position
+
+        if self._marks:
+            earlier_states = {part["state"] for part in self._marks[-1].parts}
+            if all(part["state"] in earlier_states for part in mark.parts):
+                return  # the stream has served from a buffer, so the state fits the earlier position better
+            self.state_changes = True
+
+        self._marks.append(mark)
+        oldest_target = self.position - self._look_back
+        while len(self._marks) > 1 and self._marks[1].position + self._checked <= oldest_target:
+            self._marks.popleft()
+
+    def give_up(self, obstacle: str) -> None:
+        self.obstacle = obstacle
+        self._marks.clear()
+
+    def _is_constant(self) -> bool:
+        return bool(self._marks) and self._taken_at > self._marks[-1].position and not self.state_changes
+
+    def mark_before(self, target: int) -> Mark | None:
+        """Return the mark from which a resume would read up to the position `target`."""
+        if self._is_constant():
+            return None
+        earlier = [mark for mark in self._marks if mark.position < target]
+        well_checked = [mark for mark in earlier if mark.position + self._checked <= target]
+        if well_checked:
+            return well_checked[-1]
+        return earlier[0] if earlier else None
+
+    def state_dict(self, target: int) -> dict[str, Any]:
+        """`digests` are those of the last batches before `position`."""
+        mark = self.mark_before(target)
+        return {
+            "position": self.position,
+            "read_s": self.read_s,
+            "obstacle": "the stream's state_dict() does not change" if self._is_constant() else self.obstacle,
+            "first_digests": list(self.first_digests),
+            "origin": None if self.origin is None else asdict(self.origin),
+            "mark": None if mark is None else asdict(mark),
+            "digests": [] if mark is None else list(self._digests)[mark.position - self.position :],
+        }

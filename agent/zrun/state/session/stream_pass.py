@@ -1,0 +1,107 @@
+"""Reads one epoch of a script's own loader that cannot skip by index, starting at any batch."""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from zrun.state.data.passes import END, EpochPlan
+from zrun.state.data.seeding import PrivateRng
+from zrun.state.loaders.cursor import Cursor
+from zrun.state.loaders.progress import RereadProgress
+from zrun.watch.objects.digests import sampled_digest
+
+
+class StreamPass:
+    """The cursor seeks to just before the plan's start if it can, and the first read drops the batches up to there.
+
+    The reads draw from generators of their own. With `seeds_reads`, those are seeded by each position.
+    Call `begin` or `resume` first.
+    """
+
+    def __init__(self, loader: Any, plan: EpochPlan, cursor: Cursor, *, seeds_reads: bool) -> None:
+        self.end: int | None = None
+        """The number of batches in the epoch, once its end has been read."""
+        self._loader = loader
+        self._plan = plan
+        self._cursor = cursor
+        self._seeds_reads = seeds_reads
+        self._generators = PrivateRng(plan.order_seeds)
+        self._batches: Iterator[Any] = iter(())
+        self._fetched = 0
+        self._delivered = plan.start
+        """The position after the last batch that the script has received."""
+        self._next: tuple[int, Any] | None = None
+        self._progress = RereadProgress(plan.start)
+
+    def begin(self) -> None:
+        self._cursor.begin_pass()
+        self._iterate()
+
+    def resume(self, saved: Mapping[str, Any], return_to_origin: Callable[[], None]) -> None:
+        def reset() -> None:
+            return_to_origin()
+            self._generators = PrivateRng(self._plan.order_seeds)
+
+        start = self._plan.start
+        self._cursor.load_state_dict(saved.get("streams"))
+        if saved.get("loader") is not None:
+            self._cursor.load_unchecked([saved["loader"]], start)
+            self._fetched = start
+        elif self._cursor.seek(_unread(start), reset, self._reading):
+            self._fetched = _unread(start)
+        self._progress = RereadProgress(start, self._cursor.outcome.reason)
+        self._iterate()
+
+    def _iterate(self) -> None:
+        self._batches = iter(self._loader)
+        self._plan.on_order(False)
+
+    def read(self) -> Any:
+        position, batch = self._next or self._fetch()
+        self._next = None
+        self._delivered = position + 1
+        self._cursor.report_cost()
+        return batch
+
+    def has_next(self) -> bool:
+        if self._next is None:
+            self._next = self._fetch()
+        return self._next[1] is not END
+
+    def state_dict(self) -> dict[str, Any]:
+        """There is no next batch if the script has left the loop in the middle of a step."""
+        return {
+            "next": self._next and [self._next[0], sampled_digest(self._next[1])],
+            "streams": self._cursor.state_dict(_unread(self._delivered), self._delivered),
+        }
+
+    def close(self) -> None:
+        self._batches = iter(())
+        self._cursor.close()
+
+    @contextmanager
+    def _reading(self, position: int) -> Iterator[None]:
+        with self._generators.use():
+            if self._seeds_reads:
+                self._plan.order_seeds.derive(0, position).apply()
+            yield
+
+    def _fetch(self) -> tuple[int, Any]:
+        while True:
+            position = self._fetched
+            self._fetched += 1
+            with self._reading(position):
+                batch = next(self._batches, END)
+            if batch is END:
+                self.end = position if self.end is None else self.end
+                return position, END
+
+            self._plan.on_pass(position, batch)
+            if position < self._plan.start:
+                self._progress.advance(position + 1)
+            elif position not in self._plan.quarantined:
+                return position, batch
+
+
+def _unread(batches: int) -> int:
+    return max(0, batches - 1)

@@ -1,0 +1,94 @@
+"""A dataset's changed attributes are restored, or else listed as missing in advance."""
+
+import io
+from functools import partial
+
+import pytest
+import torch
+from tests.state.cursor.loops import attempt, interrupted, undisturbed
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset
+
+from zrun.watch.rank.context import current_rank
+from zrun.watch.steps.training import training_of
+
+STOPS = [(0, 1), (0, 9), (0, 10), (1, 0), (1, 2), (1, 15)]
+
+
+class Twenty(Dataset):
+    def __len__(self):
+        return 20
+
+
+class OwnCursor(Twenty):
+    def __init__(self):
+        self.rows = list(range(100_000))
+        self.cursor = 0
+
+    def __getitem__(self, _index):
+        self.cursor += 1
+        return self.rows[self.cursor]
+
+
+class Queue(Twenty):
+    def __init__(self):
+        self.left = list(range(50))
+
+    def __getitem__(self, _index):
+        return self.left.pop()
+
+
+class CountsPasses(IterableDataset):
+    passes = 0
+
+    def __iter__(self):
+        self.passes += 1
+        for self.row in range(20):
+            yield 100 * self.passes + self.row
+
+
+class OpenShard(Twenty):
+    """Its number would be wrong without the file."""
+
+    shard = None
+
+    def __getitem__(self, index):
+        if self.shard != index // 19:
+            self.shard = index // 19
+            self.file = io.StringIO(f"shard {self.shard}")
+        return self.file.getvalue()
+
+
+class Cache(Twenty):
+    def __init__(self):
+        self.images = {}
+
+    def __getitem__(self, index):
+        return self.images.setdefault(index, torch.full((10_000,), index))[0]
+
+
+def missing():
+    return training_of(current_rank()).protection.missing
+
+
+@pytest.mark.parametrize(
+    ("create", "left_out"),
+    [
+        (OwnCursor, []),
+        (lambda: Subset(OwnCursor(), range(20)), []),
+        (Queue, []),
+        (CountsPasses, []),
+        (OpenShard, ["OpenShard.shard"]),
+        (Cache, ["Cache.images"]),
+    ],
+)
+def test_the_batches_are_those_of_an_uninterrupted_run(create, left_out, said):
+    def make():
+        return DataLoader(create())
+
+    assert interrupted(make, STOPS) == undisturbed(make)
+    assert (missing(), said.risks) == (left_out, [])
+
+
+def test_a_counter_in_workers_is_listed_before_any_resume():
+    attempt(partial(DataLoader, OwnCursor(), num_workers=1), stop=(0, 5))
+    assert missing() == ["OwnCursor.cursor in the loader's workers"]
