@@ -2,7 +2,6 @@
 
 import argparse
 
-import tiny_inputs
 import torch
 from datasets import load_dataset
 from transformers import (
@@ -13,6 +12,9 @@ from transformers import (
     TrainingArguments,
     set_seed,
 )
+
+# isort: split
+import tiny_inputs
 
 SHARDING = {
     "fsdp2": {"fsdp": True, "fsdp_config": {"version": 2, "transformer_layer_cls_to_wrap": "Qwen3_5DecoderLayer"}},
