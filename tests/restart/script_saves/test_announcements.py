@@ -17,6 +17,7 @@ from tests.worker.hooked import install
 from zrun.core.ipc.events import RankEventKind
 from zrun.restart.script_saves import announcements, hooks, restart_args, resume_names
 from zrun.watch.rank import sigterm
+from zrun.watch.steps.training import training_of
 
 __all__ = ["install", "parse", "start"]
 
@@ -150,6 +151,13 @@ def test_zruns_own_restore_does_not_show_that_the_script_can_resume(start):
 def test_a_restart_that_has_loaded_nothing_says_so(start):
     start(1).train(2)
     assert start(2).train(2).of(RankEventKind.PROTECTION, "has_loaded") == [False]
+
+
+def test_the_files_that_a_session_has_not_read_do_not_show_that_it_has_started_over(start):
+    start(1).train(2)
+    training = training_of(start(2).rank)
+    training.use_session()
+    assert training.protection.has_loaded() is None
 
 
 @pytest.mark.parametrize(

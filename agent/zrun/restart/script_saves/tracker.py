@@ -129,7 +129,7 @@ class Tracker:
 
     def _has_loaded(self) -> bool | None:
         resumption = self.resumption
-        if resumption.may_warm_up:
+        if resumption.may_warm_up or self._training.uses_session:  # a Session reports its own resume
             return None
         if resumption.has_resumed():
             return True
