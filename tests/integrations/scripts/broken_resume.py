@@ -104,4 +104,7 @@ model = LlamaForCausalLM(LlamaConfig(**sizes, use_cache=False))
 model.model.norm = torch.nn.Sequential(model.model.norm, torch.nn.Dropout(0.1))
 rows = [{"input_ids": row, "labels": row} for row in torch.randint(64, (256, 8))]
 trainer = NoisyTrainer(model, arguments, train_dataset=rows, callbacks=[Faults()])
+if (SHARDING, SOURCE) == ("fsdp2", "checkpoint"):
+    # torch takes a step to load a sharded optimizer, and Accelerate passes it to a scaler that has no scale yet.
+    trainer.accelerator.scaler.scale(torch.ones((), device="cuda"))
 trainer.train()
