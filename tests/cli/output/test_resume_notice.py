@@ -41,3 +41,11 @@ def test_a_training_without_counted_steps_gets_its_line():
 
 def test_an_observed_job_is_not_told_what_it_has_asked_for():
     assert lines(*[status(9, "start", "observed")] * 5) == []
+
+
+def test_the_cost_of_a_reread_is_said_whenever_it_has_grown_tenfold():
+    statuses = []
+    for seconds in (0, 5, 40, 0, 60, 300):
+        statuses.append(status(9, "zrun", zrun_saves=True))
+        statuses[-1]["resume_point"] |= {"reread_s": seconds, "text": str(seconds)}
+    assert lines(*statuses) == ["0", "5", "60"]

@@ -63,7 +63,7 @@ def undisturbed(make, epochs=2, limit=None):
     return [step(batch) for _ in range(epochs) for batch in islice(prefetched(loader), limit)]
 
 
-def attempt(make, saved=None, stop=None, epochs=2, limit=None, gather=None):
+def attempt(make, saved=None, stop=None, epochs=2, limit=None, gather=None, iterate=prefetched):
     """Train until `stop`, which is an epoch and a batch. Return the steps, and the state there."""
     seed(0 if saved is None else 99)
     loads.value = 0
@@ -82,7 +82,7 @@ def attempt(make, saved=None, stop=None, epochs=2, limit=None, gather=None):
         if stop == (epoch, 0):
             return steps, state()
         reader.begin_epoch()
-        batches = prefetched(loader)
+        batches = iterate(loader)
         if saved is not None and saved["epoch"] == epoch and saved["reader"]["batches"]:
             reader.seek()
             reader.replay(batches, by_index=True)

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.state.loaders import loader_cursor, outcome, progress
 from zrun.state.loaders.cursor import Cursor
-from zrun.state.loaders.outcome import Outcome, Quality
+from zrun.state.loaders.outcome import Quality, SeekOutcome
 from zrun.state.marks import packing, track
 from zrun.watch.rank.context import current_rank
 from zrun.watch.steps.training import training_of
@@ -69,6 +69,13 @@ def test_each_restart_seeks(kind, options, said):
     make = partial(loader_of, kind, **options)
     assert interrupted(make, [(0, 25), (0, 26), (0, 40), (1, 30)]) == undisturbed(make)
     assert (said.seeks(), said.risks, said.warnings) == (4, [], [])
+
+
+def test_a_loop_that_creates_its_iterator_before_the_seek(said):
+    """Trainer does so with a loader that Accelerate has not prepared."""
+    make = partial(loader_of, Rows)
+    assert interrupted(make, [(0, 2), (0, 25), (1, 0), (1, 30)], iterate=iter) == undisturbed(make)
+    assert (said.seeks(), said.risks) == (2, [])
 
 
 def test_a_restart_at_every_batch(said):
@@ -218,7 +225,7 @@ def test_a_long_epoch_keeps_the_seek_unless_the_job_is_strict(strict, said, monk
 @each_kind_of_workers
 def test_a_rank_gives_up_its_seek_if_that_of_another_has_failed(options, said):
     make = partial(loader_of, Augmented, **options)
-    other = Outcome(Quality.FAILED, "another rank's reason")
+    other = SeekOutcome(Quality.FAILED, "another rank's reason")
     assert interrupted(make, [(0, 30)], gather=lambda own: [own, other]) == undisturbed(make)
     assert said.log == ["reading the data again from the start of the epoch: another rank's reason"]
 

@@ -20,7 +20,7 @@ from zrun.restart.verify.results import Risk
 from zrun.state.data.sampler_state import has_state_dict
 from zrun.state.loaders.loader_cursor import LoaderCursor, Reading
 from zrun.state.loaders.loader_workers import base_of
-from zrun.state.loaders.outcome import Outcome, Quality, combine, keeps_seek
+from zrun.state.loaders.outcome import Quality, SeekOutcome, combine, keeps_seek
 from zrun.state.loaders.sources import is_stream
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
@@ -44,7 +44,7 @@ class Cursor:
 
     def __init__(self, loaders: Sequence[Any], gather: Gather | None = None) -> None:
         self.loaders = list(loaders)
-        self.outcome = Outcome(Quality.FAILED)
+        self.outcome = SeekOutcome(Quality.FAILED)
         """That of the last seek, on all ranks together."""
         self._rank = current_rank()
         self._gather = gather
@@ -81,10 +81,18 @@ class Cursor:
         cursor = next((cursor for cursor in self._awaited if cursor.base is loader), None)
         if cursor is None:
             return original(loader)
+        if any(saved.get("position") for saved in self._saved):
+            return self._iterate_after_seek(loader)
+
         self._awaited.remove(cursor)
         if not self._awaited:
             self.close()
         return cursor.follow(partial(original, loader))
+
+    def _iterate_after_seek(self, loader: Any) -> Iterator[Any]:
+        """Begin the pass only at its first read, because Trainer creates its iterator before the seek."""
+        self.forget()
+        yield from loader
 
     def end_pass(self) -> None:
         self.close()
@@ -117,6 +125,10 @@ class Cursor:
         for cursor, saved in zip(self._cursors, state, strict=True):
             cursor.restore_counters(saved)
 
+    def forget(self) -> None:
+        """Drop the loaded position. No seek will follow."""
+        self._saved = []
+
     def restores_workers(self) -> bool:
         """Return whether a seek would give all persistent workers what their streams had kept in them."""
         pairs = zip(self._cursors, self._saved, strict=False)
@@ -137,10 +149,10 @@ class Cursor:
         self.close()
 
         outcomes = [cursor.seek(saved, unread, reading) for cursor, saved in pairs if unread]
-        self.outcome = combine(outcomes or [Outcome(Quality.FAILED)])
+        self.outcome = combine(outcomes or [SeekOutcome(Quality.FAILED)])
         if self._gather is not None:
-            of_ranks = self._gather(self.outcome) or [Outcome(Quality.FAILED)]
-            self.outcome = combine([Outcome(*values) for values in of_ranks])
+            of_ranks = self._gather(self.outcome) or [SeekOutcome(Quality.FAILED)]
+            self.outcome = combine([SeekOutcome(*values) for values in of_ranks])
 
         is_kept = keeps_seek(self.outcome, strict=self._rank.settings.strict)
         if not is_kept:
@@ -178,6 +190,7 @@ class Cursor:
 
     def load_unchecked(self, states: Sequence[Any], position: int) -> None:
         """Have the next pass continue from the loaders' own states, as a release up to 0.5.0 has saved them."""
+        self.forget()
         self.end_pass()
         if self._cursors:
             for cursor, state in zip(self._cursors, states, strict=True):

@@ -11,7 +11,7 @@ from zrun.core.diagnosis.script_errors import is_for_script
 from zrun.core.hooks.patches import Patches
 from zrun.state.data import worker_generators
 from zrun.state.loaders import dispatch, sources
-from zrun.state.loaders.outcome import Outcome, Quality
+from zrun.state.loaders.outcome import Quality, SeekOutcome
 from zrun.state.loaders.progress import RereadProgress, rereading
 from zrun.state.loaders.worker_pools import get_follower
 from zrun.state.marks import packing
@@ -185,15 +185,15 @@ class LoaderCursor:
         has_all = bool(saved.get("mark")) and len(saved["mark"]["parts"]) == self._workers
         return has_all and not self._source.has_own_state
 
-    def seek(self, saved: Mapping[str, Any], unread: int, reading: Reading) -> Outcome:
+    def seek(self, saved: Mapping[str, Any], unread: int, reading: Reading) -> SeekOutcome:
         """Try to start a pass after `unread` batches of the framework. Call `undo` unless that pass is used."""
         if not self._reads:
-            return Outcome(Quality.IDLE)
+            return SeekOutcome(Quality.IDLE)
         target = unread * self._reads
         if self._source.obstacle or not saved.get("mark"):
-            return Outcome(Quality.FAILED, self._source.obstacle or saved.get("obstacle", ""))
+            return SeekOutcome(Quality.FAILED, self._source.obstacle or saved.get("obstacle", ""))
         if saved["layout"] != self._layout() or saved["mark"]["position"] >= target:
-            return Outcome(Quality.FAILED, "the number of ranks or the loader's settings have changed")
+            return SeekOutcome(Quality.FAILED, "the number of ranks or the loader's settings have changed")
 
         mark = Mark(**saved["mark"])
         outcome = self._try(mark, target, saved, reading)
@@ -241,7 +241,7 @@ class LoaderCursor:
         self._opened = _Batches(self, track, self._source.open(mark, lambda: iter(self.base)))
         return self._opened
 
-    def _try(self, mark: Mark, target: int, saved: Mapping[str, Any], reading: Reading) -> Outcome:
+    def _try(self, mark: Mark, target: int, saved: Mapping[str, Any], reading: Reading) -> SeekOutcome:
         """Load the mark and read up to `target`. If the stream raises, a read from its start will show that again."""
 
         def count_from_mark(original: Callable[..., Any], batches: Any) -> Any:
@@ -259,16 +259,16 @@ class LoaderCursor:
             with rereading(), current_rank().part(ReceivedBatches).dropping():
                 digests = self._read_from(mark, target, reading)
         except StopIteration:
-            return Outcome(Quality.FAILED, f"after load_state_dict(), {self.name} ends too early")
+            return SeekOutcome(Quality.FAILED, f"after load_state_dict(), {self.name} ends too early")
         except Exception as error:
             if is_for_script(error):
                 raise
-            return Outcome(Quality.FAILED, f"the seek in {self.name} raised {summarize(error)}")
+            return SeekOutcome(Quality.FAILED, f"the seek in {self.name} raised {summarize(error)}")
         finally:
             counting.remove()
         return self._judge(mark, digests, saved)
 
-    def _judge(self, mark: Mark, digests: list[int | None], saved: Mapping[str, Any]) -> Outcome:
+    def _judge(self, mark: Mark, digests: list[int | None], saved: Mapping[str, Any]) -> SeekOutcome:
         """Compare the `digests` of the batches after the mark with the saved ones."""
         expected = dict(enumerate(saved["digests"], saved["position"] - len(saved["digests"])))
         expected[mark.position] = mark.digest
@@ -279,14 +279,16 @@ class LoaderCursor:
         ]
 
         if digests[0] != mark.digest and digests[0] in saved["first_digests"]:
-            return Outcome(Quality.FAILED, f"after load_state_dict(), {self.name} is at its start again")
+            return SeekOutcome(Quality.FAILED, f"after load_state_dict(), {self.name} is at its start again")
         if not all(matches):
-            return Outcome(Quality.DOUBTFUL, f"after load_state_dict(), {self.name} yields other batches than before")
+            return SeekOutcome(
+                Quality.DOUBTFUL, f"after load_state_dict(), {self.name} yields other batches than before"
+            )
         if matches:
-            return Outcome(Quality.EXACT)
+            return SeekOutcome(Quality.EXACT)
         if self._source.has_own_state:
-            return Outcome(Quality.TRUSTED)
-        return Outcome(Quality.DOUBTFUL, f"zrun cannot compare the batches of {self.name}, to check a seek")
+            return SeekOutcome(Quality.TRUSTED)
+        return SeekOutcome(Quality.DOUBTFUL, f"zrun cannot compare the batches of {self.name}, to check a seek")
 
     def _read_from(self, mark: Mark, target: int, reading: Reading) -> list[int | None]:
         """Return the digests of the batches, as far as they must be as before."""

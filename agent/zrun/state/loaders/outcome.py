@@ -21,7 +21,7 @@ class Quality(IntEnum):
     """There was no mark, or the stream has raised or ended."""
 
 
-class Outcome(NamedTuple):
+class SeekOutcome(NamedTuple):
     """The result of one loader's seek."""
 
     quality: int
@@ -30,13 +30,13 @@ class Outcome(NamedTuple):
     """How long it would take to read the epoch again instead."""
 
 
-def combine(outcomes: Sequence[Outcome]) -> Outcome:
+def combine(outcomes: Sequence[SeekOutcome]) -> SeekOutcome:
     """Return the worst outcome, with the time of the slowest."""
     worst = max(outcomes, key=lambda outcome: (outcome.quality, bool(outcome.reason)))
     return worst._replace(read_s=max(outcome.read_s for outcome in outcomes))
 
 
-def keeps_seek(outcome: Outcome, *, strict: bool) -> bool:
+def keeps_seek(outcome: SeekOutcome, *, strict: bool) -> bool:
     """Otherwise every rank reads the epoch again, so that none waits for another in a collective meanwhile."""
     if outcome.quality == Quality.DOUBTFUL:
         return not strict and outcome.read_s >= REREAD_LIMIT_S

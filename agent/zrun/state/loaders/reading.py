@@ -134,6 +134,7 @@ class EpochReader:
 
     def forget(self) -> None:
         """Do not return to the restored position, because the framework has chosen another."""
+        self.cursor.forget()
         self._restored = None
         self._end_plans()
 
@@ -236,7 +237,7 @@ class EpochReader:
         training_of(current_rank()).protection.note_missing(missing)
 
     def seek(self) -> None:
-        """Pass over most of the trained batches of a stream. Call before the pass begins, then `replay`. Collective."""
+        """Pass over most of the trained batches of a stream. Call before the first read, then `replay`. Collective."""
         if (saved := self._restored) is not None:
             unread = max(0, saved["batches"] - len(saved["recent"]) - 1)
             if self.cursor.seek(unread, partial(self._undo_seek, saved)):

@@ -34,6 +34,7 @@ class StreamPass:
         self._progress = RereadProgress(plan.start)
 
     def begin(self) -> None:
+        self._cursor.forget()
         self._cursor.begin_pass()
         self._iterate()
 
