@@ -36,7 +36,7 @@ WAYS = [
         "mesh.py crossed 25",
         [0, 1],
         "deadlock",
-        "the ranks took different paths: rank 0 in all_reduce",
+        "wait for each other across groups",
         "rank 0 is in all_reduce #25 of group 1 and waits for rank 1",
         nproc=4,
     ),

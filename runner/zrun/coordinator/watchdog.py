@@ -22,7 +22,7 @@ from zrun.decisions.hang.paths import add_source_lines, find_paths
 from zrun.decisions.hang.patience import patience_s
 from zrun.decisions.hang.timeout_conflicts import check_collective_timeout
 from zrun.decisions.job.state import LARGE_NODES, AttemptRecord
-from zrun.decisions.root_cause.disagreement import shows_disagreement
+from zrun.decisions.root_cause.disagreement import KINDS_WITH_PATHS
 from zrun.decisions.transitions import LEAVING, TRAINING
 from zrun.wire.report import JobReport
 
@@ -110,7 +110,8 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     for event in events:
         news = event
         if isinstance(event, Suspected):
-            paths = find_paths(rows, standings, reports) if shows_disagreement(event) and not event.cleared else []
+            has_paths = event.kind in KINDS_WITH_PATHS and not event.cleared
+            paths = find_paths(rows, standings, reports) if has_paths else []
             news = _with_context(job, event, reports, paths)
         if _is_new(job, news):
             cluster.emit(job.id, news)

@@ -69,7 +69,7 @@ def test_an_abort_for_different_sizes_shows_each_line_and_module():
     assert "sharded module" in incident.hint
 
 
-@pytest.mark.parametrize("failure", [raised(1), killed(1)])
+@pytest.mark.parametrize("failure", [raised(1), raised(1, "EOFError"), killed(1), killed(1, signal="SIGTERM")])
 def test_a_ranks_own_failure_stays_the_cause(failure):
     [incident] = fail_once(SIZES, failure, LOST_PEER).job.incidents
     assert (incident.verdict.paths, incident.headline) == ((), failure.headline())
@@ -81,6 +81,13 @@ def test_an_error_of_ddp_counts_only_while_a_peer_waits(awaited):
     roll = RollCalled(1, [], [RankPath((0,), "step", 60, awaited), RankPath((1,), "step", 61)])
     [incident] = fail_once(roll, error).job.incidents
     assert bool(incident.verdict.paths) == ("find_unused_parameters" in incident.hint) == bool(awaited)
+
+
+def test_the_verdict_keeps_an_error_that_a_rank_has_caught(capsys):
+    skipper = replace(ended_by_zrun(1, "train.py:5"), noticed="had caught OutOfMemoryError (train.py:7)")
+    verdict = render(fail_once(SIZES, LOST_PEER, skipper), capsys)["verdict"]
+    assert "different paths" in verdict
+    assert "rank 1 had caught OutOfMemoryError" in verdict
 
 
 def test_an_exit_on_another_node_explains_a_lost_peer():

@@ -24,8 +24,8 @@ from zrun.decisions.root_cause.excerpt import raising_file
 from zrun.decisions.root_cause.formatting import find_call, truncate_line
 from zrun.decisions.root_cause.verdict import Verdict
 
-_KINDS: Final = frozenset({"early-exit", "mismatched", "deadlock"})
-"""The kinds of hang in which the ranks may disagree."""
+KINDS_WITH_PATHS: Final = frozenset({"early-exit", "mismatched"})
+"""The hangs that get groups of ranks. A deadlock across process groups keeps its own report of who waits for whom."""
 _MAX_LISTED: Final = 4
 
 
@@ -58,7 +58,9 @@ def ranks_disagree(verdict: Verdict, stall: Suspected | None, roll: RollCalled |
     if failure is not None and failure.growth is not None:
         return False
     if verdict.fault is FaultClass.HANG:
-        return has_mismatch or (stall is not None and shows_disagreement(stall))
+        if stall is None:
+            return has_mismatch
+        return has_mismatch or stall.kind in KINDS_WITH_PATHS or (stall.kind == "deadlock" and stall.provable)
     if verdict.fault is not FaultClass.CRASH:
         return False
     if failure is None:
@@ -69,13 +71,8 @@ def ranks_disagree(verdict: Verdict, stall: Suspected | None, roll: RollCalled |
         return any(path.collective and set(path.ranks).isdisjoint(verdict.alike) for path in roll.paths)
 
     # A rank that has raised an error of its own may enter other collectives as it cleans up.
-    is_symptom = failure.code == ErrorCode.NATIVE_ABORT or weigh(failure) is not Weight.CAUSE
+    is_symptom = failure.code == ErrorCode.NATIVE_ABORT or weigh(failure) is Weight.ECHO
     return has_mismatch and is_symptom
-
-
-def shows_disagreement(stall: Suspected) -> bool:
-    """An unproved deadlock does not count, because a rank with an asynchronous collective may be stuck elsewhere."""
-    return stall.kind in _KINDS and (stall.provable or stall.kind == "mismatched")
 
 
 def is_refused_by_ddp(failure: Failure) -> bool:

@@ -35,7 +35,7 @@ def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str,
     if verdict is None or incident.suspicion:
         return "", []
     if verdict.paths:
-        return DIFFERENT_PATHS, _describe_paths(verdict)
+        return DIFFERENT_PATHS, _describe_paths(incident, verdict)
     evidence = gather(job, incident, verdict)
     failure = verdict.failure
     attempt = job.find_attempt(incident.attempt)
@@ -58,14 +58,14 @@ def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str,
     return truncate_line(sentence or _without_ids(incident.headline)), [*map(_without_ids, reasons)]
 
 
-def _describe_paths(verdict: Verdict) -> list[str]:
-    """List the groups of ranks, and any error that says more than that a peer is gone."""
+def _describe_paths(incident: Incident, verdict: Verdict) -> list[str]:
+    """List the groups of ranks, and the first error that says more than that a peer is gone."""
     reasons = list_paths(verdict.paths)
-    failure = verdict.failure
-    if failure is not None and failure.exception and weigh(failure) < Weight.ECHO:
-        reasons.append(truncate_line(f"{format_ranks(verdict.alike)} raised {failure.describe()}"))
-    elif failure is not None and failure.noticed:
-        reasons.append(f"rank {failure.rank} {failure.noticed}")
+    for failure in incident.failures:
+        if failure.exception and weigh(failure) < Weight.ECHO:
+            return [*reasons, truncate_line(f"rank {failure.rank} raised {failure.describe()}")]
+        if failure.noticed and not failure.exception:  # a caught error may have sent the rank on its other path
+            return [*reasons, truncate_line(f"rank {failure.rank} {failure.noticed}")]
     return reasons
 
 
