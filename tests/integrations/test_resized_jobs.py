@@ -65,6 +65,7 @@ JOBS = {
     "trainer-checkpoint": ("checkpoint", THERE_AND_BACK, {}),
     "trainer-batch": ("checkpoint", [(2, 2, 45), (2, 3, ALL)], {"max_steps": "scaled"}),
     "trainer-stream": ("state", THERE_AND_BACK, {"data": "stream", "samples": 96, "workers": 2, "max_steps": "scaled"}),
+    "trainer-late": ("state", [(2, 2, 45), (3, 2, ALL)], {"data": "sampler"}),
     "lightning": ("state", THERE_AND_BACK, {"workers": 1}),
     "lightning-checkpoint": ("checkpoint", THERE_AND_BACK, {"accumulation": 2, "workers": 1}),
     "lightning-late": ("checkpoint", [(2, 2, 45), (2, 3, ALL)], {"max_steps": "scaled", "workers": 1}),

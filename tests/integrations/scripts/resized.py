@@ -6,6 +6,7 @@
 import json
 import math
 import os
+import random
 import signal
 import sys
 import time
@@ -48,6 +49,20 @@ class Stream(IterableDataset):
         return iter(self.rows[worker.id :: worker.num_workers] if worker else self.rows)
 
 
+class ShuffledInPlace(torch.utils.data.Sampler):
+    """Each epoch's order depends on those before it."""
+
+    def __init__(self):
+        self.order = list(range(options.samples))
+
+    def __len__(self):
+        return len(self.order)
+
+    def __iter__(self):
+        random.Random(0).shuffle(self.order)
+        return iter(self.order)
+
+
 class Model(torch.nn.Linear):
     def forward(self, ids):
         return {"loss": super().forward(ids[:, None] / options.samples).square().mean()}
@@ -70,6 +85,9 @@ def with_trainer():
     from transformers import Trainer, TrainingArguments
 
     class LoggingTrainer(Trainer):
+        def _get_train_sampler(self, *args):
+            return ShuffledInPlace() if options.data == "sampler" else super()._get_train_sampler(*args)
+
         def training_step(self, model, inputs, *args):
             log(self.state.global_step + 1, inputs["ids"], self.optimizer)
             return super().training_step(model, inputs, *args)

@@ -295,6 +295,8 @@ class ManagedLoop:
         if self._resizer.is_resized:
             batches = self._resizer.position.batches
             self._reader.move_to(batches)
+            if self._resizer.keeps_order:
+                self._reader.share_order()
         self._reader.prepare(self._epoch + 1)
         # Trainer would skip more if a stream has ended in the middle of the last step's accumulation.
         if self._same_batches(saved) and self._skip >= batches > 0:

@@ -132,6 +132,11 @@ class EpochReader:
         if self._restored is not None:
             self._restored |= {"batches": batches, "recent": [], "digest": None}
 
+    def share_order(self) -> None:
+        """Restore the samplers although other ranks have saved them, because all ranks deal out one order."""
+        if self._restored is not None and self._restored.get("order"):
+            self._restored["order"]["layout"][0] = current_rank().world_size
+
     def forget(self) -> None:
         """Do not return to the restored position, because the framework has chosen another."""
         self.cursor.forget()

@@ -46,7 +46,11 @@ def describe(loader: Any, replicas: int, accumulation: int, length: int | None) 
         order = _name_stream(base, batch_sampler.batch_size)
     else:
         order = _name_sampler(sampler)
-    if dealer is None and type(sampler) is not DistributedSampler and replicas > 1:
+
+    # Accelerate wraps nothing on one rank, so a sampler's saved state is in another place than on several.
+    needs_no_state = type(sampler) is SequentialSampler or type(sampler).__module__ == "accelerate.data_loader"
+    is_whole = replicas == 1 and (needs_no_state or isinstance(base.dataset, IterableDataset))
+    if dealer is None and type(sampler) is not DistributedSampler and not is_whole:
         order += f" on each of {replicas} ranks"
 
     padding = 0
