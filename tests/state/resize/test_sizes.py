@@ -10,7 +10,7 @@ import pytest
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from zrun.state.resize import dealing
-from zrun.state.resize.arithmetic import Batching, Position, carry_over, count_uncertain
+from zrun.state.resize.arithmetic import Batching, SamplePosition, carry_over, count_uncertain
 
 
 def of_torch(samples, ranks, rank, batch):
@@ -61,7 +61,7 @@ def test_each_remaining_sample_is_trained_once_apart_from_less_than_a_global_bat
         generator = random.Random(seed)
         samples = generator.randint(30, 200)
         size = Size(make_loader, samples, generator)
-        trained, position = size.train(Position(size.batching, step=size.steps, epoch=1), generator)
+        trained, position = size.train(SamplePosition(size.batching, step=size.steps, epoch=1), generator)
 
         for _ in range(3):
             remaining = samples - position.samples
@@ -85,7 +85,7 @@ def test_an_order_that_changes_repeats_and_omits_no_more_than_is_reported():
         generator = random.Random(seed)
         old = Size(in_blocks, 120, generator)
         new = Size(in_blocks, 120, generator)
-        trained, saved = old.train(Position(old.batching), generator)
+        trained, saved = old.train(SamplePosition(old.batching), generator)
         position = carry_over(saved, new.batching, None)
         trained += new.train(position)[0]
 
@@ -96,6 +96,6 @@ def test_an_order_that_changes_repeats_and_omits_no_more_than_is_reported():
 
 @pytest.mark.parametrize(("limit", "last_step"), [(60, 60), (40, 54), (200, 200)])
 def test_max_steps_counts_samples_only_if_the_script_has_scaled_it(limit, last_step):
-    saved = Position(Batching(2, 4, order="stream"), 60, step=42, batches=42)
+    saved = SamplePosition(Batching(2, 4, order="stream"), 60, step=42, batches=42)
     position = carry_over(saved, Batching(3, 6, order="stream"), limit)
     assert (position.step, position.batches, limit + position.shift) == (42, 28, last_step)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from zrun.formats.checkpoint.manifest import Manifest, without_rank
-from zrun.state.resize.arithmetic import Batching, Position, limit_follows_size
+from zrun.state.resize.arithmetic import Batching, SamplePosition, limit_follows_size
 
 _NOT_COMPONENTS: Final = ("progress",)
 _STAGE: Final = re.compile(r":stage-\d+-of-\d+\Z")
@@ -62,7 +62,7 @@ def _has_scaled_total(fingerprint: Mapping[str, Any], manifest: Manifest) -> boo
 
     old = Batching(**saved["batching"])
     new = Batching(**fingerprint["batching"])
-    position = Position(old, saved.get("total_steps"), epoch=manifest.cursor.get("epoch", 0))
+    position = SamplePosition(old, saved.get("total_steps"), epoch=manifest.cursor.get("epoch", 0))
     return old.global_batch != new.global_batch and limit_follows_size(position, new, fingerprint["total_steps"])
 
 

@@ -51,7 +51,7 @@ class Batching:
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
+class SamplePosition:
     """A training between two steps. States store the fields."""
 
     batching: Batching
@@ -85,7 +85,7 @@ class Position:
         return self.epoch * batching.steps_for(batching.length) + batching.steps_for(self.batches)
 
 
-def carry_over(saved: Position, batching: Batching, limit: int | None) -> Position:
+def carry_over(saved: SamplePosition, batching: Batching, limit: int | None) -> SamplePosition:
     """Return the `saved` position in a training with this batching and limit."""
     position = replace(saved, batching=batching, limit=limit)
     if not batching.has_size_of(saved.batching):
@@ -105,7 +105,7 @@ def has_same_order(old: Batching, new: Batching) -> bool:
     return bool(new.order) and new.order == old.order
 
 
-def _find_batch(saved: Position, new: Batching) -> tuple[int, int]:
+def _find_batch(saved: SamplePosition, new: Batching) -> tuple[int, int]:
     """Return the number of batches that count as trained, and the offset."""
     old = saved.batching
     if saved.ends_epoch and new.length is not None:
@@ -125,7 +125,7 @@ def _find_batch(saved: Position, new: Batching) -> tuple[int, int]:
     return steps * new.accumulation, 0
 
 
-def limit_follows_size(saved: Position, new: Batching, limit: int) -> bool:
+def limit_follows_size(saved: SamplePosition, new: Batching, limit: int) -> bool:
     """Return whether the new limit stands for as many samples as the old one, apart from rounding in each epoch."""
     if saved.limit is None or saved.limit == limit:
         return False
@@ -143,14 +143,14 @@ def limit_follows_size(saved: Position, new: Batching, limit: int) -> bool:
     return abs(limit * new.global_batch - old_samples) <= tolerance
 
 
-def _find_planned_step(saved: Position, position: Position) -> int:
+def _find_planned_step(saved: SamplePosition, position: SamplePosition) -> int:
     if position.step_in_data is not None and saved.step_in_data == saved.planned_step:
         return position.step_in_data
     # The data has no length, or the script has left an epoch early.
     return saved.planned_step * saved.batching.global_batch // position.batching.global_batch
 
 
-def count_uncertain(saved: Position, position: Position) -> int:
+def count_uncertain(saved: SamplePosition, position: SamplePosition) -> int:
     """Return how many samples the epoch may repeat, and how many it may omit, because its order has changed."""
     new = position.batching
     if saved.ends_epoch or has_same_order(saved.batching, new):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from zrun.restart.verify.results import Risk
 from zrun.restart.verify.verification import verifier_of
 from zrun.state.resize import arithmetic, dealing
-from zrun.state.resize.arithmetic import Batching, Lead, Position
+from zrun.state.resize.arithmetic import Batching, Lead, SamplePosition
 from zrun.state.resize.schedules import Schedule, find_schedules
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
@@ -31,8 +31,8 @@ class Resizer:
     """
 
     def __init__(self, rank: RankContext) -> None:
-        self.saved: Position | None = None
-        self.position = Position(Batching(0, 0))
+        self.saved: SamplePosition | None = None
+        self.position = SamplePosition(Batching(0, 0))
         """Where this attempt begins."""
         self._rank = rank
         self._guard = Guard("the move of the learning rate schedule", rank.warn)
@@ -54,7 +54,7 @@ class Resizer:
     def load(self, record: Mapping[str, Any] | None, step: int) -> None:
         if record is not None:
             fields = {name: record[name] for name in ("limit", "epoch", "batches", "offset", "shift")}
-            self.saved = Position(Batching(**record["batching"]), step=step, **fields)
+            self.saved = SamplePosition(Batching(**record["batching"]), step=step, **fields)
             self._leads = record["leads"]
             self._varies = record["varies"]
 
@@ -62,10 +62,10 @@ class Resizer:
         with self._guard:
             self._schedules = find_schedules(schedulers)
 
-    def plan(self, batching: Batching, limit: int | None) -> Position:
+    def plan(self, batching: Batching, limit: int | None) -> SamplePosition:
         """Return the position at which the training continues. `limit` is the script's `max_steps`, if it has one."""
         if self.saved is None:
-            self.position = Position(batching, limit)
+            self.position = SamplePosition(batching, limit)
         else:
             if self._varies and batching.ranks == self.saved.batching.ranks:
                 self.saved = replace(self.saved, batching=batching)
@@ -96,7 +96,7 @@ class Resizer:
             schedule.apply_lead()
         self._leads = [schedule.lead and list(schedule.lead) for schedule in self._schedules]
 
-    def _move_schedule(self, schedule: Schedule, saved: Position, planned_steps: int | None) -> None:
+    def _move_schedule(self, schedule: Schedule, saved: SamplePosition, planned_steps: int | None) -> None:
         counts_epochs = schedule.count <= saved.epoch + 1 and schedule.count < saved.planned_step
         if counts_epochs or not saved.planned_step:
             return
@@ -115,7 +115,7 @@ class Resizer:
                 "Keep the global batch, by changing the accumulation or the batch size along with the ranks.",
             )
 
-    def _report(self, saved: Position) -> None:
+    def _report(self, saved: SamplePosition) -> None:
         position = self.position
         old = saved.batching
         new = position.batching
