@@ -84,6 +84,10 @@ def test_each_sample_is_trained_once_in_each_epoch(make_job, name):
     sizes = [ranks * batch * settings["accumulation"] for ranks, batch, _ in attempts]
     changes = [[old, new] if old != new else [] for old, new in pairwise(sizes)]
 
+    # Each resize may add less than its global batch. Other ranks pad differently even if that stays the same.
+    resizes = [new for old, new in pairwise(attempts) if old[:2] != new[:2]]
+    most_repeats = sum(ranks * batch * settings["accumulation"] - 1 for ranks, batch, _ in resizes)
+
     remaining_steps = iter(steps)
     for _ in range(2):
         epoch = Counter()
@@ -91,7 +95,7 @@ def test_each_sample_is_trained_once_in_each_epoch(make_job, name):
             ids, _ = next(remaining_steps, (None, None))
             assert ids, f"samples were omitted: {steps}"
             epoch.update(ids)
-        assert epoch.total() - len(epoch) < sum(change[1] for change in changes if change)
+        assert epoch.total() - len(epoch) <= most_repeats
     assert list(remaining_steps) == []
 
     check_rates(steps)
