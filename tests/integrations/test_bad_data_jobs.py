@@ -57,7 +57,9 @@ def test_a_fresh_loss_scaler_accepts_a_skipped_step():
     scaler = torch.amp.GradScaler("cpu")
     arguments = SimpleNamespace(device="cpu")
     trainer = SimpleNamespace(accelerator=SimpleNamespace(scaler=scaler), optimizer=optimizer, args=arguments)
-    assert skipped_steps.training_step(SimpleNamespace(skips=lambda: True), None, trainer) == 0
+    trainer.is_deepspeed_enabled = False
+    steps = SimpleNamespace(skips=lambda: True, leave_out=lambda _: torch.zeros(()))
+    assert skipped_steps.training_step(steps, None, trainer) == 0
     scaler.unscale_(optimizer)
     torch.nn.utils.clip_grad_norm_(layer.parameters(), 1.0)
     scaler.step(optimizer)

@@ -1,7 +1,6 @@
 """Applies `data.on_bad_loss` to the loop of Trainer or Lightning, with the LossMonitor that Session uses.
 
-zrun does not read these loops' batches, so `skip` names the step. After the rollback, the step's batches are read as
-usual, but every rank leaves out the forward and backward pass. Without gradients, the optimizer changes nothing.
+With `skip`, the job quarantines the step, and bad_steps.py leaves it out after the rollback.
 """
 
 from collections.abc import Callable
@@ -12,6 +11,7 @@ import torch.distributed as dist
 from zrun.core.batches.batch_id import any_batch_at
 from zrun.core.errors import BadLossError
 from zrun.core.hooks.layers import Layer
+from zrun.integrations.bad_steps import bad_steps_of
 from zrun.watch.errors import report
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.framework import framework_steps_of
@@ -29,7 +29,6 @@ class BadLosses:
     The adapter calls on every rank:
 
         begin           when the loop starts
-          skips         before each forward pass
           add           with each micro-batch's loss, once the device has computed it
           check         after each update, before any callback can save it
     """
@@ -43,10 +42,10 @@ class BadLosses:
         self._monitors: dict[bool, LossMonitor] = {}
         """By whether all ranks train together. Each opens connections, so it is created once."""
         self._monitor: LossMonitor | None = None
-        self._can_skip = False
+        self._steps = bad_steps_of(rank)
 
-    def begin(self, world_size: int, find_obstacle: Callable[[], str | None]) -> None:
-        """Start a training on `world_size` ranks. `find_obstacle` says why it cannot skip a step. Collective."""
+    def begin(self, world_size: int) -> None:
+        """Start a training on `world_size` ranks, after `BadSteps.begin`. Collective."""
         rank = self._rank
         action = rank.settings.on_bad_loss
         is_wanted = action != "off" and not Layer.RESTART.is_disabled(rank.settings.disable_hooks)
@@ -62,17 +61,9 @@ class BadLosses:
             self._monitors[together] = LossMonitor(rank, *place, advice=_ADVICE)
         self._monitor = self._monitors[together]
         self._monitor.start_over()
-        obstacle = find_obstacle() if together or rank.world_size == 1 else "the ranks do not train together"
-        self._can_skip = obstacle is None
+        obstacle = self._steps.obstacle
         if action == "skip" and obstacle is not None and rank.rank == 0:
             rank.warn(f"data.on_bad_loss cannot skip a step, so a bad loss that recurs fails the job: {obstacle}")
-
-    def skips(self) -> bool:
-        """Return whether the current step is quarantined."""
-        return self.active and self._can_skip and self._entry() in self._rank.settings.quarantined
-
-    def _entry(self) -> str:
-        return any_batch_at(self._training.step + 1)
 
     def add(self, loss: float) -> None:
         if self.active and self._monitor is not None:
@@ -87,15 +78,15 @@ class BadLosses:
         """
         if not self.active or self._monitor is None or not framework_steps_of(self._rank).completes(step):
             return
-        if self.skips():
+        if self._steps.skips():
             return
         deliver_losses()
         try:
             self._monitor.check(self._training.step + 1)
         except BadLossError as error:
             self.has_failed = True
-            if self._can_skip and self._rank.settings.on_bad_loss == "skip":
-                report.record_origin(self._rank, error)["batch"] = self._entry()
+            if self._steps.obstacle is None and self._rank.settings.on_bad_loss == "skip":
+                report.record_origin(self._rank, error)["batch"] = any_batch_at(self._training.step + 1)
             raise
 
 

@@ -27,6 +27,13 @@ class _EngineOptimizer:
         """Leads the checks of a resume to the real optimizer's state and rates."""
 
 
+def count_skipped_step(engine: Any) -> None:
+    """Advance an engine's count and schedule, which it does by itself only in an update."""
+    engine.global_steps += 1
+    if engine.lr_scheduler is not None:
+        engine.lr_scheduler.step()
+
+
 def install(patches: Patches, rank: RankContext) -> None:
     observers = Observers(patches, rank)
     steps = observers.optimizers

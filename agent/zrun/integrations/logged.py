@@ -15,6 +15,7 @@ from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.formats.metrics.losses import LOSS
 from zrun.integrations.bad_losses import bad_losses_of
+from zrun.integrations.bad_steps import bad_steps_of
 from zrun.watch.observers import Observers
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.metrics import recorder_of
@@ -56,9 +57,10 @@ class LoggedValues:
         self.observers.attach(target, watch)
 
     def begin(self, world_size: int, find_obstacle: Callable[[], str | None]) -> None:
-        """Start applying `data.on_bad_loss` to a training. See `BadLosses.begin`."""
+        """Start applying the rules for bad steps and losses to a training. See `BadSteps.begin`."""
         self.observers.call_guarded(self._flush, wait=self._rank.settings.on_bad_loss != "off")  # a tuner's losses
-        self.bad_losses.begin(world_size, find_obstacle)
+        self.observers.call_guarded(bad_steps_of(self._rank).begin, world_size, find_obstacle)
+        self.bad_losses.begin(world_size)
 
     def check_step(self, global_step: int) -> None:
         """Apply `data.on_bad_loss`, if it is set. Only then does the host wait. Raises BadLossError on every rank."""

@@ -9,13 +9,15 @@ lengths or shapes. A batch without another sample gets the spare that the quaran
 
 # ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes
 
+from collections.abc import Callable
 from typing import Any
 
 from zrun.core.batches.bad_samples import BadSample, FailedRead, samples_among
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
-from zrun.watch.errors import samples
+from zrun.watch.errors import samples, worker_deaths
 from zrun.watch.guard import Guard
+from zrun.watch.pytorch.dead_workers import DeadWorkers, DescribeRead
 from zrun.watch.pytorch.loader_roles import LoaderRole, LoaderRoles, PassEvidence, innermost_index
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps import reads
@@ -93,7 +95,7 @@ class BadSamples:
         current = record.parts.get(PassEvidence)
         if error is None or isinstance(error, StopIteration) or current is None:
             self._roles.after_read(batches, record, current, has_batch=error is None)
-        elif isinstance(error, Exception):
+        elif isinstance(error, Exception) and (samples.is_from_dataset(error) or not worker_deaths.may_be_death(error)):
             self._report(batches, record, current, error)
         if error is None and current is not None and not (current.reads > 1 and current.source in self._spares):
             read = samples.as_numbers(record.indices)
@@ -105,24 +107,44 @@ class BadSamples:
         role = self._roles.role_of(record, current)
         if role is LoaderRole.EVALUATION:
             return
-        dataset = batches._dataset
         batch = samples.as_numbers(record.indices)
-        may_start_training = self._roles.may_start_training(batches, record, current)
+        describe = self._prepare_description(batches, record, role)
 
         def attach(raised: BaseException, *, is_fatal: bool = True) -> None:
-            if (index := samples.index_of(raised)) is None:
-                return
-            failed = FailedRead(
+            if (index := samples.index_of(raised)) is not None:
+                samples.attach_read(raised, describe(index, batch, is_fatal=is_fatal))
+
+        attach(error, is_fatal=False)
+        samples.postpone(error, attach)
+
+    def prepare_for_dead_worker(self, batches: Any, record: PassRecord) -> DescribeRead | None:
+        """A worker may die while the rank does something else, so what the pass has shown so far counts first."""
+        current = record.parts.get(PassEvidence)
+        if current is None or not self._is_active():
+            return None
+        role = LoaderRole.TRAINING if current.is_trained_on else self._roles.role_of(record, current)
+        if role is LoaderRole.EVALUATION:
+            if record.is_evaluation:
+                return None
+            role = LoaderRole.UNKNOWN
+        return self._prepare_description(batches, record, role)
+
+    def _prepare_description(self, batches: Any, record: PassRecord, role: LoaderRole) -> Callable[..., FailedRead]:
+        """Return a function that describes a bad sample of this pass. It does not keep the iterator alive."""
+        current = record.parts[PassEvidence]
+        dataset = batches._dataset
+        may_start_training = self._roles.may_start_training(batches, record, current)
+
+        def describe(index: int, batch: list[int], *, is_fatal: bool = True) -> FailedRead:
+            return FailedRead(
                 source=current.source,
                 index=innermost_index(dataset, index),
                 spare=batch[0] if index in batch and index != batch[0] else self._spares.get(current.source),
                 is_training=role is LoaderRole.TRAINING or (is_fatal and may_start_training and has_optimizer()),
                 is_substitute=index in current.substitutes,
             )
-            samples.attach_read(raised, failed)
 
-        attach(error, is_fatal=False)
-        samples.postpone(error, attach)
+        return describe
 
 
 def _choose_spare(dataset: Any, index: int, sample: BadSample, bad: dict[int, BadSample]) -> int:
@@ -137,5 +159,6 @@ def _choose_spare(dataset: Any, index: int, sample: BadSample, bad: dict[int, Ba
 
 def install(patches: Patches, rank: RankContext) -> None:
     bad_samples = BadSamples(rank)
+    rank.part(DeadWorkers).prepare_description = bad_samples.prepare_for_dead_worker
     patches.observe("DataLoader.__init__", bad_samples.create_loader, bad_samples.guard)
     reads.listen(patches, rank, ReadListener(bad_samples.guard, request=bad_samples.request, observe=bad_samples.read))

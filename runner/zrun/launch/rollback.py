@@ -68,7 +68,9 @@ def _find_checkpoint(target: Target, step: int) -> Manifest:
 def _ordinals(target: Target, manifest: Manifest, steps: range) -> list[int]:
     """Number the batches that these steps have used: those after the checkpoint that were not skipped already."""
     cursor = manifest.cursor
-    if "data" not in cursor and "dataloader" not in cursor:
+    position = manifest.values.get("progress", {}).get("run_state", {}).get("position")
+    is_framework = not cursor and isinstance(position, dict) and "epoch" in position
+    if not is_framework and "data" not in cursor and "dataloader" not in cursor:
         raise UsageError(
             f"zrun cannot skip batches of {target.job}, because it does not read the job's data",
             "pass the loader as Session(data=...), or resume without --skip-batches",
@@ -78,6 +80,9 @@ def _ordinals(target: Target, manifest: Manifest, steps: range) -> list[int]:
     skipped = {ordinal_of(name) for names in lists for name in batches_among(names or ())}
     if len(skipped) + len(steps) > MAX_SKIPPED:
         raise UsageError(f"a job can skip at most {MAX_SKIPPED} batches, not {len(skipped) + len(steps)}")
+    if is_framework:  # Trainer and Lightning count a skipped step, so the numbers never shift
+        return list(steps)
+
     first = cursor.get("ordinal", manifest.step) + steps.start - manifest.step
     for ordinal in sorted(skipped):
         first += cursor.get("ordinal", manifest.step) < ordinal <= first

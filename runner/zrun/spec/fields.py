@@ -311,7 +311,8 @@ DATA: Final = Block(
             "quarantine_after",
             number("a number of attempts", at_most=1000),
             "Once a sample has made this many attempts fail, zrun replaces it. Under `Session`, zrun skips the whole "
-            "batch instead. With 0, zrun does neither.",
+            "batch instead. Under Trainer and Lightning, it skips a step whose forward or backward pass has raised "
+            "this often. With 0, zrun replaces and skips nothing.",
         ),
         Field(
             "max_quarantined",

@@ -129,4 +129,4 @@ def test_a_killed_loader_worker_is_named_however_the_rank_first_notices(stage: S
     final = next(note for note in of_exceptions(stage) if note.get("final"))
     assert final["message"].startswith("DataLoader worker (pid "), stage.story()
     assert "is killed by signal: Killed" in final["message"]
-    assert final["where"].startswith("train.py:")
+    assert final["where"] is None, "the rank's own line has nothing to do with it"

@@ -376,10 +376,13 @@ def _build_failure(
         completed_step=(heartbeat.completed or None) if heartbeat and heartbeat.phase is not Phase.STEP else None,
         sample=report.get("sample"),
         failed_read=report.get("failed_read"),
+        step_data=report.get("step_data"),
         boundary=report.get("boundary"),
         measurements=_measurements(worker, report, uses_stack=bool(noticed or not report.get("where"))),
         outage=report.get("outage"),
     )
+    if report.get("in_worker"):  # the rank's own line and batch are only where it has noticed the worker's death
+        failure = replace(failure, where=report.get("where"), batch=report.get("batch"))
     failure = blame_growth(failure, report.get("shortages") or worker.after.shortages)
     # Allocation is synchronous, so the batch of an out-of-memory error is exact and worth showing.
     return failure if failure.batch_is_suspect or failure.code == ErrorCode.DEVICE_OOM else replace(failure, batch=None)

@@ -15,8 +15,9 @@ Tools such as Unsloth and axolotl replace Trainer's methods with edited copies o
 the methods are wrapped again when a training begins.
 """
 
+import inspect
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
@@ -25,6 +26,7 @@ from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import Kind
 from zrun.core.ipc.heartbeat import Phase
+from zrun.integrations.bad_steps import bad_steps_of
 from zrun.integrations.hf import skipped_steps
 from zrun.integrations.logged import LoggedValues
 from zrun.watch.observers import Observers
@@ -44,6 +46,8 @@ class _Features:
 
     steps: Observers | None = None
     metrics: LoggedValues | None = None
+    training_step: _Original | None = None
+    """The wrapper that reports and skips bad steps."""
     resume: "type[TrainCall] | None" = None
     engine: "CreateLoop | None" = None
     retention: Callable[[Any], AbstractContextManager[None]] | None = None
@@ -99,8 +103,8 @@ def install_metrics(patches: Patches, rank: RankContext) -> None:
     _wrap(patches)
     values.observers.observe("CallbackHandler.on_log", before=logged)
     values.watch_steps("Trainer.training_step", lambda trainer: trainer.state.global_step)
-    if rank.settings.on_bad_loss == "skip":
-        patches.around("Trainer.training_step", partial(skipped_steps.training_step, values.bad_losses))
+    _on.training_step = partial(skipped_steps.training_step, bad_steps_of(rank))
+    patches.around("Trainer.training_step", _on.training_step)
     _on.metrics = values
 
 
@@ -184,8 +188,25 @@ def _train(original: _Original, trainer: Any, /, resume_from_checkpoint: Any = N
     assert _on.resume is not None
     _wrap_replaced_methods()
     call = _on.resume(trainer, resume_from_checkpoint, _on.engine)
-    with call.running(_on.calls) as resume:
+    with call.running(_on.calls) as resume, _wrapping_own_step(type(trainer)):
         return original(trainer, resume, *args, **kwargs)
+
+
+@contextmanager
+def _wrapping_own_step(kind: type) -> Iterator[None]:
+    """Put the wrapper of `training_step` on a subclass's override too, which need not call Trainer's."""
+    patches = _on.patches.get("trainer-metrics")
+    if patches is None or _on.training_step is None or not patches.uses("Trainer.training_step"):
+        yield
+        return
+
+    on_subclass = Patches(patches.feature)
+    if inspect.isfunction(inspect.getattr_static(kind, "training_step")):
+        on_subclass.around("Trainer.training_step", _on.training_step, on=kind)
+    try:
+        yield
+    finally:
+        on_subclass.remove()
 
 
 def _load_from_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -217,7 +238,7 @@ def _on_train_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: 
         call.track_models()
     _report(_train_began, *args, **kwargs)
     if _on.metrics is not None and args:
-        _on.metrics.begin(args[0].world_size, partial(skipped_steps.find_obstacle, args[0]))
+        _on.metrics.begin(args[0].world_size, partial(skipped_steps.find_obstacle, *args[:2]))
     if loop is not None:
         loop.training_began()
     return control

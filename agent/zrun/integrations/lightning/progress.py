@@ -120,5 +120,4 @@ def install_metrics(patches: Patches, rank: RankContext) -> None:
     values.observers.observe("_LoggerConnector.teardown", after=values.finish)
     values.watch_steps("Strategy.training_step", lambda strategy: strategy.lightning_module.global_step)
     _metrics[:] = [values]
-    if rank.settings.on_bad_loss != "off":
-        skipped_steps.install(patches, values.bad_losses)
+    skipped_steps.install(patches, rank)

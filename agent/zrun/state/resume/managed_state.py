@@ -23,6 +23,7 @@ from typing import Any, Final
 import torch.distributed as dist
 
 from zrun.core import env
+from zrun.core.batches.batch_id import any_batch_at
 from zrun.core.diagnosis.error_codes import NOT_RESTORABLE
 from zrun.core.diagnosis.risks import NOT_RESUMED, ResumeRiskError
 from zrun.core.errors import CheckpointError, LoadError, UnreadableError, ZrunError, describe_error
@@ -438,6 +439,10 @@ class ManagedTraining(Saver, DiskPolicy):
         self._saver.begin_step()
 
     def snapshot(self, *, last: bool) -> None:
+        # A skipped step adds no work, and the job needs the state before it if the next step raises too.
+        skipped = self._context.settings.quarantined
+        if skipped and not last and any_batch_at(self._training.step) in skipped:
+            return
         if self._is_running and self._can_save_attributes():
             self._saver.snapshot(last=last)
 

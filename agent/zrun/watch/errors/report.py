@@ -30,7 +30,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.strings.text import shorten_strings
 from zrun.watch.device.memory_history import GpuMemoryHistory
-from zrun.watch.errors import failed_writes, outages, own_exit, remote, samples
+from zrun.watch.errors import failed_writes, outages, own_exit, remote, samples, worker_deaths
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext, current_rank
 from zrun.watch.rank.sigterm import EndedByAgent
@@ -41,9 +41,6 @@ LONGEST_TRACEBACK: Final = 64 << 10
 
 
 _INTERRUPTIONS: Final = 20
-_LOADER_DEATH: Final = "DataLoader worker"
-_REAPED_S: Final = 1.0
-"""The longest wait between a broken connection and the kernel reporting that the peer process is dead."""
 _RAISED_IN: Final = "_zrun_raised_in"
 _HANDLED: Final = "_zrun_handled"
 _SERIAL: Final = "_zrun_serial"
@@ -195,33 +192,23 @@ def _describe_safely(error: BaseException) -> dict[str, Any]:
             "traceback": None,
             "exit_code": exit_code_of(error),
         }
-    death = _loader_death(chain(error))
-    if death and death not in str(found["traceback"]):
-        found["traceback"] = f"{found['traceback'] or ''}\nRuntimeError: {death}\n"
-    return {**found, "exception": "RuntimeError", "message": death, "outage": None} if death else found
+    return found | _describe_dead_worker(chain(error), found["traceback"] or "")
 
 
-def _loader_death(errors: list[BaseException]) -> str:
-    """Describe the death of a DataLoader worker that first surfaced as a broken connection.
+def _describe_dead_worker(errors: list[BaseException], trace: str) -> dict[str, Any]:
+    """If a loader's worker has died, return the fields that replace those of the place at which the rank noticed it."""
+    death = worker_deaths.describe_death(errors)
+    if not death:
+        return {}
 
-    torch reports a death only once, by raising wherever the main thread is, so the exit code is the reliable source.
-    """
-    files = "".join(file for file, _ in _frames(errors[0].__traceback__))
-    broken = isinstance(errors[0], ConnectionError | EOFError | FileNotFoundError)
-    if not (broken and "/torch/utils/data/" in files and "/multiprocessing/" in files):
-        return ""
-    if said := next((text for one in errors if _LOADER_DEATH in (text := _text(one))), ""):
-        return said
-    children = vars(sys.modules["multiprocessing.process"])["_children"]  # `active_children` drops the dead ones
-    workers = [child for child in list(children) if child.daemon]
-    until = time.monotonic() + _REAPED_S
-    while workers and time.monotonic() < until:
-        for worker in workers:
-            if code := worker.exitcode:
-                how = f"is killed by signal: {signal.strsignal(-code)}" if code < 0 else f"exited with code {code}"
-                return f"{_LOADER_DEATH} (pid {worker.pid}) {how}."
-        time.sleep(0.005)
-    return ""
+    findings = worker_deaths.findings_of(errors)
+    if findings.frames:
+        trace = "\n".join(["Traceback (most recent call last):", *findings.frames])
+    if death not in trace:
+        trace += f"\nRuntimeError: {death}\n"
+    fields = {"exception": "RuntimeError", "message": death, "traceback": trace, "where": user_line(findings.places)}
+    unrelated = ["outage", "step_data"] if findings.keeps_batch else ["outage", "step_data", "batch"]
+    return {**fields, **dict.fromkeys(unrelated), "in_worker": True}
 
 
 def is_failure(error: BaseException) -> bool:
@@ -358,7 +345,8 @@ def install_thread_hook(patches: Patches, rank: RankContext) -> None:
 
     @Guard("thread error reporting", rank.warn).wrap
     def report(error: BaseException, name: str) -> None:
-        rank.note(RankEventKind.THREAD_ENDED, **record_origin(rank, error), **_describe_safely(error), thread=name)
+        fields = record_origin(rank, error) | _describe_safely(error)
+        rank.note(RankEventKind.THREAD_ENDED, **fields, thread=name)
 
     def excepthook(original: Callable[[threading.ExceptHookArgs], object], ended: threading.ExceptHookArgs) -> None:
         if ended.exc_value is not None and not isinstance(ended.exc_value, SystemExit) and not rank.child:

@@ -12,6 +12,7 @@ stream's batch has no name until it has arrived.
 
 import dis
 import inspect
+import json
 import sys
 from collections import deque
 from collections.abc import Iterator
@@ -25,6 +26,8 @@ from torch.utils.data import IterableDataset
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
+from zrun.core.strings.formatting import format_list
+from zrun.formats.batches.records import describe_stream_batches
 from zrun.watch.observers import Observers
 from zrun.watch.pytorch.batch_names import NamedBatch, name_indexed_batch, name_stream_batch
 from zrun.watch.rank.context import RankContext
@@ -36,6 +39,7 @@ from zrun.watch.steps.training import training_of
 _MAX_AHEAD: Final = 2
 _MAX_PARTS: Final = 1024
 """A script that reads more batches in a row skips them."""
+_MAX_LISTED: Final = 64
 _CALLER_DEPTH: Final = 32
 """A captured loop reads its skipped batches from deep inside zrun."""
 _LIGHTNING: Final = ("lightning.pytorch", "pytorch_lightning")
@@ -99,7 +103,7 @@ class ReceivedBatches:
         self._training = training_of(rank)
         self._optimizers = optimizer_steps_of(rank)
         self._used: BatchId | None = None
-        self._parts = 0
+        self._parts: list[NamedBatch] = []
         self._passes = 0
         self._computed: object = None
 
@@ -128,9 +132,10 @@ class ReceivedBatches:
     def add(self, batches: list[NamedBatch], pass_name: str, *, training: bool, ends_pass: bool = False) -> None:
         """Show and record the batches that a read has given to the script."""
         computed = self.computed()
-        if not training or computed != self._computed or self._parts >= _MAX_PARTS or (ends_pass and not batches):
+        is_full = len(self._parts) >= _MAX_PARTS
+        if not training or computed != self._computed or is_full or (ends_pass and not batches):
             self._used = None
-            self._parts = 0
+            self._parts.clear()
             self._computed = computed if training else None
         if self._rank.rereading:
             batches = []
@@ -138,11 +143,26 @@ class ReceivedBatches:
             self._use(batch, pass_name, training=training)
         self._rank.show_batch(self._used)
 
+    def describe(self) -> str:
+        """Return the samples of the batch in training, or its position in a stream."""
+        indices = [index for part in self._parts for index in json.loads(part.samples or "[]")]
+        numbers = [part.stream.number for part in self._parts if part.stream is not None]
+        phrases = []
+        if indices:
+            phrases.append(f"{'sample' if len(indices) == 1 else 'samples'} {format_list(indices, _MAX_LISTED)}")
+        if numbers:
+            phrases.append(describe_stream_batches(numbers))
+        return " and ".join(phrases) or "its batch"
+
+    def skip_computation(self) -> None:
+        """The batch is not trained on, and yet the next one is no part of it."""
+        self._computed = None
+
     def _use(self, batch: NamedBatch, pass_name: str, *, training: bool) -> None:
         rank = self._rank
         parts = () if self._used is None else (str(self._used), batch.name)
         self._used = BatchId.of_content("+".join(parts)) if parts else batch.id
-        self._parts += 1
+        self._parts.append(batch)
         if rank.batch_record is None or rank.heartbeat is None:
             return
 

@@ -8,14 +8,16 @@ end the script, and an error that the script catches costs nothing.
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 import torch
 from torch.utils.data import DataLoader
 
 from zrun.core.hooks.patches import Patches
-from zrun.watch.errors import samples
+from zrun.watch.errors import samples, worker_deaths
 from zrun.watch.guard import Guard
+from zrun.watch.pytorch.dead_workers import DeadWorkers
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps import reads
 from zrun.watch.steps.reads import OwnRequests, PassRecord, ReadListener
@@ -73,7 +75,9 @@ class FailedBatch:
         return failing
 
 
-def _postpone_search(batches: Any, record: PassRecord, error: BaseException) -> None:
+def _postpone_search(workers: DeadWorkers, batches: Any, record: PassRecord, error: BaseException) -> None:
+    if worker_deaths.may_be_death(error):
+        workers.note_error(error, batches)
     if isinstance(error, StopIteration) or record.is_stream:
         return
     indices = samples.batch_of(error)
@@ -94,5 +98,12 @@ def _postpone_search(batches: Any, record: PassRecord, error: BaseException) -> 
 
 def install(patches: Patches, rank: RankContext) -> None:
     samples.install(patches)
-    if not rank.settings.observe:
-        reads.listen(patches, rank, ReadListener(Guard(patches.feature.name, rank.warn), failed=_postpone_search))
+    if rank.settings.observe:
+        return
+
+    guard = Guard(patches.feature.name, rank.warn)
+    workers = rank.part(DeadWorkers)
+    reads.listen(patches, rank, ReadListener(guard, prepare=workers.follow, failed=partial(_postpone_search, workers)))
+    signals = patches.module._utils.signal_handling
+    patches.observe("_utils.signal_handling._set_worker_signal_handlers", workers.set_up_worker, guard, on=signals)
+    patches.observe("_utils.signal_handling._error_if_any_worker_fails", workers.check_at_signal, guard, on=signals)

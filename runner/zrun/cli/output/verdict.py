@@ -143,7 +143,9 @@ def _format_warnings(status: JobVerdict) -> list[str]:
         lines.append(_row("repeated", f"several attempts appended to these files, so rows may be duplicated: {names}"))
     if replaced := samples_among(status["quarantined"]):
         lines.append(_row("replaced", f"could not be read: {', '.join(sample.label for sample in replaced)}"))
-    if skipped := batches_among(status["quarantined"]):
+    for description in status["skipped_data"].values():
+        lines += _wrapped(f"  {'skipped':<{_WIDTH}}", description)
+    if skipped := [entry for entry in batches_among(status["quarantined"]) if entry not in status["skipped_data"]]:
         lines.append(_row("skipped", f"{'batch' if len(skipped) == 1 else 'batches'} {', '.join(skipped)}"))
     suspicions = [one for one in status["incidents"] if one["suspicion"] and is_notable(one, None)]
     lines += [_row("stalled", headline(one)) for one in suspicions if one["unresolved"]][-1:]

@@ -104,6 +104,8 @@ class Failure:
     outage: str | None = None
     """The `Outage` that the chain of exceptions shows."""
     measurements: Measurements = field(default_factory=Measurements)
+    step_data: str | None = None
+    """Set if Trainer or Lightning raised in a step that zrun can skip: `samples 4, 5` or `batch 7 of the stream`."""
 
     def __post_init__(self) -> None:
         if not self.code:

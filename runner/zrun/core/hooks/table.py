@@ -114,7 +114,7 @@ _NEW_RUN: Final = "each attempt starts a new run"
 _WRONG_BLAME: Final = "a rank that fails because of another rank's `finally` block may be blamed"
 _IN_CLEANUP: Final = "Records an exception in flight before the call can affect another rank"
 _RECORDS: Final = "Records the collective in the heartbeat"
-_SKIPS_STEP: Final = "Leaves out a step that `data.on_bad_loss` has quarantined"
+_SKIPS_STEP: Final = "Reports a batch that raises, and leaves out a quarantined step"
 _UNSCALED: Final = "Notes the loss without its loss scale"
 _STAYS_SCALED: Final = "a plain loop's recorded loss includes the loss scale"
 _GRAPH_METHODS: Final = {
@@ -424,6 +424,12 @@ _TORCH: Final = (
                 required=False,
             ),
             *_hooks("__init__ reraise", "Carries that sample from a worker to the rank", prefix="ExceptionWrapper."),
+            *_hooks(
+                "_set_worker_signal_handlers _error_if_any_worker_fails",
+                "Finds the line and the sample at which a worker has crashed",
+                prefix="_utils.signal_handling.",
+                required=False,
+            ),
         ),
     ),
     Feature(
@@ -729,7 +735,7 @@ _LIBRARIES: Final = (
         "trainer-metrics",
         _TRAINER,
         "integrations.hf.hooks:install_metrics",
-        "Trainer's logs are not recorded, and a non-finite loss is not noticed",
+        "Trainer's logs are not recorded, a non-finite loss is not noticed, and no step is skipped",
         (
             Hook("CallbackHandler.on_log", "Records the logged values"),
             Hook("Trainer.training_step", f"Checks that the loss is finite. {_SKIPS_STEP}", required=False),
@@ -740,12 +746,12 @@ _LIBRARIES: Final = (
         "lightning-metrics",
         _LIGHTNING,
         "integrations.lightning.progress:install_metrics",
-        "Lightning's logs are not recorded, and a non-finite loss is not noticed",
+        "Lightning's logs are not recorded, a non-finite loss is not noticed, and no step is skipped",
         (
             Hook("_LoggerConnector.log_metrics", "Records the logged values"),
             Hook("Strategy.training_step", "Checks that the loss is finite", required=False),
             Hook("_LoggerConnector.teardown", "Reads the last values", required=False),
-            Hook("pl.loops.optimization.automatic._AutomaticOptimization._training_step", _SKIPS_STEP, required=False),
+            Hook("pl.loops.optimization.automatic._AutomaticOptimization.run", _SKIPS_STEP, required=False),
             Hook("Trainer.save_checkpoint", "Writes nothing after `data.on_bad_loss` has ended a fit", required=False),
         ),
     ),
@@ -1262,6 +1268,7 @@ RETIRED: Final[tuple[str, ...]] = (
     "fault-copy",
     "lightning.pytorch.trainer.trainer._SignalConnector._sigterm_notifier_fn",
     "lightning.pytorch.trainer.trainer.Trainer.__init__",
+    "lightning.pytorch.trainer.trainer.pl.loops.optimization.automatic._AutomaticOptimization._training_step",
 )
 """Released names of features and hooks that are gone. `disable_hooks` accepts them, and they turn nothing off."""
 

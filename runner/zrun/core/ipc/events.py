@@ -166,6 +166,8 @@ class RankEventFields(TypedDict, total=False):
     measurements: Measurements
     sample: str
     failed_read: FailedRead | None
+    step_data: str | None
+    in_worker: bool
     outage: str | None
     thread: str
     failed_ranks: list[int]

@@ -13,7 +13,7 @@ from zrun.decisions.hang.patience import patience_s
 from zrun.decisions.job import persist
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.end import STOP
-from zrun.decisions.job.losses import roll_back
+from zrun.decisions.job.losses import repeat_lifted_step, roll_back
 from zrun.decisions.job.membership.node_faults import NODE_CHECK
 from zrun.decisions.job.membership.nodes import fence_stale_nodes, is_member, members
 from zrun.decisions.job.orders import KILL_S
@@ -260,6 +260,7 @@ def _resume(context: EventContext, command: Command, who: str) -> None:
         context.record("command-ignored", what="resume", why=f"the job is still active: {job.state}")
         return
     begin_from = _resume_from(context.spec, before, command)
+    repeat_lifted_step(context, has_other_start=(begin_from or job.resume) != "auto")
     if begin_from or job.over:
         # The requested starting point stays in effect until this launch commits a checkpoint.
         job.resume, job.launched_after = begin_from or job.resume, job.attempt

@@ -12,7 +12,13 @@ from zrun.decisions.job.membership.node_faults import request_node_check, strike
 from zrun.decisions.job.membership.nodes import RECONNECT, all_down, describe_active_nodes, members, unhealthy_members
 from zrun.decisions.job.membership.rank_move import check_failure_followed
 from zrun.decisions.job.persist import conclude
-from zrun.decisions.job.recovery.batch_quarantine import failed_in_step, frame_of, step_to_pass, strike_key
+from zrun.decisions.job.recovery.batch_quarantine import (
+    failed_in_step,
+    frame_of,
+    step_before_lifted,
+    step_to_pass,
+    strike_key,
+)
 from zrun.decisions.job.recovery.faults import PEER_LOST, SETTLE, is_evidence_complete, update_verdict
 from zrun.decisions.job.recovery.outages import may_blame_data
 from zrun.decisions.job.recovery.restart_policy import Decision, charge, decide
@@ -118,6 +124,7 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
     charge(job, attempt, verdict, decision)
     for node in decision.exclude:
         exclude(context, node, f"incident {incident.number} ({incident.fault})")
+    job.step_before_lifted = step_before_lifted(job, decision.lift)
     for batch in decision.lift:
         job.quarantined.remove(batch)
         job.quarantine_lifted.append(batch)
@@ -130,6 +137,8 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
         job.spent.poison_step = step_to_pass(job, verdict.failure, decision.quarantine)
         job.spent.poison_attempt = attempt.number
         for entry in decision.quarantine:
+            if (data := verdict.failure.step_data) is not None:
+                job.skipped_data[entry] = f"step {verdict.failure.step}, in which rank {verdict.rank} raised on {data}"
             context.record("quarantined", batch=entry, rank=verdict.rank)
     if decision.sync_steps is not None:
         context.record("steps-synchronized", first=decision.sync_steps[0], last=decision.sync_steps[1])

@@ -8,6 +8,7 @@ from msgspec import structs
 from zrun.core.batches.batch_id import any_batch_at
 from zrun.decisions.events import AttemptStarted, BadLossReported, Command
 from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.recovery.batch_quarantine import has_checkpoint_of, has_saved_after
 from zrun.decisions.job.state import BadLossRecord, Job
 from zrun.wire.metrics import is_news
 
@@ -36,12 +37,28 @@ def roll_back(context: EventContext, command: Command) -> bool:
         return False
     added = [any_batch_at(ordinal) for ordinal in skip if isinstance(ordinal, int)] if isinstance(skip, list) else []
     job.skipped_batches = list(dict.fromkeys([*job.skipped_batches, *added]))
+    _return_to(context, step, skipped=len(added))
+    return True
+
+
+def repeat_lifted_step(context: EventContext, *, has_other_start: bool) -> None:
+    """At a resume, go back before a step that was skipped although the code was at fault."""
+    job = context.job
+    step = job.step_before_lifted
+    job.step_before_lifted = None
+    if step is None or has_other_start or job.rollback_step is not None:
+        return
+    if has_saved_after(job, step) and has_checkpoint_of(job, step):
+        _return_to(context, step, skipped=0)
+
+
+def _return_to(context: EventContext, step: int, *, skipped: int) -> None:
+    job = context.job
     job.rollback_step, job.resume, job.launched_after = step, "auto", job.attempt
     job.best_step, job.script_save = step, None  # the repeated steps count as progress
     job.checkpoints = [saved for saved in job.checkpoints if saved.step <= step]
     job.bad_losses = [record for record in job.bad_losses if record.loss.step <= step]
-    context.record("rolled-back", step=step, skipped_batches=len(added))
-    return True
+    context.record("rolled-back", step=step, skipped_batches=skipped)
 
 
 def is_rolled_back(job: Job, attempt: int, step: int) -> bool:

@@ -490,6 +490,10 @@ class Job:
     """Attempts begun after the first, except after a refused resume or during an outage."""
     best_step: int = 0
     """The newest step verified on all ranks, over all attempts."""
+    skipped_data: dict[str, str] = field(default_factory=dict)
+    """For a quarantined step of Trainer or Lightning, which rank has raised on which data."""
+    step_before_lifted: int | None = None
+    """The next resume goes back to it, because the step after it was skipped in vain."""
     quarantined: list[str] = field(default_factory=list)
     quarantine_lifted: list[str] = field(default_factory=list)
     setup_done: dict[str, str] = field(default_factory=dict)

@@ -472,6 +472,7 @@ class JobVerdict(JobProgress):
     findings: NotRequired[list[FindingStatus]]
     time: NotRequired[TimeStatus | None]
     skipped_on_request: NotRequired[list[str]]
+    skipped_data: NotRequired[dict[str, str]]
     appended_twice: NotRequired[list[str]]
     measured: NotRequired[dict[str, Any] | None]
     save_failures: list[SaveFailure]

@@ -246,6 +246,7 @@ def _outline(
         "bad_losses": bad_losses_view(job),
         "findings": findings_view(job),
         "time": time_view(mean_account(accounts)) if accounts else None,
+        "skipped_data": {entry: data for entry, data in job.skipped_data.items() if entry in job.quarantined},
         "skipped_on_request": list(job.skipped_batches),
         "appended_twice": appended_twice(job),
     }

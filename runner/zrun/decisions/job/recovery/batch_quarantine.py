@@ -2,18 +2,22 @@
 
 If the failure then recurs on another batch before the skipped batch's step completes, the cause is the code and the
 quarantine is lifted.
+
+Under Trainer and Lightning, the quarantine names the step and not the batch, and the next batch is in the next step.
 """
 
 from dataclasses import dataclass
 from typing import Final
 
 from zrun.core.batches.bad_samples import samples_among
-from zrun.core.batches.batch_id import names_content, names_ordinal
+from zrun.core.batches.batch_id import any_batch_at, names_content, names_ordinal, ordinal_of
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.decisions.job.state import AttemptRecord, Job
-from zrun.decisions.root_cause.classify import is_out_of_memory
+from zrun.decisions.policy import Policy
+from zrun.decisions.root_cause.classify import Weight, is_out_of_memory, weigh
 from zrun.decisions.root_cause.verdict import Verdict
+from zrun.spec.job import Data
 
 LIMIT_HINT: Final = "repair the data, or raise data.max_quarantined"
 _BAD_LOSS_HINT: Final = "fix the cause, or change `stop` to `skip` in data.on_bad_loss to leave out such batches"
@@ -36,8 +40,14 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
     bad_loss = failure is not None and failure.code == ErrorCode.BAD_LOSS
     if bad_loss and spec is not None and spec.data.on_bad_loss == "stop":
         return QuarantineDecision("data.on_bad_loss is stop", hint=_BAD_LOSS_HINT)
+    if failure is not None and _fails_while_skipping(job, failure, verdict):
+        return _lift_step(job, failure.step or 0, "the script also fails if the step is skipped")
     if failure is None or spec is None or not failed_in_step(job, attempt, failure):
         return None
+    if failure.step_data is not None:
+        if verdict.paths:  # the ranks have run different code, which skipping would only hide
+            return None
+        return _decide_for_step(job, attempt, failure, spec.data)
     if failure.batch in job.quarantined:
         return None
     spent = job.spent
@@ -59,21 +69,82 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
     what = f"batch {failure.batch} ended {strikes} attempts on rank {failure.rank}"
     if bad_loss:
         what = f"batch {failure.batch} gave a bad loss (data.on_bad_loss)"
-    if len(job.quarantined) >= spec.data.max_quarantined:
+    return _add_within_limit(job, spec.data, str(failure.batch), what)
+
+
+def _add_within_limit(job: Job, data: Data, entry: str, what: str) -> QuarantineDecision:
+    if len(job.quarantined) >= data.max_quarantined:
         reason = f"{what}, but {len(job.quarantined)} batches are quarantined already (data.max_quarantined)"
         return QuarantineDecision(reason, hint=LIMIT_HINT)
-    return QuarantineDecision(f"{what}: it is skipped from now on", (str(failure.batch),))
+    return QuarantineDecision(f"{what}: it is skipped from now on", (entry,))
+
+
+def _decide_for_step(job: Job, attempt: AttemptRecord, failure: Failure, data: Data) -> QuarantineDecision | None:
+    """Decide for an exception in the forward or backward pass of Trainer or Lightning."""
+    step = failure.step or 0
+    if not (data.quarantine_after and data.max_quarantined) or any_batch_at(step) in job.quarantined:
+        return None
+
+    strikes = job.spent.batch_strikes.get(strike_key(failure), 0) + 1 + _unlocated_strike(job, attempt, failure)
+    is_repeated = strikes >= data.quarantine_after
+    if any_batch_at(step - 1) in job.quarantined and (is_repeated or job.spent.poison_frame == frame_of(failure)):
+        cause = f"the cause is the code, not the data: step {step} raised too, after step {step - 1} was skipped"
+        return _lift_step(job, step - 1, cause)
+    if not is_repeated:
+        return None
+    return _add_within_limit(job, data, any_batch_at(step), f"step {step} raised in {strikes} attempts")
+
+
+def _fails_while_skipping(job: Job, failure: Failure, verdict: Verdict) -> bool:
+    """Return whether a skipped step has raised twice, as in a callback that needs its gradients."""
+    is_skipped = job.policy >= Policy.V7 and any_batch_at(failure.step or 0) in job.quarantined
+    is_in_step = failure.kind is FailureKind.RAISED and failure.phase in {"step", "first_step"}
+    is_own_error = failure.failed_read is None and weigh(failure) is not Weight.ECHO
+    return is_skipped and is_in_step and is_own_error and verdict.same_as == job.spent.same_as
+
+
+def _lift_step(job: Job, step: int, cause: str) -> QuarantineDecision:
+    """Earlier steps stay in the quarantine, because the training has gone on without them."""
+    is_in_memory = any(node.snapshot is not None and node.snapshot.step == step - 1 for node in job.nodes.values())
+    will_be_written = is_in_memory and not has_checkpoint_of(job, step)  # see persist.py
+    if not has_saved_after(job, step - 1) or has_checkpoint_of(job, step - 1) or will_be_written:
+        effect = f"a resume repeats step {step}"
+    else:
+        effect = f"only a resume from an earlier step repeats step {step}"
+    return QuarantineDecision(f"{cause}; the quarantine is lifted, and {effect}", lift=(any_batch_at(step),))
+
+
+def has_checkpoint_of(job: Job, step: int) -> bool:
+    return any(saved.step == step for saved in job.checkpoints)
+
+
+def has_saved_after(job: Job, step: int) -> bool:
+    by_script = job.script_save is not None and job.script_save.save.step > step
+    return by_script or any(saved.step > step for saved in job.checkpoints)
+
+
+def step_before_lifted(job: Job, lifted: tuple[str, ...]) -> int | None:
+    """Return the step that a resume goes back to, because later states count a step that was skipped in vain."""
+    if job.policy < Policy.V7 or not lifted or not names_ordinal(lifted[-1]):
+        return None
+    return ordinal_of(lifted[-1]) - 1
 
 
 def failed_in_step(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
     """Return whether an exception occurred in a step before its optimizer update, not in eval, save or setup."""
-    if failure.kind is not FailureKind.RAISED or not failure.batch or names_content(failure.batch) or not failure.step:
+    if failure.kind is not FailureKind.RAISED or not failure.step or not _can_be_skipped(failure):
         return False
     if failure.phase not in {"step", "first_step"} or not failure.batch_is_suspect:
         return False
     node = job.nodes.get(failure.node)
     done = node.step if node is not None and node.attempt == attempt.number else attempt.completed
     return done < failure.step
+
+
+def _can_be_skipped(failure: Failure) -> bool:
+    if failure.step_data is not None:
+        return weigh(failure) is not Weight.ECHO
+    return bool(failure.batch) and not names_content(failure.batch or "")
 
 
 def steps_to_synchronize(job: Job, failure: Failure | None) -> tuple[int, int] | None:
@@ -118,6 +189,8 @@ def step_to_pass(job: Job, failure: Failure, entries: tuple[str, ...]) -> int:
 
 
 def strike_key(failure: Failure) -> str:
+    if failure.step_data is not None:  # an augmentation may change the id, and either of two ranks may raise first
+        return f"{any_batch_at(failure.step or 0)}@{failure.exception}"
     return f"{failure.batch}@{failure.rank}"
 
 

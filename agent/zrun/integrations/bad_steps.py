@@ -1,0 +1,101 @@
+"""Reports a step of Trainer or Lightning whose computation raises, and says which steps to leave out.
+
+zrun does not read these loops' batches, so the job's quarantine names the step. Its batches are read as usual, but
+every rank leaves out their forward and backward passes. So the ranks stay in step under any sharding, and the position
+in the data and the schedule of learning rates stay as they were.
+"""
+
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+import torch
+
+from zrun.core.batches.batch_id import any_batch_at, names_ordinal
+from zrun.core.errors import ZrunError
+from zrun.core.hooks.layers import Layer
+from zrun.watch.errors import report
+from zrun.watch.guard import Guard
+from zrun.watch.objects.devices import synchronize
+from zrun.watch.pytorch.batch_ids import ReceivedBatches
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import StepSource, training_of
+
+ONLY_STEP: Final = "it has only one step"
+"""No next step could then show that the code is at fault, and the job would succeed without any training."""
+_Result = TypeVar("_Result")
+
+
+class BadSteps:
+    """Follows one training at a time.
+
+    The adapter calls `begin` when the loop starts. For each micro-batch it asks `skips`, and then either calls
+    `leave_out`, or runs the forward and backward pass through `compute`.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self.obstacle: str | None = "no training has begun"
+        """Why no step can be left out."""
+        self._rank = rank
+        self._training = training_of(rank)
+        self._guard = Guard("reporting a bad batch", rank.warn)
+        self._skipped = frozenset(filter(names_ordinal, rank.settings.quarantined))
+
+    def begin(self, world_size: int, find_obstacle: Callable[[], str | None]) -> None:
+        """Start a training on `world_size` ranks. `find_obstacle` says why it cannot skip a step."""
+        rank = self._rank
+        if rank.settings.observe or Layer.RESTART.is_disabled(rank.settings.disable_hooks):
+            self.obstacle = "zrun only watches the job"
+        elif rank.world_size not in {1, world_size}:
+            self.obstacle = "the ranks do not train together"
+        else:
+            self.obstacle = find_obstacle()
+
+        if self._skipped and self.obstacle is not None and rank.rank == 0 and not self._training.uses_session:
+            rank.warn(f"no step of this training is skipped, because {self.obstacle}")
+
+    @property
+    def _can_skip(self) -> bool:
+        return self.obstacle is None and self._training.source is StepSource.FRAMEWORK
+
+    def skips(self) -> bool:
+        """Return whether the current step is left out."""
+        return bool(self._skipped) and self._can_skip and any_batch_at(self._training.step + 1) in self._skipped
+
+    def leave_out(self, device: torch.device) -> torch.Tensor:
+        """Return the loss of a micro-batch that is skipped."""
+        self._rank.part(ReceivedBatches).skip_computation()
+        return torch.zeros((), device=device)
+
+    def compute(self, passes: Callable[[], _Result], device: torch.device) -> _Result:
+        """Run the `passes` of a micro-batch, and mark their exception as one that skipping the step may avoid.
+
+        A device reports its error later. So the attempt after such an error waits for it here, in the suspected steps.
+        """
+        if not self._can_skip:
+            return passes()
+        suspected = self._rank.settings.sync_steps
+        is_synchronized = bool(suspected) and suspected[0] <= self._training.step + 1 <= suspected[1]
+        if is_synchronized:
+            synchronize([device])
+
+        try:
+            result = passes()
+            if is_synchronized:
+                synchronize([device])
+        except Exception as error:
+            with self._guard:
+                self._mark(error, is_synchronized=is_synchronized)
+            raise
+        return result
+
+    def _mark(self, error: Exception, *, is_synchronized: bool) -> None:
+        if isinstance(error, ZrunError):
+            return
+        origin = report.record_origin(self._rank, error)
+        origin["step_data"] = self._rank.part(ReceivedBatches).describe()
+        if is_synchronized:
+            origin["device_step"] = self._training.step
+
+
+def bad_steps_of(rank: RankContext) -> BadSteps:
+    return rank.part(BadSteps)

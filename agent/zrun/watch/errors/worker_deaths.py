@@ -1,0 +1,81 @@
+"""Recognizes an error that stands for the death of a loader's worker, and keeps what is known about that worker."""
+
+import queue
+import signal
+import sys
+import time
+import traceback
+from typing import Final, NamedTuple
+
+from zrun.watch.errors import remote
+
+_TORCHS_MESSAGE: Final = "DataLoader worker (pid"
+_FINDINGS: Final = "_zrun_dead_worker"
+_REAPED_S: Final = 1.0
+"""The longest wait between a broken connection and the kernel reporting that the peer process is dead."""
+
+
+class WorkerFindings(NamedTuple):
+    frames: list[str]
+    """The lines of the worker's stack, outermost first."""
+    keeps_batch: bool
+    """The rank's batch is the one that the worker was reading."""
+
+    @property
+    def places(self) -> list[tuple[str, int]]:
+        return remote.frames_in("\n".join(self.frames))
+
+
+def mark(error: BaseException, stack: str, *, keeps_batch: bool) -> None:
+    """Attach a stack in faulthandler's format, without the frames that the worker has inherited from the rank."""
+    frames: list[str] = []
+    for line in stack.splitlines():
+        if line.endswith((" in _worker_loop", " in _read_again")):
+            break
+        if remote.frames_in(line):
+            frames.insert(0, ", in ".join(line.rsplit(" in ", 1)))
+    vars(error)[_FINDINGS] = WorkerFindings(frames, keeps_batch)
+
+
+def findings_of(errors: list[BaseException]) -> WorkerFindings:
+    marked = (vars(error)[_FINDINGS] for error in reversed(errors) if _FINDINGS in vars(error))
+    return next(marked, WorkerFindings([], keeps_batch=False))
+
+
+def may_be_death(error: BaseException) -> bool:
+    return bool(_torchs_message(error)) or _is_lost_connection(error)
+
+
+def describe_death(errors: list[BaseException]) -> str:
+    """Return how a worker has died, if that is the root of the chain.
+
+    A death may first surface as a broken connection. torch reports it only once, by raising wherever the main thread
+    is, so the exit code is then the reliable source.
+    """
+    if not may_be_death(errors[0]):
+        return ""
+    if message := next(filter(None, map(_torchs_message, errors)), ""):
+        return message
+
+    children = vars(sys.modules["multiprocessing.process"])["_children"]  # `active_children` drops the dead ones
+    workers = [child for child in list(children) if child.daemon]
+    until = time.monotonic() + _REAPED_S
+    while workers and time.monotonic() < until:
+        for worker in workers:
+            if code := worker.exitcode:
+                how = f"is killed by signal: {signal.strsignal(-code)}" if code < 0 else f"exited with code {code}"
+                return f"{_TORCHS_MESSAGE} {worker.pid}) {how}."
+        time.sleep(0.005)
+    return ""
+
+
+def _torchs_message(error: BaseException) -> str:
+    message = error.args[0] if type(error) is RuntimeError and error.args else None
+    return message if isinstance(message, str) and message.startswith(_TORCHS_MESSAGE) else ""
+
+
+def _is_lost_connection(error: BaseException) -> bool:
+    if not isinstance(error, ConnectionError | EOFError | FileNotFoundError | queue.Empty):
+        return False
+    files = "".join(frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__))
+    return "/torch/utils/data/" in files and ("/multiprocessing/" in files or isinstance(error, queue.Empty))

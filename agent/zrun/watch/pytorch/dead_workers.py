@@ -1,0 +1,191 @@
+"""Finds the line and the sample at which a loader's worker has died.
+
+torch raises for a dead worker wherever the rank happens to be, so the rank's own line and batch say nothing. The line
+comes from the stack that a forked worker writes at a fatal signal. For the sample, a new process reads what the worker
+had been asked for, one sample at a time. A sample is named only if that process dies of it in the same way.
+"""
+
+# ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes
+
+import faulthandler
+import mmap
+import os
+import resource
+import signal
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, NoReturn
+
+import torch
+from torch.utils.data import _utils
+
+from zrun.core.batches.bad_samples import FailedRead
+from zrun.core.hooks.dynamo import Observation
+from zrun.core.host.private_files import open_append, read_plain
+from zrun.watch.errors import samples, worker_deaths
+from zrun.watch.rank.context import RankContext, spool_folder
+from zrun.watch.steps.reads import PassRecord
+
+_SEARCH_TIMEOUT_S: Final = 60
+_CRASHES: Final = frozenset({signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL})
+"""Any other signal comes from outside. Reading again what the OOM killer has ended could also harm the node."""
+_STACK_HEADING: Final = "Fatal Python error"
+
+DescribeRead = Callable[[int, list[int]], FailedRead]
+"""Takes the bad sample, and the indices among which it was read."""
+
+
+@dataclass(frozen=True)
+class _Worker:
+    """A worker at the moment of an error, with what is needed to repeat its reads without the iterator."""
+
+    process: Any
+    info: Any
+    """What `get_worker_info` returns in it."""
+    init_fn: Callable[[int], None] | None
+    collate_fn: Callable[..., Any]
+    is_batched: bool
+    requests: dict[int, list[int]]
+    """The indices of the batches that it has not delivered, by torch's number for them."""
+    is_awaited: bool
+    describe_read: DescribeRead | None
+
+    @property
+    def has_crashed(self) -> bool:
+        code = self.process.exitcode or 0
+        return code > 0 or -code in _CRASHES
+
+
+class DeadWorkers:
+    """Knows the iterators that have workers.
+
+    An exception ends an iterator while it unwinds. So the workers are noted as soon as torch raises, and examined only
+    once the error is known to end the script.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self.prepare_description: Callable[[Any, PassRecord], DescribeRead | None] | None = None
+        """Set if bad samples are replaced."""
+        self._rank = rank
+        self._passes: weakref.WeakKeyDictionary[Any, PassRecord] = weakref.WeakKeyDictionary()
+        folder = spool_folder()
+        self._stacks = None if folder is None else folder / f"rank-{rank.rank}.loader-crashes"
+
+    def follow(self, batches: Any, record: PassRecord) -> None:
+        if DeadWorkers not in record.parts:
+            record.parts[DeadWorkers] = True
+            if batches._num_workers:
+                self._passes[batches] = record
+
+    def set_up_worker(self) -> Observation:
+        """In a worker: put faulthandler in front of the handlers that torch installs, which still run afterwards."""
+        if self._stacks is not None:
+            faulthandler.disable()
+            yield
+            self._write_stack_at_crash()
+
+    def _write_stack_at_crash(self) -> None:
+        if self._stacks is not None:
+            with suppress(OSError):
+                faulthandler.enable(open_append(self._stacks), all_threads=False)
+
+    def check_at_signal(self) -> Observation:
+        """Observe the check that torch makes at each SIGCHLD."""
+        _result, error = yield
+        if error is not None:
+            self.note_error(error)
+
+    def note_error(self, error: BaseException, reading: Any = None) -> None:
+        """Have the workers examined if `error` ends the script. The rank was `reading` from that iterator."""
+        workers = []
+        for batches, record in list(self._passes.items()):
+            if not batches._shutdown:
+                workers += self._workers_of(batches, record, is_read=batches is reading)
+        samples.postpone(error, partial(self._examine, workers))
+
+    def _workers_of(self, batches: Any, record: PassRecord, *, is_read: bool) -> list[_Worker]:
+        describe_read = None
+        if self.prepare_description is not None:
+            describe_read = self.prepare_description(batches, record)
+
+        workers = []
+        for number, process in enumerate(batches._workers):
+            undelivered = [task for task, entry in list(batches._task_info.items()) if entry == (number,)]
+            info = _utils.worker.WorkerInfo(
+                id=number, num_workers=batches._num_workers, seed=batches._base_seed + number, dataset=batches._dataset
+            )
+            worker = _Worker(
+                process=process,
+                info=info,
+                init_fn=batches._worker_init_fn,
+                collate_fn=batches._collate_fn,
+                is_batched=batches._auto_collation,
+                requests={task: samples.as_numbers(record.in_workers.get(task)) for task in undelivered},
+                is_awaited=is_read and batches._rcvd_idx in undelivered,
+                describe_read=describe_read,
+            )
+            workers.append(worker)
+        return workers
+
+    def _examine(self, workers: list[_Worker], error: BaseException) -> None:
+        crashed = [worker for worker in workers if worker.has_crashed]
+        if not crashed:
+            return
+        worker = min(crashed, key=lambda candidate: min(candidate.requests, default=0))
+
+        # A Session skips whole batches, and the one that it has waited for is the dead worker's.
+        keeps_batch = self._rank.names_batches and worker.is_awaited
+        worker_deaths.mark(error, self._stack_of(worker), keeps_batch=keeps_batch)
+        indices = [index for request in worker.requests.values() for index in request]
+        if not indices or samples.sample_of(error) is not None or (index := self._search(worker, indices)) is None:
+            return
+
+        # Of several workers that have crashed, another may have written the earlier stack.
+        worker_deaths.mark(error, self._stack_of(worker), keeps_batch=keeps_batch)
+        samples.mark(error, index)
+        if worker.describe_read is not None:
+            samples.attach_read(error, worker.describe_read(index, indices))
+
+    def _stack_of(self, worker: _Worker) -> str:
+        """Return the newest stack, unless the worker has exited without a signal and so wrote none."""
+        if self._stacks is None or worker.process.exitcode > 0:
+            return ""
+        with suppress(OSError):
+            return read_plain(self._stacks).rpartition(_STACK_HEADING)[2]
+        return ""
+
+    def _search(self, worker: _Worker, indices: list[int]) -> int | None:
+        """Return the sample at which a new process ends as the worker did."""
+        with mmap.mmap(-1, len(indices)) as begun:
+            # It is no worker of a DataLoader, because torch would raise its death in the main thread.
+            pid = os.fork()
+            if pid == 0:
+                self._read_again(worker, indices, begun)
+            exit_code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+            position = begun.rfind(b"\1")
+        return indices[position] if exit_code == worker.process.exitcode and position >= 0 else None
+
+    def _read_again(self, worker: _Worker, indices: list[int], begun: mmap.mmap) -> NoReturn:
+        """In the new process: set a byte of `begun` before each sample."""
+        try:
+            signal.set_wakeup_fd(-1)
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.alarm(_SEARCH_TIMEOUT_S)
+            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+            self._write_stack_at_crash()
+
+            torch.set_num_threads(1)
+            _utils.worker._worker_info = worker.info
+            if worker.init_fn is not None:
+                worker.init_fn(worker.info.id)
+
+            fetcher = _utils.fetch._MapDatasetFetcher(worker.info.dataset, worker.is_batched, worker.collate_fn, False)
+            for position, index in enumerate(indices):
+                begun[position] = 1
+                with suppress(Exception):
+                    fetcher.fetch([index] if worker.is_batched else index)  # type: ignore[no-untyped-call]
+        finally:
+            os._exit(0)

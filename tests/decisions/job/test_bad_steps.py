@@ -1,0 +1,54 @@
+"""A step of Trainer or Lightning that raises twice is skipped, unless the code is at fault."""
+
+import pytest
+from tests.decisions.playbook import After, fails, goes_on, raised, running, spec_of
+
+from zrun.spec.job import Data
+
+
+def bad(step, rank=1, exception="IndexError", **facts):
+    facts = {"batch": "b-04d17f3a9c21", "step_data": "samples 4, 5"} | facts
+    return raised(rank, exception, step=step, **facts)
+
+
+def after(*failures, **data):
+    """Each failure ends one attempt, and the next one resumes just before it."""
+    play = running(spec_of(data=Data(**data)))
+    for attempt, failure in enumerate(failures, 1):
+        assert not play.job.over
+        fails(play, attempt, failure, step=failure.step - 1)
+        if not play.job.over:
+            if play.job.attempt == attempt:  # a backoff
+                play.given(After(play.machine.deadline() - play.now))
+            goes_on(play, attempt + 1, failure.step - 1)
+    return play.job
+
+
+@pytest.mark.parametrize(
+    ("failures", "is_over", "steps"),
+    [
+        pytest.param([bad(61), bad(70)], False, [], id="once each"),
+        pytest.param([bad(61)] * 2, False, [61], id="twice"),
+        pytest.param([bad(61), bad(61, rank=0, batch="b-000000000001")], False, [61], id="other rank and id"),
+        pytest.param([bad(61, step_data=None)] * 2, True, [], id="outside the passes"),
+        pytest.param([bad(61)] * 2 + [bad(63)] * 2, False, [61, 63], id="two bad steps"),
+        pytest.param([bad(61)] * 2 + [bad(70)] * 2 + [bad(71)], True, [61], id="next step too"),
+        pytest.param([bad(61)] * 2 + [bad(62, exception="KeyError")] * 2, True, [], id="next step differently"),
+        pytest.param([bad(61)] * 2 + [bad(61, exception="KeyError", step_data=None)] * 2, True, [], id="callback"),
+    ],
+)
+def test_which_steps_stay_skipped(failures, is_over, steps):
+    job = after(*failures)
+    assert (job.over, job.quarantined) == (is_over, [f"s{step:06d}" for step in steps])
+
+
+def test_the_limit_ends_the_job():
+    job = after(*[bad(61)] * 2, *[bad(70)] * 2, max_quarantined=1)
+    assert (job.over, job.quarantined) == (True, ["s000061"])
+    assert "data.max_quarantined" in job.incidents[-1].decision
+
+
+@pytest.mark.parametrize("field", ["max_quarantined", "quarantine_after"])
+def test_zero_turns_it_off(field):
+    job = after(bad(61), bad(61), **{field: 0})
+    assert (job.over, job.quarantined) == (True, [])
