@@ -110,7 +110,8 @@ def _server(modules, env):
         _servers.pop(key)[1].connection.close()
     if key not in _servers:
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with theirs:
+        with theirs, contextlib.ExitStack() as on_failure:
+            on_failure.callback(ours.close)  # --no-processes refuses the start
             program = "from tests.forking.fork_server import main; main()"
             process = subprocess.Popen(
                 [sys.executable, "-c", program, str(theirs.fileno()), *modules],
@@ -119,5 +120,6 @@ def _server(modules, env):
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
             )
+            on_failure.pop_all()
         _servers[key] = process, fork_server.Server(ours, variables)
     return _servers[key][1]
