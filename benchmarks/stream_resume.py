@@ -60,7 +60,7 @@ def measure_resumes(folder: Path, samples: int) -> None:
 
 
 def measure_reads(folder: Path) -> None:
-    """Read two equal streams in turns, one of them with a cursor."""
+    """Read two equal streams in turns, one of them with a cursor. That pays for the digest of each batch's id too."""
     batch = {name: torch.ones(8, 2048, dtype=torch.long) for name in ("input_ids", "attention_mask", "labels")}
     passes = []
     for has_cursor in (False, True):

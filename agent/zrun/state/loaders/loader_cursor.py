@@ -19,6 +19,7 @@ from zrun.state.marks.track import Mark, Track
 from zrun.watch.guard import Guard, summarize
 from zrun.watch.objects.digests import host_digest
 from zrun.watch.pytorch.batch_ids import ReceivedBatches
+from zrun.watch.pytorch.batch_names import last_digest
 from zrun.watch.rank.context import current_rank
 
 _LOOK_BACK: Final = 5
@@ -95,6 +96,7 @@ class LoaderCursor:
         with self._guard:
             self._source.before_read(track, batches)
 
+        last_digest.clear()
         began_at = time.monotonic()
         try:
             batch = next(batches)
@@ -106,7 +108,7 @@ class LoaderCursor:
 
         with self._guard:
             self._account(track, began_at)
-            digest = None if track.obstacle else host_digest(batch)
+            digest = None if track.obstacle else _digest_of(batch, batches)
             self._source.after_read(track, batches, digest)
             if self._padding.missing_rows and track.position < self._reads:
                 self._padding.add(batch)
@@ -308,6 +310,13 @@ class LoaderCursor:
                 digests.append(digest)
             progress.advance(position + 1 - mark.position)
         return digests
+
+
+def _digest_of(batch: Any, batches: Iterator[Any]) -> int | None:
+    """Take that of the batch's id, unless a loader's own iterator may have changed the batch since it was named."""
+    if type(batches).__module__ == DataLoader.__module__ and id(batch) in last_digest:
+        return last_digest[id(batch)]
+    return host_digest(batch)
 
 
 def _global_states() -> list[worker_generators.State]:

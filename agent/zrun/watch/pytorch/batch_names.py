@@ -1,11 +1,14 @@
 """Derives the id of a DataLoader's batch: from its indices, or in a stream from its position and its content."""
 
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from zrun.core.batches.batch_id import BatchId
 from zrun.formats.batches.records import StreamBatch
 from zrun.watch.objects import digests
 from zrun.watch.objects.indices import describe_indices
+
+last_digest: Final[dict[int, int | None]] = {}
+"""The digest of the stream's batch that was named last, by the batch's `id`. The data cursor need not repeat it."""
 
 
 class NamedBatch(NamedTuple):
@@ -30,5 +33,8 @@ def name_indexed_batch(dataset: Any, indices: Any) -> NamedBatch | None:
 def name_stream_batch(number: int, batch: Any) -> NamedBatch:
     """Name the batch that torch's iterator has returned as the `number`-th of its pass. No device is read."""
     digest = digests.host_digest(batch)
+    last_digest.clear()
+    last_digest[id(batch)] = digest
+
     batch_id = BatchId.of_content(f"stream {number} {digest}")
     return NamedBatch(batch_id, str(batch_id), stream=StreamBatch(number, digest))
