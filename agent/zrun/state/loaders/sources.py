@@ -181,7 +181,8 @@ class InProcess(Source):
 
     def end_pass(self) -> None:
         self._state.end_pass()
-        if self._before_seek is not None and getattr(self.loader, "persistent_workers", False):
+        keeps_streams = getattr(self.loader, "persistent_workers", False) and is_stream(self.loader)
+        if self._before_seek is not None and keeps_streams:
             self._stop_workers()  # zrun cannot remove what the load has left in the loader's own workers
             self._has_stopped_workers = True
         self._before_seek = None
