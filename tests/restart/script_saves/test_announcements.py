@@ -1,8 +1,10 @@
 """The reports of a plain loop's own saves."""
 
+import gc
 import io
 import runpy
 import sys
+import weakref
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -187,3 +189,18 @@ def test_restart_args_are_not_dropped_without_a_word(start):
 def test_a_temporary_working_directory_is_no_save_in_progress(start, folder, steps):
     Path(folder).mkdir()
     assert announced(start(1).train(3).save(f"{folder}/last.pt").train(2)) == steps
+
+
+def test_the_advice_does_not_keep_the_scripts_model_alive():
+    """A process that the script forks later would free the model's process group, and hang."""
+
+    def train():
+        model = set()
+        resume_names.guess_arguments([])
+        return weakref.ref(model)
+
+    gc.disable()
+    try:
+        assert train()() is None
+    finally:
+        gc.enable()

@@ -55,7 +55,8 @@ def _last_part(name: str) -> str:
 
 def _names_in_use() -> Iterator[str]:
     """Yield the settings that the files on this thread's stack mention, and the parameters of its functions."""
-    stack = [frame for frame, _ in traceback.walk_stack(sys._getframe())]  # noqa: SLF001 - documented
+    # With this frame in the list, a cycle would keep the script's variables alive after their function has returned.
+    stack = [frame for frame, _ in traceback.walk_stack(sys._getframe(1))]  # noqa: SLF001 - documented
     codes = [
         frame.f_code
         for frame in reversed(stack)
