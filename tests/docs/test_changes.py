@@ -35,6 +35,7 @@ PARTS_OF = {
     "checkpoint.memory_overlap": "snapshot-overlap",
     "loader-signals": "fork-server-signals shm-manager-signals",
     "zrun drill": "drill",
+    "joining": "invitation worker-signals worker-exits subprocess-exits worker-errors early-reads",
 }
 """The features that the page describes under the name by which a user asks for them."""
 

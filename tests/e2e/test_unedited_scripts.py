@@ -74,19 +74,18 @@ def test_training_in_child_processes_is_not_ended_as_a_hang(make_job):
 
 @pytest.mark.long
 @pytest.mark.cold
-def test_preempted_workers_save_and_resume_and_are_never_called_watched(make_job):
+def test_preempted_workers_save_and_resume_as_ranks(make_job):
     job = make_job(str(UNEDITED / "spawns_and_saves.py"), nproc=1)
     launch = job.start()
     job.until("the workers train", (job.folder / "steps.log").exists)
     job.wait_for_state("RUNNING")
     status = job.zrun("status").stdout
-    assert re.search(r"^ +0 +\S+ +not watched ", status, re.MULTILINE), status
-    assert "of the time in training" not in status
+    assert re.findall(r"^ +([01]) +\S+ +\d+ ", status, re.MULTILINE) == ["0", "1"], status
     launch.terminate()
     assert job.finish() == 105, job.story()
     saved = torch.load(job.folder / "last.pt")["step"]
     assert job.verdict["script_checkpoint"]["step"] == saved
     assert job.run() == 0, job.story()
     assert (job.folder / "steps.log").read_text().split() == [str(step) for step in range(1, saved + 4)]
-    assert "attempt 2: finished, steps not watched" in job.output()
-    assert (job.verdict["goodput"], job.verdict["resume_risks"]) == (None, [])
+    assert job.verdict["attempts"][1]["resumed_step"] == saved
+    assert job.verdict["resume_risks"] == []

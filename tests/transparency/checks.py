@@ -72,3 +72,8 @@ def resumed(_bare, zrun):
 
 def began_only_the_first_member(bare, _zrun):
     assert list(starts_of(bare)) == ["one-0"]
+
+
+def watched_its_workers(_bare, zrun):
+    """Workers that zrun had not taken for ranks would be equal too."""
+    assert list(zrun.folder.glob("runs/*/logs/attempt-1/rank-1*"))

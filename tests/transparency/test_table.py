@@ -93,6 +93,13 @@ LAUNCHERS = [
          (*LONE_CHILD, allowed.RENDEZVOUS), unordered=("stderr",), marks=FRAMEWORK),
 ]
 
+OWN_RANKS = [
+    Case("mp-spawn", "[zrun] python workers.py torch:2", "torch.pt", LONE, check=checks.watched_its_workers),
+    Case("spawned-processes", "[zrun] python workers.py spawn:2", "spawn.pt", LONE, check=checks.watched_its_workers),
+    Case("forked-groups", "[zrun] python workers.py fork:3 terminate:2 parent:2", "fork.pt terminate.pt parent.pt", LONE, check=checks.watched_its_workers),
+    Case("unknown-launcher", "[zrun] python workers.py subprocess:2", "subprocess.pt", LONE, check=checks.watched_its_workers),
+]
+
 LOGGING = "--log-dir logs --role trainer --tee 0:3,1:1,2:1 --redirects 1:2 --local-ranks-filter 0,1,3 --duplicate-stdout-filters 1,,,UTF"
 PREFIX = "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE='<${role_name}|${rank}|${local_rank}|$other> '"
 LISTED = "--signals-to-handle SIGTERM,SIGINT,SIGUSR1,SIGHUP"
@@ -152,7 +159,7 @@ SWEEPS = [
 ]
 # fmt: on
 
-CASES = [*COMMANDS, *LAUNCHERS, *IN_PLACE, *SWEEPS]
+CASES = [*COMMANDS, *LAUNCHERS, *OWN_RANKS, *IN_PLACE, *SWEEPS]
 
 
 def rows_for(case):

@@ -31,7 +31,7 @@ from zrun.agent.monitor.stacks import DumpTarget, TakenStacks, stack_of
 from zrun.agent.run_storage import RunStorage
 from zrun.core.diagnosis.user_code import format_call
 from zrun.core.errors import LaunchError
-from zrun.core.ipc.events import RankEvent, RankEventKind, RankEventReader, admission_path
+from zrun.core.ipc.events import RankEvent, RankEventKind, RankEventReader
 from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path, wake_path
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.redact import Redactor
@@ -82,11 +82,15 @@ class Attempt:
         self.growth = GrowthMonitor(paths.node, spec.max_duration_s, warn)
         self.idle_start = IdleStart()
         self._spec = spec
-        self.profiles = Profiles(paths.spool_dir, self.heartbeats.request_profile)
+        self.profiles = Profiles(paths.spool_dir, self._request_profile)
         self._redactor = redactor
         self._log_bytes = spec.logs.max_size_bytes
         self.added_ranks: list[int] = []
-        """Those that rank 0 has started itself."""
+        """Those that Lightning's rank 0 has started."""
+        self.group_heartbeats: dict[int, HeartbeatMonitor] = {}
+        """Those of each process group that the script has started, by its number."""
+        self.reported_group = 0
+        self._logged_ranks = list(ranks)
         self._event_readers: dict[int, RankEventReader] = {}
         self._follow_files(ranks)
         self._on_wake = on_wake
@@ -100,16 +104,44 @@ class Attempt:
             self._event_readers[rank] = RankEventReader(spool_dir / f"rank-{rank}.notes")
             self._event_readers[rank].read()  # skip events from an earlier launch of this attempt
 
-    def add_ranks(self, count: int) -> None:
-        """Grow an attempt of one rank by `count` more. Raises OSError."""
-        added = list(range(1, count + 1))
-        for rank in added:
-            create_heartbeat(heartbeat_path(self.paths.shm_dir, rank), rank, self.paths.attempt, time.time())
-        self.heartbeats.add_ranks(added, time.monotonic())
-        self.added_ranks = added
-        self.ranks = [*self.ranks, *added]
-        self.logs.add_ranks(added, cap_per_rank(self._log_bytes, len(self.ranks)))
-        self._follow_files(added)
+    @property
+    def watched(self) -> HeartbeatMonitor:
+        """The monitor of the ranks that are reported. Requests to stop or save go through `heartbeats`."""
+        return self.group_heartbeats.get(self.reported_group, self.heartbeats)
+
+    def _request_profile(self, rank: int, request: int) -> None:
+        self.watched.request_profile(rank, request)
+
+    def add_rank(self, rank: int, size: int) -> None:
+        """Add a rank that runs the whole script. Raises OSError."""
+        block = heartbeat_path(self.paths.shm_dir, rank)
+        create_heartbeat(block, rank, self.paths.attempt, time.time())
+        self.heartbeats.add_rank(rank, block, time.monotonic())
+        self.added_ranks = [*self.added_ranks, rank]
+        self.ranks = [*self.ranks, rank]
+        self._add_log(rank, size)
+        self._follow_files([rank])
+
+    def add_member(self, group: int, rank: int, size: int, block_name: str | None) -> None:
+        """Add a rank of a group. Without a block of its own, it is the script. Raises OSError or ValueError."""
+        shm_dir = self.paths.shm_dir
+        if group not in self.group_heartbeats:
+            self.group_heartbeats[group] = HeartbeatMonitor(shm_dir, [], time.monotonic(), LogSteps(None))
+        monitor = self.group_heartbeats[group]
+        block = heartbeat_path(shm_dir, 0) if block_name is None else shm_dir / block_name
+        monitor.add_rank(rank, block, time.monotonic())
+        monitor.activity.storage_may_block = self.heartbeats.activity.storage_may_block
+        monitor.activity.output_files[rank] = [spool_path(self.paths.spool_dir, rank, number) for number, _ in STREAMS]
+        self._add_log(rank, size)
+
+    def _add_log(self, rank: int, size: int) -> None:
+        if rank not in self._logged_ranks:
+            self._logged_ranks.append(rank)
+            self.logs.add_ranks([rank], cap_per_rank(self._log_bytes, size))
+
+    def keep_groups(self, numbers: list[int]) -> None:
+        for number in self.group_heartbeats.keys() - numbers:
+            self.group_heartbeats.pop(number).close()
 
     def close(self) -> None:
         if self._sampling is not None:
@@ -118,17 +150,18 @@ class Attempt:
         self._wake.close()
         self.growth.close()
         self.heartbeats.close()
+        self.keep_groups([])
         self.logs.close()
 
     def clear(self) -> None:
         """Delete the ranks' raw, unredacted files. Call only after every process has exited."""
         self.logs.remove_drained()
-        self._storage.post(partial(remove_raw_files, self.paths, self.ranks, self._redactor()))
+        self._storage.post(partial(remove_raw_files, self.paths, self._logged_ranks, self._redactor()))
 
     def sample(self, living: Sequence[WorkerRecord]) -> None:
         """Sample the process state and memory use of the live ranks."""
         pids = {worker.rank: worker.pid for worker in living}
-        self.heartbeats.sample(pids, time.monotonic())
+        self.watched.sample(pids, time.monotonic())
         self.memory.sample(pids, time.time())
         self._resample_suspects(living)
         self._watch_start(living)
@@ -154,7 +187,7 @@ class Attempt:
 
     def _resample_suspects(self, living: Sequence[WorkerRecord]) -> None:
         """Resample the stacks of suspected ranks that have made no progress since their last sample."""
-        due = self.heartbeats.stack_activity.due(
+        due = self.watched.stack_activity.due(
             {s.rank: s.heartbeat for s in living if s.heartbeat is not None}, time.monotonic()
         )
         if due and (self._sampling is None or self._sampling.done()):
@@ -166,7 +199,7 @@ class Attempt:
             stacks = {target.worker.rank: await stack_of(target) for target in targets}
         except OSError:
             return  # a rank with an unreadable dump does not count as busy
-        self.heartbeats.stack_activity.record(stacks, self.heartbeats.read(), time.monotonic())
+        self.watched.stack_activity.record(stacks, self.watched.read(), time.monotonic())
 
     def _watch_start(self, living: Sequence[WorkerRecord]) -> None:
         """Take the stacks of ranks that stand idle before their first step."""
@@ -174,8 +207,8 @@ class Attempt:
             return
         beats = [worker.heartbeat for worker in living if worker.heartbeat is not None]
         ranks = []
-        if len(beats) == len(living) and all(map(is_before_steps, beats)):
-            working = self.heartbeats.working()
+        if not self.reported_group and len(beats) == len(living) and all(map(is_before_steps, beats)):
+            working = self.watched.working()
             ranks = [StartingRank(one.rank, place_of(one), one.rank in working, one.in_collective) for one in beats]
         if idle := self.idle_start.look(ranks, time.monotonic()):
             chosen = self.targets(worker for worker in living if worker.rank in idle)
@@ -191,12 +224,12 @@ class Attempt:
 
     def targets(self, workers: Iterable[WorkerRecord]) -> list[DumpTarget]:
         self.logs.poll()
-        self.heartbeats.activity.expect_dumps(time.monotonic())
+        self.watched.activity.expect_dumps(time.monotonic())
         return [
             DumpTarget(
                 worker,
                 self.paths.spool_dir / f"rank-{worker.rank}.stacks",
-                self.heartbeats.ring(worker.rank),
+                self.watched.ring(worker.rank),
                 worker.last_lines or self.logs.last_lines(worker.rank),
             )
             for worker in workers
@@ -212,7 +245,7 @@ class Attempt:
             stacks, _ = await asyncio.gather(
                 monitor_stacks.collect(targets, staging, node, now, self._redactor()),
                 flight_recorder.collect(
-                    self.heartbeats,
+                    self.watched,
                     responsive,
                     self.paths.spool_dir,
                     staging,
@@ -221,7 +254,7 @@ class Attempt:
                 ),
             )
         self._storage.thread.post(partial(flight_recorder.copy_torch_dumps, self.paths.torchrun_dir, into))
-        self.heartbeats.stack_activity.record(stacks.own, self.heartbeats.read(), time.monotonic())
+        self.watched.stack_activity.record(stacks.own, self.watched.read(), time.monotonic())
         return stacks
 
     def _drain_wakeups(self) -> None:
@@ -259,7 +292,8 @@ def remove_raw_files(paths: AttemptPaths, ranks: list[int], redactor: Redactor) 
         for rank in ranks:
             for ending in ("notes", "stacks", "flight", "profile", "trace"):
                 (paths.spool_dir / f"rank-{rank}.{ending}").unlink(missing_ok=True)
-        admission_path(paths.spool_dir).unlink(missing_ok=True)
+        for admission in paths.spool_dir.glob("admitted*"):
+            admission.unlink(missing_ok=True)
         redactor.file(paths.torchrun_log)
         with contextlib.suppress(OSError):  # keep any dumps that torch wrote on its own
             flight_recorder.torch_dump_dir(paths.torchrun_dir).rmdir()

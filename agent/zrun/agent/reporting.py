@@ -29,13 +29,11 @@ def build_job_report(
 ) -> JobReport:
     """Build the report as of the monotonic time `now`. `standbys` has the size of each ready one."""
     record = state.record
-    beats = [record.workers[rank].heartbeat for rank in sorted(record.workers)]
-    rows = attempt.heartbeats.rows(record.workers, now) if attempt is not None else []
-    waiting = attempt.heartbeats.waiting(record.living, now) if attempt is not None else {}
-    moved = {
-        rank: moved_at(worker.heartbeat) for rank, worker in record.workers.items() if worker.heartbeat is not None
-    }
-    standings = attempt.heartbeats.standings(record.workers, now) if attempt is not None else {}
+    beats = [record.ranks[rank].heartbeat for rank in sorted(record.ranks)]
+    rows = attempt.watched.rows(record.ranks, now) if attempt is not None else []
+    waiting = attempt.watched.waiting(record.living_ranks, now) if attempt is not None else {}
+    moved = {rank: moved_at(worker.heartbeat) for rank, worker in record.ranks.items() if worker.heartbeat is not None}
+    standings = attempt.watched.standings(record.ranks, now) if attempt is not None else {}
     return JobReport(
         doing=state.doing,
         attempt=record.attempt,
@@ -54,8 +52,8 @@ def build_job_report(
         resumed_tier=record.resumed_tier,
         resume_verified=record.resume_verified,
         resume_agreed=sorted(record.resume_agreed),
-        restored_at=_largest([worker.restored_unix for worker in record.workers.values()]),
-        restore_s=_largest([worker.restore_s for worker in record.workers.values()]),
+        restored_at=_largest([worker.restored_unix for worker in record.ranks.values()]),
+        restore_s=_largest([worker.restore_s for worker in record.ranks.values()]),
         skipped=record.skipped,
         collected=state.collected,
         term_seen=state.term_seen,
@@ -67,30 +65,32 @@ def build_job_report(
         left_behind=state.left_behind,
         swept=state.removed,
         pruned=record.pruned,
-        phase_names=_phase_names(record.workers.values()),
-        stages={str(worker.rank): sorted(worker.stages) for worker in record.workers.values() if worker.stages},
+        phase_names=_phase_names(record.ranks.values()),
+        stages={str(worker.rank): sorted(worker.stages) for worker in record.ranks.values() if worker.stages},
         master_port=record.port,
         standings={str(rank): [position.pack() for position in positions] for rank, positions in standings.items()},
         sharded_modules=_sharded_modules(state, attempt, standings),
         collective_timeout_s=record.collective_timeout_s,
         standbys=standbys,
         collective_limit_s=record.collective_limit_s,
-        source_lines={str(worker.rank): worker.where for worker in record.living if worker.where},
-        source_calls={str(worker.rank): worker.call for worker in record.living if worker.call},
-        loader_lines={str(worker.rank): worker.loader_where for worker in record.living if worker.loader_where},
+        source_lines={str(worker.rank): worker.where for worker in record.living_ranks if worker.where},
+        source_calls={str(worker.rank): worker.call for worker in record.living_ranks if worker.call},
+        loader_lines={str(worker.rank): worker.loader_where for worker in record.living_ranks if worker.loader_where},
         communicator_errors=attempt.logs.communicator_errors.unresolved(moved) if attempt is not None else {},
         mirrored=held.mirrors,
         missing_mirror=missing_mirror,
         held=held,
         memory=None if _has_dropped_snapshots(held) else newest_snapshot(record.workers.values()),
         common=record.common,
-        measured=_measured(record.workers.values()),
+        measured=_measured(record.ranks.values()),
         resume_risks=record.resume_risks,
         bad_losses=record.bad_losses,
         waiting={str(rank): how for rank, how in waiting.items()},
         appended=_appended(state, attempt),
         unwatched=any(Flag.UNWATCHED in worker.flags for worker in record.workers.values()),
-        session=all(Flag.USES_SESSION in worker.flags for worker in record.workers.values()),
+        group=record.spawned.number if record.spawned else 0,
+        group_is_idle=record.spawned is not None and record.spawned.is_idle,
+        session=all(Flag.USES_SESSION in worker.flags for worker in record.ranks.values()),
         snapshot=held_snapshot(state),
         persisted=state.persisted,
         disposable=record.disposable,
@@ -102,7 +102,7 @@ def build_job_report(
 def total_steps(state: NodeState) -> int:
     """Return the length of the training, or 0 if it is unknown."""
     record = state.record
-    first = record.workers[min(record.workers)].heartbeat if record.workers else None
+    first = record.ranks[min(record.ranks)].heartbeat if record.ranks else None
     return first.total_steps if first and first.total_steps else record.total_steps
 
 
@@ -152,9 +152,9 @@ def _sharded_modules(
     state: NodeState, attempt: Attempt | None, standings: dict[int, list[GroupPosition]]
 ) -> dict[str, dict[str, str]]:
     modules = {}
-    for rank, worker in state.record.workers.items():
+    for rank, worker in state.record.ranks.items():
         if attempt is not None and worker.sharded_modules and rank in standings:
-            modules[str(rank)] = find_modules(standings[rank], attempt.heartbeats.ring(rank), worker.sharded_modules)
+            modules[str(rank)] = find_modules(standings[rank], attempt.watched.ring(rank), worker.sharded_modules)
     return modules
 
 
@@ -167,6 +167,7 @@ def urgent_fields(state: NodeState) -> tuple[object, ...]:
         state.seen,
         state.collected,
         record.port,
+        record.spawned and (record.spawned.number, record.spawned.ended_at),
         state.term_seen,
         state.settled,
         record.stopped_at,
@@ -184,7 +185,7 @@ def urgent_fields(state: NodeState) -> tuple[object, ...]:
         len(record.resume_risks),
         tuple(record.bad_losses),
         tuple((f.rank, f.kind, f.exit_code, f.signal, f.exception) for f in state.failures()),
-        all(worker.heartbeat is not None and worker.heartbeat.completed > 0 for worker in record.workers.values()),
+        all(worker.heartbeat is not None and worker.heartbeat.completed > 0 for worker in record.ranks.values()),
         _pause_counter(state),
     )
 
@@ -196,7 +197,7 @@ def _pause_counter(state: NodeState) -> int:
     """
     heartbeats = [
         worker.heartbeat
-        for worker in state.record.living
+        for worker in state.record.living_ranks
         if worker.heartbeat is not None and worker.heartbeat.completed
     ]
     still_s = max(

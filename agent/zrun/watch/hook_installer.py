@@ -47,12 +47,12 @@ def install_in_worker(worker: RankContext, names: Collection[str]) -> None:
 
     A forked one has its rank's hooks. It loses those that are replaced, and those of frameworks, which need a rank.
     """
-    for inherited in reversed(_installed):
+    for inherited in _installed[::-1]:
         if inherited.feature.name in names or inherited.feature.library not in ("python", "torch"):
             inherited.remove()
-    _installed.clear()
+            _installed.remove(inherited)
     _configure(worker)
-    _install_on_import(worker, [FEATURES[name] for name in names])
+    _install_on_import(worker, [feature for name, feature in FEATURES.items() if name in names])
 
 
 def _configure(rank: RankContext) -> None:

@@ -1,7 +1,10 @@
 """Starts the threads and signal handlers that watch a rank, and instruments torch once the script has imported it."""
 
 import atexit
+import threading
+from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from types import ModuleType
 
 from zrun.core.ipc.heartbeat import Flag, Phase
@@ -13,7 +16,7 @@ from zrun.watch.process.script_children import Termination
 from zrun.watch.rank import stack_dumps
 from zrun.watch.rank.context import RankContext, spool_folder
 from zrun.watch.rank.script_kinds import script_kinds_of
-from zrun.watch.rank.sigterm import SigtermHandler
+from zrun.watch.rank.sigterm import SignalPipe, SigtermHandler
 from zrun.watch.script_hooks import script_hooks_of
 
 
@@ -37,6 +40,30 @@ def start(rank: RankContext) -> None:
         stacks.arm()
         rank.raise_flag(Flag.DUMP_READY)
     script_hooks_of(rank).starting.append(lambda _: _await_torch(rank))
+
+
+def start_in_worker(rank: RankContext, folder: Path) -> Callable[[], None]:
+    """Watch a child of the script, which has imported torch and keeps its own SIGTERM. Returns what ends this."""
+    signals = SignalPipe()
+    stacks = None
+    stack_dumps.allow_ptrace()
+    if threading.current_thread() is threading.main_thread():  # no other may handle signals
+        signals.connect()
+        stacks = stack_dumps.StackDumper(folder / f"rank-{rank.rank}.stacks")
+        stacks.arm()
+        rank.raise_flag(Flag.DUMP_READY)
+    rank.pollers.append(FlightDump(rank, folder / f"rank-{rank.rank}.flight").poll)
+    _instrument_torch(rank)
+
+    assert rank.script_caller is not None
+    watcher = Watcher(rank, signals, rank.script_caller, stacks)
+    watcher.start()
+
+    def stop() -> None:
+        watcher.stop()
+        signals.close()
+
+    return stop
 
 
 def _await_torch(rank: RankContext) -> None:

@@ -144,17 +144,9 @@ def _prepare_imports(rank: RankContext, hide_preloaded: Callable[[RankContext], 
 
 
 def _report_finished(rank: RankContext, status: int = 0) -> None:
-    """Report that the script has ended as it meant to. Interpreter shutdown has a separate timeout."""
     rank.over = True
-    done = rank.heartbeat.completed() if rank.heartbeat is not None else 0
-    if rank.heartbeat is not None and done and not rank.has_flag(Flag.USES_SESSION):
-        rank.heartbeat.begin_step(done, None)  # the step announced as next never started
     script_kinds_of(rank).warn()
-    rank.enter_phase(Phase.DONE)
-    rank.raise_flag(Flag.FINISHED)
-    if status and rank.reported_error:  # a parser's handler may have been seen at work
-        rank.note(RankEventKind.HANDLED)
-    rank.note(RankEventKind.FINISHED, exit_code=status)
+    errors_report.send_finished(rank, status)
 
 
 def _handle_uncaught(rank: RankContext, host: Host, error: BaseException) -> BaseException | None:
@@ -231,7 +223,9 @@ def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list
     env.drop(env.IGNORED_SIGNALS)
     host.prepare(arguments)
     hooks = script_hooks_of(rank)
-    rank.pollers.append(host.unless_launching(ScriptChildren(rank, hooks.workers_have_stepped).poll))
+    children = ScriptChildren(rank, hooks.workers_have_stepped)
+    rank.pollers.append(host.unless_launching(children.poll))
+    rank.pollers.append(children.poll_wait)
     return [*arguments, *reveal_words(hooks.extra_arguments(), env.snapshot())]
 
 

@@ -18,6 +18,7 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RowFlag
 from zrun.decisions.events import RankPath, Suspected, Suspended
 from zrun.decisions.hang.collective_timeout import collective_limit
+from zrun.decisions.hang.detector import HangDetector
 from zrun.decisions.hang.paths import add_source_lines, find_paths
 from zrun.decisions.hang.patience import patience_s
 from zrun.decisions.hang.timeout_conflicts import check_collective_timeout
@@ -85,10 +86,10 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
         return
     now = cluster.clock.now()
     watch, watchdog = job.watch, job.spec.watchdog
-    same = watch.detector is not None and watch.attempt == current.number
-    detector = watch.detector if same and watch.detector else watch.begin(watchdog, current.number, now)
     rows = {row.rank: row for rows in by_node.values() for row in rows}
     reports = [report for node in by_node if (report := cluster.table.nodes[node].job(job.id)) is not None]
+    detector = _detector_for(cluster, job, current.number, max((report.group for report in reports), default=0))
+    detector.is_idle = any(report.group_is_idle for report in reports)
     check_deadline(cluster, job, rows.values(), reports)
     if job.state.stage in LEAVING and any(row.phase is not Phase.STEP for row in rows.values()):
         # Ranks save and exit at different times. That resembles a hang but must not be interrupted.
@@ -121,6 +122,16 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     if watch.learning.due(now):
         watch.learning.save(detector.learned(), job.spec, now)
     _check_timeout_conflicts(cluster, job, reports)
+
+
+def _detector_for(cluster: Cluster, job: JobRecord, attempt: int, group: int) -> HangDetector:
+    """Return the detector of the current ranks. Each process group that a script starts gets a new one."""
+    watch = job.watch
+    if watch.detector is not None and watch.attempt == attempt:
+        if watch.group == group:
+            return watch.detector
+        _clear_suspicion(cluster, job, "the script has gone on with other processes")
+    return watch.begin(job.spec.watchdog, attempt, cluster.clock.now(), group)
 
 
 def _with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport], paths: list[RankPath]) -> Suspected:

@@ -93,7 +93,7 @@ class Protection(msgspec.Struct, frozen=True):
     saver: str = ""
     """zrun if it saves the training's state itself, program if it can have the program save, and otherwise empty."""
     loop: str = ""
-    """session, framework or plain; generator for a plain loop inside one, which cannot be captured; or no-optimizer."""
+    """session, framework, plain or no-optimizer. A plain loop that cannot be captured is generator or spawned."""
     has_loaded: bool | None = None
     """Whether the attempt has loaded the state of an earlier one. None if that is unknown, or not decided yet."""
     ranks: int = 0
@@ -266,6 +266,10 @@ class JobReport(msgspec.Struct, frozen=True):
     """Only the node of rank 0 has it, once that rank trains."""
     missing_mirror: str = ""
     """Says why this node has no usable mirror of its neighbour's snapshots, if that has lasted."""
+    group: int = 0
+    """If the rows are those of a process group that the script has started, its number in the attempt."""
+    group_is_idle: bool = False
+    """That group may be waiting for work, so standing still is no hang."""
 
 
 class GpuReading(msgspec.Struct, frozen=True, array_like=True):

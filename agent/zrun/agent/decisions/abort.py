@@ -28,5 +28,6 @@ def abort_deadline(state: NodeState) -> float | None:
 
 def _has_communicators(state: NodeState) -> bool:
     return any(
-        Flag.DEVICE_COLLECTIVES in worker.flags and worker.is_responsive(state.now) for worker in state.record.living
+        Flag.DEVICE_COLLECTIVES in worker.flags and worker.is_responsive(state.now)
+        for worker in state.record.living_ranks
     )

@@ -29,7 +29,7 @@ def drive_standbys(state: NodeState) -> None:
         record.running_since = state.now
     if not state.standby_bytes or state.standbys_requested or not _may_try(state):
         return
-    workers = record.workers.values()
+    workers = record.ranks.values()
     stepping = all(
         worker.alive and worker.heartbeat is not None and worker.heartbeat.completed > 0 for worker in workers
     )

@@ -162,6 +162,33 @@ class HeartbeatsRead:
 
 
 @dataclass(frozen=True, slots=True)
+class MemberJoined:
+    """A process has joined a process group that the script has started (spawned.py)."""
+
+    group: int
+    rendezvous: str
+    size: int
+    rank: int
+    pid: int
+    is_script: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class MembersRead:
+    """The latest heartbeat of every rank of such a group."""
+
+    group: int
+    heartbeats: dict[int, HeartbeatState]
+
+
+@dataclass(frozen=True, slots=True)
+class MemberExited:
+    """A rank of such a group has exited. If its status is not known yet, a second event may bring it."""
+
+    exit: RankExited
+
+
+@dataclass(frozen=True, slots=True)
 class RankEventRead:
     """A rank wrote an event (core/ipc/events.py)."""
 
@@ -268,6 +295,9 @@ NodeEvent = (
     | SharedDirChecked
     | LaunchRefused
     | Launched
+    | MemberJoined
+    | MembersRead
+    | MemberExited
     | RankSeen
     | RankExited
     | TorchrunExited

@@ -12,7 +12,7 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 def drive_last_lines(state: NodeState) -> None:
     """Emit one summary per exited rank, as soon as it is known."""
     why = state.record.ending.why if state.record.ending is not None else ""
-    for worker in state.record.workers.values():
+    for worker in state.record.accountable.values():
         if worker.summary_written or worker.alive:
             continue
         failure = failure_of(worker, state.node, job_failing=True, why=why)

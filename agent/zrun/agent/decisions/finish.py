@@ -8,7 +8,8 @@ import math
 from typing import Final
 
 from zrun.agent.decisions.actions import Collect
-from zrun.agent.decisions.rank import WorkerRecord
+from zrun.agent.decisions.rank import WorkerRecord, failure_of
+from zrun.agent.decisions.spawned import SpawnedGroup
 from zrun.agent.decisions.state import NodeState
 from zrun.core.diagnosis.error_codes import LINGERING_MARKER
 from zrun.core.diagnosis.failure import Failure, FailureKind
@@ -133,7 +134,7 @@ def cleanup_deadline(state: NodeState, ending: Ending | None) -> float | None:
     ]
     times += [
         min(beat.beat_at + _SILENT_SAVE_S, (state.record.snapshot_until or state.now) + LONGEST_SAVE_S)
-        for worker in state.record.living
+        for worker in (*state.record.living, *state.record.living_children)
         if (beat := worker.heartbeat) and Flag.SAVING in beat.flags and not beat.in_collective and not worker.raised_at
     ]
     return max((at for at in times if state.now < at), default=None)
@@ -144,6 +145,46 @@ def all_succeeded(state: NodeState) -> bool:
     if state.doing == Doing.FINISHED:
         return True
     return state.doing in ACTIVE_STATES and state.record.all_ended and not state.failures(failing=False)
+
+
+def drive_groups(state: NodeState) -> None:
+    """Decide whether a group of the script's own ranks has failed (spawned.py), and forget those that are over."""
+    record = state.record
+    for group in list(record.groups):
+        if group.is_complete and not group.has_failed:
+            group.has_failed = _has_failed(state, group)
+        has_expired = state.doing in ACTIVE_STATES and group.has_expired(state.now)
+        if has_expired:
+            record.groups.remove(group)
+        if (has_expired or group.script.finished) and not group.has_failed:
+            _warn_of_casualty(state, group)
+
+
+def _has_failed(state: NodeState, group: SpawnedGroup) -> bool:
+    if state.doing in (Doing.IDLE, Doing.FINISHED):
+        return False
+    if not state.observing and (any(map(group.was_killed_in_training, group.children)) or group.is_stranded(state.now)):
+        return True
+
+    failure = failure_of(group.script, state.node, job_failing=False, why="")
+    if failure is None or group is not state.record.spawned:
+        return False
+    if group.includes_script and (group.casualties or group.active):
+        return True
+    if failure.kind is FailureKind.ENDED_BY_US:
+        return any(child.signalled_unix is not None for child in group.children)
+    # An error with a code is zrun's own conclusion from the workers' errors, such as a refused resume.
+    is_consequence = failure.signal is None and not (group.script.error_report or {}).get("code")
+    return is_consequence and bool(group.casualties)
+
+
+def _warn_of_casualty(state: NodeState, group: SpawnedGroup) -> None:
+    failures = [failure_of(child, state.node, job_failing=False, why="") for child in group.casualties]
+    first = min(filter(None, failures), key=lambda failure: (failure.signal is None, failure.at), default=None)
+    if first is None or (group.sent_signals and weigh(first) is Weight.ECHO):
+        return
+    what = f"raised {first.exception} at {first.where}" if first.exception else f"died of {first.signal}"
+    state.record.warn(f"rank {first.rank} {what}, and the script that had started it went on")
 
 
 def drive_phase(state: NodeState) -> None:
@@ -170,7 +211,7 @@ def drive_phase(state: NodeState) -> None:
 
 def _mark_premature_exits(state: NodeState) -> None:
     """After a failure, mark the ranks whose earlier exit with code 0 may have caused it."""
-    workers = list(state.record.workers.values())
+    workers = list(state.record.accountable.values())
     failures = state.failures(failing=False)
     for worker in workers if failures else []:
         worker.early = worker.early or was_needed(worker, workers, failures)

@@ -69,6 +69,7 @@ class NodeMachine:
         state = self.state
         self._drive_collect()
         start.drive_lost(state)
+        finish.drive_groups(state)
         finish.drive_phase(state)
         finish.drive_end_of_ranks(state)
         ending = stop.wanted_ending(state)
@@ -133,6 +134,12 @@ class NodeMachine:
                 self._heartbeats_read(heartbeats)
             case e.RankEventRead(rank, note):
                 state.record.apply_rank_event(rank, note, state.now)
+            case e.MemberJoined():
+                state.record.add_member(event, state.now)
+            case e.MembersRead(group, heartbeats):
+                state.record.members_read(group, heartbeats)
+            case e.MemberExited():
+                state.record.member_exited(event.exit, state.now)
             case e.Signalled(ranks, unix):
                 self._signalled(ranks, unix)
             case e.TorchrunExited():
@@ -247,14 +254,14 @@ class NodeMachine:
                 state.term_seen = True
 
     def _signalled(self, ranks: list[int], unix: float) -> None:
-        for rank in ranks:
-            worker = self.state.record.worker(rank)
+        record = self.state.record
+        for worker in (*map(record.worker, ranks), *record.living_children):  # a signal for the script reaches them
             worker.signalled_unix = unix if worker.signalled_unix is None else worker.signalled_unix
 
     def _collect_ended(self, event: e.CollectEnded) -> None:
         state = self.state
         incident = event.incident
-        for rank, worker in state.record.workers.items():
+        for rank, worker in state.record.ranks.items():
             worker.where = event.places.get(rank, worker.where)
             worker.loader_where = event.loader_places.get(rank)
             worker.in_save = rank in event.saving
@@ -270,7 +277,7 @@ class NodeMachine:
         state, record = self.state, self.state.record
         record.killing, record.torchrun, record.swept = False, False, True
         snapshots.track_snapshots(state)
-        for worker in record.workers.values():
+        for worker in (*record.workers.values(), *record.living_children):
             if worker.alive:  # the shim never saw this rank start, or missed its exit
                 worker.ended_at = state.now
                 worker.signalled_unix = worker.signalled_unix or 0.0

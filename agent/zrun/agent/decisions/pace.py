@@ -25,7 +25,7 @@ def is_steady(state: NodeState) -> bool:
         return False
     if wanted_ending(state) is not None or (state.order is not None and state.order.common is not None):
         return False
-    return bool(record.workers) and all(_is_training(worker, state.now) for worker in record.workers.values())
+    return bool(record.workers) and all(_is_training(worker, state.now) for worker in record.ranks.values())
 
 
 def _is_training(worker: WorkerRecord, now: float) -> bool:

@@ -1,16 +1,18 @@
 """The state of the node state machine: the job's NodeState, its legal transitions and the current AttemptRecord."""
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, cast
 
 from zrun.agent.decisions.actions import KillAll, LogTransition, NodeAction
-from zrun.agent.decisions.events import HostMemoryChanged, RankExited
+from zrun.agent.decisions.events import HostMemoryChanged, MemberJoined, RankExited
 from zrun.agent.decisions.rank import WorkerRecord, failure_of
+from zrun.agent.decisions.spawned import SpawnedGroup, choose_group, last_step
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.events import RankEvent, RankEventKind
 from zrun.core.ipc.first_steps import FIELDS
 from zrun.core.ipc.heartbeat import Flag, StopKind
+from zrun.core.ipc.heartbeat_reader import HeartbeatState
 from zrun.decisions.stop_step import StopProposal
 from zrun.wire.metrics import BadLoss, HealthySave, LossCourse, is_news, parse_bad_loss, with_course
 from zrun.wire.order import Ending, JobOrder, LaunchPlan
@@ -107,6 +109,9 @@ class AttemptRecord:
     running_since: float | None = None
     snapshot_until: float | None = None
     """The deadline for ranks to finish their snapshots after a fault."""
+    groups: list[SpawnedGroup] = field(default_factory=list)
+    """The process groups that the script has started, until they expire."""
+    group_count: int = 0
 
     def worker(self, rank: int) -> WorkerRecord:
         return self.workers.setdefault(rank, WorkerRecord(rank))
@@ -115,6 +120,71 @@ class AttemptRecord:
     def living(self) -> list[WorkerRecord]:
         """Ranks with a process."""
         return [worker for worker in self.workers.values() if worker.alive and worker.pid]
+
+    @property
+    def spawned(self) -> SpawnedGroup | None:
+        """The group that takes the script's place in the reports."""
+        return choose_group(self.groups) if self.groups and len(self.workers) == 1 else None
+
+    @property
+    def ranks(self) -> dict[int, WorkerRecord]:
+        """The processes that are reported as the ranks."""
+        group = self.spawned
+        return self.workers if group is None else group.members
+
+    @property
+    def living_ranks(self) -> list[WorkerRecord]:
+        return [worker for worker in self.ranks.values() if worker.alive and worker.pid]
+
+    @property
+    def living_children(self) -> list[WorkerRecord]:
+        return [child for group in self.groups for child in group.children if child.alive]
+
+    @property
+    def accountable(self) -> dict[int, WorkerRecord]:
+        """The processes whose failures are the attempt's."""
+        group = self.spawned
+        if group is None or not group.has_failed:
+            return self.workers
+        return {rank: member for rank, member in group.members.items() if group.is_accountable(member)}
+
+    def child(self, pid: int) -> WorkerRecord | None:
+        """Return the record of a process in the newest group that it has joined."""
+        return next((child for group in reversed(self.groups) for child in group.children if child.pid == pid), None)
+
+    def group_number(self, rendezvous: str, size: int, rank: int) -> int:
+        """Return the number of the group that awaits this rank, or else that of a new one."""
+        awaiting = (group.number for group in self.groups if group.awaits(rendezvous, size, rank))
+        return next(awaiting, self.group_count + 1)
+
+    def add_member(self, event: MemberJoined, now: float) -> None:
+        script = self.worker(0)
+        if (earlier := self.child(event.pid)) is not None and earlier.alive:  # it has finished with its last group
+            earlier.ended_at = now
+            earlier.exit_code = 0
+        if event.is_script:
+            self.groups = [group for group in self.groups if not group.includes_script]
+        if event.group > self.group_count:
+            self.group_count = event.group
+            self.groups.append(SpawnedGroup(event.group, event.rendezvous, event.size, script, last_step(script)))
+        for group in self.groups:
+            if group.number == event.group:
+                group.members[event.rank] = script if event.is_script else WorkerRecord(event.rank, event.pid)
+
+    def members_read(self, number: int, heartbeats: dict[int, HeartbeatState]) -> None:
+        for group in self.groups:
+            for child in group.children if group.number == number else ():
+                child.record_heartbeat(heartbeats[child.rank])
+
+    def member_exited(self, event: RankExited, now: float) -> None:
+        child = self.child(event.pid)
+        if child is None:
+            return
+        if child.ended_at is not None:  # only the status is new
+            event = replace(event, unix=child.ended_unix)
+        self._record_exit(child, event, child.ended_at or now)
+        for group in self.groups:
+            group.record_exit(child)
 
     @property
     def all_seen(self) -> bool:
@@ -149,6 +219,9 @@ class AttemptRecord:
         worker = self.worker(event.rank)
         if not worker.alive or worker.pid != event.pid:
             return  # belongs to an earlier launch
+        self._record_exit(worker, event, now)
+
+    def _record_exit(self, worker: WorkerRecord, event: RankExited, now: float) -> None:
         worker.ended_at, worker.ended_unix = now, event.unix
         worker.exit_code, worker.signal, worker.oom = event.exit_code, event.signal, event.oom
         if event.exit_code is None and event.signal is None and Flag.FINISHED in worker.flags:
@@ -170,6 +243,11 @@ class AttemptRecord:
     def apply_rank_event(self, rank: int, note: RankEvent, now: float) -> None:
         """Apply a rank event. Unknown kinds are ignored for forward compatibility."""
         worker = self.worker(rank)
+        if "sender" in note:
+            worker = self.child(note["sender"]) or WorkerRecord(rank)  # its group may have expired
+            rank = worker.rank
+        for group in self.groups:
+            group.apply_event(worker, note)
         match note.get("kind"):
             case RankEventKind.ERROR_REPORT:
                 worker.record_error(note, now)
@@ -413,8 +491,12 @@ class NodeState:
         record = self.record
         job_failing = record.failed_at is not None if failing is None else failing
         why = record.ending.why if record.ending else ""
-        found = [failure_of(s, self.node, job_failing=job_failing, why=why) for s in record.workers.values()]
-        if self.observing and not record.node_failure and all(f is None or record.workers[f.rank].alive for f in found):
+        found = [failure_of(s, self.node, job_failing=job_failing, why=why) for s in record.accountable.values()]
+        if (
+            self.observing
+            and not record.node_failure
+            and all(f is None or record.accountable[f.rank].alive for f in found)
+        ):
             return []
         every = [record.node_failure, *found] if record.node_failure else found
         return sorted((f for f in every if f is not None), key=lambda f: f.at)
@@ -451,4 +533,4 @@ class NodeState:
             return self.now >= record.failed_at + KILLED_SETTLE_S
         if self.now < record.failed_at + MIN_SETTLE_S:
             return False
-        return not any(worker.error_report is None and worker.fresh_candidate() for worker in record.living)
+        return not any(worker.error_report is None and worker.fresh_candidate() for worker in record.living_ranks)

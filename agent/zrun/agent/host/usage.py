@@ -81,7 +81,8 @@ class UsageMeter:
         self._max_mappings = int(read_or_empty(PROC / "sys/vm/max_map_count") or 0)
 
     def measure(self, ranks: Sequence[LiveRank], zruns: ZrunMemory, step: int, now: float) -> tuple[Sample, NodeUsage]:
-        families = {rank: family for rank in ranks if (family := _read_family(rank))}
+        rank_pids = {rank.pid for rank in ranks}
+        families = {rank: family for rank in ranks if (family := _read_family(rank, rank_pids))}
         processes = [process for family in families.values() for process in family]
         if not processes:
             return Sample(now, step, []), NodeUsage()
@@ -150,8 +151,8 @@ class UsageMeter:
         yield Reading(Resource.MAPPINGS, used, room, self._max_mappings, "vm.max_map_count", holder)
 
 
-def _read_family(rank: LiveRank) -> list[_Process]:
-    """Return the rank's process followed by its descendants, or nothing if it is gone."""
+def _read_family(rank: LiveRank, rank_pids: set[int]) -> list[_Process]:
+    """Return the rank's process followed by its descendants other than ranks, or nothing if it is gone."""
     main = _read_process(rank.rank, rank.pid, is_rank=True)
     if main is None:
         return []
@@ -159,7 +160,7 @@ def _read_family(rank: LiveRank) -> list[_Process]:
     main.private = max(0, main.private - rank.staged_bytes)
     main.shared = max(0, main.shared - main.mapped.snapshots)
     main.zruns = main.mapped.snapshots + rank.staged_bytes
-    children = (_read_process(rank.rank, pid, is_rank=False) for pid in descendants(rank.pid))
+    children = (_read_process(rank.rank, pid, is_rank=False) for pid in descendants(rank.pid, rank_pids))
     return [main, *filter(None, children)]
 
 

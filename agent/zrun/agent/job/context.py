@@ -11,8 +11,7 @@ from typing import Any, TypeVar
 from structlog.typing import FilteringBoundLogger
 
 from zrun.agent.attempt import Attempt, drain_leftover_output
-from zrun.agent.decisions.events import LaunchRefused, NodeEvent, RankEventRead
-from zrun.agent.decisions.finish import ACTIVE_STATES
+from zrun.agent.decisions.events import NodeEvent
 from zrun.agent.decisions.node import NodeMachine
 from zrun.agent.host_memory import HostMemory
 from zrun.agent.job.storage import JobStorage
@@ -22,7 +21,6 @@ from zrun.agent.shim.client import ShimClient
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.errors import LaunchError
 from zrun.core.host.storage_thread import StorageStalledError
-from zrun.core.ipc.events import RankEventKind
 from zrun.core.strings.redact import Redactor
 from zrun.formats.logs.process_log import read_tail
 from zrun.spec.job import JobSpec, spec_from_dict
@@ -76,25 +74,9 @@ class Job(ABC):
         waits = f"attempt {self.machine.state.record.attempt} waits for its storage to answer on {self.node}"
         return await self.storage.run(work, partial(self.warn, waits))
 
+    @abstractmethod
     def read_events(self, rank: int) -> None:
-        if self.attempt is not None:
-            for event in self.attempt.read_events(rank):
-                if event.get("kind") == RankEventKind.ADDED_RANKS:
-                    self._admit(self.attempt, event.get("pids", []))
-                self.feed(RankEventRead(rank, self.redactor.value(event)))
-
-    def _admit(self, attempt: Attempt, pids: list[int]) -> None:
-        """Make ranks of the processes that rank 0 has started. If the attempt is ending, they wait to be killed."""
-        state = self.machine.state
-        if self.shim is None or attempt.ranks != [0] or state.doing not in ACTIVE_STATES or state.record.killing:
-            return
-        try:
-            attempt.add_ranks(len(pids))
-        except OSError as error:
-            self.feed(LaunchRefused(self.failure(FailureKind.LAUNCH, error)))
-            return
-        self.log.info("adding ranks", attempt=attempt.paths.attempt, ranks=attempt.added_ranks)
-        self.shim.admit(attempt.paths.spool_dir, attempt.paths.attempt, pids)
+        """Feed the rank's new events to the state machine."""
 
     def read_left_over(self) -> None:
         """Convert the output of earlier attempts that a previous agent, a full disk or a stall has left over."""

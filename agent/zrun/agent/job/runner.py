@@ -24,6 +24,7 @@ from zrun.agent.decisions.events import SpecChanged
 from zrun.agent.decisions.node import NodeMachine
 from zrun.agent.decisions.snapshots import is_persisting
 from zrun.agent.host.hardware import HardwareMonitor
+from zrun.agent.job import added_ranks
 from zrun.agent.job.context import Job
 from zrun.agent.job.launch import Launcher
 from zrun.agent.job.shim import ShimLink
@@ -36,6 +37,7 @@ from zrun.agent.shim.client import KeepaliveThread, ShimStarter
 from zrun.core.hooks.patches import is_disabled
 from zrun.core.hooks.table import FEATURES
 from zrun.core.host.storage_thread import StorageStalledError
+from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.shim_start import start_shim
 from zrun.core.storage.path import parse_location
 from zrun.decisions.hang.patience import NCCL_TIMEOUT_S
@@ -95,7 +97,7 @@ class JobRunner(Job):
     def is_steady(self) -> bool:
         """Whether the next poll may wait for longer than usual."""
         attempt = self._current_attempt()
-        if attempt is None or attempt.logs.is_behind or attempt.heartbeats.any_stopped():
+        if attempt is None or attempt.logs.is_behind or attempt.watched.any_stopped():
             return False
         return pace.is_steady(self.machine.state) and self.machine.deadline() is None
 
@@ -133,6 +135,9 @@ class JobRunner(Job):
                     self._execute(action)
         finally:
             self._feeding = False
+        if self.attempt is not None:
+            group = self.machine.state.record.spawned
+            self.attempt.reported_group = group.number if group is not None else 0
         if (now := urgent_fields(self.machine.state)) != self._urgent_fields:
             self._urgent_fields = now
             self._changed()
@@ -145,16 +150,34 @@ class JobRunner(Job):
             self.storage.restore(attempt.paths, min(attempt.ranks))
             attempt.logs.poll()
             attempt.heartbeats.activity.store_port = state.record.port
-            attempt.sample(state.record.living)
+            attempt.sample(state.record.living_ranks)
+            if attempt.watched is not attempt.heartbeats:  # the script's work at its exit must still be seen
+                attempt.heartbeats.sample({script.rank: script.pid for script in state.record.living}, time.monotonic())
             heartbeats = attempt.heartbeats.read()  # first: no step may be seen before the events that precede it
             for rank in attempt.ranks:
                 self.read_events(rank)
             self.feed(e.HeartbeatsRead(heartbeats))
-            attempt.growth.poll(state.record.living, self.memory.zruns, total_steps(state))
+            attempt.growth.poll(state.record.living_ranks, self.memory.zruns, total_steps(state))
         self._poll_memory()
         due = self.machine.deadline()
         if (due is not None and time.monotonic() >= due) or not state.settled:
             self.feed(e.TimeUp())
+
+    def read_events(self, rank: int) -> None:
+        attempt = self.attempt
+        if attempt is None:
+            return
+        ended = added_ranks.find_ended(self)  # first: no exit may be seen before the events that precede it
+        for event in attempt.read_events(rank):
+            kind = event.get("kind")
+            if kind == RankEventKind.JOINED:
+                added_ranks.admit(self, attempt, event)
+            elif kind == RankEventKind.CHILD_EXITED:
+                added_ranks.report_reaped(self, attempt, event)
+            else:
+                self.feed(e.RankEventRead(rank, self.redactor.value(event)))
+        added_ranks.report_ended(self, attempt, ended)
+        added_ranks.read_heartbeats(self, attempt)
 
     def _poll_memory(self) -> None:
         state, shim = self.machine.state, self.shim.pid if self.shim is not None else None
@@ -194,7 +217,7 @@ class JobRunner(Job):
         """Dump the stacks of all live ranks into a subdirectory of the run, at a user's request."""
         if self.attempt is None:
             return
-        targets = self.attempt.targets(self.machine.state.record.living)
+        targets = self.attempt.targets(self.machine.state.record.living_ranks)
         try:
             with self.storage.staged(self.storage.folder.root / into) as staging:
                 await monitor_stacks.take_stacks(targets, staging, self.node, self.redactor)
@@ -207,7 +230,7 @@ class JobRunner(Job):
         asked = Profile(request.name, request.rank, self.node, "asked")
 
         def is_alive() -> bool:
-            living = (worker.rank for worker in self.machine.state.record.living)
+            living = (worker.rank for worker in self.machine.state.record.living_ranks)
             return self.attempt is attempt and request.rank in living
 
         if attempt is None or not is_alive():
@@ -263,7 +286,7 @@ class JobRunner(Job):
                 self.log.info("abort communicators", why=why)
                 self.feed(e.Signalled(ranks, time.time()))
                 if self.attempt is not None:
-                    self.attempt.heartbeats.request_abort()
+                    self.attempt.watched.request_abort()
             case a.KillAll(why):
                 self.log.info("kill all", why=why)
                 self._link.kill_all()
@@ -320,10 +343,10 @@ class JobRunner(Job):
         attempt, state = self.attempt, self.machine.state
         into = self.storage.folder.incident(incident) if incident else self.paths.attempt_dir / "lingering"
         stacks = monitor_stacks.TakenStacks()
-        working = attempt.heartbeats.working() if attempt is not None else frozenset()  # first: dumps are work too
+        working = attempt.watched.working() if attempt is not None else frozenset()  # first: dumps are work too
         try:
             if attempt is not None:
-                stacks = await attempt.collect_diagnostics(state.record.workers.values(), into, self.node)
+                stacks = await attempt.collect_diagnostics(state.record.ranks.values(), into, self.node)
         except OSError as error:
             self.log.warning("cannot write diagnostics", incident=incident, error=str(error))
         users = torchrun.users_code(self.spec)

@@ -3,33 +3,27 @@
 import os
 import time
 from contextlib import suppress
-from pathlib import Path
+from dataclasses import replace
 from typing import Final, cast
 
 from zrun.agent.decisions import events as e
-from zrun.agent.decisions.rank import PostMortem
-from zrun.agent.host.health import full_disks
+from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.job import snapshot_writer
 from zrun.agent.job.context import Job
+from zrun.agent.job.exits import describe_exit
 from zrun.agent.job.launch import Launcher
 from zrun.agent.job.snapshot_writer import SnapshotWriter
-from zrun.agent.launch.torchrun import address_in_use, describe_error, users_code
-from zrun.agent.monitor.stacks import fatal_stack
+from zrun.agent.launch.torchrun import address_in_use, describe_error
 from zrun.agent.shim.client import KeepaliveThread, ShimClient, ShimStarter
 from zrun.agent.shim.lease import MAX_PAUSE_S
 from zrun.agent.shim.messages import RankExit, ShimMessage, SpawnFailed, StandbyMessage
 from zrun.core.diagnosis.failure import FailureKind
-from zrun.core.diagnosis.user_code import format_location
 from zrun.core.errors import LaunchError
 from zrun.core.host.private_files import open_append
-from zrun.core.strings.text import shorten_strings
 from zrun.formats.logs.process_log import format_for_display
 
 _REDACTED_FIELDS: Final = ("left", "removed", "holder")
 """Fields of shim messages that quote command lines or file names, which may contain secrets."""
-_MAX_STACK_LENGTH: Final = 64 << 10
-_FATAL_SIGNALS: Final = {"SIGSEGV", "SIGFPE", "SIGABRT", "SIGBUS", "SIGILL"}
-"""Signals on which faulthandler dumps the stack."""
 
 
 class ShimLink:
@@ -85,8 +79,8 @@ class ShimLink:
     def kill_all(self) -> None:
         job, record = self._job, self._job.machine.state.record
         self._launcher.cancel()
-        if living := [worker.rank for worker in record.living]:
-            job.feed(e.Signalled(living, time.time()))
+        if record.living or record.groups:
+            job.feed(e.Signalled([worker.rank for worker in record.living], time.time()))
         if job.shim is None:
             job.feed(e.CleanupFinished([]))
             return
@@ -170,7 +164,6 @@ class ShimLink:
             job.feed(event)
 
     def _rank_exited(self, line: RankExit) -> None:
-        """Gather the short-lived facts about the rank: its last output, memory use, fatal stack and full disks."""
         job, attempt = self._job, self._job.attempt
         rank, code, signal, at = line["rank"], line["exit_code"], line["signal"], line["at"]
         if attempt is None:
@@ -179,22 +172,8 @@ class ShimLink:
         attempt.logs.drain([rank])
         job.read_events(rank)
         job.feed(e.HeartbeatsRead(attempt.heartbeats.read()))
-        last_lines = attempt.logs.last_lines(rank)
-        worker = job.machine.state.record.workers.get(rank)
-        if worker is not None and not worker.booted and not last_lines:
-            last_lines = job.tail(attempt.paths.torchrun_log)
-        by_us = worker is not None and worker.signalled_unix is not None
-        oom = not by_us and attempt.memory.explains_exit(rank, code, signal, at)
-        full = [] if by_us or code == 0 else full_disks(attempt.disks)
-        dumped = signal in _FATAL_SIGNALS and not by_us
-        stack = fatal_stack(attempt.paths.spool_dir / f"rank-{rank}.stacks") if dumped else ""
-        place = users_code(job.spec).in_stack(stack) if stack else None
-        location = format_location(place, Path(job.spec.workdir)) if place is not None else None
-        stack = job.redactor.text(shorten_strings(stack, _MAX_STACK_LENGTH))
-        held = None if by_us or code == 0 else job.memory.held_lately()
-        shortages = attempt.growth.shortages(rank)
-        after = PostMortem(*attempt.memory.usage(rank), tuple(full), stack, location, held, shortages)
-        job.feed(e.RankExited(rank, line["pid"], code, signal, at, last_lines, oom, after))
+        worker = job.machine.state.record.workers.get(rank) or WorkerRecord(rank)
+        job.feed(replace(describe_exit(job, attempt, worker, code, signal, at), pid=line["pid"]))
 
     def _not_spawned(self, line: SpawnFailed) -> None:
         job, why = self._job, line["error"]

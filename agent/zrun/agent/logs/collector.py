@@ -69,15 +69,16 @@ class AttemptLogs:
         self._last_error = ""
         self.metrics = MetricLog(paths, [], cap_bytes * len(ranks), warn, redactor, storage)
         self._batches = BatchRecords(paths.spool_dir, paths.folder.batch_records(paths.attempt), storage)
+        self._first_rank = min(ranks, default=0)
         self.add_ranks(ranks, cap_bytes)
 
     def add_ranks(self, ranks: list[int], cap_bytes: int) -> None:
-        """Collect the output of these ranks, which follow the earlier ones. The cap applies to those too."""
+        """Collect the output of these ranks too. The cap also applies to the earlier ones."""
         paths = self._paths
         for log in self._files:
             log.cap = max(cap_bytes, SMALLEST_CAP)
         self.metrics.add_ranks(ranks)
-        for local, rank in enumerate(sorted(ranks), len(self._spools)):
+        for rank in sorted(ranks):
             offsets = self._offset_files[rank] = OffsetFile(paths.spool_dir / f"rank-{rank}.offset")
             log = LogFile(paths.folder.rank_log(paths.attempt, rank), cap_bytes, offsets)
             sink = log if self._storage is None else DeferredLog(log, self._storage)
@@ -87,7 +88,7 @@ class AttemptLogs:
             self._spools[rank] = [
                 Spool(
                     spool_path(paths.spool_dir, rank, number),
-                    LogSource(self._job, paths.attempt, paths.node, rank, local, stream),
+                    LogSource(self._job, paths.attempt, paths.node, rank, rank - self._first_rank, stream),
                     sink,
                     offsets,
                     self._tails[rank],

@@ -67,10 +67,11 @@ class HeartbeatMonitor:
     """Monitors one attempt's local ranks. Raises OSError or ValueError if a heartbeat block cannot be mapped."""
 
     def __init__(self, shm_dir: Path, ranks: list[int], now: float, steps: LogSteps) -> None:
-        self._shm_dir = shm_dir
+        self._pids: set[int] = set()
         self._samples: dict[int, _ProcessSample] = {}
         self._readers: dict[int, HeartbeatReader] = {}
-        self.add_ranks(ranks, now)
+        for rank in ranks:
+            self.add_rank(rank, heartbeat_path(shm_dir, rank), now)
         self._clock = StallTolerantClock(now)
         self._waits = WaitShares()
         self._steps = steps
@@ -78,9 +79,9 @@ class HeartbeatMonitor:
         self.activity = Activity()
         self._waiting, self._waiting_at = Waiting(), now
 
-    def add_ranks(self, ranks: list[int], now: float) -> None:
-        self._readers |= {rank: HeartbeatReader(heartbeat_path(self._shm_dir, rank)) for rank in ranks}
-        self._samples |= {rank: _ProcessSample(reported_at=now) for rank in ranks}
+    def add_rank(self, rank: int, block: Path, now: float) -> None:
+        self._readers[rank] = HeartbeatReader(block)
+        self._samples[rank] = _ProcessSample(reported_at=now)
 
     def close(self) -> None:
         while self._readers:
@@ -178,6 +179,7 @@ class HeartbeatMonitor:
     def sample(self, pids: dict[int, int], now: float) -> None:
         """Sample each live rank's process state and track how long it has been stopped."""
         passed = self._clock.tick(now)
+        self._pids = set(pids.values())
         for rank, sample in self._samples.items():
             found = procfs.read_stat(pids[rank]) if rank in pids else None
             sample.state = found.state if found else "?"
@@ -191,7 +193,7 @@ class HeartbeatMonitor:
         }
         return [
             self._row(workers[rank], sample, now, others_run=others[rank])
-            for rank, sample in self._samples.items()
+            for rank, sample in sorted(self._samples.items())
             if rank in workers
         ]
 
@@ -259,7 +261,7 @@ class HeartbeatMonitor:
         if passed < WINDOW_S:
             return sample.cpu, sample.moving and worker.alive
         if worker.alive and worker.pid:
-            family = [worker.pid, *procfs.descendants(worker.pid)]
+            family = [worker.pid, *procfs.descendants(worker.pid, self._pids)]
             sample.io = sum(_io_bytes(pid) for pid in family)
             sample.cpu_s = sum(_cpu_s(pid) for pid in family)
             is_still = still_s >= STILL_S

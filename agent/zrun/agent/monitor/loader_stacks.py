@@ -7,7 +7,7 @@ import re
 import signal
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -24,9 +24,14 @@ _POLL_S: Final = 0.02
 _HEADING: Final = re.compile(r"^(?:Thread|Current thread|Stack|Process|Python v)\b.*\n", re.MULTILINE)
 
 
-async def stacks_of_workers(rank_pid: int, spy: Callable[[int], Awaitable[str]]) -> list[str]:
-    """Return the frames of each worker's main thread, innermost first. `spy` returns py-spy's dump, or nothing."""
-    threads = {pid: thread for pid in procfs.descendants(rank_pid) if (thread := _answering_thread(pid))}
+async def stacks_of_workers(
+    rank_pid: int, spy: Callable[[int], Awaitable[str]], ranks: Collection[int] = ()
+) -> list[str]:
+    """Return the frames of each worker's main thread, innermost first. `spy` returns py-spy's dump, or nothing.
+
+    `ranks` are the pids of all ranks, which may be this one's children.
+    """
+    threads = {pid: thread for pid in procfs.descendants(rank_pid, ranks) if (thread := _answering_thread(pid))}
     stacks = await asyncio.gather(*(_stack_of(pid, thread, spy) for pid, thread in threads.items()))
     return [_own_frames(stack) for stack in stacks if stack]
 

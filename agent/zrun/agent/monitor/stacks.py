@@ -80,7 +80,8 @@ async def take_stacks(targets: Sequence[DumpTarget], folder: Path, node: str, re
     make_folder(folder)
     living = [target for target in targets if target.worker.alive and target.worker.pid]
     taken = TakenStacks({s.worker.rank: text for s in targets if s not in living and (text := fatal_stack(s.dump))})
-    tasks = [asyncio.create_task(_store_stacks(taken, target)) for target in living]
+    pids = [target.worker.pid for target in living]
+    tasks = [asyncio.create_task(_store_stacks(taken, target, pids)) for target in living]
     if tasks:
         _, late = await asyncio.wait(tasks, timeout=LIMIT_S)
         for task in late:
@@ -120,11 +121,11 @@ def fatal_stack(dump: Path) -> str:
     return text[at:] if at >= 0 else ""
 
 
-async def _store_stacks(taken: TakenStacks, target: DumpTarget) -> None:
+async def _store_stacks(taken: TakenStacks, target: DumpTarget, rank_pids: list[int]) -> None:
     worker = target.worker
     own = taken.own[worker.rank] = await stack_of(target)
     if Flag.IN_LOADER in worker.flags or "_try_get_data" in own:  # a prefetching thread does not raise the flag
-        taken.workers[worker.rank] = await loader_stacks.stacks_of_workers(worker.pid, _spied_stack)
+        taken.workers[worker.rank] = await loader_stacks.stacks_of_workers(worker.pid, _spied_stack, rank_pids)
 
 
 async def stack_of(target: DumpTarget) -> str:

@@ -187,7 +187,7 @@ class ChildWatch:
         self._report_exit(watched, status)
 
     def _report_exit(self, watched: WatchedProcess, status: int | None) -> None:
-        code, by = (None, None) if status is None else _split_status(status)
+        code, by = (None, None) if status is None else split_status(status)
         fields = ExitStatus(
             name=watched.name,
             id=watched.spawn,
@@ -222,7 +222,7 @@ def _group_of(pid: int) -> int | None:
         return None
 
 
-def _split_status(status: int) -> tuple[int | None, str | None]:
+def split_status(status: int) -> tuple[int | None, str | None]:
     """Split a wait status into (exit code, None) or (None, a signal name such as `SIGKILL`)."""
     if not os.WIFSIGNALED(status):
         return os.WEXITSTATUS(status), None

@@ -179,9 +179,18 @@ class ShimClient:
     def relay_output(self, folder: Path, attempt: int, ranks: Sequence[int]) -> None:
         self._send({"do": "relay", "folder": str(folder), "attempt": attempt, "ranks": list(ranks)})
 
-    def admit(self, folder: Path, attempt: int, pids: Sequence[int]) -> None:
-        """Add the ranks from 1 on to a running attempt. Answered by one "rank" each."""
-        self._send({"do": "admit", "folder": str(folder), "attempt": attempt, "pids": list(pids)})
+    def admit(self, folder: Path, attempt: int, rank: int, pid: int, *, runs_script: bool) -> None:
+        """Add a rank to a running attempt. With `runs_script`, this is answered by "rank"."""
+        self._send(
+            {
+                "do": "admit",
+                "folder": str(folder),
+                "attempt": attempt,
+                "rank": rank,
+                "pid": pid,
+                "runs_script": runs_script,
+            }
+        )
 
     def hurry_standbys(self) -> None:
         self._send({"do": "hurry-standbys"})

@@ -304,22 +304,24 @@ class Shim:
         self._send({"said": "output-problem", "problem": problem})
 
     def _admit(self, request: AdmitRequest) -> None:
-        """The processes have left their parent, so they are the shim's children like any standby."""
         folder = Path(request["folder"])
-        pids = dict(enumerate(request["pids"], 1))
+        rank = request["rank"]
+        pid = request["pid"]
         try:
-            self._output.add(folder, request["attempt"], list(pids))
+            self._output.add(folder, request["attempt"], rank)
         except OSError as error:
             self._report_no_relay(error)
-        for rank, pid in pids.items():
-            found = procfs.read_stat(pid)
-            self._watch.add_rank(rank, procfs.Proc(pid, found.started if found else 0))
+
         try:
-            self._memory.make(pids)
-            admission_path(folder).touch()
+            if request["runs_script"]:
+                stat = procfs.read_stat(pid)
+                self._watch.add_rank(rank, procfs.Proc(pid, stat.started if stat else 0))
+                self._memory.make([rank])
+            admission_path(folder, pid).touch()
         except OSError as error:
-            self._send({"said": "output-problem", "problem": f"the added ranks cannot begin ({error})"})
-            self._watch.signal(list(pids), signal.SIGKILL)
+            self._send({"said": "output-problem", "problem": f"rank {rank} cannot be added ({error})"})
+            if request["runs_script"]:  # it would wait for ever
+                self._watch.signal([rank], signal.SIGKILL)
 
     def _spawn(self, request: SpawnRequest) -> None:
         """Start a process of the job and reply with "spawned". "not-spawned" replaces its exit if it fails to start."""

@@ -59,12 +59,15 @@ class RelayRequest(TypedDict):
 
 
 class AdmitRequest(TypedDict):
-    """Watch the processes that rank 0 has started as ranks 1, 2 and so on, and let them begin."""
+    """Create the channels of a rank that the script has started, and let it go on."""
 
     do: Literal["admit"]
     folder: str
     attempt: int
-    pids: list[int]
+    rank: int
+    pid: int
+    runs_script: bool
+    """It also needs memory for snapshots, and the shim is to watch and signal it."""
 
 
 class SignalRequest(TypedDict):

@@ -167,15 +167,16 @@ class OutputRelay:
             for opened in self._streams.values():
                 self._link.send(opened.source, b"")
 
-    def add(self, folder: Path, attempt: int, ranks: Sequence[int]) -> None:
-        """Create channels for further ranks of a job's only node. Raises OSError."""
+    def add(self, folder: Path, attempt: int, rank: int) -> None:
+        """Create channels for a further rank of a job's only node, unless it has them. Raises OSError."""
         try:
             with self._lock:
-                for rank in ranks:
-                    for stream, channel in zip((STDOUT, STDERR), self._link.channels(rank), strict=True):
-                        self._add(folder, Source(attempt, rank, rank, stream), channel)
+                if any(opened.source.rank == rank for opened in self._streams.values()):
+                    return
+                for stream, channel in zip((STDOUT, STDERR), self._link.channels(rank), strict=True):
+                    self._add(folder, Source(attempt, rank, rank, stream), channel)
                 for opened in self._streams.values():
-                    if opened.source.rank in ranks:
+                    if opened.source.rank == rank:
                         self._link.send(opened.source, b"")
         except termios.error as error:
             raise OSError(*error.args) from error

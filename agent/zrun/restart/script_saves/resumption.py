@@ -291,10 +291,7 @@ class Resumption:
 
     def last_step_of_attempt(self) -> int | None:
         """Return the last step that the ledger has of this attempt, or None if no process of it has trained yet."""
-        entries = self._of_attempt()
-        if not any(entry["event"] == "stepped" for entry in entries):
-            return None
-        return max(int(entry.get("step", 0)) for entry in entries)
+        return history.last_step(self._ledger.read(), self._rank.attempt)
 
     def follow_earlier_stage(self, step: int) -> None:
         """In a worker: other processes of this attempt have trained until `step`, and have made the decision."""

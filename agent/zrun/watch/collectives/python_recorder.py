@@ -10,6 +10,7 @@ A device collective is left as soon as it is enqueued, and its Work is never tou
 error in the recorder disables it and never reaches the script.
 """
 
+import os
 import threading
 import zlib
 from collections import deque
@@ -35,17 +36,12 @@ class Recorder:
     def __init__(self, patches: Patches, rank: RankContext) -> None:
         from torch._C._distributed_c10d import ProcessGroup, Work
 
-        self._rank = rank
+        self._inherited: list[object] = []
+        self._reset(rank)
         self._guard = Guard("collective recorder", self._disable)
-        self.markers = Markers()
         self._group = ProcessGroup.unbox
         self._work = Work.unbox
         self._names: dict[str, int] = {}
-        self._inside: dict[tuple[int, bool], deque[_PendingCollective]] = {}
-        """By group, with sends and receives apart. No queue is empty."""
-        self._blind: dict[tuple[int, int], bool] = {}
-        # Shared by the main thread, the autograd threads and the watcher.
-        self._lock = threading.Lock()
         key = torch._C.DispatchKey.BackendSelect  # noqa: SLF001
         self._below = torch._C._dispatch_keyset_full_after(key)  # noqa: SLF001
         library: Any = operators_of_torch.Library("c10d", "IMPL")  # type: ignore[no-untyped-call]
@@ -54,6 +50,22 @@ class Recorder:
             if patches.uses(f"ops.c10d.{name}"):
                 kernel = dynamo.hidden(self._kernel(getattr(torch.ops.c10d, name).default, OP_CODE[shown]))
                 library.impl(name, kernel, "BackendSelect", with_keyset=True)
+
+    def begin(self, rank: RankContext) -> None:
+        """Record for this context from now on."""
+        if self._pid != os.getpid():  # freeing a parent's Work would wait for threads that a fork does not have
+            self._inherited.append((self._inside, self.markers))
+        self._reset(rank)
+
+    def _reset(self, rank: RankContext) -> None:
+        self._rank = rank
+        self._pid: int = os.getpid()
+        self.markers = Markers()
+        self._inside: dict[tuple[int, bool], deque[_PendingCollective]] = {}
+        """By group, with sends and receives apart. No queue is empty."""
+        self._blind: dict[tuple[int, int], bool] = {}
+        # Shared by the main thread, the autograd threads and the watcher.
+        self._lock = threading.Lock()
 
     def _kernel(self, operator: Any, op: int) -> Callable[..., Any]:
         kinds = [str(argument.type) for argument in operator._schema.arguments]  # noqa: SLF001

@@ -7,24 +7,42 @@ mode and functional collectives. gloo's reduce-scatter never reports completion,
 collective or at the end of the step.
 """
 
+from typing import TYPE_CHECKING
+
 import torch
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Flag
-from zrun.watch.device.markers import Markers
 from zrun.watch.device.monitor import DeviceMonitor
 from zrun.watch.rank.context import RankContext
 
-_installed: list[Markers] = []
+if TYPE_CHECKING:
+    from zrun.watch.collectives.python_recorder import Recorder
+
+_installed: "list[tuple[Recorder, DeviceMonitor]]" = []
+"""An operator takes only one kernel, so the recorder also serves the later contexts of its process and of a fork."""
 
 
 def install(patches: Patches, rank: RankContext) -> None:
     """If the recorder does not work with this torch, warn and train without one."""
-    markers = _attach(patches, rank)
-    if markers is not None:
-        _installed.append(markers)
-        rank.pollers.append(DeviceMonitor(rank, markers).poll)
-        rank.raise_flag(Flag.RECORDER)
+    if _installed:
+        _begin_again(rank)
+        return
+    try:
+        from zrun.watch.collectives.python_recorder import Recorder
+
+        recorder = Recorder(patches, rank)
+    except Exception as error:  # it relies on torch internals, which any version may change
+        rank.warn(f"collectives are not recorded: {type(error).__name__}: {error}")
+        return
+    _attach(recorder, rank)
+
+
+def count_anew(rank: RankContext) -> None:
+    """Forget the collectives so far, because the rank has new peers, whose counts begin at 1."""
+    if _installed and rank.heartbeat is not None and rank.heartbeat.collective_entered_at():
+        _begin_again(rank)
+        rank.heartbeat.forget_collectives()
 
 
 def is_installed() -> bool:
@@ -33,16 +51,20 @@ def is_installed() -> bool:
 
 def collective_device() -> torch.device | None:
     """The accelerator that this rank's collectives run on, if any."""
-    return _installed[0].device() if _installed else None
+    return next((recorder.markers.device() for recorder, _ in _installed), None)
 
 
-def _attach(patches: Patches, rank: RankContext) -> Markers | None:
-    try:
-        from zrun.watch.collectives.python_recorder import Recorder
+def _begin_again(rank: RankContext) -> None:
+    recorder, monitor = _installed[0]
+    rank.remove_poller(recorder.poll)
+    rank.remove_poller(monitor.poll)
+    recorder.begin(rank)
+    _attach(recorder, rank)
 
-        recorder = Recorder(patches, rank)
-    except Exception as error:  # it relies on torch internals, which any version may change
-        rank.warn(f"collectives are not recorded: {type(error).__name__}: {error}")
-        return None
+
+def _attach(recorder: "Recorder", rank: RankContext) -> None:
+    monitor = DeviceMonitor(rank, recorder.markers)
+    _installed[:] = [(recorder, monitor)]
     rank.step_pollers.append(recorder.poll)
-    return recorder.markers
+    rank.pollers.append(monitor.poll)
+    rank.raise_flag(Flag.RECORDER)

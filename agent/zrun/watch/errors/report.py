@@ -27,7 +27,7 @@ from zrun.core.errors import CheckpointError, ZrunError
 from zrun.core.hooks.patches import Patches
 from zrun.core.host.private_files import write_text
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.ipc.heartbeat import Flag
+from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.strings.text import shorten_strings
 from zrun.watch.device.memory_history import GpuMemoryHistory
 from zrun.watch.errors import failed_writes, outages, own_exit, remote, samples, worker_deaths
@@ -273,6 +273,19 @@ def send(rank: RankContext, error: BaseException, *, final: bool) -> None:
     )
     if final:
         rank.raise_flag(Flag.ERROR_REPORT)
+
+
+def send_finished(rank: RankContext, status: int) -> None:
+    """Report that the script has ended as it meant to. Interpreter shutdown has a separate timeout."""
+    rank.over = True
+    done = rank.heartbeat.completed() if rank.heartbeat is not None else 0
+    if rank.heartbeat is not None and done and not rank.has_flag(Flag.USES_SESSION):
+        rank.heartbeat.begin_step(done, None)  # the step announced as next never started
+    rank.enter_phase(Phase.DONE)
+    rank.raise_flag(Flag.FINISHED)
+    if status and rank.reported_error:  # a parser's handler may have been seen at work
+        rank.note(RankEventKind.HANDLED)
+    rank.note(RankEventKind.FINISHED, exit_code=status)
 
 
 def investigate(rank: RankContext, error: BaseException) -> None:

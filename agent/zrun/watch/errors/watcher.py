@@ -18,7 +18,7 @@ from zrun.watch.errors import report, unwinding
 from zrun.watch.errors.unwinding import Outcome
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
-from zrun.watch.rank.sigterm import SigtermHandler
+from zrun.watch.rank.sigterm import SignalPipe
 from zrun.watch.rank.stack_dumps import StackDumper
 
 _EVERY_S: Final = 0.05
@@ -34,7 +34,7 @@ class Watcher:
     """
 
     def __init__(
-        self, rank: RankContext, term: SigtermHandler, script: CodeType, stacks: StackDumper | None = None
+        self, rank: RankContext, term: SignalPipe, script: CodeType, stacks: StackDumper | None = None
     ) -> None:
         """`script`: the code of the function that calls the script."""
         self._rank = rank

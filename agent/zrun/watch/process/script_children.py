@@ -1,7 +1,8 @@
 """Detects a script that trains in child processes (mp.spawn, multiprocessing, a nested launcher), and stops them.
 
-Their steps are not visible, so hang detection is suspended while they run, with a warning. The workers that
-multiprocessing starts are registered by spawned/starts.py. Any other child is recognized from /proc.
+The script's own hang detection is suspended while they run. Those that join a process group become ranks
+(worker/spawned), and any others cause a warning. The workers that multiprocessing starts are registered by
+spawned/starts.py. Any other child is recognized from /proc.
 """
 
 import os
@@ -14,8 +15,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from zrun.core import env
+from zrun.core.command.processes import JOIN_S
 from zrun.core.host import procfs, syscalls
 from zrun.core.host.procfs import PROC, Proc, list_or_empty, read_or_empty
+from zrun.core.ipc.events import has_spawned_group
 from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
@@ -35,6 +39,10 @@ _WARNING: Final = (
     "To have them watched, make the script run its training function in each rank, with RANK and WORLD_SIZE from the "
     "environment, and start no processes itself"
 )
+_NO_GROUP: Final = (
+    "the script runs torch in child processes, and zrun has seen them form no process group, so only crashes are "
+    "watched while they run: steps and hangs are not"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +54,8 @@ class Worker:
 
 workers: Final[list[Worker]] = []
 """The newest generation of this rank's workers."""
+added_ranks: Final[set[int]] = set()
+"""The pids of the children that run the whole script, as Lightning's do. The agent watches and signals them."""
 
 
 def living_workers() -> list[Worker]:
@@ -71,6 +81,8 @@ class ScriptChildren:
         self._trainers: list[Proc] = []
         self._newest_worker: Worker | None = None
         self._warned = False
+        self._found_at = 0.0
+        self._next_wait_look = 0.0
 
     def poll(self, at_boundary: bool) -> None:
         newest = next(iter(workers[-1:]), None)
@@ -82,13 +94,34 @@ class ScriptChildren:
         self._next_look = time.monotonic() + _INTERVAL_S
         if self._trainers:
             self._rank.raise_flag(Flag.REPLACED)
-            self._rank.raise_flag(Flag.UNWATCHED)
-            if not self._warned:
-                self._warned = True
-                self._rank.warn(_WARNING)
+            if not before:
+                self._found_at = time.monotonic()
+            self._warn_if_unwatched()
         elif before:
             self._rank.progressed()
             self._rank.lower_flag(Flag.REPLACED)
+
+    def _warn_if_unwatched(self) -> None:
+        if self._warned:
+            return
+        may_join = bool(env.get(env.INVITATION))
+        if may_join:
+            is_due = self._have_stepped() or time.monotonic() >= self._found_at + JOIN_S
+            if not is_due or has_spawned_group():
+                return
+        self._warned = True
+        self._rank.raise_flag(Flag.UNWATCHED)
+        self._rank.warn(_NO_GROUP if may_join else _WARNING)
+
+    def poll_wait(self, at_boundary: bool) -> None:
+        """Show whether the script is blocked on its children, in which case it cannot give them work."""
+        if at_boundary or time.monotonic() < self._next_wait_look or not env.get(env.INVITATION):
+            return
+        self._next_wait_look = time.monotonic() + _INTERVAL_S
+        if has_spawned_group() and _main_thread_calls() & _WAITS:
+            self._rank.raise_flag(Flag.AWAITS_CHILDREN)
+        else:
+            self._rank.lower_flag(Flag.AWAITS_CHILDREN)
 
     def _find_trainers(self) -> list[Proc]:
         if _trains_itself(self._rank):
@@ -115,7 +148,8 @@ class Termination:
             self._signalled = set()
             command = self._rank.command
             is_launching = command is not None and (command.has_launched() or command.running())
-            if not (is_launching or _trains_itself(self._rank)):  # a launch is a job, which is stopped as one
+            has_trainers = self._rank.has_own_peers or not _trains_itself(self._rank)
+            if has_trainers and not is_launching:  # a launch is a job, which is stopped as one
                 self._signalled = {*(worker.proc for worker in living_workers()), *_training_children()}
             for proc in self._signalled:
                 syscalls.send(proc.pid, signal.SIGTERM, proc.started)
@@ -153,6 +187,8 @@ def _training_children() -> list[Proc]:
 
 def _topmost(parent: int, trains: Callable[[int], bool]) -> Iterator[Proc]:
     for pid in procfs.children(parent):
+        if pid in added_ranks:
+            continue
         if not trains(pid):
             yield from _topmost(pid, trains)
         elif (stat := procfs.read_stat(pid)) is not None:

@@ -77,7 +77,9 @@ class RankContext:
     child: bool = False
     """A forked child of the rank."""
     spawned: bool = False
-    """A worker that the script has started. It is no rank, and only its saves are followed."""
+    """A worker that the script has started. Until it joins a process group, only its saves are followed."""
+    has_own_peers: bool = False
+    """The job's only rank has been rank 0 of a larger group. `world_size` stays 1, since its peers save no state."""
     trace: StepTracer | None = None
     """Set in a drill."""
     faults: BatchObserver | None = None
@@ -305,6 +307,13 @@ def current_rank() -> RankContext:
     if not _here:
         _here.append(_from_environment())
     return _here[0]
+
+
+def armed_rank() -> RankContext | None:
+    """Return the context if the bootstrap has made this process a rank. Unlike `current_rank`, this creates none."""
+    if _here and _here[0].heartbeat is not None:
+        return _here[0]
+    return None
 
 
 @contextlib.contextmanager

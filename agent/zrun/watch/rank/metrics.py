@@ -131,7 +131,7 @@ class MetricRecorder:
     def _open(self, notes: RankEventWriter) -> int:
         """The script may have closed the descriptor, and reused it."""
         if self._spool is None or identify_file(self._spool[0]) != self._spool[1]:
-            handle = open_append(notes.path.with_suffix(".metrics"))
+            handle = open_append(notes.path.with_name(f"rank-{self.rank.rank}.metrics"))
             self._spool = (handle, identify_file(handle))
         return self._spool[0]
 

@@ -4,6 +4,7 @@ import sys
 from typing import Final
 
 from zrun.core.field_effects import Script, find_warnings
+from zrun.core.ipc.events import has_spawned_group
 from zrun.watch.rank.context import RankContext
 
 _WARM_UP_STEPS: Final = 25
@@ -54,8 +55,8 @@ class ScriptKinds:
         if not self._steps and rank.command is not None and rank.command.has_launched():
             return
         self._has_warned = True
-        plain = Script.PLAIN | Script.CAPTURED if rank.settings.capture_loop else Script.PLAIN
-        kinds = self._kinds or (plain if self._steps else Script.UNWATCHED)
+        plain = Script.PLAIN | Script.CAPTURED if rank.settings.capture_loop and self._steps else Script.PLAIN
+        kinds = self._kinds or (plain if self._steps or has_spawned_group() else Script.UNWATCHED)
         for warning in find_warnings(rank.settings.limited_fields, kinds):
             rank.warn(warning)
 

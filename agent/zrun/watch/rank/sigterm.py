@@ -51,26 +51,54 @@ class Workers(Protocol):
     def have_ended(self) -> bool: ...
 
 
-class SigtermHandler:
+class SignalPipe:
+    """Wakes the watcher thread at a signal. By itself, it leaves SIGTERM as it is."""
+
+    def __init__(self) -> None:
+        self.pipe, self._inlet = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+
+    def connect(self) -> None:
+        """Call in the main thread. A pipe that the script has set, as asyncio does, stays in place."""
+        if (scripts := signal.set_wakeup_fd(self._inlet, warn_on_full_buffer=False)) != -1:
+            signal.set_wakeup_fd(scripts)
+
+    def close(self) -> None:
+        """Outside the main thread, Python cannot be told to forget the pipe, so it stays open."""
+        if threading.current_thread() is not threading.main_thread():
+            return
+        if (scripts := signal.set_wakeup_fd(-1)) != self._inlet:
+            signal.set_wakeup_fd(scripts)
+        os.close(self.pipe)
+        os.close(self._inlet)
+
+    def wake(self) -> None:
+        """Wake the thread that waits on the pipe."""
+        with contextlib.suppress(OSError):  # the pipe is full, or the script has closed it
+            os.write(self._inlet, b"\0")
+
+    def look(self) -> bytes:
+        """Return the signals received since the last call, one byte each."""
+        try:
+            return os.read(self.pipe, 512)
+        except BlockingIOError:
+            return b""
+
+
+class SigtermHandler(SignalPipe):
     """Create and arm it in the main thread, before the script runs."""
 
     def __init__(self, rank: RankContext, workers: Workers) -> None:
+        super().__init__()
         self._rank = rank
         self._workers = workers
         self._unwinding = self._blocked = False
         self._end_at: float | None = None
-        self.pipe, self._inlet = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def arm(self) -> None:
         signal.set_wakeup_fd(self._inlet, warn_on_full_buffer=False)
         signal.signal(signal.SIGTERM, self.handle)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # torchrun was started with it blocked
         os.register_at_fork(before=self._block, after_in_parent=self._unblock, after_in_child=self._disarm)
-
-    def wake(self) -> None:
-        """Wake the thread that waits on the pipe."""
-        with contextlib.suppress(OSError):  # the pipe is full, or the script has closed it
-            os.write(self._inlet, b"\0")
 
     def ignore(self) -> None:
         """Call before Python's teardown, which would restore the default action and let a scheduler cut it short."""
@@ -112,10 +140,7 @@ class SigtermHandler:
 
     def look(self) -> bytes:
         """Handle SIGTERM on the watcher thread. Return the signals received since the last call, one byte each."""
-        try:
-            seen = os.read(self.pipe, 512)
-        except BlockingIOError:
-            seen = b""
+        seen = super().look()
         if signal.SIGTERM in seen and not _passed_to_launch(self._rank):
             if not _end_ordered(self._rank):
                 _ask_preemption(self._rank)

@@ -50,6 +50,7 @@ class StackDumper:
         # A raw descriptor, because a file object would close it when garbage collected.
         self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         faulthandler.enable(self._descriptor, all_threads=True)
+        faulthandler.unregister(STUCK_SIGNAL)  # a forked rank has the script's registration
         signal.signal(STUCK_SIGNAL, signal.SIG_IGN)  # faulthandler restores this at interpreter shutdown
         faulthandler.register(STUCK_SIGNAL, self._descriptor, all_threads=False, chain=False)
         self._wanted = False

@@ -57,7 +57,9 @@ class ProtectionReporter:
         saver = ""
         if savers:
             saver = "zrun" if savers[0].saves_state else "program"
-        if loop == "plain" and _is_in_generator():
+        if loop == "plain" and (self._rank.spawned or self._rank.has_own_peers):
+            loop = "spawned"
+        elif loop == "plain" and _is_in_generator():
             loop = "generator"
         facts = (
             saver,

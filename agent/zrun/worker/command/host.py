@@ -27,6 +27,7 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import Exit, ZrunError
 from zrun.core.hooks import patches
 from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandContext, CommandFolder, Nodes
+from zrun.core.ipc.events import has_spawned_group
 from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.watch.errors.report import exit_code_of, is_own_exit
 from zrun.watch.guard import Guard
@@ -154,15 +155,23 @@ class Host:
         if starts_launcher(words):
             self._refuse_per_rank()
             self._awaits_launch = folder is not None
-            with Guard("the take-over of this launch", self._rank.warn):
-                if folder is not None and variables is None:
-                    _put_all(injection.variables(folder, env.snapshot()))
-                elif folder is not None:
-                    variables.update(injection.variables(folder, variables))
+            self._inject(variables)
         elif folder is not None and self._told.get("variables") is not None and _is_dispatch(words):
             self._awaits_launch = True
             with suppress(OSError):
                 folder.expect_dispatch(words[1:])
+        elif env.get(env.INVITATION) and not self._told.get("is_program") and words and _is_python(words[0]):
+            self._inject(variables)  # it may join a process group
+
+    def _inject(self, variables: Any) -> None:
+        """Have a new process run zrun's `sitecustomize`. `variables` is its environment, or None for the script's."""
+        if self._folder is None:
+            return
+        with Guard("the take-over of this launch", self._rank.warn):
+            if variables is None:
+                _put_all(injection.variables(self._folder, env.snapshot()))
+            else:
+                variables.update(injection.variables(self._folder, variables))
 
     def _execute(self, original: Callable[..., Any], /, path: Any, argv: Any, env: Any) -> Any:
         """Run another program as a child, because this process must outlive the launches below it."""
@@ -193,10 +202,11 @@ class Host:
         with stand_in.handling_signals(pass_on):
             while child.poll() is None and folder.ended() is None:
                 time.sleep(_POLL_S)
-        rank.raise_flag(Flag.UNWATCHED)
+        if not has_spawned_group():
+            rank.raise_flag(Flag.UNWATCHED)
         # After a SIGTERM, the verdict advises the same command, which would start over.
         is_interrupted = any(number != signal.SIGTERM for number in received)
-        if self._told["variables"] is not None and not (folder.has_launched() or is_interrupted):
+        if self._told["variables"] is not None and not (folder.has_launched() or is_interrupted or has_spawned_group()):
             rank.warn(processes.NO_LAUNCH)
         status = child.returncode or 0
         if status < 0 and not folder.has_launched():
@@ -311,6 +321,11 @@ class Host:
         if not self._status or self._is_ending:
             return None
         return CommandFailedError(f"the command ended with status {self._status}")
+
+
+def _is_python(program: str) -> bool:
+    """`program` may also be a line for the shell."""
+    return program == sys.executable or Path(program.partition(" ")[0]).name.startswith("python")
 
 
 def _put_all(variables: dict[str, str]) -> None:

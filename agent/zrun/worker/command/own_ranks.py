@@ -6,7 +6,6 @@ Every attempt begins with one rank, and grows again when the script gets here.
 """
 
 import atexit
-import os
 import subprocess
 import time
 from collections.abc import Sequence
@@ -17,17 +16,17 @@ from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.command import injection
-from zrun.core.errors import LaunchError
 from zrun.core.hooks.patches import Patches
 from zrun.core.host import procfs
 from zrun.core.ipc.events import RankEventKind
+from zrun.watch.process import script_children
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.sigterm import EndedByAgent
 from zrun.watch.steps.framework import framework_steps_of
 from zrun.worker import reexec
 
 _ENTRY: Final = "zrun.worker.added_rank"
-_OF_THE_COMMAND: Final = (env.COMMAND, env.COMMAND_DIR)
+_OF_THE_COMMAND: Final = (env.COMMAND, env.COMMAND_DIR, env.INVITATION)
 """Only rank 0 is the user's command."""
 _EXIT_WAIT_S: Final = 5.0
 _POLL_S: Final = 0.02
@@ -70,8 +69,11 @@ class OwnRanks:
         finally:
             temporary.remove()
         launcher.procs.clear()  # zrun watches the ranks, and a captured loop could not save these objects
+        script_children.added_ranks.update(self._pids)
+        env.drop(env.INVITATION)
         self._rank.world_size = len(self._pids) + 1
-        self._rank.note(RankEventKind.ADDED_RANKS, pids=self._pids)
+        for number, pid in enumerate(self._pids, 1):
+            self._rank.note(RankEventKind.JOINED, pid=pid, index=number, size=self._rank.world_size)
 
     def _await_others(self) -> None:
         """An exit with a status ends the other ranks, which may still be writing their files."""
@@ -84,24 +86,16 @@ class OwnRanks:
         return any(stat is not None and stat.alive for stat in map(procfs.read_stat, self._pids))
 
     def _start_rank(self, command: Sequence[str], /, **options: Any) -> "subprocess.Popen[bytes]":
-        """Stand in for the launcher's Popen. The process has ended once the rank has left it."""
+        """Stand in for the launcher's Popen."""
         given = injection.without(options.pop("env"))
         variables = {name: value for name, value in given.items() if name not in _OF_THE_COMMAND}
         variables[env.ADDED_RANK] = str(len(self._pids) + 1)
-        reading, writing = os.pipe()
-        with os.fdopen(reading, "rb") as pipe:
-            try:
-                process = subprocess.Popen(
-                    [command[0], "-m", _ENTRY, str(writing), *command[1:]],
-                    env=reexec.add_zrun_to_path(variables, self._home),
-                    pass_fds=(writing,),
-                    **options,
-                )
-            finally:
-                os.close(writing)
-            pid = pipe.read()
-        process.wait()
-        if not pid:
-            raise LaunchError(f"rank {variables[env.ADDED_RANK]} ended with status {process.returncode} as it started")
-        self._pids.append(int(pid))
+        process = subprocess.Popen(
+            [command[0], "-m", _ENTRY, *command[1:]],
+            env=reexec.add_zrun_to_path(variables, self._home),
+            start_new_session=True,
+            **options,
+        )
+        process.returncode = 0  # subprocess must not reap it, because the shim reads the status from its zombie
+        self._pids.append(process.pid)
         return process

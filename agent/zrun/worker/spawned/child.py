@@ -1,7 +1,8 @@
 """Sets up a worker that the script has started, so that it runs as under `python` and its saves are tracked.
 
-The worker gets a context of its own, with a heartbeat that nobody reads. `current_rank()` does not return it, so to the
-rest of zrun this stays a process without an agent.
+The worker gets a context of its own, with a heartbeat that nobody reads. If it joins a process group, member.py
+replaces that context with a rank's. `current_rank()` returns neither, so to Session and the frameworks' adapters this
+stays a process without an agent.
 """
 
 import os
@@ -13,9 +14,11 @@ from typing import TYPE_CHECKING, Any, Final
 from zrun.core import env
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.ipc.events import RankEventFields, RankEventKind, RankEventWriter
-from zrun.core.ipc.heartbeat import create_heartbeat
+from zrun.core.ipc.heartbeat import create_heartbeat, wake_path
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
+from zrun.formats.script_saves import history
+from zrun.formats.script_saves.ledger import Ledger
 from zrun.watch import hook_installer
 from zrun.watch.errors import report
 from zrun.watch.rank.context import RankContext
@@ -33,9 +36,9 @@ _FEATURES: Final = (
     "grad-scaler",
     "dcp-state",
     "torch-files",
+    "dcp-files",
     "torch-save",
     "safetensors-files",
-    "own-store",
 )
 _REPORTED: Final = {
     RankEventKind.WARNING,
@@ -65,17 +68,24 @@ class WorkerStart:
     """The last step of the attempt's earlier training, if it has had any."""
     is_copy: bool = False
     """The script's own code runs in it, and the node's first rank starts the same worker."""
+    run_id: str = ""
+    """The script's TORCHELASTIC_RUN_ID."""
 
 
-class _WorkerContext(RankContext):
-    """Reports about saves in the name of its rank, and keeps its steps to itself."""
+class WorkerContext(RankContext):
+    """Writes to the script's event file. Until it has joined a group, it reports only about saves, as the script."""
+
+    has_joined = False
 
     def note(self, kind: RankEventKind, **fields: "Unpack[RankEventFields]") -> None:
-        if kind in _REPORTED:
+        if self.has_joined:
+            fields["sender"] = os.getpid()
+        if self.has_joined or kind in _REPORTED:
             super().note(kind, **fields)
 
     def mark_step(self, step: int, batch: BatchId | None, at: float) -> None:
-        pass
+        if self.has_joined:
+            super().mark_step(step, batch, at)
 
     def fail_rank(self, error: BaseException) -> None:
         """Report the error as the one that has ended the rank's script."""
@@ -85,26 +95,70 @@ class _WorkerContext(RankContext):
         )
 
 
+_current: list[tuple[WorkerContext, WorkerStart]] = []
+
+
 def set_up(start: WorkerStart) -> None:
-    """Call in the worker, before it runs any of the script's code."""
+    """Call in the worker, before it runs any of the script's code, or at the latest before its rendezvous."""
     launcher_variables.adopt(start.variables, start.store)
-    worker = _WorkerContext(
-        rank=start.rank,
-        world_size=_UNKNOWN_WORLD_SIZE,
+    worker = new_context(start, start.rank, _UNKNOWN_WORLD_SIZE)
+    with tempfile.TemporaryDirectory(dir=env.get(env.SHM_DIR)) as folder:  # the mapping outlives the file
+        create_heartbeat(Path(folder, "heartbeat"), worker.rank, worker.attempt, 0.0)
+        worker.heartbeat = HeartbeatWriter(Path(folder, "heartbeat"))
+    install(worker, start, ["own-store"])
+    if start.is_copy and not worker.settings.observe:
+        own_group.watch(worker, worker.fail_rank)
+
+
+def own_start() -> WorkerStart | None:
+    """Return what this very process was set up with, if it was."""
+    return next((start for worker, start in _current if not worker.child), None)
+
+
+def new_context(start: WorkerStart, number: int, size: int) -> WorkerContext:
+    """Return a context without a heartbeat. The process's earlier one falls silent."""
+    for earlier, _ in _current:
+        earlier.forget()
+    wake = wake_path(Path(env.get(env.SHM_DIR)))
+    worker = WorkerContext(
+        rank=number,
+        world_size=size,
         attempt=int(env.get(env.ATTEMPT) or 0),
         settings=RankSettings.from_json(env.get(env.SETTINGS)),
-        notes=RankEventWriter(start.notes) if start.notes is not None else None,
+        notes=RankEventWriter(start.notes, wake) if start.notes is not None else None,
         spools=start.spools,
         stderr_spool=start.stderr_spool,
         spawned=True,
     )
-    with tempfile.TemporaryDirectory(dir=env.get(env.SHM_DIR)) as folder:  # the mapping outlives the file
-        create_heartbeat(Path(folder, "heartbeat"), worker.rank, worker.attempt, 0.0)
-        worker.heartbeat = HeartbeatWriter(Path(folder, "heartbeat"))
     os.register_at_fork(after_in_child=worker.forget)
-    hook_installer.install_in_worker(worker, _FEATURES if start.handover is not None else ("own-store",))
-    if start.is_copy and not worker.settings.observe:
-        own_group.watch(worker, worker.fail_rank)
+    _current[:] = [(worker, start)]
+    return worker
+
+
+def last_step_of_attempt(start: WorkerStart) -> int | None:
+    """Return `start.trained_until` as it is now. The script may have run other groups since."""
+    if start.handover is None:
+        return start.trained_until
+    ((worker, _),) = _current
+    ledger = Ledger(Path(env.get(env.ATTEMPT_DIR)).parent, worker.attempt, worker.rank, worker.warn)
+    step = history.last_step(ledger.read(), worker.attempt)
+    return None if step is None else max(step, start.trained_until or 0)
+
+
+def report_reads(start: WorkerStart, names: list[str]) -> None:
+    """Tell a new tracker of the files that the process has read before."""
+    if start.handover is None:
+        return
+    from zrun.restart.script_saves import hooks
+    from zrun.restart.script_saves.file_events import FileEvent, Operation
+
+    for name in filter(os.path.isfile, names):
+        hooks.report(FileEvent(Operation.READ, name, os.O_RDONLY))
+
+
+def install(worker: WorkerContext, start: WorkerStart, features: list[str]) -> None:
+    """Install these features, and those that track saves if the script has them."""
+    hook_installer.install_in_worker(worker, features if start.handover is None else [*features, *_FEATURES])
     if start.handover is None:
         return
     from zrun.restart.script_saves import hooks

@@ -6,21 +6,29 @@ The worker's own sys.path may lack zrun, and may begin with a folder whose files
 import sys
 
 
-def _enter(path: list[str], shadowing_dirs: list[str], start: bytes) -> None:
+def _enter(path: list[str], shadowing_dirs: list[str], start: bytes | None) -> None:
     workers_path = sys.path[:]
     sys.path[:] = path
     try:
         import pickle
 
+        from zrun.core import env
         from zrun.watch.process import own_modules
-        from zrun.worker.spawned.child import set_up
+        from zrun.worker.spawned import joining
 
-        set_up(pickle.loads(start))  # noqa: S301 - from the parent, like all of the worker's arguments
+        if start is not None:
+            from zrun.worker.spawned.child import set_up
+
+            set_up(pickle.loads(start))  # noqa: S301 - from the parent, like all of the worker's arguments
+        if env.get(env.INVITATION):
+            joining.watch()
         for folder in shadowing_dirs:
             sys.path.insert(0, folder)
             own_modules.prefer_users_modules()
     except Exception as error:  # the worker must run in any case
-        print(f"zrun: warning: the saves of this worker are not protected ({error!r})", file=sys.stderr)
+        print(
+            f"zrun: warning: this worker is not watched, and its saves are not protected ({error!r})", file=sys.stderr
+        )
     finally:
         sys.path[:] = workers_path
 

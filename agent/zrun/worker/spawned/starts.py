@@ -1,9 +1,9 @@
-"""Follows the workers that a script starts with mp.spawn or as a multiprocessing.Process.
+"""Prepares the processes that a script starts, of which any may join a process group and so become a rank.
 
-They are not ranks: the job has started without knowing their number, so their steps and hangs are not watched. Before
-any of the script's code runs in a worker, it gets the environment that it would have under `python`, and a tracker for
-its saves (child.py). A forked worker is set up by a fork handler. Any other is set up as it unpickles the data
-with which multiprocessing prepares it.
+A *worker* is one that is likely to train: that of mp.spawn, or a multiprocessing.Process with the script's own code.
+Before any of that code runs in it, it gets the environment that it would have under `python`, and a tracker for its
+saves (child.py). A forked worker is set up by a fork handler. Any other is set up as it unpickles the data with which
+multiprocessing prepares it. All other processes are set up only if they join a group, from a file (member.py).
 
 The workers that are alive at one time are a generation, and are numbered from 0 within it.
 """
@@ -14,25 +14,30 @@ import runpy
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from zrun.core import env
 from zrun.core.hooks.patches import Patches, is_on
 from zrun.core.host import procfs
 from zrun.watch.guard import Guard
 from zrun.watch.process import own_modules, script_children
 from zrun.watch.process.script_children import Worker
 from zrun.watch.rank.context import RankContext
+from zrun.worker.spawned import joining
 from zrun.worker.spawned.child import WorkerStart, set_up
 from zrun.worker.startup import launcher_variables, own_group
+
+if TYPE_CHECKING:
+    from zrun.restart.script_saves.tracker import Tracker
 
 _HELPER_PACKAGES: Final = ("multiprocessing.", "concurrent.", "torch.")
 """Their processes serve a pool, a manager, a loader or a save."""
 _ENTRY: Final = str(Path(__file__).with_name("entry.py"))
 _starting = threading.local()
-"""`worker` is the WorkerStart of the process that this thread is starting."""
+"""`worker` is the WorkerStart of the process that this thread is starting. `may_join` is also true for others."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,53 +57,89 @@ class _Spawner:
         self._rank = rank
         self._guard = Guard("following of the script's workers", rank.warn)
         self._trained_until: int | None = None
+        self._is_inviting = False
 
     def start(self, original: Callable[..., Any], process: Any, /) -> Any:
         start = self._guard.wrap(self._describe)(process)
+        self.invite()
         _starting.worker = start
+        _starting.may_join = self._is_inviting and not joining.serves_torch(process)
         try:
             result = original(process)
         finally:
             _starting.worker = None
+            _starting.may_join = False
         if start is not None and (stat := procfs.read_stat(process.pid)) is not None:
-            script_children.workers.append(Worker(stat.proc, _is_from_torch_spawn(process)))
+            script_children.workers.append(Worker(stat.proc, joining.is_from_torch_spawn(process)))
         return result
 
     def _describe(self, process: Any) -> WorkerStart | None:
         """Return None for a process that is not there to train."""
         rank = self._rank
-        by_torch = _is_from_torch_spawn(process)
+        by_torch = joining.is_from_torch_spawn(process)
         if rank.child or script_children.has_group_or_session(rank) or not (by_torch or self._may_train(process)):
             return None
-        tracker = None
-        if is_on("checkpoint-tracking"):
-            from zrun.restart.script_saves import hooks
-
-            tracker = hooks.current()
+        tracker = _tracker()
         if not script_children.living_workers():
             launcher_variables.store.generation += bool(script_children.workers)
             script_children.workers.clear()
             if tracker is not None:
                 with tracker.paused():
                     self._trained_until = tracker.resumption.last_step_of_attempt()
-        if tracker is not None:
-            tracker.resumption.has_workers = True
-        return WorkerStart(
+        is_users = by_torch or own_modules.is_user_module(joining.module_of(process))
+        return replace(
+            self._common_start(),
             rank=len(script_children.workers) * rank.world_size + rank.rank,
             variables=launcher_variables.as_under_python() if by_torch and rank.world_size == 1 else {},
+            is_copy=own_group.is_further_rank() and is_users,
+        )
+
+    def _common_start(self) -> WorkerStart:
+        rank = self._rank
+        tracker = _tracker()
+        if tracker is not None:
+            tracker.resumption.has_workers = True
+        trained_until = self._trained_until
+        if rank.has_own_peers and rank.heartbeat is not None:  # its new peers must count as it does
+            trained_until = rank.heartbeat.completed() or trained_until
+        return WorkerStart(
+            rank=rank.rank,
+            variables={},
             store=replace(launcher_variables.store),
             notes=rank.notes.path if rank.notes is not None else None,
             spools={number: stream.without_slot() for number, stream in rank.spools.items()},
             stderr_spool=rank.stderr_spool,
             handover=tracker.handover.for_worker() if tracker is not None else None,
-            trained_until=self._trained_until,
-            is_copy=own_group.is_further_rank() and (by_torch or own_modules.is_user_module(_module_of(process))),
+            trained_until=trained_until,
+            run_id=env.get("TORCHELASTIC_RUN_ID"),
         )
 
     def _may_train(self, process: Any) -> bool:
-        is_helper = process.daemon or _module_of(process).startswith(_HELPER_PACKAGES)
-        rank_trains = self._rank.heartbeat is None or self._rank.heartbeat.completed()
-        return "torch" in sys.modules and not is_helper and not rank_trains
+        is_helper = process.daemon or joining.module_of(process).startswith(_HELPER_PACKAGES)
+        return "torch" in sys.modules and not is_helper and not self._trains_alone()
+
+    def _trains_alone(self) -> bool:
+        rank = self._rank
+        return rank.heartbeat is None or (rank.heartbeat.completed() > 0 and not rank.has_own_peers)
+
+    def invite(self) -> None:
+        """Call before any process starts. It may become a rank, unless the script trains by itself."""
+        rank = self._rank
+        if rank.child or not env.get(env.INVITATION):
+            return
+        invitation = Path(env.get(env.INVITATION))
+        self._is_inviting = not self._trains_alone() and not script_children.has_group_or_session(rank)
+        with self._guard, suppress(OSError):  # on a full disk, the process is not watched
+            if not self._is_inviting:
+                invitation.unlink(missing_ok=True)
+                return
+            content = pickle.dumps(self._common_start())
+            draft = invitation.with_suffix(f".{threading.get_native_id()}")
+            tracker = _tracker()
+            with tracker.paused() if tracker is not None else nullcontext():
+                draft.touch(0o600)
+                draft.write_bytes(content)
+                draft.replace(invitation)
 
     def after_fork(self) -> None:
         if (start := getattr(_starting, "worker", None)) is not None:
@@ -107,18 +148,26 @@ class _Spawner:
                 set_up(start)
 
 
-def _module_of(process: Any) -> str:
-    """Return the name of the module whose function the process runs."""
-    target = getattr(process, "_target", None) or type(process).run
-    return str(getattr(target.func if isinstance(target, partial) else target, "__module__", ""))
+def _tracker() -> "Tracker | None":
+    if not is_on("checkpoint-tracking"):
+        return None
+    from zrun.restart.script_saves import hooks
+
+    return hooks.current()
 
 
-def _is_from_torch_spawn(process: Any) -> bool:
-    return getattr(getattr(process, "_target", None), "__module__", None) == "torch.multiprocessing.spawn"
+def install_invitation(patches: Patches, rank: RankContext) -> None:
+    """Only the one rank of a job can have its children become ranks."""
+    if rank.world_size > 1 or not env.get(env.COMMAND):
+        env.drop(env.INVITATION)
+        return
+    env.put(env.INVITATION, str(Path(env.get(env.SHM_DIR), "invitation")))
+    patches.listen(lambda *_: rank.part(_Spawner).invite())
+    joining.watch()
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    spawner = _Spawner(rank)
+    spawner = rank.part(_Spawner)
     patches.around("BaseProcess.start", spawner.start)
     os.register_at_fork(after_in_child=spawner.after_fork)
 
@@ -129,9 +178,10 @@ def install_preparation(patches: Patches, rank: RankContext) -> None:
 
     def preparation_data(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         data = original(*args, **kwargs)
-        if (start := getattr(_starting, "worker", None)) is not None:
+        start = getattr(_starting, "worker", None)
+        if start is not None or getattr(_starting, "may_join", False):
             with guard:
-                arguments = own_modules.OWN_PATH, own_modules.shadowing_dirs, pickle.dumps(start)
+                arguments = own_modules.OWN_PATH, own_modules.shadowing_dirs, start and pickle.dumps(start)
                 data["zrun"] = _RunsOnUnpickling(arguments)
         return data
 

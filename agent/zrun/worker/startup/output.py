@@ -18,12 +18,17 @@ def reopen(folder: Path, rank: int) -> None:
     for descriptor, layer in ((1, sys.stdout), (2, sys.stderr)):
         if layer is not None:
             layer.flush()
-        try:  # also for reading, so that a write cannot fail with EPIPE if the shim dies
-            target = os.open(inlet_path(folder, rank, descriptor), os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
-        except OSError:
-            target = open_append(spool_path(folder, rank, descriptor))
-        os.dup2(target, descriptor)  # inheritable: the script's own children write there too
-        os.close(target)
+        connect(folder, rank, descriptor)
+
+
+def connect(folder: Path, rank: int, descriptor: int) -> None:
+    """Do that for one descriptor, and leave Python's buffer as it is."""
+    try:  # also for reading, so that a write cannot fail with EPIPE if the shim dies
+        target = os.open(inlet_path(folder, rank, descriptor), os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
+    except OSError:
+        target = open_append(spool_path(folder, rank, descriptor))
+    os.dup2(target, descriptor)  # inheritable: the script's own children write there too
+    os.close(target)
 
 
 def unbuffer() -> None:

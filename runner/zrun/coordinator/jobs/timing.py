@@ -98,6 +98,8 @@ class WatchdogState:
     learning: TimingStore
     detector: HangDetector | None = None
     attempt: int = 0
+    group: int = 0
+    """See `JobReport.group`."""
     since: float = 0.0
     stragglers: StragglerDetector = field(default_factory=StragglerDetector)
     quick_checked_at: float = -math.inf
@@ -128,9 +130,12 @@ class WatchdogState:
     def learned(self) -> LearnedTimings | None:
         return self.detector.learned() if self.detector is not None else self.learning.learned
 
-    def begin(self, watchdog: Watchdog, attempt: int, now: float) -> HangDetector:
-        """Create the detector for a new attempt, seeded with the timings learned so far."""
-        self.detector = HangDetector(watchdog, attempt, self.learned)
+    def begin(self, watchdog: Watchdog, attempt: int, now: float, group: int = 0) -> HangDetector:
+        """Create the detector for new ranks, seeded with the timings learned so far, unless they are a later group."""
+        self.detector = HangDetector(watchdog, attempt, None if group > 1 else self.learned)
+        if group > 1:
+            self._slowness = None
+        self.group = group
         self.attempt = attempt
         self.since = now
         self.stragglers = StragglerDetector()

@@ -16,11 +16,14 @@ from zrun.core.errors import Exit
 from zrun.core.host import atomic_files, procfs, syscalls
 from zrun.core.host.procfs import PROC, Proc
 from zrun.core.ipc.command_folder import CommandFolder
+from zrun.core.ipc.events import has_spawned_group
 from zrun.core.strings.redact import Redactor
 
 NO_LAUNCH: Final = "the command reached no launcher that zrun took over, so zrun saw no steps and saved nothing"
 KEEP_FINISHED: Final = "the command has failed after a launch had finished; with `zrun --resume` it passes that over"
 GRACE_S: Final = 120.0
+JOIN_S: Final = 120.0
+"""How long the script's processes get to form a group, before zrun warns that it does not watch them."""
 _SHELLS: Final = frozenset({"bash", "sh", "dash", "zsh", "ksh", "busybox"})
 _REMOTE: Final = frozenset({"srun", "ssh", "pdsh", "mpirun", "mpiexec", "docker", "podman", "apptainer", "singularity"})
 _OWN_MODULES: Final = ("zrun.cli.", "zrun.launch.", "zrun.worker.added_rank")
@@ -107,6 +110,12 @@ class Escapes:
         values = [variables.get(name, b"") for name in _RANK_VARIABLES]
         return all(values[:2]) and values != self._own
 
+    def _may_join(self, pid: int) -> bool:
+        """Whether the process becomes a rank if it joins a process group (worker/spawned/member.py)."""
+        variables = procfs.environ(pid)
+        is_of_torchrun = variables.get(_RANK_VARIABLES[-1], b"") not in (b"", self._own[-1])
+        return os.fsencode(env.INVITATION) in variables and not is_of_torchrun
+
     def _shown_words(self, pid: int) -> list[str]:
         """Return a process's arguments without secrets. The command may have given it other values of them."""
         theirs = [os.fsdecode(procfs.environ(pid).get(name.encode(), b"")) for name in self._secret_names]
@@ -120,6 +129,8 @@ class Escapes:
             return ""
         if _program(stat.pid) in _REMOTE and mentions_launcher(words):
             return f"this launch is not watched, because it runs elsewhere; put zrun in front of its launcher: {line}"
+        if self._may_join(stat.pid) and (has_spawned_group() or now - self._first_seen[stat.proc] < JOIN_S):
+            return ""
         if self._is_rank(stat.pid) and _program(stat.pid).startswith("python"):
             ranks = procfs.environ(stat.pid).get(b"LOCAL_WORLD_SIZE", b"N").decode()
             script = shlex.join(word for word in words[1:] if word != "-u")

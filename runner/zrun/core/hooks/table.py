@@ -223,6 +223,14 @@ _PYTHON: Final = (
         needs=("launcher-variables",),
     ),
     Feature(
+        "invitation",
+        ("os",),
+        "worker.spawned.starts:install_invitation",
+        "the processes that a script starts are not watched, even if they join a process group",
+        _hooks("subprocess.Popen os.system os.posix_spawn os.fork", "Lets the new process become a rank", Kind.AUDIT),
+        needs=("joining",),
+    ),
+    Feature(
         "spawned-workers",
         ("multiprocessing.spawn",),
         "worker.spawned.starts:install_preparation",
@@ -928,6 +936,8 @@ _LIBRARIES: Final = (
     ),
 )
 
+_KILL_UNSEEN: Final = "a killed rank that the script has started may go unnoticed, unless the script fails"
+_REPORTS_STATUS: Final = "Reports the exit status of a rank that the script has started"
 _ESCAPES: Final = "the launcher's ranks are not watched"
 _LIGHTNING_LAUNCHERS: Final = tuple(
     f"{package}.strategies.launchers.subprocess_script"
@@ -951,6 +961,52 @@ _LAUNCHERS: Final = (
         None,
         "a script that spawns its own process group trains once for each rank",
         (Hook("init_process_group", "In a worker of a node's further rank, refuses a second copy of the training"),),
+    ),
+    Feature(
+        "joining",
+        ("torch.distributed.distributed_c10d",),
+        None,
+        "the processes that a script starts are not watched, even if they join a process group",
+        (
+            Hook("init_process_group", "Makes a rank of a process that the script has started"),
+            Hook("destroy_process_group", "Notes that its training is over"),
+        ),
+        needs=("workers", "worker-signals"),
+    ),
+    Feature(
+        "worker-signals",
+        ("os",),
+        None,
+        "zrun cannot tell whether the script has ended its own ranks, so `joining` is off",
+        _hooks("os.kill os.killpg os.system subprocess.Popen", "Notes that the script may end its ranks", Kind.AUDIT),
+    ),
+    Feature(
+        "worker-exits",
+        ("multiprocessing.popen_fork", "multiprocessing.popen_forkserver"),
+        None,
+        _KILL_UNSEEN,
+        (Hook("Popen.poll", _REPORTS_STATUS),),
+    ),
+    Feature(
+        "subprocess-exits",
+        ("subprocess",),
+        None,
+        _KILL_UNSEEN,
+        (Hook("Popen._handle_exitstatus", _REPORTS_STATUS),),
+    ),
+    Feature(
+        "worker-errors",
+        ("multiprocessing.process",),
+        None,
+        "an error in a rank that multiprocessing has started is reported as the script's",
+        (Hook("BaseProcess._bootstrap", "Reports how the function of such a rank has ended"),),
+    ),
+    Feature(
+        "early-reads",
+        ("os",),
+        None,
+        "a checkpoint that a subprocess loads before it joins its group does not count as a resume",
+        (Hook("open", "After a restart, remembers the files that are read until then", Kind.AUDIT),),
     ),
     Feature(
         "lone-rank",
@@ -1007,7 +1063,7 @@ _LAUNCHERS: Final = (
         ),
     ),
 )
-"""worker/command installs these, also in the processes below a command."""
+"""worker/command and worker/spawned install these, also in the processes below a command."""
 
 _ON_REQUEST: Final = (
     Feature(

@@ -3,7 +3,7 @@
 import io
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -140,12 +140,12 @@ def children(pid: int) -> list[int]:
     return [int(child) for task in tasks for child in read_proc(pid, f"task/{task}/children").split()]
 
 
-def descendants(pid: int) -> list[int]:
-    """Return all descendants of `pid`, including zombies."""
+def descendants(pid: int, without: Collection[int] = ()) -> list[int]:
+    """Return all descendants of `pid`, including zombies, except the processes `without` and what is below them."""
     found: list[int] = []
     open_ends = [pid]
     while open_ends:
-        below = children(open_ends.pop())
+        below = [child for child in children(open_ends.pop()) if child not in without]
         found += below
         open_ends += below
     return found

@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 from typing import Any, TypedDict
 
+from zrun.core import env
 from zrun.core.batches.bad_samples import FailedRead
 from zrun.core.compat import StrEnum
 from zrun.core.diagnosis.measurements import Measurements
@@ -26,8 +27,20 @@ class RankEventKind(StrEnum):
 
     STARTED = "started"
     """pid, python, torch (absent until known), argv."""
-    ADDED_RANKS = "added-ranks"
-    """pids: rank 0, so far the job's only one, has started these processes as ranks 1, 2 and so on."""
+    JOINED = "joined"
+    """pid, index, size: a process of a job with one rank is to be rank `index` of `size`.
+
+    One that has joined a group adds the `name` of its rendezvous and, unless it is the script, the `path` of its
+    heartbeat block. Its events are in the script's file, with its pid in `sender`.
+    """
+    LEFT_GROUP = "left-group"
+    """The process has destroyed that group."""
+    CHILD_EXITED = "child-exited"
+    """pid, exit_code (negative for a signal): its parent has reaped such a rank."""
+    SIGNAL_SENT = "signal-sent"
+    """pid (0 for several processes), name, sender: a process of the script is about to signal such a rank."""
+    COMMAND_STARTED = "command-started"
+    """A process of the script, other than such a rank, is starting a command."""
     SESSION = "session"
     """resumed_step (0 if none), tier, checkpoint (path or null), total_steps (int or null), and skipped, a list of
     {path, reason} for skipped checkpoints. seconds is the duration of the restore, if it was measured.
@@ -116,7 +129,7 @@ class RankEventFields(TypedDict, total=False):
     exit_code: int | None
     # The process
     pid: int
-    pids: list[int]
+    sender: int
     python: str
     argv: list[str]
     inode: int
@@ -197,9 +210,19 @@ class RankEvent(RankEventFields, total=False):
     shortages: Any
 
 
-def admission_path(spool_dir: Path) -> Path:
-    """Return the file that the shim creates once it watches the ranks of ADDED_RANKS. They wait for it."""
-    return spool_dir / "admitted"
+def admission_path(spool_dir: Path, pid: int) -> Path:
+    """Return the file that the shim creates once it is ready for a rank of the event JOINED, which waits for it."""
+    return spool_dir / f"admitted-{pid}"
+
+
+def spawned_group_path(spool_dir: Path) -> Path:
+    return spool_dir / "admitted-group"
+
+
+def has_spawned_group() -> bool:
+    """In a process of the job: whether the agent has taken in a whole group of the script's own ranks."""
+    folder = env.get(env.SPOOL_DIR)
+    return bool(folder) and spawned_group_path(Path(folder)).exists()
 
 
 class RankEventWriter:

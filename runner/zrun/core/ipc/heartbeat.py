@@ -196,6 +196,8 @@ class Flag(IntFlag):
     """The script is in the middle of its own save, and the save is advancing."""
     UNWATCHED = 65536
     """The rank has left its work to child processes or to another program. Unlike REPLACED, it stays raised."""
+    AWAITS_CHILDREN = 1 << 20
+    """The script is blocked until a child process ends."""
 
 
 OPS: Final = (

@@ -235,6 +235,14 @@ class HeartbeatWriter:
         d.U64.pack_into(self._map, d.COLL_SEQ, sequence)
         return sequence
 
+    def forget_collectives(self) -> None:
+        """Count the collectives from 1 again."""
+        self._coll_seq = 0
+        self._group_seqs.clear()
+        self._unfinished.clear()
+        for start, end in ((d.COLL_SEQ, d.METRICS_LOCK), (d.RING_AT, d.DEVICE_LOCK), (d.OLDEST_AT, d.SIZE)):
+            self._map[start:end] = bytes(end - start)
+
     def leave_collective(self, sequence: int) -> None:
         """Record the end of a collective."""
         now = time.monotonic()

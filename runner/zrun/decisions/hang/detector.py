@@ -153,6 +153,8 @@ class HangDetector:
         """How each stalled rank waits on purpose, if it does. Set by the caller."""
         self.session = False
         """Whether the script uses Session. Set by the caller."""
+        self.is_idle = False
+        """Whether the ranks may be waiting for work, so that this time is no stall. Set by the caller."""
         self._watchdog = watchdog
         self._setup_is_explicit = watchdog.setup_s != Watchdog().setup_s
         self._attempt = attempt
@@ -238,6 +240,8 @@ class HangDetector:
         events = self._suspend(seen, now)
         if self._suspended:
             return events
+        if self.is_idle:
+            return [*events, *self._restart_timers(rows, now)]
         if self._watchdog.enabled:
             suspicion = self._check_stopped(seen, now) or self._check_early_exit(rows, seen, nodes, now)
             suspicion = suspicion or self._check_communicator(seen, errors or {})
@@ -253,6 +257,9 @@ class HangDetector:
     def _pause_for_debugger(self, rows: Mapping[int, RankRow], now: float) -> list[Suspected | Suspended]:
         """Restart the timers of all ranks, since any of them may be waiting for the one at the prompt."""
         self._debugged_step = max(row.step for row in rows.values())
+        return self._restart_timers(rows, now)
+
+    def _restart_timers(self, rows: Mapping[int, RankRow], now: float) -> list[Suspected | Suspended]:
         for rank in rows:
             self._ranks.setdefault(rank, _RankHistory()).runs_since = now
         return [self._withdraw(now)] if self._active is not None else []

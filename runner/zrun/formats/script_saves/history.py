@@ -83,3 +83,11 @@ def checkpoints(files: Files) -> Files:
     final = {path: file for path, file in files.items() if not is_temporary(path)} or files
     best = max((file.kind for file in final.values()), default=None)
     return {path: file for path, file in final.items() if file.kind is best}
+
+
+def last_step(entries: list[Entry], attempt: int) -> int | None:
+    """Return the last step that the entries have of an attempt, or None if no process of it has trained."""
+    of_attempt = [entry for entry in entries if entry["attempt"] == attempt]
+    if not any(entry["event"] == "stepped" for entry in of_attempt):
+        return None
+    return max(int(entry.get("step", 0)) for entry in of_attempt)

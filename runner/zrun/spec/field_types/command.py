@@ -21,7 +21,6 @@ _LAUNCHERS: Final = frozenset(
         "mpiexec",
         "srun",
         "horovodrun",
-        "composer",
         "colossalai",
         "uv",
         "poetry",

@@ -80,6 +80,8 @@ def _remove_launcher(result: Translation) -> bool:
             accelerate.translate(result, words)
         case ["-m", "accelerate.commands.launch", *words]:
             accelerate.translate(result, words)
+        case ["composer", *_] if not result.once_per_node:
+            raise Wrong(f"run starts {quoted(first)}, which starts the workers itself", "set `once_per_node: true`")
         case ["cd", _, "&&", _, *_]:
             wrappers.change_directory(result)
         case [tool, "run", *_] if tool in wrappers.TOOLS:

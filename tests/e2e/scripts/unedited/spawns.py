@@ -8,8 +8,10 @@ import torch
 
 def work(rank, seconds):
     weight, end = torch.ones(1, requires_grad=True), time.monotonic() + seconds
+    optimizer = torch.optim.SGD([weight], 0.1)
     while time.monotonic() < end:
         weight.sum().backward()
+        optimizer.step()
         time.sleep(0.1)
 
 

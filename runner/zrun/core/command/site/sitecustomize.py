@@ -1,7 +1,7 @@
 """Runs at the start of every Python process below a command that zrun runs, and waits for it to reach a launcher.
 
-A process that reaches none imports nothing more than it would have. It may be any version of Python, so this file keeps
-to the syntax that all of them have, and it must never raise.
+A process that neither reaches one nor imports torch imports nothing more than it would have. It may be any version of
+Python, so this file keeps to the syntax that all of them have, and it must never raise.
 """
 # ruff: noqa: ANN001, ANN002, ANN202, ANN204, PTH109, PTH110, PTH112, PTH118, PTH119, PTH120
 # mypy: allow-untyped-defs, allow-untyped-calls
@@ -29,6 +29,19 @@ def _call(function, *arguments):
         getattr(launchers, function)(*arguments)
 
 
+def _await_group():
+    """Let this process become a rank, if it joins a process group."""
+    path = sys.path[:]
+    sys.path.append(_RANK_PATH)
+    try:
+        with __import__("zrun.watch.process.own_modules", fromlist=["_"]).without_script_dir():
+            __import__("zrun.worker.spawned.joining", fromlist=["watch"]).watch()
+    except Exception as error:
+        sys.stderr.write("zrun: warning: cannot watch ranks in " + sys.executable + ": " + repr(error) + "\n")
+    finally:
+        sys.path[:] = path
+
+
 def _is_lightning_job(words):
     """Ask zrun.worker.command.lightning_scripts, in a fork, so that this process imports nothing more."""
     is_installed = any(os.path.isdir(os.path.join(entry, name)) for entry in sys.path for name in _LIGHTNING)
@@ -50,7 +63,7 @@ def _is_lightning_job(words):
 
 
 class _Finder:
-    """Finds no module. It only notices the first import of a package that has a launcher."""
+    """Finds no module. It only notices the first import of a package that has a launcher or process groups."""
 
     def __init__(self, workdir):
         self._workdir = workdir
@@ -60,6 +73,8 @@ class _Finder:
         if name in _PACKAGES and not self._noticed:
             self._noticed = True
             _call("watch", self._workdir)
+        if name == "torch.distributed" and os.path.exists(os.environ.get("ZRUN_INVITATION", "")):
+            _await_group()
 
 
 def _watch():

@@ -1,0 +1,206 @@
+"""Judges the process groups that a script forms from its own child processes, as with mp.spawn.
+
+The script stays the process that the agent starts, signals and waits for. A group only takes its place in the reports.
+The script is the parent of these ranks, and may expect their errors and exits, or cause them. So only three things
+make a group fail:
+
+- a rank is killed during the training, and not by the script;
+- the script fails just after a rank has;
+- a rank has failed, the others wait for it, and the script only waits for them.
+"""
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from zrun.agent.decisions.rank import WorkerRecord, ended_by_us
+from zrun.core.ipc.events import RankEvent, RankEventKind
+from zrun.core.ipc.group_position import POINT_TO_POINT
+from zrun.core.ipc.heartbeat import Flag
+
+AFTERMATH_S: Final = 5.0
+"""For this long after its end, a group stays in the reports, and can explain a failure of the script."""
+STRANDED_S: Final = 30.0
+_COMMAND_S: Final = 2.0
+"""A command that the script has started this recently may be `kill`."""
+_ENDING_SIGNALS: Final = frozenset({"SIGTERM", "SIGKILL", "SIGINT", "SIGSTOP"})
+_OWN_SIGNALS: Final = frozenset({"SIGABRT", "SIGALRM", "SIGINT"})
+"""A process usually brings these on itself, so they count as its errors."""
+
+
+@dataclass(slots=True)
+class SpawnedGroup:
+    """The processes that have met at one rendezvous. `script` is among the `members` if it is their rank 0."""
+
+    number: int
+    rendezvous: str
+    size: int
+    script: WorkerRecord
+    script_step: int
+    """The script's own last step when the group began."""
+    members: dict[int, WorkerRecord] = field(default_factory=dict)
+    left: set[int] = field(default_factory=set)
+    """The ranks that have destroyed the group."""
+    sent_signals: set[str] = field(default_factory=set)
+    """Those with which the script has ended or paused any member."""
+    other_signals: set[str] = field(default_factory=set)
+    """Those that the script has probably sent as messages, or to other processes."""
+    killed: set[int] = field(default_factory=set)
+    """The ranks that have died of a signal that the script has not sent."""
+    self_killed: set[int] = field(default_factory=set)
+    command_unix: float = 0.0
+    """When the script last started a command."""
+    has_failed: bool = False
+    """The members' ends explain that of the attempt."""
+
+    @property
+    def is_complete(self) -> bool:
+        return len(self.members) == self.size
+
+    @property
+    def children(self) -> list[WorkerRecord]:
+        return [member for member in self.members.values() if member is not self.script]
+
+    @property
+    def includes_script(self) -> bool:
+        return self.members.get(0) is self.script
+
+    @property
+    def active(self) -> list[WorkerRecord]:
+        """The members that are still in the group."""
+        return [member for member in self.members.values() if member.alive and member.rank not in self.left]
+
+    @property
+    def has_trained(self) -> bool:
+        return any(map(last_step, self.members.values()))
+
+    @property
+    def ended_at(self) -> float | None:
+        if not self.children or any(child.alive for child in self.children):
+            return None
+        return max(child.ended_at or 0.0 for child in self.children)
+
+    def awaits(self, rendezvous: str, size: int, rank: int) -> bool:
+        is_same = (rendezvous, size) == (self.rendezvous, self.size)
+        return is_same and rank not in self.members and self.ended_at is None
+
+    def has_expired(self, now: float) -> bool:
+        """Whether the script has gone on to other work."""
+        if self.has_failed or not self.script.alive or Flag.FINISHED in self.script.flags:
+            return False
+        if not self.includes_script and last_step(self.script) > self.script_step:
+            return True
+        if self.includes_script and _is_waiting(self.script):
+            return False
+        return self.ended_at is not None and now >= self.ended_at + AFTERMATH_S
+
+    def apply_event(self, sender: WorkerRecord, note: RankEvent) -> None:
+        is_member = self.members.get(sender.rank) is sender
+        match note.get("kind"):
+            case RankEventKind.LEFT_GROUP if is_member:
+                self.left.add(sender.rank)
+            case RankEventKind.COMMAND_STARTED if self.is_complete:
+                self.command_unix = note["at"]
+            case RankEventKind.SIGNAL_SENT if is_member and note["pid"] == sender.pid:
+                self.self_killed.add(sender.rank)
+            case RankEventKind.SIGNAL_SENT if note["pid"] in (child.pid for child in self.children):
+                signals = self.sent_signals if note["name"] in _ENDING_SIGNALS else self.other_signals
+                signals.add(note["name"])
+            case RankEventKind.SIGNAL_SENT if not note["pid"]:
+                self.other_signals.add(note["name"])
+
+    def record_exit(self, child: WorkerRecord) -> None:
+        """Decide who has ended a child. Once the script ends one, the others may crash in any way."""
+        if self.members.get(child.rank) is not child or child.signal is None or ended_by_us(child):
+            return
+        was_sent = child.signal in self.sent_signals | self.other_signals
+        if was_sent or (self.sent_signals and child.signal != "SIGKILL"):
+            return
+        if Flag.FINISHED not in child.flags:
+            self.killed.add(child.rank)
+
+    # Hangs
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether standing still is no hang, because the ranks may be waiting for work or for their end."""
+        active = self.active
+        if self.sent_signals or not active:
+            return True
+        if len(active) == self.size and all(map(_is_in_collective, active)):
+            return False
+        if not all(map(last_step, self.members.values())):
+            return not (self.includes_script and last_step(self.script) and _is_waiting(self.script))
+        if self._holds_up_script:
+            return False
+        is_held = any(_is_waiting(member) or Flag.IN_LOADER in member.flags for member in active)
+        return len(active) < self.size or not is_held
+
+    @property
+    def _holds_up_script(self) -> bool:
+        return self.includes_script or Flag.AWAITS_CHILDREN in self.script.flags
+
+    # Faults
+
+    def was_killed_in_training(self, child: WorkerRecord) -> bool:
+        if not self.has_trained or child.rank not in self.killed - self.left or child.signal in _OWN_SIGNALS:
+            return False
+        follows_command = 0 <= child.ended_unix - self.command_unix < _COMMAND_S
+        if child.error_report is not None or (follows_command and not child.oom):
+            return False
+        if child.rank in self.self_killed:
+            # Some scripts end that way, to skip a teardown that hangs. Then no other rank misses this one.
+            return any(member.error_report is not None for member in self.members.values())
+        return True
+
+    def is_accountable(self, member: WorkerRecord) -> bool:
+        """Whether the member's end says anything about a failure."""
+        if member is self.script or member.alive or member.error_report is not None or ended_by_us(member):
+            return True
+        return member.exit_code is not None or member.rank in self.killed
+
+    @property
+    def casualties(self) -> list[WorkerRecord]:
+        """The children that have raised or were killed. An exit status alone may be a message to the script."""
+        return [child for child in self.children if has_raised(child) or child.rank in self.killed]
+
+    def is_stranded(self, now: float) -> bool:
+        """Whether the script is stuck behind ranks that wait for a failed one. NCCL does not notice a lost peer."""
+        if self.sent_signals or not self._holds_up_script or not self.active or not all(map(_is_waiting, self.active)):
+            return False
+        failed = [
+            child for child in self.children if child.error_report or child.exit_code or child.rank in self.killed
+        ]
+        if not failed:
+            return False
+        times = [child.raised_at or child.ended_at or now for child in failed]
+        times += [member.heartbeat.coll_entered_at for member in self.active if member.heartbeat is not None]
+        return now >= max(times) + STRANDED_S
+
+
+def choose_group(groups: list[SpawnedGroup]) -> SpawnedGroup | None:
+    """Return the group to report: one that has failed, or else the oldest that is training, or else the newest."""
+    complete = [group for group in groups if group.is_complete]
+    failed = [group for group in complete if group.has_failed]
+    training = [group for group in complete if group.has_trained and group.active and group.ended_at is None]
+    return next(iter([*failed, *training, *reversed(complete)]), None)
+
+
+def last_step(worker: WorkerRecord) -> int:
+    return worker.heartbeat.completed if worker.heartbeat is not None else 0
+
+
+def has_raised(worker: WorkerRecord) -> bool:
+    report = worker.error_report
+    if report is None or not report.get("exception"):
+        return False
+    return worker.signalled_unix is None or report["at"] <= worker.signalled_unix
+
+
+def _is_in_collective(worker: WorkerRecord) -> bool:
+    """Unlike `_is_waiting`, this leaves out a receive, which a server may keep open."""
+    return worker.heartbeat is not None and worker.heartbeat.coll_op not in POINT_TO_POINT and _is_waiting(worker)
+
+
+def _is_waiting(worker: WorkerRecord) -> bool:
+    heartbeat = worker.heartbeat
+    return heartbeat is not None and (heartbeat.in_collective or heartbeat.device_stalled)

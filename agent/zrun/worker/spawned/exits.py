@@ -1,0 +1,66 @@
+"""Tells the agent how the script's own ranks have ended, and which signals the script has sent to them.
+
+Only a parent gets the exit status of a process, and nobody learns who has killed it. So each process of the script
+reports what it does to a rank, in the script's event file. A signal is reported before it is sent.
+"""
+
+import os
+import signal
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.hooks import patches
+from zrun.core.hooks.dynamo import Observation
+from zrun.core.hooks.patches import Patches
+from zrun.core.ipc.events import RankEventKind, RankEventWriter, admission_path, has_spawned_group
+from zrun.core.ipc.heartbeat import wake_path
+from zrun.watch.guard import Guard
+
+_guard: Final = Guard("the report of the workers' exits", partial(patches.warn_once, "worker-exits"))
+
+
+def hook_signals(hooks: Patches) -> None:
+    hooks.listen(_guard.wrap(_report_signal))
+
+
+def hook_multiprocessing(hooks: Patches) -> None:
+    hooks.observe("Popen.poll", _report_exit, _guard)
+
+
+def hook_subprocess(hooks: Patches) -> None:
+    hooks.observe("Popen._handle_exitstatus", _report_exit, _guard)
+
+
+def _report_exit(process: Any, *_: Any, **__: Any) -> Observation:
+    if process.returncode is not None:
+        return
+    yield
+    if process.returncode is not None and _is_rank(process.pid):
+        _note(RankEventKind.CHILD_EXITED, pid=process.pid, exit_code=process.returncode)
+
+
+def _report_signal(event: str, arguments: tuple[Any, ...]) -> None:
+    if event not in ("os.kill", "os.killpg"):
+        if has_spawned_group() and not _is_rank(os.getpid()):
+            _note(RankEventKind.COMMAND_STARTED)
+        return
+
+    pid, number = arguments
+    is_for_many = event == "os.killpg" or pid <= 0
+    if number and (has_spawned_group() if is_for_many else _is_rank(pid)):
+        with suppress(ValueError):  # a real-time signal has no name
+            name = signal.Signals(number).name
+            _note(RankEventKind.SIGNAL_SENT, pid=0 if is_for_many else pid, name=name, sender=os.getpid())
+
+
+def _is_rank(pid: int) -> bool:
+    return admission_path(Path(env.get(env.SPOOL_DIR)), pid).exists()
+
+
+def _note(kind: RankEventKind, **fields: Any) -> None:
+    notes = RankEventWriter(Path(env.get(env.SPOOL_DIR), "rank-0.notes"), wake_path(Path(env.get(env.SHM_DIR))))
+    notes.write(kind, **fields)
+    notes.close()

@@ -1,0 +1,148 @@
+"""Waits, in the script and in each Python process below it, for the process to join a process group.
+
+Until then, such a process has only the hooks of this module and of exits.py. A forked one inherits them. One that
+multiprocessing spawns gets them from entry.py, and any other from zrun's `sitecustomize`, once it imports torch.
+Most of these processes never join a group, so the rest of zrun is imported only when one does.
+"""
+
+import os
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, Final
+
+from zrun.core import env
+from zrun.core.hooks import patches
+from zrun.core.hooks.dynamo import Observation
+from zrun.core.hooks.patches import Patches
+from zrun.core.hooks.table import FEATURES
+from zrun.watch.guard import Guard
+from zrun.watch.process.import_hooks import when_imported
+from zrun.worker.spawned import exits
+
+if TYPE_CHECKING:
+    from zrun.worker.spawned.member import Membership
+
+_MAX_READS: Final = 2000
+
+
+class _Process:
+    """Follows this process from before its first group to the end of its main function."""
+
+    def __init__(self) -> None:
+        self.is_hooked = False
+        self._guard = Guard("watching of the script's own ranks", partial(patches.warn_once, "joining"))
+        self._membership: Membership | None = None
+        self._reads: dict[str, None] = {}
+        """The files that it has read. A checkpoint may be loaded before the group exists."""
+
+    def hook_groups(self, hooks: Patches) -> None:
+        hooks.observe("init_process_group", self._join, self._guard)
+        hooks.observe("destroy_process_group", self._leave, self._guard)
+
+    def hook_run(self, hooks: Patches) -> None:
+        hooks.on_lookup("BaseProcess._bootstrap", self._guard.wrap(self._wrap_run))
+
+    def hook_reads(self, hooks: Patches) -> None:
+        hooks.listen(self._guard.wrap(self._remember_read))
+
+    def install(self, name: str, attach: Callable[[Patches], None]) -> None:
+        """Install a feature that outlasts the process's contexts, unlike those of the hook installer."""
+
+        def acquire(module: ModuleType) -> None:
+            if patches.is_on(name) and (hooks := patches.acquire(name, module)):
+                attach(hooks)
+
+        for module_name in FEATURES[name].modules:
+            when_imported(module_name, self._guard.wrap(acquire))
+
+    def _current(self) -> "Membership | None":
+        """A forked child is no member, whatever its parent is."""
+        if self._membership is not None and self._membership.pid == os.getpid():
+            return self._membership
+        return None
+
+    def _join(self, *_: Any, **__: Any) -> Observation:
+        membership = self._current()
+        if membership is None:
+            if not env.get(env.INVITATION):
+                return
+            from zrun.worker.spawned.member import Membership
+
+            membership = Membership(Path(env.get(env.INVITATION)))
+        reads = list(self._reads)
+        membership.prepare()
+        _result, error = yield
+        if error is None:
+            self._membership = membership
+            self._reads.clear()
+            membership.join(reads)
+
+    def _leave(self, *_: Any, **__: Any) -> Observation:
+        yield
+        if (membership := self._current()) is not None and not sys.modules["torch.distributed"].is_initialized():
+            membership.leave()
+
+    def _remember_read(self, _event: str, arguments: tuple[Any, ...]) -> None:
+        name, _mode, flags = arguments
+        if self._current() is not None or not isinstance(name, str | Path) or flags & os.O_ACCMODE != os.O_RDONLY:
+            return
+        if len(self._reads) < _MAX_READS and not str(name).endswith((".py", ".pyc")):
+            self._reads[str(name)] = None
+
+    def _wrap_run(self, bootstrap: Any) -> None:
+        """Learn how a Process's function ends, since multiprocessing only prints its error."""
+        process = bootstrap.__self__
+        if "run" in vars(process) or not env.get(env.INVITATION) or serves_torch(process):
+            return
+
+        def run() -> None:
+            del process.run
+            try:
+                process.run()
+            except BaseException as error:
+                error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
+                self._end(error)
+                raise
+            self._end(None)
+
+        process.run = run
+
+    def _end(self, error: BaseException | None) -> None:
+        if (membership := self._current()) is not None:
+            with self._guard:
+                membership.end(error)
+
+
+_process: Final = _Process()
+
+
+def watch() -> None:
+    """Install the hooks, unless this process has them."""
+    if _process.is_hooked:
+        return
+    _process.is_hooked = True
+    _process.install("worker-signals", exits.hook_signals)
+    _process.install("worker-exits", exits.hook_multiprocessing)
+    _process.install("subprocess-exits", exits.hook_subprocess)
+    _process.install("worker-errors", _process.hook_run)
+    _process.install("joining", _process.hook_groups)
+    if env.get(env.ATTEMPT) != "1":
+        _process.install("early-reads", _process.hook_reads)
+
+
+def module_of(process: Any) -> str:
+    """Return the name of the module whose function a multiprocessing.Process runs."""
+    target = getattr(process, "_target", None) or type(process).run
+    return str(getattr(target.func if isinstance(target, partial) else target, "__module__", ""))
+
+
+def is_from_torch_spawn(process: Any) -> bool:
+    return module_of(process) == "torch.multiprocessing.spawn"
+
+
+def serves_torch(process: Any) -> bool:
+    """Whether the process works for a loader or a save."""
+    return module_of(process).startswith("torch.") and not is_from_torch_spawn(process)

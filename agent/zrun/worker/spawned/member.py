@@ -1,0 +1,190 @@
+"""Makes a rank of a process that has joined one of the script's process groups.
+
+The process gets a new context, with its number in the group, the layer `watch`, and the tracking of its saves. It keeps
+its parent, and its handling of SIGTERM, with which the script may end it. agent/decisions/spawned.py is the other side.
+"""
+
+import atexit
+import os
+import pickle
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from zrun.core import env
+from zrun.core.hooks.layers import Layer
+from zrun.core.hooks.table import FEATURES
+from zrun.core.host import trust
+from zrun.core.ipc.command_folder import CommandFolder
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import Phase, create_heartbeat
+from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
+from zrun.formats.batches.records import RecordWriter
+from zrun.formats.logs.spools import inlet_path, spool_path
+from zrun.watch import monitoring
+from zrun.watch.errors import hook_frames, report
+from zrun.watch.process import script_children
+from zrun.watch.rank.context import RankContext, armed_rank
+from zrun.watch.rank.marked_stream import MarkedStream
+from zrun.watch.rank.metrics import recorder_of
+from zrun.worker.spawned import child
+from zrun.worker.spawned.child import WorkerContext, WorkerStart
+from zrun.worker.startup import admission, output
+
+_ADMISSION_S: Final = 10.0
+"""The training goes on after this long, even if the agent has not answered."""
+_ONLY_FOR_THE_SCRIPT: Final = ("exec", "invitation", "workers", "spawned-workers", "launcher-variables", "boot-phase")
+_WATCHING: Final = [
+    name
+    for name, feature in FEATURES.items()
+    if feature.layer is Layer.WATCH
+    and feature.library in ("python", "torch", "safetensors", "deepspeed")
+    and name not in _ONLY_FOR_THE_SCRIPT
+]
+
+
+class Membership:
+    """One process's part in its groups. `prepare` comes before each rendezvous, and `join` after it.
+
+    The script has its context already, and only tells the agent that it is in the group. Any other process needs a
+    WorkerStart. It has that from its start, or else reads it from the *invitation*, a file that starts.py removes once
+    the script trains by itself. Without one, the process is a helper of that training, and stays as it is.
+    """
+
+    def __init__(self, invitation: Path) -> None:
+        self.pid = os.getpid()
+        self._invitation = invitation
+        self._script = armed_rank()
+        self._start: WorkerStart | None = None
+        self._rank: WorkerContext | None = None
+        self._stop_watching: Callable[[], None] = lambda: None
+
+    def prepare(self) -> None:
+        if self._script is not None:
+            return
+        if (command := CommandFolder.from_env()) is not None and (command.has_launched() or command.running()):
+            self._start = None  # from its first launch on, a command is not restarted
+            return
+        if self._start is None and (start := child.own_start()) is not None:
+            self._start = start
+            return
+
+        if self._start is None:
+            self._start = self._read_invitation()
+            if self._start is None:
+                return
+            child.set_up(replace(self._start, handover=None))
+        # Before the rendezvous, no member can have added a step of this group to the ledger.
+        self._start = replace(self._start, trained_until=child.last_step_of_attempt(self._start))
+
+    def _read_invitation(self) -> WorkerStart | None:
+        try:
+            if trust.why_untrusted(self._invitation):  # the variable may have outlived its job
+                return None
+            start: WorkerStart = pickle.loads(self._invitation.read_bytes())  # noqa: S301 - trusted
+        except FileNotFoundError:
+            return None
+        if env.get("TORCHELASTIC_RUN_ID") not in ("", start.run_id):
+            return None  # a torchrun that zrun has not taken over restarts its ranks by itself
+        return start
+
+    def join(self, reads: list[str]) -> None:
+        """`reads` are the files that the process has read so far."""
+        distributed = sys.modules["torch.distributed"]
+        number = distributed.get_rank()
+        size = distributed.get_world_size()
+        if self._script is not None:
+            self._join_as_script(self._script, number, size)
+        elif self._start is not None:
+            self._join_as_child(self._start, number, size)
+            child.report_reads(self._start, reads)
+
+    def _join_as_script(self, script: RankContext, number: int, size: int) -> None:
+        from zrun.watch.collectives import recorder
+
+        if script.world_size > 1 or size == 1:
+            return
+        if number:
+            if script_children.living_workers():
+                script.warn(f"the script is rank {number} of its group, and not rank 0, so its workers are not watched")
+            return
+        recorder.count_anew(script)
+        script.has_own_peers = True
+        script.note(RankEventKind.JOINED, pid=self.pid, index=0, size=size, name=_rendezvous())
+
+    def _join_as_child(self, start: WorkerStart, number: int, size: int) -> None:
+        env.drop(env.INVITATION)  # the children of a rank only work for it
+        streams = start.spools
+        if self._rank is None:
+            atexit.register(self._end_at_exit)
+        else:
+            streams = self._rank.spools
+            self._stop_watching()
+
+        rank = child.new_context(start, number, size)
+        rank.has_joined = True
+        # This function is in no later stack, so no exception is predicted to end the process.
+        rank.script_caller = Membership.join.__code__
+        self._rank = rank
+        path = Path(env.get(env.SHM_DIR), f"spawned.{self.pid}.{time.monotonic_ns()}")
+        create_heartbeat(path, number, rank.attempt, time.time())
+        rank.heartbeat = HeartbeatWriter(path)
+        rank.enter_phase(Phase.SETUP)
+
+        folder = Path(env.get(env.SPOOL_DIR))
+        admission.forget()
+        rank.note(RankEventKind.JOINED, pid=self.pid, index=number, size=size, name=_rendezvous(), path=path.name)
+        rank.spools = {}
+        if admission.wait(_ADMISSION_S):
+            _connect_output(rank, folder, streams)
+        rank.batch_record = RecordWriter(folder, number)
+        child.install(rank, start, _WATCHING)
+        self._stop_watching = monitoring.start_in_worker(rank, folder)
+
+    def leave(self) -> None:
+        if (rank := self._script or self._rank) is not None:
+            rank.note(RankEventKind.LEFT_GROUP)
+
+    def end(self, error: BaseException | None) -> None:
+        """Report how the process's function or script has ended."""
+        rank = self._rank
+        if rank is None or rank.heartbeat is None or rank.over:
+            return
+        if isinstance(error, SystemExit) and error.code and error.__context__ is not None:
+            error = error.__context__  # mp.spawn exits from its except clause
+        if error is None or isinstance(error, SystemExit):
+            report.send_finished(rank, 0 if error is None else report.exit_code_of(error))
+        else:
+            for link in report.chain(error):
+                hook_frames.remove_from(link)
+            report.send(rank, error, final=True)
+        recorder_of(rank).flush()
+        self._stop_watching()
+
+    def _end_at_exit(self) -> None:
+        # Python leaves an uncaught exception here. Libraries also use the name, for errors that they have handled.
+        error = getattr(sys, "last_value", None)
+        trace = getattr(error, "__traceback__", None)
+        self.end(error if trace is not None and trace.tb_frame.f_back is None else None)
+
+
+def _connect_output(rank: RankContext, folder: Path, streams: dict[int, MarkedStream]) -> None:
+    """Give the rank its own log. A stream that the script has sent elsewhere stays there."""
+    for descriptor, stream in streams.items():
+        if stream.is_connected:
+            with suppress(OSError):
+                output.connect(folder, rank.rank, descriptor)
+                rank.spools[descriptor] = MarkedStream.open(descriptor, inlet_path(folder, rank.rank, descriptor))
+    rank.stderr_spool = spool_path(folder, rank.rank, 2)
+
+
+def _rendezvous() -> str:
+    """Return the port or the file at which the group has met, which tells it from other groups at the same time."""
+    store = sys.modules["torch.distributed.distributed_c10d"]._get_default_store()  # noqa: SLF001 - no public accessor
+    while hasattr(store, "underlying_store"):
+        store = store.underlying_store
+    return str(getattr(store, "port", None) or getattr(store, "path", ""))
