@@ -129,4 +129,4 @@ def test_a_signal_ends_the_ranks_without_a_restart(folder, whom, status):
     command.send_signal(signal.SIGINT if whom == "ctrl-c" else signal.SIGTERM)
     assert folder.finish() == status
     assert len(verdict(folder)["attempts"]) == 1
-    assert "group-1.pt" in folder.output()
+    assert verdict(folder)["script_checkpoint"]["step"] == 20
