@@ -8,6 +8,7 @@ import contextlib
 import json
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -115,6 +116,12 @@ def prepared_process(folder, loop):
         process.wait()
 
 
+def _is_over(processes):
+    """A rank that has lost its peer may wait for long, so the agent ends it."""
+    statuses = [process.poll() for process in processes]
+    return None not in statuses or -signal.SIGKILL in statuses
+
+
 class Job:
     """Its run directory and its output are in `storage`. All else is on the node, where nothing fails."""
 
@@ -146,7 +153,7 @@ class Job:
                 if under_zrun:
                     variables |= self._prepare_rank(rank, plan)
                 processes.append(self._start(plan, variables, under_zrun))
-            until("the ranks end", lambda: None not in [process.poll() for process in processes])
+            until("the ranks end", lambda: _is_over(processes))
         finally:
             for process in processes:
                 process.kill()

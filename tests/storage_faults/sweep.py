@@ -11,6 +11,7 @@ from tests.storage_faults.attempts import NO_FAULT, SAVE_EVERY, Job, Plan, Point
 from zrun.core.states import REQUESTED
 
 _LAST_STEP = 9
+_TRIES_IN_A_RACE = 60
 _COMMIT = re.compile(r"(?:run/checkpoints/step|out/checkpoint)-(\d+)")
 _RANDOM_NAME = re.compile(r"(?<=\.)[0-9a-f]{6,}|(?<=/\.tmp)\w{6}|(?<=displaced-\d-)\w{6}")
 _VARYING = re.compile(
@@ -88,6 +89,7 @@ class Sweep:
         self.users_files = self._add_users_files()
         self.copy = shutil.copytree(self.job.storage, folder / "copy")
 
+        self.missed = []
         self._resumed_well = set()
         """Most faults leave the same files as another one has, and those need no second resume."""
         self.operations = self._run(NO_FAULT).operations[-1]
@@ -136,6 +138,15 @@ class Sweep:
         self.job.cause = self.cause
         return self.job.attempt(self.scenario.swept, point)
 
+    def _run_until_hit(self, point):
+        """Ranks race to create and rename the folders that they share, so some calls occur in only some runs."""
+        for _ in range(_TRIES_IN_A_RACE if self.scenario.ranks > 1 else 1):
+            attempt = self._run(point)
+            if point == NO_FAULT or any(operation.outcome != "ok" for operation in attempt.operations[-1]):
+                return attempt
+        self.missed.append(point)
+        return attempt
+
     def _resume(self, committed):
         """Train past the next timed save, even if the step after `committed` turns out to be saved."""
         last = (committed + 1) // SAVE_EVERY * SAVE_EVERY + SAVE_EVERY
@@ -148,7 +159,7 @@ class Sweep:
 
     def check(self, point):
         """Return a description of what went wrong, or ""."""
-        failing = self._run(point)
+        failing = self._run_until_hit(point)
         problems = list(self._check_failing(failing, point))
 
         if failing.was_refused and "zrun: renamed" in failing.output:
@@ -170,7 +181,7 @@ class Sweep:
         return ""
 
     def _check_failing(self, attempt, point):
-        if point != NO_FAULT and all(operation.outcome == "ok" for operation in attempt.operations[-1]):
+        if point in self.missed:
             yield "the fault was not injected"
         yield from self._check_steps(attempt, self.start)
 
