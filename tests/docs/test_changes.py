@@ -21,7 +21,8 @@ NAMED = {word for code in re.findall(r"`([^`\n]+)`", PAGE) for word in re.split(
 ONLY_OBSERVE = """
     thread-errors cleanup-processes cleanup-collectives shared-memory settings-files launcher-variables servers
     boot-phase steps grad-scaler backward-loss sharded-scaler cuda-graphs data-loader read-times device-reads batch-ids dispatched-batch-ids
-    eval-mode torch-save dcp-save dcp-files dcp-state host-waits device-waits pipeline-stages safetensors-save
+    eval-mode torch-save dcp-save child-saves child-files dcp-files
+    dcp-state host-waits device-waits pipeline-stages safetensors-save
     fsdp1-modules fsdp2-modules
     lightning-steps fabric-save accelerate-save deepspeed deepspeed-loss failed-requests device-monitor gpu-memory
     standby-libraries trainer-steps

@@ -35,7 +35,8 @@ def test_doctor_lists_every_name_and_marks_what_the_job_turns_off(job, capsys):
     assert listed == set(names()) - {"all", "gpu", *Layer}
     off = {one["feature"] for one in features if not one["enabled"]}
     resumes = {"resume-option", "trainer-resume", "trainer-engine", "lightning-resume", "lightning-engine"}
-    assert off == {"checkpoint-tracking", "settings-files", "torch-files", "dcp-files", "safetensors-files", *resumes}
+    saves = {"torch-files", "dcp-files", "safetensors-files", "child-saves", "child-files"}
+    assert off == {"checkpoint-tracking", "settings-files", "early-reads", *saves, *resumes}
     assert main(["doctor", file, "--hooks"]) == Exit.DONE
     lines = capsys.readouterr().out.splitlines()
     assert {"trainer-resume (off)", "safetensors-save"} <= set(lines)

@@ -115,3 +115,14 @@ def test_a_resume_from_an_async_save_continues_its_steps_and_is_verified(make_jo
     starts = [(attempt["first_step"], attempt["resume_verified"]) for attempt in job.verdict["attempts"]]
     assert starts == [(1, None), (21, True)], job.story()
     assert job.verdict["resume_risks"] == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("writer", ["fork", "pool", "early"])
+def test_the_save_of_a_child_process_has_a_step_and_is_handed_back(make_job, writer):
+    job = make_job(f"{SCRIPTS / 'unedited/child_saves.py'} {writer}", nproc=1)
+    assert job.run() == 0, job.story()
+    assert [attempt["first_step"] for attempt in job.verdict["attempts"]] == [1, 21, 41], job.story()
+    assert "resume from the script's checkpoint of step" in job.output()
+    assert job.verdict["resume_risks"] == []
+    assert "cache-" not in job.output()

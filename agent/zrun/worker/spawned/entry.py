@@ -6,7 +6,7 @@ The worker's own sys.path may lack zrun, and may begin with a folder whose files
 import sys
 
 
-def _enter(path: list[str], shadowing_dirs: list[str], start: bytes | None) -> None:
+def _enter(path: list[str], shadowing_dirs: list[str], start: bytes | None, may_save: bool) -> None:
     workers_path = sys.path[:]
     sys.path[:] = path
     try:
@@ -22,6 +22,10 @@ def _enter(path: list[str], shadowing_dirs: list[str], start: bytes | None) -> N
             set_up(pickle.loads(start))  # noqa: S301 - from the parent, like all of the worker's arguments
         if env.get(env.INVITATION):
             joining.watch()
+        if may_save:
+            from zrun.restart.child_saves import spawned
+
+            spawned.watch()
         for folder in shadowing_dirs:
             sys.path.insert(0, folder)
             own_modules.prefer_users_modules()

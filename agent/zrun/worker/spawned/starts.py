@@ -37,7 +37,7 @@ _HELPER_PACKAGES: Final = ("multiprocessing.", "concurrent.", "torch.")
 """Their processes serve a pool, a manager, a loader or a save."""
 _ENTRY: Final = str(Path(__file__).with_name("entry.py"))
 _starting = threading.local()
-"""`worker` is the WorkerStart of the process that this thread is starting. `may_join` is also true for others."""
+"""`worker` is the WorkerStart of the process that this thread is starting. `may_join` and `may_save` are for others."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,11 +64,13 @@ class _Spawner:
         self.invite()
         _starting.worker = start
         _starting.may_join = self._is_inviting and not joining.serves_torch(process)
+        _starting.may_save = start is None and not joining.serves_torch(process) and is_on("child-saves")
         try:
             result = original(process)
         finally:
             _starting.worker = None
             _starting.may_join = False
+            _starting.may_save = False
         if start is not None and (stat := procfs.read_stat(process.pid)) is not None:
             script_children.workers.append(Worker(stat.proc, joining.is_from_torch_spawn(process)))
         return result
@@ -179,9 +181,10 @@ def install_preparation(patches: Patches, rank: RankContext) -> None:
     def preparation_data(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         data = original(*args, **kwargs)
         start = getattr(_starting, "worker", None)
-        if start is not None or getattr(_starting, "may_join", False):
+        may_save = getattr(_starting, "may_save", False)
+        if start is not None or may_save or getattr(_starting, "may_join", False):
             with guard:
-                arguments = own_modules.OWN_PATH, own_modules.shadowing_dirs, start and pickle.dumps(start)
+                arguments = own_modules.OWN_PATH, own_modules.shadowing_dirs, start and pickle.dumps(start), may_save
                 data["zrun"] = _RunsOnUnpickling(arguments)
         return data
 

@@ -480,6 +480,23 @@ _TORCH: Final = (
         (Hook("save", "Reports the phase `save`"),),
     ),
     Feature(
+        "child-saves",
+        ("torch.serialization",),
+        None,
+        "the checkpoints that a rank's child process writes are not seen",
+        (Hook("save", "In a child that multiprocessing has spawned, reports the file that is written"),),
+        needs=("torch-files", "child-files"),
+        layer=Layer.RESTART,
+    ),
+    Feature(
+        "child-files",
+        ("os",),
+        None,
+        "`child-saves` is off",
+        _hooks("open os.rename os.remove shutil.rmtree", "Follows a child that has saved the weights", Kind.AUDIT),
+        layer=Layer.RESTART,
+    ),
+    Feature(
         "dcp-files",
         ("torch.distributed.checkpoint.state_dict_saver",),
         "restart.script_saves.native_files:install_dcp",

@@ -48,6 +48,7 @@ class HeartbeatWriter:
     """Maps an existing heartbeat. Raises OSError or ValueError if it is not one."""
 
     def __init__(self, path: Path) -> None:
+        self.path = path
         with path.open("r+b") as file:
             self._map = mmap.mmap(file.fileno(), d.SIZE)
         magic, version, self.rank, self.attempt, _, _, made = d.HEADER.unpack_from(self._map)

@@ -1,0 +1,65 @@
+"""The rank's side of the saves that its child processes write."""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from zrun.core import env
+from zrun.core.lenient_json import parse_objects
+from zrun.restart.child_saves import description
+from zrun.restart.script_saves.tracker import Tracker
+from zrun.watch.steps.optimizers import optimizer_steps_of
+
+
+class ChildSaves:
+    """Describes the training after its first step, and then passes the children's entries to the ledger's listeners."""
+
+    def __init__(self, tracker: Tracker) -> None:
+        self._tracker = tracker
+        self._inbox: Path | None = None
+        self._bytes_read = 0
+
+    def on_entry(self, entry: dict[str, object]) -> None:
+        rank = self._tracker.rank
+        if entry["event"] != "stepped" or rank.heartbeat is None or not env.get(env.SHM_DIR):
+            return
+
+        inbox = description.path_of(os.getpid()).with_suffix(".inbox")
+        shapes = {tuple(tensor.shape) for group in optimizer_steps_of(rank).optimized() for tensor in group}
+        training = description.Description(
+            attempt=rank.attempt,
+            rank=rank.rank,
+            node_dir=str(self._tracker.ledger.node_dir),
+            heartbeat=str(rank.heartbeat.path),
+            shapes=[list(shape) for shape in shapes],
+            inbox=str(inbox),
+        )
+        with suppress(OSError):  # the shared memory is full, and few scripts have such children
+            inbox.write_bytes(b"")
+            description.write(os.getpid(), training)
+            self._inbox = inbox
+
+    def poll(self, at_boundary: bool) -> None:
+        if not at_boundary or self._inbox is None:
+            return
+        try:
+            has_news = self._inbox.stat().st_size > self._bytes_read
+        except OSError:  # a logout may empty the shared memory
+            return
+        if has_news:
+            with self._tracker.paused():
+                self._pass_on(self._inbox)
+
+    def _pass_on(self, inbox: Path) -> None:
+        with inbox.open("rb") as file:
+            file.seek(self._bytes_read)
+            lines = [line for line in file if line.endswith(b"\n")]
+        self._bytes_read += sum(map(len, lines))
+
+        ledger = self._tracker.ledger
+        entries = list(parse_objects(lines))
+        for entry in entries:
+            for listener in ledger.listeners:
+                listener(entry)
+        for step in sorted({entry["step"] for entry in entries if entry["event"] == "written"}):
+            ledger.append("continued", step=step)
