@@ -17,6 +17,7 @@ from zrun.restart.script_saves.hooks import session_begins
 from zrun.state.audit.session import Audit, NoAudit
 from zrun.state.components import rng
 from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import SAMPLER
 from zrun.state.data.loader import Loader, Share
 from zrun.state.saves.state_saver import StateSaver
 from zrun.state.session import optimizer_settings
@@ -289,7 +290,12 @@ class Loop:
             saver.finish()
             self._reports.flush(wait=True)
             if context.trace is not None:
-                context.trace.record_final_state(self.step, *self.train_state.flatten())
+                shards, values = self.train_state.flatten()
+                if not isinstance(self.train_state.loader, Loader):
+                    # A DataLoader's position names the job and has timings. The drill compares each step's samples.
+                    shards = [shard for shard in shards if not shard.name.startswith(SAMPLER)]
+                    values.pop(SAMPLER, None)
+                context.trace.record_final_state(self.step, shards, values)
         context.enter_phase(Phase.EXIT)
         self._audit.close(failed=error is not None)
 
