@@ -1,7 +1,8 @@
-# A small language model on two ranks of this machine, about two minutes on two slow cores:
+# A small language model, sharded over two ranks of this machine. It takes a few minutes on two cores:
 #   ./zrun launch examples/hybrid/job.yaml
-#   ./zrun launch examples/hybrid/job.yaml --fresh -- --strategy zero3
+#   ./zrun launch examples/hybrid/job.yaml -- --strategy ddp
 name: hybrid
+run: train.py --strategy zero3
+nodes: 1
 nproc_per_node: 2
-run: train.py
 checkpoint: {every: 50 steps}

@@ -11,6 +11,7 @@ Words must be printed as they are shown. A word with a digit may differ, unless 
 
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -29,8 +30,8 @@ WITHIN_S = 240
 
 PART = re.compile(r"^```(?:console|text)\n(?P<block>.*?)^```|^<!-- (?P<event>.*?) -->", re.MULTILINE | re.DOTALL)
 PROMPT = re.compile(r"(?P<machine>\w*)\$ (?P<command>.*)")
-KEEPS_TERMINAL = re.compile(r"zrun (--(?!steps)\S+ (\S+=\S+ )?)*(torchrun|bash) |tail -F ")
-PID = re.compile(r"(?<=kill -KILL )\d+")
+KEEPS_TERMINAL = re.compile(r"zrun (--(?!steps)\S+ (\S+=\S+ )?)*(torchrun|bash|launch) |tail -F ")
+PID = re.compile(r"(?<=kill -(?:KILL|STOP) )\d+")
 
 
 @dataclass
@@ -65,7 +66,8 @@ def line_pattern(line):
     for before, word in zip(["", *words], words, strict=False):
         is_counted = before in {"rank", "attempt"} and word[0].isdigit()
         if "…" in word or (re.search(r"\d", word) and not is_counted):
-            patterns.append(".*?")
+            if patterns[-1:] != [".*?"]:  # several in a row would take exponential time
+                patterns.append(".*?")
         elif before.isdigit() and word.endswith("s"):  # the figure may be 1
             patterns.append(f"{re.escape(word)}?")
         else:
@@ -118,7 +120,8 @@ class Reader:
         self.events = events or {}
         self.terminals = []
         self.kept = {}
-        (folder / "examples").symlink_to(ROOT / "examples")
+        # A job file's run goes beside it.
+        shutil.copytree(ROOT / "examples", folder / "examples", ignore=shutil.ignore_patterns("runs", "outputs"))
         (folder / "terminals").mkdir()
 
     def follow(self, name):
@@ -148,8 +151,9 @@ class Reader:
             assert terminal.process.returncode == 0, step.command
 
     def actual_pid(self, _):
-        """The guides kill only rank 1, whose pid the last `zrun status` has shown."""
-        status = next(one for one in reversed(self.terminals) if one.command == "zrun status")
+        """The guides signal only rank 1, whose pid `zrun status` shows."""
+        status = self.type("zrun status", "")
+        status.wait()
         return re.search(r"^ +1 +\S+ +\w+ +(\d+) ", status.output(), re.MULTILINE)[1]
 
     def type(self, command, machine):

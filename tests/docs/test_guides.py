@@ -1,20 +1,24 @@
 """Follows each guide in docs/guides: runs its commands, and checks the output that it shows."""
 
 import os
+import re
 import signal
 
 import pytest
 from tests.clusters.conftest import slurm  # noqa: F401 - a fixture
+from tests.clusters.test_sharded_example import env  # noqa: F401 - a fixture
 from tests.docs.reader import GUIDES, ROOT, Reader, find_lines, read_steps
 from tests.e2e.hosts.conftest import Hosts
 from tests.e2e.two_agents.conftest import HEAD
+from tests.null_gpu.conftest import null_gpu_env, torch_version  # noqa: F401 - fixtures
 
 ON_ONE_MACHINE = ["first-try.md", "crash.md", "hang.md", "slow-job.md"]
 
 
 def test_every_guide_is_followed_here_and_shows_output():
     pages = sorted(GUIDES.iterdir())
-    assert [page.name for page in pages] == sorted([*ON_ONE_MACHINE, "time-limit.md", "several-nodes.md"])
+    with_own_test = ["session.md", "sharded-job.md", "time-limit.md", "several-nodes.md"]
+    assert [page.name for page in pages] == sorted(ON_ONE_MACHINE + with_own_test)
     assert all(any(step.command and step.shown for step in read_steps(page)) for page in pages)
 
 
@@ -55,6 +59,27 @@ def test_a_guide_works_as_written(guide, tmp_path):
 @pytest.mark.timeout(900)
 def test_the_guide_to_a_time_limit_works_in_a_real_slurm(slurm, tmp_path):  # noqa: F811
     Reader(tmp_path, slurm.env).follow("time-limit.md")
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_the_guide_to_a_sharded_job_works_in_a_real_slurm(env, tmp_path):  # noqa: F811
+    Reader(tmp_path, env).follow("sharded-job.md")
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_the_guide_to_session_ends_with_the_weights_of_torchrun(tmp_path):
+    reader = Reader(tmp_path)
+    reader.follow("session.md")
+
+    script = re.sub(r".*# added\n", "", (ROOT / "examples/epochs/train.py").read_text())
+    (tmp_path / "plain.py").write_text(re.sub(r"run\..*:  # was: (.*)", r"\1:", script))
+    bare = reader.type("torchrun --standalone --nproc-per-node 2 plain.py", "")
+    bare.wait()
+    assert re.search(r"sha256=\w+", bare.output())[0] in reader.terminals[0].output()
 
 
 @pytest.mark.e2e

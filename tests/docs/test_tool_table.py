@@ -1,5 +1,6 @@
 """Checks that the manual says of each tool what `./tests/run --programs` requires of it."""
 
+import re
 from pathlib import Path
 
 from tests.programs.table import format_table
@@ -13,9 +14,6 @@ def test_the_table_of_tools_is_the_generated_one():
     assert f"\n\n{format_table()}\n\n" in PAGE.read_text(), "paste the output of `python -m tests.programs.table`"
 
 
-def test_the_readme_has_each_tool_with_its_source_and_its_result():
-    rows = [line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith("| ")]
-    for tool in TOOLS.values():
-        (row,) = [row for row in rows if tool.title in row]
-        assert ("zrun's state" in row) == (tool.source == "zrun"), tool.title
-        assert row.endswith("| Yes |" if tool.exact_outputs else "| No |"), tool.title
+def test_the_readme_names_only_tools_that_are_tested():
+    names = re.search(r"tools\.md\) such as (.*)\.", (ROOT / "README.md").read_text())[1]
+    assert set(re.split(r", | and ", names)) <= {tool.title for tool in TOOLS.values()}
