@@ -78,9 +78,9 @@ def test_preempted_workers_save_and_resume_as_ranks(make_job):
     job = make_job(str(UNEDITED / "spawns_and_saves.py"), nproc=1)
     launch = job.start()
     job.until("the workers train", (job.folder / "steps.log").exists)
-    job.wait_for_state("RUNNING")
+    job.until("the first step is reported", lambda: "began at step 1" in job.output())
     status = job.zrun("status").stdout
-    assert re.findall(r"^ +([01]) +\S+ +\d+ ", status, re.MULTILINE) == ["0", "1"], status
+    assert re.findall(r"^ +([01]) +\S+ +ok +\d+ ", status, re.MULTILINE) == ["0", "1"], status
     launch.terminate()
     assert job.finish() == 105, job.story()
     saved = torch.load(job.folder / "last.pt")["step"]

@@ -3,9 +3,9 @@
 The last worker exits with a status of its own. With HOW `terminate`, the script ends the workers after their steps.
 """
 
-import probe
+if __name__ == "__main__":  # it examines the main module, which a worker does not have yet
+    import probe
 
-# isort: split
 import os
 import signal
 import subprocess
@@ -19,7 +19,7 @@ import torch.multiprocessing as mp
 
 
 def train(rank, size, how, parent):
-    dist.init_process_group("gloo", f"file://{probe.ROOT}/store-{how}", rank=rank, world_size=size)
+    dist.init_process_group("gloo", f"file://{os.environ['SIDE_ROOT']}/store-{how}", rank=rank, world_size=size)
     torch.manual_seed(0)
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
     optimizer = torch.optim.AdamW(model.parameters())
