@@ -126,3 +126,10 @@ def test_the_save_of_a_child_process_has_a_step_and_is_handed_back(make_job, wri
     assert "resume from the script's checkpoint of step" in job.output()
     assert job.verdict["resume_risks"] == []
     assert "cache-" not in job.output()
+
+
+@pytest.mark.long
+def test_a_child_process_keeps_the_checkpoint_that_a_restart_has_not_loaded(make_job):
+    job = make_job(f"{SCRIPTS / 'unedited/child_saves.py'} fork", nproc=1, restart="max_restarts: 1")
+    job.run("--set", "checkpoint.resume=never")
+    assert [path.name for path in job.folder.glob("runs/*/preserved/**/*.pt")] == ["step-20.pt"], job.story()

@@ -17,9 +17,9 @@ from zrun.formats.script_saves.file_types import Holds
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.child_saves import description
 from zrun.restart.child_saves.description import Description
-from zrun.restart.child_saves.spawned import GUARD
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.file_events import Operation, real_path
+from zrun.watch.guard import Guard
 
 _MAX_FILES_BEFORE_WEIGHTS: Final = 8
 
@@ -31,8 +31,9 @@ class _Writer:
     and the next save begins when the weights or the optimizer are written again.
     """
 
-    def __init__(self, training: Description) -> None:
+    def __init__(self, training: Description, guard: Guard) -> None:
         self.has_saved_weights = False
+        self._guard = guard
         self._training = training
         self._shapes = {tuple(shape) for shape in training.shapes}
         self._ledger = Ledger(Path(training.node_dir), training.attempt, training.rank)
@@ -57,7 +58,7 @@ class _Writer:
         if Holds.WEIGHTS in holds and not self.has_saved_weights:
             self.has_saved_weights = True
             if follower := patches.acquire("child-files"):
-                follower.listen(GUARD.wrap(self._audit))
+                follower.listen(self._guard.wrap(self._audit))
         while self.has_saved_weights and self._waiting:
             self._ledger.append("written", step=self._step, setup=False, save=None, **self._waiting.popleft())
 
@@ -115,22 +116,21 @@ _writers: dict[int, _Writer] = {}
 """By pid, because a fork copies it."""
 
 
-def report_save(value: object, file: object) -> None:
-    """Call before a `torch.save`, in a process that may be a rank's child."""
-    if GUARD.disabled:
+def report_save(value: object, file: object, guard: Guard) -> None:
+    """Call under the `guard` before a `torch.save`, in a process that may be a rank's child."""
+    writer = _find_writer(guard)
+    if writer is None:
         return
-    with GUARD:
-        path = real_path(file) or real_path(getattr(file, "name", None))
-        writer = _find_writer() if path is not None else None
-        if writer is None or path is None or path.suffix == ".distcp":  # `async_save` is followed in the rank
-            return
+    path = real_path(file) or real_path(getattr(file, "name", None))
+    if path is None or path.suffix == ".distcp":  # `async_save` is followed in the rank
+        return
 
-        writer.saving(value, path)
-        if writer.has_saved_weights and (tracker := hooks.installed()) is not None:
-            tracker.rank.child = True  # it was started before the training, and so was taken for a worker that trains
+    writer.saving(value, path)
+    if writer.has_saved_weights and (tracker := hooks.installed()) is not None:
+        tracker.rank.child = True  # it was started before the training, and so was taken for a worker that trains
 
 
-def _find_writer() -> _Writer | None:
+def _find_writer(guard: Guard) -> _Writer | None:
     """Return None in a process that trains or loads data, and if the parent does not train."""
     if _trains_itself():
         return None
@@ -145,7 +145,7 @@ def _find_writer() -> _Writer | None:
     if sys.modules["torch.utils.data"].get_worker_info():
         return None
 
-    _writers[os.getpid()] = _Writer(training)
+    _writers[os.getpid()] = _Writer(training, guard)
     return _writers[os.getpid()]
 
 

@@ -16,7 +16,6 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.storage import reads
 from zrun.formats.script_saves.file_types import kind_of_name
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.child_saves.parent import ChildSaves
 from zrun.restart.script_saves import own_errors, shield
 from zrun.restart.script_saves.announcements import Announcer
 from zrun.restart.script_saves.extra_saves import extra_saves_of
@@ -79,9 +78,6 @@ def _install(patches: Patches, rank: RankContext) -> None:
         rank.step_listeners.append(tracker.step_counted)
         training_of(rank).update_listeners.append(tracker.before_update)
         rank.pollers.extend((tracker.open_save.poll, tracker.appends.poll))
-        child_saves = ChildSaves(tracker)
-        ledger.listeners.append(child_saves.on_entry)
-        rank.pollers.append(child_saves.poll)
         extras = extra_saves_of(rank)
         extras.untracked = tracker.paused
         extras.file_listeners = tracker.listeners

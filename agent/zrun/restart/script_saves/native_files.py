@@ -6,10 +6,9 @@ from functools import partial
 from typing import Any
 
 from zrun.core.hooks import dynamo
-from zrun.core.hooks.patches import Patches, is_on
+from zrun.core.hooks.patches import Patches
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.file_types import Kind
-from zrun.restart.child_saves import writer
 from zrun.restart.script_saves import hooks, room
 from zrun.restart.script_saves.archives import Archives
 from zrun.restart.script_saves.file_events import FileEvent, Operation, real_path
@@ -62,10 +61,6 @@ def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, *
     write = partial(original, *args, **kwargs)
     if isinstance(file, str | os.PathLike):
         write = partial(room.retrying, write, file)
-
-    owner = hooks.installed()
-    if owner is not None and (owner.rank.child or owner.rank.spawned) and is_on("child-saves"):
-        writer.report_save(value, file)
 
     tracker = hooks.current()
     if tracker is None:

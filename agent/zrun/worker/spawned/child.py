@@ -36,6 +36,7 @@ _FEATURES: Final = (
     "grad-scaler",
     "dcp-state",
     "torch-files",
+    "child-saves",
     "dcp-files",
     "torch-save",
     "safetensors-files",

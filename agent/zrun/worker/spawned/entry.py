@@ -23,9 +23,9 @@ def _enter(path: list[str], shadowing_dirs: list[str], start: bytes | None, may_
         if env.get(env.INVITATION):
             joining.watch()
         if may_save:
-            from zrun.restart.child_saves import spawned
+            from zrun.restart.child_saves.hooks import install_in_spawned_child
 
-            spawned.watch()
+            install_in_spawned_child()
         for folder in shadowing_dirs:
             sys.path.insert(0, folder)
             own_modules.prefer_users_modules()

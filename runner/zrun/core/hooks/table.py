@@ -482,9 +482,9 @@ _TORCH: Final = (
     Feature(
         "child-saves",
         ("torch.serialization",),
-        None,
+        "restart.child_saves.hooks:install",
         "the checkpoints that a rank's child process writes are not seen",
-        (Hook("save", "In a child that multiprocessing has spawned, reports the file that is written"),),
+        (Hook("save", "In a rank's child process, reports the file that is written"),),
         needs=("torch-files", "child-files"),
         layer=Layer.RESTART,
     ),
