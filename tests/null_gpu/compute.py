@@ -128,6 +128,10 @@ def _compute(operator, device, args, kwargs):
     return _map(to_device, operator(*args, **kwargs))  # raises if the operator has no CPU kernel
 
 
+def _is_blocking_read(target, source, non_blocking=False):
+    return target.is_cpu and source.is_cuda and not non_blocking
+
+
 def _replace_kernel(operator, name):
     cuda_kernel = torch.library.get_kernel(operator, "CUDA")
     is_random = torch.Tag.nondeterministic_seeded in operator.tags
@@ -144,6 +148,9 @@ def _replace_kernel(operator, name):
             devices = {argument.device for argument in arguments if isinstance(argument, torch.Tensor)}
             if len(devices) > 1:
                 if name in _COPIES:  # a transfer: asynchronous with pinned memory, and at the link's rate
+                    if name == "copy_" and _is_blocking_read(*args, **kwargs):
+                        # On CUDA, this wait releases the GIL. call_boxed would hold it, and stop zrun's threads.
+                        torch.cuda.current_stream(args[1].device).synchronize()
                     return cuda_kernel.call_boxed(keys, *args, **kwargs)
                 _check_devices(cuda_kernel, keys, args, kwargs)
 
