@@ -94,7 +94,7 @@ class _Envelope:
 
 def serve(setup: Setup, loop: Callable[..., None], arguments: list[Any]) -> None:
     """Run torch's worker `loop` with its `arguments`."""
-    worker = _Worker(setup)
+    worker = _ReportingWorker(setup)
     stand_ins = {
         id(setup.requests): _Queue(setup.requests, get=worker.get),
         id(setup.answers): _Queue(setup.answers, put=worker.put),
@@ -113,7 +113,7 @@ class _Queue:
         return getattr(self._queue, name)
 
 
-class _Worker:
+class _ReportingWorker:
     """Sees each request before torch's loop does, and each answer after it.
 
     A Restore becomes a list of steps, which `get` works off before it takes the next request from the rank. A step
