@@ -89,6 +89,32 @@ def test_accelerates_shard_of_a_stream(said):
     assert (said.seeks(), said.risks) == (3, []), said.log
 
 
+class RewindsForEachEpoch(Rows):
+    epoch = 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+        self.place["row"] = 0
+
+    def sample(self, worker):
+        return 1000 * self.epoch + self.place["row"]
+
+
+@pytest.mark.parametrize("dispatches", [False, True])
+@pytest.mark.parametrize("epoch", [0, 3])
+def test_accelerate_sets_the_epoch_before_the_seek_and_not_after_it(dispatches, epoch, said):
+    from accelerate.data_loader import prepare_data_loader
+
+    def make():
+        loader = DataLoader(RewindsForEachEpoch([100]), 2)
+        loader = prepare_data_loader(loader, "cpu", put_on_device=True, dispatch_batches=dispatches)
+        loader.iteration = epoch
+        return loader
+
+    assert interrupted(make, [(0, 25), (0, 41)], iterate=iter) == undisturbed(make)
+    assert (said.seeks(), said.risks) == (2, []), said.log
+
+
 @pytest.fixture
 def lit_stream(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(build_cache.installed("litdata", Path(__file__).with_name("litdata.txt")))

@@ -18,6 +18,7 @@ from zrun.core.hooks.patches import acquire
 from zrun.core.strings.formatting import format_duration
 from zrun.restart.verify.results import Risk
 from zrun.state.data.sampler_state import has_state_dict
+from zrun.state.loaders import dispatch
 from zrun.state.loaders.loader_cursor import LoaderCursor, Reading
 from zrun.state.loaders.loader_workers import base_of
 from zrun.state.loaders.outcome import Quality, SeekOutcome, combine, keeps_seek
@@ -157,6 +158,9 @@ class Cursor:
         is_kept = keeps_seek(self.outcome, strict=self._rank.settings.strict)
         if not is_kept:
             self._return_to_start(pairs, reset, reading)
+        elif self._patches is not None:
+            for loader in self.loaders:
+                dispatch.omit_set_epoch(loader, self._patches)
         if unread and pairs:
             self._report(unread, is_kept=is_kept)
         if not has_begun:

@@ -5,6 +5,7 @@ from typing import Any, Final
 
 import torch
 
+from zrun.core.hooks.patches import Patches, acquire
 from zrun.state.marks import packing
 from zrun.watch.objects.digests import leaves
 
@@ -36,6 +37,23 @@ def reads_per_batch(loader: Any, base: Any) -> int | None:
     if loader.split_batches or getattr(loader, "submesh_tp", None):
         return 1
     return int(loader.state.num_processes)
+
+
+def _sets_epoch(loader: Any) -> bool:
+    return is_dispatcher(loader) or _is_accelerates(loader, "DataLoaderShard")
+
+
+def set_epoch(loader: Any) -> None:
+    """Tell the stream its epoch, as the wrapper does at the start of its pass."""
+    if _sets_epoch(loader):
+        loader.set_epoch(loader.iteration)
+
+
+def omit_set_epoch(loader: Any, lifetime: Patches) -> None:
+    """Leave out the wrapper's own call until `lifetime` is removed, because it may return a stream to its start."""
+    if _sets_epoch(loader) and (patches := acquire("stream-epoch")) is not None:
+        patches.around(f"{type(loader).__name__}.set_epoch", lambda _original, _epoch: None, on=loader)
+        lifetime.on_remove(patches.remove)
 
 
 class Padding:

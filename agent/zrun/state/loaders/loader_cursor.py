@@ -40,6 +40,7 @@ class LoaderCursor:
         self.base = base
         self.name = type(getattr(base, "dataset", base)).__name__
         self.track: Track | None = None
+        self._loader = loader
         self._patches = patches
         self._guard = Guard("the data cursor", current_rank().warn)
         self._workers: int = base.num_workers if isinstance(base, DataLoader) else 0
@@ -189,6 +190,8 @@ class LoaderCursor:
 
     def seek(self, saved: Mapping[str, Any], unread: int, reading: Reading) -> SeekOutcome:
         """Try to start a pass after `unread` batches of the framework. Call `undo` unless that pass is used."""
+        if not self._source.obstacle:
+            dispatch.set_epoch(self._loader)
         if not self._reads:
             return SeekOutcome(Quality.IDLE)
         target = unread * self._reads

@@ -1157,6 +1157,18 @@ _ON_REQUEST: Final = (
         layer=Layer.STATE,
     ),
     Feature(
+        "stream-epoch",
+        ("accelerate.data_loader",),
+        None,
+        "Accelerate calls a stream's `set_epoch()` after a seek, which may undo the seek",
+        _hooks(
+            "DataLoaderShard.set_epoch DataLoaderDispatcher.set_epoch",
+            "Leaves out the call that zrun has made before a seek",
+            Kind.INSTANCE,
+        ),
+        layer=Layer.STATE,
+    ),
+    Feature(
         "loop-capture",
         ("torch",),
         None,
