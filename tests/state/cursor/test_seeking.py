@@ -209,6 +209,17 @@ def test_a_short_epoch_is_read_again_after_a_failed_check(kind, reason, options,
     assert said.risks == []
 
 
+def test_batches_that_all_look_alike_confirm_no_seek(said):
+    class Tagged(LosesItsBuffer):
+        def __iter__(self):
+            for row in super().__iter__():
+                yield {"graph": SimpleNamespace(row=row), "source": "web"}
+
+    make = partial(loader_of, Tagged)
+    assert interrupted(make, [(0, 30)]) == undisturbed(make)
+    assert ["cannot compare" in line for line in said.log] == [True]
+
+
 @pytest.mark.parametrize("strict", [False, True])
 def test_a_long_epoch_keeps_the_seek_unless_the_job_is_strict(strict, said, monkeypatch):
     monkeypatch.setattr(loader_cursor, "time", SimpleNamespace(monotonic=partial(next, itertools.count(0, 5))))

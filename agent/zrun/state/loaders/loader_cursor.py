@@ -289,7 +289,10 @@ class LoaderCursor:
             return SeekOutcome(
                 Quality.DOUBTFUL, f"after load_state_dict(), {self.name} yields other batches than before"
             )
-        if matches:
+
+        # A constant, such as a tag, may be all that zrun can read of the batches. It would match at any position.
+        are_alike = mark.position > 0 and len({*saved["first_digests"], *expected.values()}) == 1
+        if matches and not are_alike:
             return SeekOutcome(Quality.EXACT)
         if self._source.has_own_state:
             return SeekOutcome(Quality.TRUSTED)
