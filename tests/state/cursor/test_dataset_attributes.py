@@ -1,13 +1,17 @@
 """A dataset's changed attributes are restored, or else listed as missing in advance."""
 
 import io
+import random
 from functools import partial
 
 import pytest
 import torch
 from tests.state.cursor.loops import attempt, interrupted, undisturbed
-from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset
+from torch.utils.data import ChainDataset, DataLoader, Dataset, IterableDataset, Subset
 
+from zrun.state.loaders.cursor import Cursor
+from zrun.state.loaders.reading import EpochReader
+from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
 from zrun.watch.steps.training import training_of
 
@@ -92,3 +96,34 @@ def test_the_batches_are_those_of_an_uninterrupted_run(create, left_out, said):
 def test_a_counter_in_workers_is_listed_before_any_resume():
     attempt(partial(DataLoader, OwnCursor(), num_workers=1), stop=(0, 5))
     assert missing() == ["OwnCursor.cursor in the loader's workers"]
+
+
+class Shuffled(IterableDataset):
+    def __init__(self):
+        self.generator = random.Random(0)
+
+    def __iter__(self):
+        rows = list(range(20))
+        while rows:
+            yield rows.pop(self.generator.randrange(len(rows)))
+
+
+@pytest.mark.parametrize("create", [CountsPasses, Shuffled, lambda: ChainDataset([Shuffled()])])
+def test_a_stream_that_all_ranks_share_keeps_its_order_on_other_ranks(create, monkeypatch):
+    def make():
+        return DataLoader(create())
+
+    _, saved = attempt(make, stop=(1, 10))
+    monkeypatch.setattr(current_rank(), "world_size", 3)
+    loader = make()
+    reader = EpochReader(Guard("reader", pytest.fail), loader, cursor=Cursor([loader]))
+    reader.load_state_dict(saved["reader"])
+    reader.move_to(9)
+    reader.share_order()
+    reader.prepare(1)
+    reader.begin_epoch()
+
+    batches = iter(loader)
+    reader.seek()
+    reader.replay(batches, by_index=False)
+    assert list(map(repr, batches)) == [batch for batch, _ in undisturbed(make)[20 + 9 :]]

@@ -294,9 +294,7 @@ class ManagedLoop:
         batches = saved.position["batches"]
         if self._resizer.is_resized:
             batches = self._resizer.position.batches
-            self._reader.move_to(batches)
-            if self._resizer.keeps_order:
-                self._reader.share_order()
+            self._move_reader(batches)
         self._reader.prepare(self._epoch + 1)
         # Trainer would skip more if a stream has ended in the middle of the last step's accumulation.
         if self._same_batches(saved) and self._skip >= batches > 0:
@@ -311,6 +309,11 @@ class ManagedLoop:
             )
         elif rank.rank == 0 and self.trainer.args.ignore_data_skip:
             rank.warn("ignore_data_skip=True: a resumed epoch restarts at its first batch")
+
+    def _move_reader(self, batches: int) -> None:
+        self._reader.move_to(batches)
+        if self._resizer.keeps_order:
+            self._reader.share_order()
 
     def _seek_from_checkpoint(self) -> None:
         """After Trainer has loaded its own checkpoint, use the position that `framework_saves` has kept."""
@@ -344,7 +347,7 @@ class ManagedLoop:
             self._reader.load_state_dict(self._kept_position)
             self._kept_position = None
             if self._resizer.is_resized:
-                self._reader.move_to(self._skip)
+                self._move_reader(self._skip)
             self._reader.prepare(self._epoch)
             self._reader.begin_epoch()
         return dataloader

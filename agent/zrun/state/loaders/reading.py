@@ -31,6 +31,7 @@ from zrun.state.loaders.epoch_order import EpochOrder
 from zrun.state.loaders.loader_workers import OtherLoaders, TrainingWorkers, base_of, undescribed
 from zrun.state.loaders.outcome import Quality
 from zrun.state.loaders.progress import RereadProgress, rereading
+from zrun.state.loaders.sources import is_stream
 from zrun.watch.guard import Guard
 from zrun.watch.objects import digests
 from zrun.watch.objects.global_states import current_states
@@ -133,9 +134,22 @@ class EpochReader:
             self._restored |= {"batches": batches, "recent": [], "digest": None}
 
     def share_order(self) -> None:
-        """Restore the samplers although other ranks have saved them, because all ranks deal out one order."""
-        if self._restored is not None and self._restored.get("order"):
-            self._restored["order"]["layout"][0] = current_rank().world_size
+        """Restore the samplers and streams although other ranks have saved them: all ranks deal out one order."""
+        saved = self._restored
+        if saved is None:
+            return
+        ranks = current_rank().world_size
+        if saved.get("order"):
+            saved["order"]["layout"][0] = ranks
+
+        if saved.get("datasets") and all(is_stream(workers.loader) for workers in self._workers):
+            old_prefix = f"nested.{saved['datasets']['layout'][0]}."
+            saved["datasets"]["layout"][0] = ranks
+            record = saved["start"] or saved
+            states = record["own"].items()
+            record["own"] = {path.replace(old_prefix, f"nested.{ranks}.", 1): state for path, state in states}
+            if saved["start"] is not None:
+                saved["own"] = {}  # these belong to the old position, and the reads up to the new one set them
 
     def forget(self) -> None:
         """Do not return to the restored position, because the framework has chosen another."""
