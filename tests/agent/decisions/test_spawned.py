@@ -150,3 +150,11 @@ def test_the_training_is_reported_and_not_a_server_beside_it(play):
     assert pids(play) == [200, 201]
     play.say(script(completed=1))
     assert pids(play) == [100]
+
+
+def test_trained_ranks_may_rest_while_the_script_waits_for_a_later_group(play):
+    play.say(e.MemberJoined(2, "other", 1, 0, 300), members(NO_STEP, group=2), script(Flag.AWAITS_CHILDREN))
+    assert pids(play) == [200, 201]
+    assert play.machine.state.record.spawned.is_idle
+    play.say(e.MemberExited(e.RankExited(0, 300, 0, None, 1000.0, [])))
+    assert not play.machine.state.record.spawned.is_idle

@@ -151,6 +151,7 @@ def drive_groups(state: NodeState) -> None:
     """Decide whether a group of the script's own ranks has failed (spawned.py), and forget those that are over."""
     record = state.record
     for group in list(record.groups):
+        group.has_successor = any(other.number > group.number and other.ended_at is None for other in record.groups)
         if group.is_complete and not group.has_failed:
             group.has_failed = _has_failed(state, group)
         has_expired = state.doing in ACTIVE_STATES and group.has_expired(state.now)

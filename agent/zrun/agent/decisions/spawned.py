@@ -51,6 +51,8 @@ class SpawnedGroup:
     """When the script last started a command."""
     has_failed: bool = False
     """The members' ends explain that of the attempt."""
+    has_successor: bool = False
+    """A later group is running, such as an evaluation's. The script may be waiting for that one."""
 
     @property
     def is_complete(self) -> bool:
@@ -130,7 +132,7 @@ class SpawnedGroup:
             return False
         if not all(map(last_step, self.members.values())):
             return not (self.includes_script and last_step(self.script) and _is_waiting(self.script))
-        if self._holds_up_script:
+        if self.includes_script or (self._holds_up_script and not self.has_successor):
             return False
         is_held = any(_is_waiting(member) or Flag.IN_LOADER in member.flags for member in active)
         return len(active) < self.size or not is_held

@@ -12,14 +12,17 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
+from types import FrameType
 from typing import Final
 
 from zrun.core import env
 from zrun.core.command.processes import JOIN_S
 from zrun.core.host import procfs, syscalls
 from zrun.core.host.procfs import PROC, Proc, list_or_empty, read_or_empty
-from zrun.core.ipc.events import has_spawned_group
+from zrun.core.ipc.events import admission_path, has_spawned_group
 from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
@@ -114,11 +117,11 @@ class ScriptChildren:
         self._rank.warn(_NO_GROUP if may_join else _WARNING)
 
     def poll_wait(self, at_boundary: bool) -> None:
-        """Show whether the script is blocked on its children, in which case it cannot give them work."""
+        """Show whether the script is blocked on its ranks, in which case it cannot give them work."""
         if at_boundary or time.monotonic() < self._next_wait_look or not env.get(env.INVITATION):
             return
         self._next_wait_look = time.monotonic() + _INTERVAL_S
-        if has_spawned_group() and _main_thread_calls() & _WAITS:
+        if has_spawned_group() and _awaits_rank():
             self._rank.raise_flag(Flag.AWAITS_CHILDREN)
         else:
             self._rank.lower_flag(Flag.AWAITS_CHILDREN)
@@ -165,12 +168,38 @@ def _trains_itself(rank: RankContext) -> bool:
     return bool(rank.heartbeat.completed()) and not (workers and _TORCH_JOIN in _main_thread_calls())
 
 
+def _awaits_rank() -> bool:
+    """Whether the main thread waits for the end of a rank, or of a process that has started one."""
+    pids: list[int] = []
+    for frame in _main_thread_frames():
+        if _call_of(frame) not in _WAITS:
+            continue
+        with suppress(KeyError, ValueError):  # the call has returned, and the process may be closed
+            awaited = frame.f_locals["self"]
+            pids += awaited.pids() if _call_of(frame) == _TORCH_JOIN else [awaited.pid]
+
+    folder = Path(env.get(env.SPOOL_DIR))
+
+    def is_rank(pid: int) -> bool:
+        return admission_path(folder, pid).exists()
+
+    return any(is_rank(pid) or any(map(is_rank, procfs.descendants(pid))) for pid in pids)
+
+
 def _main_thread_calls() -> set[tuple[str | None, str]]:
+    return set(map(_call_of, _main_thread_frames()))
+
+
+def _call_of(frame: FrameType) -> tuple[str | None, str]:
+    return frame.f_globals.get("__name__"), frame.f_code.co_name
+
+
+def _main_thread_frames() -> list[FrameType]:
     if threading.current_thread() is threading.main_thread():
         frame = sys._getframe()  # noqa: SLF001 - a signal handler must not read the frames of other threads
     else:
         frame = sys._current_frames().get(threading.main_thread().ident or 0)  # type: ignore[assignment]  # noqa: SLF001
-    return {(one.f_globals.get("__name__"), one.f_code.co_name) for one, _ in traceback.walk_stack(frame)}
+    return [caller for caller, _ in traceback.walk_stack(frame)]
 
 
 def _training_children() -> list[Proc]:

@@ -197,7 +197,7 @@ class Flag(IntFlag):
     UNWATCHED = 65536
     """The rank has left its work to child processes or to another program. Unlike REPLACED, it stays raised."""
     AWAITS_CHILDREN = 1 << 20
-    """The script is blocked until a child process ends."""
+    """The script is blocked until one of its own ranks ends, or a process that has started one."""
 
 
 OPS: Final = (
