@@ -94,7 +94,9 @@ class _Process:
 
     def _wrap_run(self, bootstrap: Any) -> None:
         """Learn how a Process's function ends, since multiprocessing only prints its error."""
-        process = bootstrap.__self__
+        process = getattr(bootstrap, "__self__", None)
+        if process is None:  # looked up on the class
+            return
         if "run" in vars(process) or not env.get(env.INVITATION) or serves_torch(process):
             return
 
@@ -144,5 +146,6 @@ def is_from_torch_spawn(process: Any) -> bool:
 
 
 def serves_torch(process: Any) -> bool:
-    """Whether the process works for a loader or a save."""
-    return module_of(process).startswith("torch.") and not is_from_torch_spawn(process)
+    """Whether the process works for a loader or for `async_save`. One that runs `torch.save` is the script's."""
+    module = module_of(process)
+    return module.startswith("torch.") and module != "torch.serialization" and not is_from_torch_spawn(process)
