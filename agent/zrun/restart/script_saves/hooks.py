@@ -13,6 +13,7 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.errors import UnreadableError
 from zrun.core.hooks.patches import Patches
+from zrun.core.ipc.heartbeat import Flag
 from zrun.core.storage import reads
 from zrun.formats.script_saves.file_types import kind_of_name
 from zrun.formats.script_saves.ledger import Ledger
@@ -34,6 +35,10 @@ _OF_ENTRIES: Final = {
     "os.remove": Operation.REMOVE,
     "shutil.rmtree": Operation.REMOVE_TREE,
 }
+_SESSION_UNWATCHED: Final = (
+    "this Session runs in a process that the script has started, so its steps and hangs are not watched. "
+    "Remove the spawn, and pass --nproc-per-node to zrun"
+)
 _installed: list[Tracker] = []
 
 
@@ -99,6 +104,9 @@ def session_begins() -> None:
             tracker.ledger.append("session")
         if tracker.rank.spawned:  # the Session has another context, and its files are not the script's
             training_of(tracker.rank).use_session()
+            tracker.rank.raise_flag(Flag.REPLACED)  # nor do its steps and phases reach this heartbeat
+            if tracker.rank.rank == 0:
+                tracker.rank.warn(_SESSION_UNWATCHED)
 
 
 def workers_have_stepped() -> bool:
