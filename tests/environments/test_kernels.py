@@ -42,8 +42,8 @@ from zrun.core.host import syscalls
 
 MemoryFiles().make([3])
 files = zrun.core.ipc.snapshots.list_snapshot_files("/proc/self/fd")[3]
-assert files.keys() == set(memory_files.KINDS)
-path = Path(files[memory_files.KINDS[0]])
+assert files.keys() == set(memory_files.SNAPSHOT_SLOTS)
+path = Path(files[memory_files.SNAPSHOT_SLOTS[0]])
 path.write_bytes(b"state")
 handle = os.open(path, os.O_RDWR)
 syscalls.resize_for_mapping(handle, 6)
