@@ -215,6 +215,9 @@ def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
             return f"{others} {verb} {place}; {who} missing{each}"
         case "not-arrived" | "behind" if waiting and all(s.row.meeting for s in waiting):
             return f"{others} waiting; {who} missing{each}"
+        case "behind" if place and culprits[0].inside and RowFlag.GIL_HELD in culprits[0].row.flags:
+            # Without the GIL, the rank cannot record that it has left its last collective.
+            return f"{others} in {place}; {who} missing{each}"
         case "behind" if place and culprits[0].inside:
             return f"{others} in {place}; {who} still in {culprits[0].place}{each}"
         case "device-stuck" if all(s.row.meeting for s in waiting):
