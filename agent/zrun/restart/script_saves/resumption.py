@@ -115,6 +115,10 @@ class Resumption:
         found = [file.save for path, file in self._earlier.items() if file.save and path.is_relative_to(checkpoint)]
         self._verifier.expect(self._resume(str(checkpoint), found[-1:], by_zrun=True, reload=reload))
 
+        # The checkpoint of a script's later training has only that training's steps, and the ledger has the job's.
+        if found and 0 < self._training.step < found[-1].step and self._handover.is_shared(found[-1].attempt):
+            self._training.continue_after(found[-1].step)
+
     def resumed_elsewhere(self) -> None:
         self._resumed = True
         self._is_restored_by_zrun = True
