@@ -1,6 +1,7 @@
 """Decides whether an attempt has resumed from a checkpoint that the script wrote, or has started over."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -113,11 +114,13 @@ class Resumption:
 
     def expect(self, checkpoint: Path, reload: Reload | None) -> None:
         found = [file.save for path, file in self._earlier.items() if file.save and path.is_relative_to(checkpoint)]
-        self._verifier.expect(self._resume(str(checkpoint), found[-1:], by_zrun=True, reload=reload))
+        resume = self._resume(str(checkpoint), found[-1:], by_zrun=True, reload=reload)
 
         # The checkpoint of a script's later training has only that training's steps, and the ledger has the job's.
         if found and 0 < self._training.step < found[-1].step and self._handover.is_shared(found[-1].attempt):
             self._training.continue_after(found[-1].step)
+            resume = replace(resume, of_later_training=True)
+        self._verifier.expect(resume)
 
     def resumed_elsewhere(self) -> None:
         self._resumed = True

@@ -59,6 +59,8 @@ class Resume:
     """All ranks see the same references, so they can repair weights and continue the step count alike."""
     after_warm_up: bool = False
     """The script had taken steps before it loaded the checkpoint."""
+    of_later_training: bool = False
+    """The script has several trainings, so the records of the next steps may be those of another one."""
 
 
 class Verifier:
@@ -417,7 +419,7 @@ class Verifier:
                     reference.optimizer, stepped, is_own=is_own, has_final_rates=reference.continued
                 )
             )
-        if self._training.step == save.step and not self.has_other_steps:
+        if self._training.step == save.step and not resume.of_later_training and not self.has_other_steps:
             self.repeats = self._repeats_after(save, reference, is_as_saved=self._rank.count_risks() == risks)
 
     def _repeats_after(self, save: SaveId, reference: Reference, *, is_as_saved: bool) -> RepeatedSteps:
