@@ -72,7 +72,7 @@ def test_a_bug_gets_advice_instead_of_a_resume_command(tmp_path, open_page, monk
     monkeypatch.setattr(stage, "SAVE_STEPS", stage.TOTAL)  # with a checkpoint, the advice would go on to a resume
     with closing(stage.Show(tmp_path, sizes=(2,))) as show:
         page = open_page(show.begin(), f"#/{show.job}")
-        place = {"where": "<b>data</b>.py:10", "traceback": '  File "/work/<b>data</b>.py", line 10, in read\n'}
+        place = {"where": "<b>data</b>.py:10", "traceback": '  File "/project/<b>data</b>.py", line 10, in read\n'}
         show.fault(lambda *at: replace(stage.raised(*at), exception="TypeError", **place), 1)
         expect(page.locator(".actions")).to_contain_text("Next fix the error at <b>data</b>.py:10")
         expect(page.locator(".actions")).not_to_contain_text("zrun resume")

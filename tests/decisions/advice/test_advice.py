@@ -269,7 +269,7 @@ def test_every_field_of_the_table_is_one_that_the_evidence_supplies():
     }
 
 
-CALLER = '  File "/work/train.py", line 10, in main\n    call()\n'
+CALLER = '  File "/project/train.py", line 10, in main\n    call()\n'
 
 
 @pytest.mark.parametrize(
@@ -277,7 +277,7 @@ CALLER = '  File "/work/train.py", line 10, in main\n    call()\n'
     [
         (raised(1, traceback=CALLER), True),
         (raised(1, traceback=f'{CALLER}  File "/usr/lib/python3.11/pathlib.py", line 3, in open\n'), True),
-        (raised(1, "SyntaxError", traceback='  File "/work/train.py", line 10\n    x =\n'), True),
+        (raised(1, "SyntaxError", traceback='  File "/project/train.py", line 10\n    x =\n'), True),
         (raised(1, traceback=f'{CALLER}  File "/env/site-packages/torch/c10d.py", line 3, in init\n'), False),
         (raised(1, traceback=CALLER, where="train.py:14", noticed="was still handling ValueError"), False),
         (raised(1, "RuntimeError", traceback=CALLER, code="device-error"), False),

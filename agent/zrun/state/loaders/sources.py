@@ -206,7 +206,7 @@ class _Backup:
         streams = stream_state.nested_streams(owner).values()
         self._attributes = [(stream, dict(vars(stream))) for stream in streams]
 
-        # A DataLoader begins each pass anew, and its state_dict() may start workers.
+        # A DataLoader starts each pass from its beginning, and its state_dict() may start workers.
         self._state = StreamState(owner.dataset if isinstance(owner, DataLoader) else owner, stream_state.LOADER_MIB)
         self._part = self._state.take({}).part
 
