@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from zrun.launch.identity.reading import Reader
-from zrun.launch.identity.values import Identity
+from zrun.launch.identity.values import Identity, Value
 from zrun.launch.identity.variables import counting
 
 DAY_S = 86400
@@ -246,3 +246,8 @@ def test_a_resubmission_may_name_its_own_nodes(before, now, expected):
 )
 def test_a_search_path_may_repeat_its_entries(name, before, now, expected):
     assert relation(variable(name, before), variable(name, now)) == expected
+
+
+def test_a_variable_that_only_an_earlier_release_has_counted_is_no_difference():
+    recorded = Identity("", [], {"PALS_PMI": Value("pmix", "pmix"), "FOLD": Value("1", "1")})
+    assert Identity("", []).compare(recorded).variables == ("FOLD",)

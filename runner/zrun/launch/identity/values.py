@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 import msgspec
 
+from zrun.launch.identity.variables import never_counts
+
 
 def digest(value: object) -> str:
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:16]
@@ -90,4 +92,7 @@ class Identity(msgspec.Struct, frozen=True):
     def changed_variables(self, earlier: "Identity") -> tuple[str, ...]:
         shared = self.variables.keys() & earlier.variables.keys()
         changed = {name for name in shared if not self.variables[name].is_same(earlier.variables[name])}
-        return tuple(sorted(changed | (self.variables.keys() ^ earlier.variables.keys())))
+        added = self.variables.keys() - shared
+        # An earlier release may have recorded a variable that this one leaves out.
+        removed = {name for name in earlier.variables.keys() - shared if not never_counts(name)}
+        return tuple(sorted(changed | added | removed))

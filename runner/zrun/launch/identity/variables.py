@@ -64,6 +64,10 @@ def counting(variables: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in variables.items() if name not in names and not name.startswith(prefixes)}
 
 
+def never_counts(name: str) -> bool:
+    return name in _NAMES or name.startswith(_PREFIXES)
+
+
 def _shared_names(variables: Mapping[str, str]) -> set[str]:
     """Return the names that a user might also choose, but that a system has set in this environment."""
     language = variables.get("LANG", "")
