@@ -32,6 +32,7 @@ class Policy(IntEnum):
     V6 = 6
     """zrun 0.5.0."""
     V7 = 7
+    """zrun 0.6.0."""
 
 
 CURRENT_POLICY: Final = max(Policy)
