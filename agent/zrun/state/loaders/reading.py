@@ -13,7 +13,6 @@ the other attributes of the samplers. A map-style loader skips by index. In a st
 import random
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
 from functools import partial
 from itertools import islice
 from types import SimpleNamespace
@@ -84,13 +83,15 @@ class EpochReader:
         """How many batches of the current epoch have been read."""
         self._guard = guard
         self._others = others or OtherLoaders()
-        bases = map(base_of, loader.loaders if isinstance(loader, SimpleNamespace) else [loader])
-        self._workers = [TrainingWorkers(base) for base in bases if base is not None]
-        self._order = self._order_class([one.loader for one in self._workers])
+
+        loaders = _base_loaders(loader)
+        self._workers = [TrainingWorkers(base) for base in loaders]
+        self._order = self._order_class(loaders)
         self.cursor = cursor or Cursor([])
-        self.datasets = EpochDatasets([one.loader for one in self._workers] if cursor else [], _RECORDED_READS)
+        self.datasets = EpochDatasets(loaders if cursor else [], _RECORDED_READS)
+
         direct = _find_generators(loader)
-        self._places = direct | _find_nested_generators([one.loader for one in self._workers], direct)
+        self._places = direct | _find_nested_generators(loaders, direct)
         self._places_of_read = direct if self._has_workers else self._places
         """The generators that a read can change. Workers use their own copies of the nested ones."""
         self._planned = False
@@ -175,9 +176,12 @@ class EpochReader:
         of_others = saved.get("own_of_others", {})
         for name, loader in self._others.find(list(of_others)).items():
             _set_own_states(_find_generators(loader), of_others.get(name, {}))
-        self.datasets.restore(saved.get("datasets"), "now" if saved["start"] is None else "start")
+
         if saved["start"] is None:  # between two epochs
+            self.datasets.restore(saved.get("datasets"), "now")
             self._order.restore(saved.get("order"), "now")
+        else:
+            self.datasets.restore(saved.get("datasets"), "start")
         _set_own_states(self._places, saved["own"])
 
     def begin_epoch(self, skipped: int = 0) -> None:
@@ -279,8 +283,10 @@ class EpochReader:
         _set_own_states(self._places, saved["own"])
         self._order.restore(saved.get("order"), "now")
         self.datasets.catch_up(saved.get("datasets"), 0)
-        for workers in self._workers if target else ():
-            workers.check_order()
+        if target:
+            for workers in self._workers:
+                workers.check_order()
+
         differs = self.batches != target or saved["digest"] not in {None, self._digest()}
         if differs and not self.cursor.has_reported_risk:
             self._report_difference()
@@ -303,43 +309,71 @@ class EpochReader:
         target = saved["batches"]
         recent = [_GeneratorRecord(self._places, one) for one in saved["recent"]]
         unread = _unread(target)
-        seeder = get_seeder() if by_index and unread > 0 else None
+        may_skip = by_index and unread > 0
         progress = RereadProgress(target, self.cursor.outcome.reason)
 
         while self.batches < target:
             if (left := target - self.batches) <= len(recent):
                 recent[-left].apply(self._places)
                 self.datasets.catch_up(saved.get("datasets"), left)
-            skips = seeder.skips if seeder is not None else 0
-            with seeder.skipping(unread) if seeder is not None else nullcontext(), rereading():
+
+            with rereading():
                 try:
-                    self.read(iterator.__next__)
+                    if may_skip:
+                        self._skip_and_read(iterator, unread)
+                    else:
+                        self.read(iterator.__next__)
                 except StopIteration:
                     break
-            if seeder is not None and seeder.skips > skips:  # otherwise it is a stream, or was created earlier
-                self.batches += unread
-            seeder = None
+            may_skip = False
             progress.advance(self.batches)
 
+    def _skip_and_read(self, iterator: Iterator[Any], unread: int) -> None:
+        """Make the first read of a pass, which leaves out `unread` batches if the loader can skip by index."""
+        seeder = get_seeder()
+        if seeder is None:
+            self.read(iterator.__next__)
+            return
+
+        earlier_skips = seeder.skips
+        with seeder.skipping(unread):
+            self.read(iterator.__next__)
+        if seeder.skips > earlier_skips:  # otherwise it is a stream, or was created earlier
+            self.batches += unread
+
     def _report_difference(self) -> None:
+        hint = "Make the order of the samples depend only on a seed and on the epoch."
+        if self._has_workers:
+            hint = (
+                "zrun restores only the random generators that it finds in loader workers. If just the augmentation "
+                "depends on something else in them, such as a counter, no sample is repeated or lost."
+            )
         current_rank().report_risk(
             "batch-differs",
             "after the resume, the training data differs from what an uninterrupted run would read",
-            "zrun restores only the random generators that it finds in loader workers. If just the augmentation "
-            "depends on something else in them, such as a counter, no sample is repeated or lost."
-            if self._has_workers
-            else "Make the order of the samples depend only on a seed and on the epoch.",
+            hint,
         )
 
     def _digest(self) -> int | None:
         """None if the step has changed the batch in place."""
         if self._last is None or any(digests.version_of(leaf) != version for leaf, version in self._last):
             return None
-        samples = (digests.sample_of(leaf).cpu() if digests.is_dense(leaf) else leaf for leaf, _ in self._last)
+
         total = 0
-        for sample in samples:
+        for leaf, _ in self._last:
+            sample = leaf
+            if digests.is_dense(leaf):
+                sample = digests.sample_of(leaf).cpu()
             total = digests.sampled_digest(sample, total)
         return total
+
+
+def _base_loaders(loader: Any) -> list[Any]:
+    """Return the DataLoaders inside a framework's loader, or inside several that are read together."""
+    loaders = [loader]
+    if isinstance(loader, SimpleNamespace):
+        loaders = loader.loaders
+    return [base for base in map(base_of, loaders) if base is not None]
 
 
 def _unread(batches: int) -> int:
@@ -353,9 +387,8 @@ def _find_generators(loader: Any) -> _Places:
     owners = [("loader", loader)]
     for path, owner in owners:
         for name, value in getattr(owner, "__dict__", {}).items():
-            if generator_state(value) is not None or (
-                value is None and name == "generator"
-            ):  # a collator creates it late
+            is_created_late = value is None and name == "generator"  # as by a collator
+            if is_created_late or generator_state(value) is not None:
                 places[f"{path}.{name}"] = owner, name
             elif name in _LINKS and id(value) not in seen:
                 seen.add(id(value))
@@ -386,8 +419,9 @@ def generator_state(generator: Any) -> Any:
     """None for any other value."""
     kind = type(generator)
     of_numpy = kind.__module__.startswith("numpy.random") and kind.__name__ in {"Generator", "RandomState"}
-    known = of_numpy or kind is random.Random or isinstance(generator, torch.Generator)
-    return generators.get_state(generator) if known else None
+    if of_numpy or kind is random.Random or isinstance(generator, torch.Generator):
+        return generators.get_state(generator)
+    return None
 
 
 def _own_states(places: _Places) -> dict[str, Any]:
@@ -401,7 +435,8 @@ def _own_states(places: _Places) -> dict[str, Any]:
 
 def _set_own_states(places: _Places, states: dict[str, Any]) -> None:
     for path in states.keys() & places.keys():
-        (owner, name), state = places[path], states[path]
+        owner, name = places[path]
+        state = states[path]
         if vars(owner)[name] is None and isinstance(state, torch.Tensor):
             setattr(owner, name, torch.Generator())
         generators.set_state(vars(owner)[name], state)

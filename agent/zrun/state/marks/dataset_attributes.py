@@ -36,7 +36,10 @@ def nested_datasets(dataset: Any) -> list[Any]:
     datasets = [dataset]
     for owner in datasets:
         for value in attributes_of(owner).values():
-            for item in value[:_MAX_DATASETS] if type(value) in (list, tuple) else [value]:
+            items = [value]
+            if type(value) in (list, tuple):
+                items = value[:_MAX_DATASETS]
+            for item in items:
                 is_new = issubclass(type(item), Dataset) and all(item is not known for known in datasets)
                 if is_new and not _restores_itself(item) and len(datasets) < _MAX_DATASETS:
                     datasets.append(item)
@@ -97,8 +100,9 @@ class DatasetAttributes:
             return None
         attributes = self._attributes()
         changed = {key: attributes[key] for key in self._changed if key in attributes}
-        is_cheap = packing.fits(changed, _MAX_BYTES_PER_READ) and all(map(is_plain_data, changed.values()))
-        return deepcopy(changed) if is_cheap else None
+        if packing.fits(changed, _MAX_BYTES_PER_READ) and all(map(is_plain_data, changed.values())):
+            return deepcopy(changed)
+        return None
 
     def restore(self, packed: str | None) -> None:
         """Apply saved changes, and undo any others: a framework may have read a batch before the resume."""
@@ -144,7 +148,9 @@ def _exact_signature(value: Any) -> Any:
     """Return None unless the value is plain data, and small enough to be saved."""
     if type(value) in SCALARS and not isinstance(value, (str, bytes)):
         return type(value), repr(value)
-    return signature_of(value) if packing.fits(value, _MAX_BYTES) else None
+    if packing.fits(value, _MAX_BYTES):
+        return signature_of(value)
+    return None
 
 
 def _signature(value: Any) -> Any:
@@ -153,7 +159,15 @@ def _signature(value: Any) -> Any:
         return exact
     if issubclass(type(value), Dataset):
         return id(value)
-    if is_plain_data(value) or type(value) in (list, dict):
-        return id(value), len(value), version_of(value), sampled_digest(value) if is_plain_data(value) else 0
+    if is_plain_data(value):
+        return id(value), len(value), version_of(value), sampled_digest(value)
+    if type(value) in (list, dict):
+        return id(value), len(value)
     members = tuple(dict_of(value).values())
-    return id(value), [repr(member) if type(member) in (int, float) else id(member) for member in members]
+    return id(value), [_member_signature(member) for member in members]
+
+
+def _member_signature(member: Any) -> str | int:
+    if type(member) in (int, float):
+        return repr(member)
+    return id(member)

@@ -114,8 +114,16 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
     if not job.attempts and form is not None:
         job.launched_after = form.earlier_attempts
     number = (job.attempt or job.launched_after) + 1
-    asked = job.pending_stop.why if job.pending_stop is not None else REQUESTED
-    cause = "" if number == 1 else f"incident {incident.number}: {_name_cause(job, incident)}" if incident else asked
+
+    if number == 1:
+        cause = ""
+    elif incident is not None:
+        cause = f"incident {incident.number}: {_name_cause(job, incident)}"
+    elif job.pending_stop is not None:
+        cause = job.pending_stop.why
+    else:
+        cause = REQUESTED
+
     where = choose_addresses([job.nodes[name] for name in nodes], context.spec.placement.interface)
     if form is not None and job.policy >= Policy.V3 and context.spec.placement.interface == "auto":
         where = move_first_node(job.nodes[nodes[0]], where)
