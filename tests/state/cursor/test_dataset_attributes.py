@@ -127,3 +127,18 @@ def test_a_stream_that_all_ranks_share_keeps_its_order_on_other_ranks(create, mo
     reader.seek()
     reader.replay(batches, by_index=False)
     assert list(map(repr, batches)) == [batch for batch, _ in undisturbed(make)[20 + 9 :]]
+
+
+@pytest.mark.parametrize("stop", [(0, 9), (1, 0)])
+@pytest.mark.parametrize(("create", "is_reset"), [(OwnCursor, True), (lambda: range(20), False)])
+def test_attributes_that_other_ranks_do_not_get_are_a_risk(create, is_reset, stop, said, monkeypatch):
+    _, saved = attempt(lambda: DataLoader(create()), stop=stop)
+    monkeypatch.setattr(current_rank(), "world_size", 3)
+    loader = DataLoader(create())
+    reader = EpochReader(Guard("reader", pytest.fail), loader, cursor=Cursor([loader]))
+    reader.load_state_dict(saved["reader"])
+    reader.share_order()
+    reader.prepare(saved["epoch"])
+
+    what = "the number of ranks has changed, so the resume does not restore OwnCursor.cursor"
+    assert said.risks == [("inexact-resume", what)] * is_reset

@@ -4,6 +4,8 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from zrun.core.strings.formatting import format_list
+from zrun.restart.verify.results import Risk
 from zrun.state.marks.dataset_attributes import Changes, DatasetAttributes, pack
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
@@ -64,10 +66,28 @@ class EpochDatasets:
         return {"layout": self._layout(), "start": self._start, "recent": recent, "now": list(map(pack, now))}
 
     def restore(self, saved: Mapping[str, Any] | None, moment: str) -> None:
-        """Return to the `moment` "start" or "now". The state of other ranks or other data is ignored."""
-        if saved is not None and saved["layout"] == self._layout():
+        """Return to the `moment` "start" or "now". The state of other ranks or other data is not restored."""
+        if saved is None:
+            return
+        if saved["layout"] == self._layout():
             for dataset, packed in zip(self._datasets, saved[moment] or (), strict=False):
                 self._guard.wrap(dataset.restore)(packed)
+        elif saved["layout"][1:] == self._names:
+            self._report_reset(saved)
+
+    def _report_reset(self, saved: Mapping[str, Any]) -> None:
+        """A stream's attributes are its position, on which the resize itself reports."""
+        names: list[str] = []
+        with self._guard:
+            for dataset, packed in zip(self._datasets, saved["now"], strict=False):
+                if packed is not None and not dataset.is_stream:
+                    names += dataset.names_in(packed)
+        if names:
+            current_rank().report_risk(
+                Risk.INEXACT_RESUME,
+                f"the number of ranks has changed, so the resume does not restore {format_list(names, 4)}",
+                "Keep the number of ranks if the samples depend on the dataset's attributes.",
+            )
 
     def undo_changes(self, saved: Mapping[str, Any] | None) -> None:
         """Return the datasets to how the script has created them, if `restore` can then return them to the start."""

@@ -92,7 +92,7 @@ class DatasetAttributes:
         self._changed = None
         if not _restores_itself(self._datasets[0]):
             keys = [key for key, value in changed.items() if is_plain_data(value)]
-            self.missing = [f"{type(self._datasets[number]).__name__}.{name}" for number, name in keys]
+            self.missing = [self._full_name(number, name) for number, name in keys]
         return None
 
     def changes_before_read(self) -> Changes | None:
@@ -122,6 +122,14 @@ class DatasetAttributes:
                 if number < len(self._datasets):
                     self._set(number, name, value)
             self.changes()
+
+    def names_in(self, packed: str) -> list[str]:
+        """Name the attributes that saved changes would set."""
+        changes = packing.unpack(packed)
+        return [self._full_name(number, name) for number, name, _ in changes if number < len(self._datasets)]
+
+    def _full_name(self, number: int, name: str) -> str:
+        return f"{type(self._datasets[number]).__name__}.{name}"
 
     def _set(self, number: int, name: str, value: Any) -> None:
         dataset = self._datasets[number]
