@@ -1,7 +1,5 @@
 """The common ways in which ranks take different paths all get the same verdict, with each rank's place."""
 
-from pathlib import Path
-
 import pytest
 from tests.e2e.conftest import SCRIPTS
 from tests.e2e.test_hangs import line_of
@@ -53,13 +51,7 @@ def test_on_cpus(make_job):
     check(make_job(f"{SCRIPTS / SCRIPT} {' '.join(ON_CPU)}", restart=MANY_RESTARTS), ON_CPU)
 
 
-def test_on_gpus(null_gpu_job, tmp_path):  # noqa: F811
+def test_on_gpus(null_gpu_job):  # noqa: F811
     job = null_gpu_job(f"{SCRIPTS / SCRIPT} {' '.join(ON_GPU)}", restart=MANY_RESTARTS)
-
-    # Outside site-packages, the null GPU's torch would count as the user's code.
-    [folder] = [entry for entry in job.env["PYTHONPATH"].split(":") if Path(entry, "torch").is_dir()]
-    (tmp_path / "site-packages").symlink_to(folder)
-    job.env["PYTHONPATH"] = job.env["PYTHONPATH"].replace(folder, str(tmp_path / "site-packages"))
-
     check(job, ON_GPU)
     assert all(incident["paths"][0]["ran_ahead"] for incident in incidents(job))

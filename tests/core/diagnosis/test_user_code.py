@@ -1,6 +1,7 @@
 """Classification of stack frames as user code by path."""
 
 import sysconfig
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -94,3 +95,14 @@ def test_the_innermost_function_of_a_library_below_the_users_line_is_named() -> 
 def test_functions_are_read_from_py_spy_too() -> None:
     spied = f'Thread 7 (idle): "MainThread"\n    acquire ({SITE}/filelock/__init__.py:9)\n    main (train.py:3)\n'
     assert CODE.library_call(functions_in(spied)) == "filelock.acquire"
+
+
+def test_torch_is_not_user_code_wherever_it_is_installed(tmp_path):
+    project = tmp_path / "torch"
+    (project / "deps").mkdir(parents=True)
+    (project / "deps/torch").symlink_to(Path(find_spec("torch").origin).parent)
+    code = UserCode((f"{project}/",))
+
+    frames = [(f"{project}/deps/torch/cuda/__init__.py", "synchronize"), (f"{project}/layers/torch/model.py", "run")]
+    assert [code.has(file) for file, _ in frames] == [False, True]
+    assert code.library_call(frames, in_torch=True) == "torch.cuda.synchronize"

@@ -97,3 +97,21 @@ def test_an_error_is_the_users_if_user_code_raised_it() -> None:
     assert raised_by_user_code(THROUGH_TORCH)
     assert not raised_by_user_code(CHAIN), "it began with a look-up that failed"
     assert not raised_by_user_code(None)
+
+
+SOURCE_BUILD = """Traceback (most recent call last):
+  File "/job/torch/train.py", line 3, in <module>
+    dist.barrier()
+  File "/src/pytorch/torch/distributed/distributed_c10d.py", line 90, in barrier
+    raise RuntimeError(message)
+RuntimeError: Connection closed by peer
+"""
+
+
+def test_a_folder_named_torch_is_the_users_only_if_it_holds_the_users_line():
+    assert excerpt(SOURCE_BUILD, where="train.py:3") == ["/job/torch/train.py:3 in <module>: dist.barrier()"]
+    assert not raised_by_user_code(SOURCE_BUILD, "train.py:3")
+
+
+def test_a_failure_that_an_earlier_release_has_placed_in_torch_is_judged_as_it_was():
+    assert raised_by_user_code(SOURCE_BUILD, "/src/pytorch/torch/distributed/distributed_c10d.py:90")

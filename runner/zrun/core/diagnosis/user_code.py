@@ -1,12 +1,14 @@
-"""Identifies the user's code in tracebacks and stack dumps, by file path alone.
+"""Identifies the user's code in tracebacks and stack dumps, by its paths.
 
 Error reports from inside a rank and stack dumps taken from outside use the same rule.
 """
 
+import os
 import re
 import sysconfig
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import cache
 from itertools import takewhile
 from pathlib import Path
 from typing import Final
@@ -19,7 +21,13 @@ _STDLIB: Final = tuple(f"{sysconfig.get_paths()[name]}/" for name in ("stdlib", 
 _THREAD: Final = re.compile(r"^(?:Current thread|Thread) .*$", re.MULTILINE)
 _DUMPED: Final = re.compile(r'^ +File "(?P<file>.+)", line (?P<line>\d+)(?:,? in (?P<function>\S+))?', re.MULTILINE)
 _SPIED: Final = re.compile(r"^ +(?P<function>\S.*) \((?P<file>.+):(?P<line>\d+)\)$", re.MULTILINE)
-_INSTALLED: Final = re.compile(r".*/(?:site|dist)-packages/(.+?)(?:/__init__)?\.py")
+_INSTALLED: Final = re.compile(r".*/(?:site|dist)-packages/(.+)")
+_TORCH_FOLDER: Final = re.compile(r"(?<![^/])torch/")
+
+
+@cache
+def _is_torch_on_disk(path: str) -> bool:
+    return os.path.isfile(f"{path}torch_version.py")  # noqa: PTH113 - unlike pathlib's, it raises no storage error
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,13 +36,15 @@ class UserCode:
 
     own: tuple[str, ...] = ()
     ours: tuple[str, ...] = ()
+    is_torch: Callable[[str], bool] = _is_torch_on_disk
+    """Tells whether a folder named torch outside site-packages is torch itself, as after a build from source."""
 
     def has(self, file: str) -> bool:
         """Whether `file` is user code.
 
         Between a user directory and the standard library, the longer match wins. Unknown paths count as user code.
         """
-        if file.startswith(("<", *self.ours)) or any(part in file for part in _NEVER):
+        if file.startswith(("<", *self.ours)) or any(part in file for part in _NEVER) or self._path_in_torch(file):
             return False
         found = _LIBRARY.match(file)
         library = max(len(found[0]) if found else 0, _longest(file, _STDLIB))
@@ -59,10 +69,25 @@ class UserCode:
         """
         passed_over = {"zrun"} if in_torch else {"zrun", "torch"}
         for file, function in takewhile(lambda frame: not self.has(frame[0]), frames):
-            module = found[1].split("/") if (found := _INSTALLED.fullmatch(file)) else []
+            module = self._installed_module(file)
             if module and module[0] not in passed_over and function.isidentifier():
                 return ".".join([*module, function])
         return None
+
+    def _installed_module(self, file: str) -> list[str]:
+        """Return the parts of the module's name, or nothing if the file is in no installed package."""
+        installed = _INSTALLED.fullmatch(file)
+        path = installed[1] if installed else self._path_in_torch(file)
+        if not path.endswith(".py"):
+            return []
+        return path.removesuffix(".py").removesuffix("/__init__").split("/")
+
+    def _path_in_torch(self, file: str) -> str:
+        """Return `torch/nn/init.py` for that file of torch, and "" for a file outside torch."""
+        for match in _TORCH_FOLDER.finditer(file):
+            if self.is_torch(file[: match.end()]):
+                return file[match.start() :]
+        return ""
 
 
 def frames_in(text: str) -> list[tuple[str, int]]:

@@ -221,7 +221,9 @@ def _weigh_message(failure: Failure) -> Weight:
     if is_out_of_memory(failure) or (failure.exception and _DISK.search(text)):
         return Weight.ECHO if _names_other_ranks(failure) else Weight.CAUSE
     if _matches_network_error(failure, _TIMEOUT) or _matches_network_error(failure, _PEER_LOST):
-        return Weight.WEAK if failure.outage or raised_by_user_code(failure.traceback) else Weight.ECHO
+        if failure.outage or raised_by_user_code(failure.traceback, failure.where):
+            return Weight.WEAK
+        return Weight.ECHO
     if _names_other_ranks(failure) or _LOADER_ENDED.search(text):
         return Weight.ECHO
     if short_type(failure) == "KeyboardInterrupt" or _DISK_DISGUISED.search(text):

@@ -17,21 +17,36 @@ _PLACE: Final = re.compile(r'^[ |]*File "(.+)", line (\d+)(?:,|$)', re.MULTILINE
 """A frame of a traceback, or the place of a SyntaxError."""
 _DUMPED: Final = re.compile(r'^ +File "(.+)", line (\d+) in (.+)$', re.MULTILINE)
 _IMPORT: Final = re.compile(r"(?:from \S+ )?import \S")
-_USER_CODE: Final = UserCode(ours=tuple(folder(root) for root in zrun.__path__))
+_ZRUN_DIRS: Final = tuple(folder(root) for root in zrun.__path__)
 """zrun's own directories are listed because, in a source checkout, they are outside site-packages."""
 
 
-def excerpt(traceback: str | None, most: int = FRAMES) -> list[str]:
+def _user_code(traceback: str | None, where: str | None) -> UserCode:
+    """Return the matcher for a traceback in which the rank's node has found the user's line `where`.
+
+    Only that node can look into a folder named torch. So here, one is torch itself unless it holds that line.
+    """
+    places = [*_PLACE.findall(traceback or ""), *_DUMPED.findall(traceback or "")]
+    user_files = [file for file, line, *_ in places if f"/{file}:{line}".endswith(f"/{where}")]
+
+    def is_torch(path: str) -> bool:
+        return bool(user_files) and not any(file.startswith(path) for file in user_files)
+
+    return UserCode(ours=_ZRUN_DIRS, is_torch=is_torch)
+
+
+def excerpt(traceback: str | None, most: int = FRAMES, *, where: str | None = None) -> list[str]:
     """Return the innermost `most` user frames, outermost first, as `train.py:52 in main: loss = model(x)`."""
     frames = _root_frames(traceback or "")
-    theirs = [frame for frame, _ in groupby(frames) if _USER_CODE.has(frame[0])]  # pdb and recursion repeat frames
+    user_code = _user_code(traceback, where)
+    theirs = [frame for frame, _ in groupby(frames) if user_code.has(frame[0])]  # pdb and recursion repeat frames
     return [_format_frame(*frame) for frame in theirs[-most:]]
 
 
-def library_call(traceback: str | None) -> str | None:
+def library_call(traceback: str | None, where: str | None) -> str | None:
     """Return the function of a framework or another library in which the error arose, below the user's line."""
     frames = [(file, name) for file, _, name, _ in reversed(_root_frames(traceback or ""))]
-    return _USER_CODE.library_call(frames)
+    return _user_code(traceback, where).library_call(frames)
 
 
 def _root_frames(traceback: str) -> list[tuple[str, str, str, str]]:
@@ -41,10 +56,10 @@ def _root_frames(traceback: str) -> list[tuple[str, str, str, str]]:
     return _FRAME.findall(_NEXT_IN_CHAIN.split(traceback, maxsplit=1)[0])
 
 
-def raised_by_user_code(traceback: str | None) -> bool:
+def raised_by_user_code(traceback: str | None, where: str | None = None) -> bool:
     """Return whether a `raise` in user code started the chain, so that its message is not from torch."""
     frames = _FRAME.findall(_NEXT_IN_CHAIN.split(traceback or "", maxsplit=1)[0])
-    return bool(frames) and _USER_CODE.has(frames[-1][0]) and frames[-1][3].startswith("raise")
+    return bool(frames) and _user_code(traceback, where).has(frames[-1][0]) and frames[-1][3].startswith("raise")
 
 
 def raising_file(traceback: str | None) -> str:
@@ -59,12 +74,13 @@ def raised_at(traceback: str, where: str) -> bool:
     torch and other packages also raise for their settings, and from signal handlers that may interrupt any line.
     """
     places = _PLACE.findall(_NEXT_IN_CHAIN.split(traceback, maxsplit=1)[0])
-    place = _USER_CODE.innermost(places)
+    user_code = _user_code(traceback, where)
+    place = user_code.innermost(places)
     if place is None or not f"/{place[0]}:{place[1]}".endswith(f"/{where}"):
         return False
 
     functions = [(file, name) for file, _, name, _ in reversed(_root_frames(traceback))]
-    return _USER_CODE.library_call(functions, in_torch=True) is None
+    return user_code.library_call(functions, in_torch=True) is None
 
 
 def raised_by_import(traceback: str | None) -> bool:

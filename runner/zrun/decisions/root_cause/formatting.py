@@ -130,7 +130,7 @@ def with_source_lines(suspicion: Suspected, failures: Sequence[Failure] = ()) ->
 
 def find_call(failure: Failure) -> str | None:
     """Return the library function that the rank was in, below its line of the user's code."""
-    return failure.measurements.get("inside") or library_call(failure.traceback)
+    return failure.measurements.get("inside") or library_call(failure.traceback, failure.where)
 
 
 def format_nodes(failures: Iterable[Failure]) -> str:

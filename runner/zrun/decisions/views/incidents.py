@@ -75,7 +75,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "description": description,
             "details": details,
             "paths": _path_views(incident),
-            "frames": excerpt(failure.traceback if failure else None),
+            "frames": excerpt(failure.traceback, where=failure.where) if failure else [],
             "peak_rss_bytes": failure.peak_rss_bytes if failure else None,
             "growth": growth.to_dict() if growth is not None else None,
             "because": list(verdict.because if verdict is not None else suspected.because if suspected else ()),
