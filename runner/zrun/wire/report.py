@@ -85,6 +85,8 @@ class ScriptSave(msgspec.Struct, frozen=True):
     """The only number of ranks on which it loads, or 0 if zrun knows of no such limit."""
     expendable_steps: int = 0
     """On another number of ranks, zrun's state stands in for it if that is at most this many steps older."""
+    origin: str = ""
+    """A checkpoint from before this job, which the script has read before step 1."""
 
 
 class Protection(msgspec.Struct, frozen=True):

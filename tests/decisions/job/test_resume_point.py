@@ -226,3 +226,12 @@ def test_the_next_command_promises_a_resume_only_if_there_is_one(events, expecte
         .done()
     )
     assert expected in verdict_view(job)["hint"]
+
+
+def test_a_job_that_began_with_an_older_checkpoint_is_not_said_to_start_over():
+    first_save = saved(66, resumable=False, origin="/out/24.pt")
+    point = resume_point_view(running().given(protected(), first_save).job, 0)
+    assert point["text"] == "rely on the script, which read /out/24.pt at its start, to load its newest save"
+
+    job = restart(protected(), first_save, resumed=66).given(saved(70, attempt=2)).job
+    assert resume_point_view(job, 0)["text"].endswith("checkpoint of step 70 (counted from this job's start)")

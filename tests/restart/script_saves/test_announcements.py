@@ -204,3 +204,19 @@ def test_the_advice_does_not_keep_the_scripts_model_alive():
         assert train()() is None
     finally:
         gc.enable()
+
+
+@pytest.mark.parametrize(("loaded", "is_origin"), [("G_24.pth", True), ("pretrained.pth", False)])
+def test_a_checkpoint_from_before_the_job_is_reported_as_its_origin(start, loaded, is_origin):
+    torch.save({}, loaded)
+    attempt = start(1).load(loaded).train(3).save("G_27.pth").train(2)
+    assert terms(attempt, "origin") == [(str(Path.cwd() / loaded) * is_origin,)]
+
+
+def test_the_jobs_own_files_and_missing_ones_are_no_origin(start):
+    first = start(1)
+    with pytest.raises(FileNotFoundError):
+        first.load("G_1.pth")
+    first.save("G_0.pth").load("G_0.pth").train(3).save("G_3.pth").train(2)
+    second = start(2).load("G_3.pth").train(3).save("G_6.pth").train(2)
+    assert terms(first, "origin") == terms(second, "origin") == [("",)]

@@ -367,6 +367,7 @@ class AttemptRecord:
             lead=note.get("lead", 0),
             ranks=int(note.get("ranks") or 0),
             expendable_steps=int(note.get("expendable_steps") or 0),
+            origin=str(note.get("origin") or ""),
         )
         self._end_save(self.script_save.step)
 

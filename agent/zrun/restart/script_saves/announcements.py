@@ -18,6 +18,7 @@ from zrun.formats.script_saves.ledger import Entry
 from zrun.formats.script_saves.separate_saves import narrow
 from zrun.restart.fixed_size import SizeTerms, has_fixed_size
 from zrun.restart.script_saves import latest, shield
+from zrun.restart.script_saves.earlier_output.origin import Origin
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.tracker import FinishedSaves, Tracker
 from zrun.watch.guard import Guard
@@ -39,6 +40,7 @@ class SaveTerms:
     lacks: str = ""
     is_export: bool = False
     lead: int | None = 0
+    origin: str = ""
 
 
 def announce(
@@ -87,6 +89,8 @@ class Announcer:
         self._newest: saves.Save | None = None
         """The last save that was announced."""
         self._all_nodes_see_saves = False
+        self._origin = Origin(tracker.resumption)
+        tracker.listeners.append(self._origin.on_event)
         guard = Guard("the report of the script's saves", rank.warn)
         tracker.ledger.listeners.append(guard.wrap(self._follow))
         rank.pollers.append(rank.part(SizeTerms).poll)
@@ -136,6 +140,7 @@ class Announcer:
         interval_s = time.monotonic() - self._saved_at
         self._saved_at += interval_s
         self._newest = save
+        self._origin.compare_with(save)
         count = self._tracker.finished_saves.count + 1
         self._tracker.finished_saves = FinishedSaves(count, self._saved_at, interval_s)
         path = os.path.commonpath(save.state_files)
@@ -180,6 +185,7 @@ class Announcer:
             lacks="the optimizer's state" if is_export else "",
             is_export=is_export,
             lead=None if self._rank.settings.capture_loop else 0,
+            origin="" if savers else self._origin.path,
         )
 
     @cached_property

@@ -158,6 +158,7 @@ class RankEventFields(TypedDict, total=False):
     lead: int | None
     ranks: int
     expendable_steps: int
+    origin: str
     saver: str
     loop: str
     has_loaded: bool | None

@@ -470,6 +470,8 @@ class Job:
     checkpoints: list[CheckpointRecord] = field(default_factory=list)
     script_save: ScriptSaved | None = None
     script_saved_at: float = 0.0
+    script_origin: str = ""
+    """`ScriptSave.origin`, which only the attempt that has read it reports."""
     best_saved_step: int = 0
     """The highest step of a checkpoint that the script has finished."""
     save_failures: list[dict[str, Any]] = field(default_factory=list)

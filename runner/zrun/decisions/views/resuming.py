@@ -7,7 +7,7 @@ from typing import Final
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.core.states import JobState
 from zrun.core.strings.formatting import format_duration
-from zrun.decisions.job.recovery.resume_point import ResumePoint, find_resume_point
+from zrun.decisions.job.recovery.resume_point import ResumePoint, find_resume_point, name_step
 from zrun.decisions.job.state import Job
 from zrun.decisions.views.schema import ResumePointStatus
 
@@ -89,11 +89,18 @@ def describe_point(point: ResumePoint) -> str:
     """Complete the sentence "The job would …"."""
     if point.obstacle is Obstacle.NOT_ACCEPTED:
         return "fail again, unless the error is fixed or restart.args makes the script load its checkpoint"
+    if point.obstacle in {Obstacle.NO_KNOWN_WAY, Obstacle.EXPORT} and point.origin:
+        text = f"rely on the script, which read {point.origin} at its start, to load its newest save"
+        if point.obstacle is Obstacle.EXPORT:
+            text += ", without the optimizer's state"
+        return text
     if point.obstacle is not None:
         separator = " " if point.obstacle is Obstacle.NO_OPTIMIZER else ", "
         return f"start over from step 1{separator}{_OBSTACLES[point.obstacle].format(path=point.path)}"
     if point.source is ResumeKind.ZRUN:
         text = f"resume from zrun's {'snapshot' if point.tier == 'memory' else 'checkpoint'} of step {point.step}"
     else:
-        text = f"resume from the script's checkpoint of step {point.step}" + (f", {point.how}" if point.how else "")
+        text = f"resume from the script's checkpoint of {name_step(point.step, point.origin)}"
+        if point.how:
+            text += f", {point.how}"
     return f"{text}, without {', '.join(point.missing)}" if point.missing else text

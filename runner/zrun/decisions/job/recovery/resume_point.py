@@ -48,6 +48,8 @@ class ResumePoint:
     obstacle: Obstacle | None = None
     advice: str = ""
     """The one option that would help against the obstacle."""
+    origin: str = ""
+    """The checkpoint from before the job with which the script began. Its steps are not in `step`."""
 
 
 def find_resume_point(job: Job, snapshot_step: int | None = None) -> ResumePoint | None:
@@ -97,7 +99,9 @@ def _find_script_checkpoint(job: Job) -> ResumePoint | None:
     missing = dict.fromkeys(filter(None, (save.lacks, *_name_missing(job, _NOT_IN_SCRIPT_SAVE))))
     is_tried = any(has_loaded_since(attempt, job.script_save) for attempt in job.attempts)
     how = "as the last restart did" if is_tried else save.how
-    return ResumePoint(ResumeKind.SCRIPT, save.step, path=save.path, how=how, missing=tuple(missing))
+    return ResumePoint(
+        ResumeKind.SCRIPT, save.step, path=save.path, how=how, missing=tuple(missing), origin=job.script_origin
+    )
 
 
 def _find_starting_point(job: Job) -> ResumePoint | None:
@@ -142,7 +146,8 @@ def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
     else:
         obstacle = Obstacle.NO_CHECKPOINT
         advice = _INTEGRATE if is_plain and not spec.restart.args else ""  # with those, the user expects a save
-    return ResumePoint(ResumeKind.START, path=save.path if save else "", obstacle=obstacle, advice=advice)
+    path = save.path if save else ""
+    return ResumePoint(ResumeKind.START, path=path, obstacle=obstacle, advice=advice, origin=job.script_origin)
 
 
 def _suggest_arguments(spec: JobSpec, save: ScriptSave, *, is_ignored: bool) -> str:
@@ -180,6 +185,13 @@ def own_checkpoint_step(job: Job) -> int | None:
     return 0 if saved is not None and not saved.step and job.script_save is None else None
 
 
+def name_step(step: int, origin: str) -> str:
+    """A script that has begun with an `origin` gives the step a higher number."""
+    if origin:
+        return f"step {step} (counted from this job's start)"
+    return f"step {step}"
+
+
 def describe_saves(job: Job) -> str:
     """Say, for the end of a job without a final save, what is on disk and what a resume would repeat."""
     if (step := own_checkpoint_step(job)) is not None:
@@ -189,7 +201,7 @@ def describe_saves(job: Job) -> str:
     if point is None or attempt is None or (last := job.script_save) is None:
         return "zrun saved no checkpoint of its own"
 
-    text = f"the script's last save that zrun saw finish is of step {last.save.step}"
+    text = f"the script's last save that zrun saw finish is of {name_step(last.save.step, job.script_origin)}"
     everything = f"all {attempt.reached} steps" if attempt.reached > 1 else "all steps"
     if point.obstacle is Obstacle.IGNORED:
         return f"{text}, but the last restart did not read its checkpoint, so the next one would repeat {everything}"

@@ -56,6 +56,7 @@ def has_loaded_since(attempt: AttemptRecord, save: ScriptSaved) -> bool:
 def handle_script_save(context: EventContext, event: ScriptSaved) -> None:
     job = context.job
     job.script_save, job.script_saved_at = event, context.now
+    job.script_origin = event.save.origin or job.script_origin
     if event.save.step > job.best_saved_step and not event.save.is_export:
         job.best_saved_step = event.save.step
         if job.policy >= Policy.V7 and job.current is not None and event.attempt == job.attempt:
