@@ -1,10 +1,11 @@
-"""Hooks `torch.save` for a rank's children. Most of them never save, so the rest is imported only when it is needed."""
+"""Hooks `torch.save` and `torch.load` for a rank's children. Most call neither, so the rest is imported on demand."""
 
 from collections.abc import Callable
 from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
+from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches, acquire, warn_once
 from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
@@ -24,20 +25,36 @@ def install(patches: Patches, rank: "RankContext") -> None:
         child_saves = ChildSaves(tracker)
         tracker.ledger.listeners.append(child_saves.on_entry)
         rank.pollers.append(child_saves.poll)
-    patches.around("save", partial(_save, rank))
+    _attach(patches, rank)
 
 
 def install_in_spawned_child() -> None:
     def attach(_torch: ModuleType) -> None:
         if patches := acquire("child-saves"):
-            patches.around("save", partial(_save, None))
+            _attach(patches, None)
 
     when_imported("torch", _guard.wrap(attach))
 
 
+def _attach(patches: Patches, rank: "RankContext | None") -> None:
+    patches.around("save", partial(_save, rank))
+    patches.observe("_load", partial(_load, rank), _guard)
+
+
+def _may_be_child(rank: "RankContext | None") -> bool:
+    return rank is None or rank.child or rank.spawned
+
+
+def _load(rank: "RankContext | None", /, *_args: Any, **_kwargs: Any) -> Observation:
+    if _may_be_child(rank):
+        from zrun.restart.child_saves import writer
+
+        value, _ = yield
+        writer.report_load(value, _guard)
+
+
 def _save(rank: "RankContext | None", original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    is_child = rank is None or rank.child or rank.spawned
-    if is_child and not _guard.disabled:
+    if _may_be_child(rank) and not _guard.disabled:
         with _guard:
             from zrun.restart.child_saves import writer
 

@@ -1,4 +1,4 @@
-"""Follows the saves of a process that a rank has started. Nothing here runs before that process calls `torch.save`."""
+"""Follows the saves of a process that a rank has started. Nothing here runs before that process saves or loads."""
 
 import json
 import os
@@ -12,7 +12,7 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.hooks import patches
 from zrun.core.ipc.heartbeat_reader import HeartbeatReader
-from zrun.formats.script_saves import file_types, history, kept_files
+from zrun.formats.script_saves import file_types, history, kept_files, saves
 from zrun.formats.script_saves.file_types import Holds
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.child_saves import description
@@ -20,8 +20,12 @@ from zrun.restart.child_saves.description import Description
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.file_events import Operation, real_path
 from zrun.watch.guard import Guard
+from zrun.watch.objects import digests
+from zrun.watch.steps.training import training_of
 
 _MAX_FILES_BEFORE_WEIGHTS: Final = 8
+_WEIGHT_FORMATS: Final = (".safetensors", ".distcp")
+"""The ledger does not know what these files hold."""
 
 
 class _Writer:
@@ -29,10 +33,18 @@ class _Writer:
 
     Until then the files wait, because the process may only prepare data. A save has the rank's step at its first file,
     and the next save begins when the weights or the optimizer are written again.
+
+    A converter or an evaluator saves weights too, but old ones, to which a restart must not return. So:
+
+    - What a fork has inherited has the step of the fork.
+    - Once the process has loaded weights from a file, it can only continue a series of saves, and not begin one.
+    - Beside the ranks' own checkpoints, weights count only together with an optimizer's state.
     """
 
     def __init__(self, training: Description, guard: Guard) -> None:
         self.has_saved_weights = False
+        self._has_loaded_weights = False
+        self._is_followed = False
         self._guard = guard
         self._training = training
         self._shapes = {tuple(shape) for shape in training.shapes}
@@ -42,33 +54,77 @@ class _Writer:
         self._step = 0
         self._holds = Holds(0)
         """Of the current save."""
+        self._needs = Holds.WEIGHTS
+        """What the current save must hold before its files are entered."""
         self._is_busy = False
         """Its own file operations are not the script's."""
 
+    def loaded(self, value: object) -> None:
+        if Holds.WEIGHTS in file_types.contents_of(value, self._shapes):
+            self._has_loaded_weights = True
+
     def saving(self, value: object, path: Path) -> None:
         holds = file_types.contents_of(value, self._shapes)
-        if not self._holds or holds & self._holds:
-            self._begin_save()
-        self._holds |= holds
+        if Holds.WEIGHTS in holds:
+            self.has_saved_weights = True
         if holds:
             self._preserve(path, in_place=True)
+        if self._has_loaded_weights and not self._continues_series(path, holds):
+            return
+
+        if not self._holds or holds & self._holds:
+            self._begin_save(value)
+        self._holds |= holds
+        if holds == Holds.WEIGHTS and self._ranks_save_weights():
+            self._needs = Holds.WEIGHTS | Holds.OPTIMIZER
 
         kind = file_types.kind_of_value(value, path)
         self._waiting.append({"path": str(path), "kind": kind, "holds": holds, "new": not path.exists()})
-        if Holds.WEIGHTS in holds and not self.has_saved_weights:
-            self.has_saved_weights = True
+        if self._needs in self._holds:
+            self._enter_files()
+
+    def _enter_files(self) -> None:
+        if not self._is_followed:
+            self._is_followed = True
             if follower := patches.acquire("child-files"):
                 follower.listen(self._guard.wrap(self._audit))
-        while self.has_saved_weights and self._waiting:
+        while self._waiting:
             self._ledger.append("written", step=self._step, setup=False, save=None, **self._waiting.popleft())
 
-    def _begin_save(self) -> None:
-        with closing(HeartbeatReader(Path(self._training.heartbeat))) as heartbeat:
-            step = heartbeat.read().completed
+    def _begin_save(self, value: object) -> None:
+        step = self._step_of(value)
         if step != self._step:
             self._waiting.clear()
         self._step = step
         self._holds = Holds(0)
+        self._needs = Holds(0) if self._is_followed else Holds.WEIGHTS
+
+    def _step_of(self, value: object) -> int:
+        tracker = hooks.installed()
+        is_first_save = not self._holds
+        if tracker is not None and tracker.resumption.stepped and is_first_save and not _was_sent(value):
+            return training_of(tracker.rank).step  # this copy has stood still since the fork
+
+        with closing(HeartbeatReader(Path(self._training.heartbeat))) as heartbeat:
+            return heartbeat.read().completed
+
+    def _continues_series(self, path: Path, holds: Holds) -> bool:
+        """A writer may read its own files back, to check them."""
+        if self._holds and not holds & self._holds:  # a further file of the current save
+            return True
+        series = {saves.pattern(entry["path"]) for entry in self._written() if history.save_of(entry) is None}
+        return saves.pattern(path) in series
+
+    def _ranks_save_weights(self) -> bool:
+        for entry in self._written():
+            path = Path(entry["path"])
+            has_weights = Holds.WEIGHTS in Holds(entry.get("holds") or 0) or path.suffix in _WEIGHT_FORMATS
+            if has_weights and history.save_of(entry) is not None and not any(saves.named_best(path)):
+                return True
+        return False
+
+    def _written(self) -> list[Entry]:
+        return [entry for entry in self._ledger.read() if entry["event"] == "written" and not entry.get("setup")]
 
     def _audit(self, name: str, arguments: tuple[Any, ...]) -> None:
         if self._is_busy or (event := hooks.event_of(name, arguments)) is None:
@@ -116,6 +172,17 @@ _writers: dict[int, _Writer] = {}
 """By pid, because a fork copies it."""
 
 
+def _was_sent(value: object) -> bool:
+    """Whether it has come through a queue, which moves tensors to shared memory."""
+    return any(digests.is_dense(leaf) and leaf.is_shared() for leaf in digests.leaves(value))
+
+
+def report_load(value: object, guard: Guard) -> None:
+    """Call under the `guard` after a `torch.load`, in a process that may be a rank's child."""
+    if (writer := _find_writer(guard)) is not None:
+        writer.loaded(value)
+
+
 def report_save(value: object, file: object, guard: Guard) -> None:
     """Call under the `guard` before a `torch.save`, in a process that may be a rank's child."""
     writer = _find_writer(guard)
@@ -132,7 +199,7 @@ def report_save(value: object, file: object, guard: Guard) -> None:
 
 def _find_writer(guard: Guard) -> _Writer | None:
     """Return None in a process that trains or loads data, and if the parent does not train."""
-    if _trains_itself():
+    if sys.modules["torch.utils.data"].get_worker_info() or _trains_itself():
         return None
     if os.getpid() in _writers:
         return _writers[os.getpid()]
@@ -141,8 +208,6 @@ def _find_writer(guard: Guard) -> _Writer | None:
     parent = sys.modules["multiprocessing"].parent_process()
     training = description.read(os.getppid()) or (parent and description.read(parent.pid))
     if not training or not training.shapes or not Path(training.heartbeat).exists():
-        return None
-    if sys.modules["torch.utils.data"].get_worker_info():
         return None
 
     _writers[os.getpid()] = _Writer(training, guard)

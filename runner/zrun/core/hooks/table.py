@@ -484,7 +484,10 @@ _TORCH: Final = (
         ("torch.serialization",),
         "restart.child_saves.hooks:install",
         "the checkpoints that a rank's child process writes are not seen",
-        (Hook("save", "In a rank's child process, reports the file that is written"),),
+        (
+            Hook("save", "In a rank's child process, reports the file that is written"),
+            Hook("_load", "In a rank's child process, notes that weights have come from a file"),
+        ),
         needs=("torch-files", "child-files"),
         layer=Layer.RESTART,
     ),

@@ -16,6 +16,7 @@ def write(state):
     path.parent.mkdir(exist_ok=True)
     torch.save(state, path.with_suffix(".tmp"))
     path.with_suffix(".tmp").replace(path)
+    assert torch.load(path)["step"] == state["step"]
     Path(f"out/step-{state['step'] - 10}.pt").unlink(missing_ok=True)
 
 
