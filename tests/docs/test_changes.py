@@ -23,7 +23,7 @@ ONLY_OBSERVE = """
     boot-phase steps grad-scaler backward-loss sharded-scaler cuda-graphs data-loader read-times device-reads batch-ids dispatched-batch-ids
     eval-mode torch-save dcp-save child-saves child-files dcp-files
     dcp-state host-waits device-waits pipeline-stages safetensors-save
-    fsdp1-modules fsdp2-modules
+    fsdp1-modules fsdp2-modules joined-steps
     lightning-steps fabric-save accelerate-save deepspeed deepspeed-loss failed-requests device-monitor gpu-memory
     standby-libraries trainer-steps
 """

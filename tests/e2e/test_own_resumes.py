@@ -142,3 +142,14 @@ def test_old_weights_that_a_child_saves_are_not_the_resume_point(make_job, child
     assert job.run() == 0, job.story()
     assert [attempt["first_step"] for attempt in job.verdict["attempts"]] == [1, 21], job.story()
     assert "loading step-20.pt" in job.output()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("short_rank", [0, 1])
+def test_ranks_with_uneven_data_under_join_count_and_resume_alike(make_job, short_rank):
+    job = make_job(f"{SCRIPTS / 'unedited/joined.py'} {short_rank} 12")
+    assert job.run() == 0, job.story()
+    assert [(incident["class"], incident["paths"]) for incident in job.verdict["incidents"]] == [("crash", [])]
+    starts = [(attempt["first_step"], attempt["resume_verified"]) for attempt in job.verdict["attempts"]]
+    assert starts == [(1, None), (201, True)], job.story()
+    assert (job.verdict["step"], job.verdict["resume_risks"]) == (400, [])

@@ -184,3 +184,11 @@ def test_a_suspected_hang_in_which_the_job_is_stopped_stays_unproductive():
     play.given(asks("stop"), heard("a", "idle", 1, step=50))
     assert play.job.over
     assert goodput(play.job, play.now, 50) <= before
+
+
+def test_a_job_takes_steps_while_one_rank_has_joined(run):
+    joined = {"step": run.step}
+    for _ in range(20):
+        run.step += 10
+        run.report(joined, {})
+    assert run.status()["no_step_s"] is None

@@ -156,6 +156,16 @@ class OptimizerSteps:
             self._training.continue_after(done)
             self._rank.note(RankEventKind.SESSION, resumed_step=done, total_steps=None)
 
+    def catch_up(self, done: int) -> None:
+        """Adopt the count of the ranks that have trained on while this one had no data."""
+        if done <= self._training.step:
+            return
+        self._training.skip_to(done)
+        if self._rank.ahead:
+            self._rank.announce_step(done + 1)
+        else:
+            self._begin_next()
+
     def end_evaluation(self) -> None:
         """Leave the phase that `model.eval()` has entered, if any."""
         if self.evaluating:

@@ -176,6 +176,13 @@ class Training:
                     saver.begin_step()
         self.stops.on_step_start(step)
 
+    def skip_to(self, step: int) -> None:
+        """Count the steps up to `step` as completed by other ranks. The wait for them is not part of the next step."""
+        self.continue_after(step)
+        self._began_at = time.monotonic()
+        if self.rank.heartbeat is not None:
+            self.rank.heartbeat.complete_step(step, self._step_s)
+
     def before_update(self, optimizer: Any) -> None:
         """Tell the listeners that the weights are about to change. See `update_listeners`."""
         for listener in self.update_listeners:

@@ -29,6 +29,7 @@ _BY_MODULE: Final = {
         "_utils.fetch._MapDatasetFetcher.fetch": "_, _",
         "ExceptionWrapper.reraise": "_",
     },
+    "torch.distributed.algorithms.join": {"Join.__exit__": "_, _, ..."},
     "torch.distributed.rendezvous": {
         "_create_c10d_store": "hostname, port, rank, ...",
         "_rendezvous_helper": "_, _, ...",

@@ -618,6 +618,13 @@ _TORCH: Final = (
         ),
     ),
     Feature(
+        "joined-steps",
+        ("torch.distributed.algorithms.join",),
+        "watch.steps.joins:install",
+        "after a `Join`, the ranks count different steps",
+        (Hook("Join.__exit__", "Gives all ranks the step of the last one to join"),),
+    ),
+    Feature(
         "fsdp1-modules",
         ("torch.distributed.fsdp._runtime_utils",),
         "watch.collectives.sharded_modules:install_fsdp1",

@@ -100,8 +100,7 @@ def motion(blocks: Sequence[NodeRows]) -> Motion | None:
                 idle = False
     if not steps:
         return None
-    least = min(filter(None, steps), default=0)
-    return Motion(step=least, step_s=max(_finite(step_times)), quiet_s=min(_finite(quiet_times)), idle=idle)
+    return Motion(step=max(steps), step_s=max(_finite(step_times)), quiet_s=min(_finite(quiet_times)), idle=idle)
 
 
 def join_rows(blocks: Sequence[NodeRows]) -> bytes:

@@ -27,7 +27,7 @@ class Motion:
     """What the running ranks of an attempt report together."""
 
     step: int
-    """The lowest step of the ranks that count steps."""
+    """The highest step of any rank. Under torch's Join, the job trains on while some ranks take no steps."""
     step_s: float
     """The slowest rank's last step; 0 if there is none."""
     quiet_s: float

@@ -1,0 +1,47 @@
+"""Gives all ranks the same step at the end of torch's `Join`, in which those with less data take fewer steps.
+
+A save is known by its step. With different counts, the ranks' files would seem to belong to different saves.
+The ranks exchange their steps through the group's store, so that zrun adds no collective to the script's.
+"""
+
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import torch.distributed as dist
+
+from zrun.core.hooks.dynamo import Observation
+from zrun.core.hooks.patches import Patches
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.optimizers import optimizer_steps_of
+from zrun.watch.steps.training import StepSource, training_of
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    patches.observe("Join.__exit__", partial(_join, rank), Guard("the count of steps under Join", rank.warn))
+
+
+def _join(rank: RankContext, join: Any, error_type: object, /, *_: Any) -> Observation:
+    training = training_of(rank)
+    is_counting = training.source is StepSource.OPTIMIZERS and training.step > 0
+    if error_type is not None or not is_counting or not join._enable:  # noqa: SLF001 - it has no public name
+        return
+
+    store = dist.distributed_c10d._get_process_group_store(join._process_group)  # noqa: SLF001 - likewise
+    key = f"zrun/joined-step/{rank.attempt}"
+    with suppress(RuntimeError):  # the store ends with its host, which may be a rank that has finished
+        _offer_step(store, key, training.step)
+        _result, error = yield
+
+        # No rank leaves the Join before all have made their offer.
+        if error is None:
+            optimizer_steps_of(rank).catch_up(_offer_step(store, key, training.step))
+
+
+def _offer_step(store: Any, key: str, step: int) -> int:
+    """Return the highest step that any rank has offered."""
+    highest = int(store.compare_set(key, "", str(step)))
+    while highest < step:
+        highest = int(store.compare_set(key, str(highest), str(step)))
+    return highest
