@@ -1,6 +1,6 @@
 """Entry point of a rank that Lightning's rank 0 starts: `python -m zrun.worker.added_rank SCRIPT ARGS`.
 
-Once the agent has taken it in, it runs the normal bootstrap. worker/command/own_ranks.py is the other side.
+Once the agent has taken it in, it runs the normal bootstrap. worker/spawned/lightning.py is the other side.
 """
 
 import sys
@@ -14,7 +14,7 @@ def main(arguments: list[str]) -> None:
         from zrun.watch.errors.report import exit_code_of
         from zrun.watch.rank.context import current_rank
         from zrun.worker import bootstrap
-        from zrun.worker.startup import admission
+        from zrun.worker.spawned import admission
     admission.wait()  # if the attempt is ending, the shim kills this process
     rank = current_rank()
     rank.passes_status = True

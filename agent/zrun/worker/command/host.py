@@ -37,7 +37,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.sigterm import EndedByAgent
 from zrun.worker import reexec
 from zrun.worker.command import launchers, stand_in
-from zrun.worker.command.own_ranks import OwnRanks
+from zrun.worker.spawned.lightning import OwnRanks
 from zrun.worker.startup import own_group
 
 _POLL_S: Final = 0.05

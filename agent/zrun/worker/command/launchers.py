@@ -27,7 +27,7 @@ from zrun.worker.command import stand_in
 from zrun.worker.command.earlier_launches import may_resume_launch
 
 if TYPE_CHECKING:
-    from zrun.worker.command.own_ranks import OwnRanks
+    from zrun.worker.spawned.lightning import OwnRanks
 
 _RANK_ARGUMENT: Final = "--local_rank=${local_rank}"
 _DEFAULT_TIMEOUT_S: Final = 900
@@ -303,7 +303,7 @@ def _hook_accelerate_stop(hooks: Patches) -> None:
 
 
 def _hook_lightning(hooks: Patches) -> None:
-    """Their rank 0 is the process that asks for the others. It stays that if it is a job's rank (own_ranks.py)."""
+    """Their rank 0 is the process that asks for the others. It stays that if it is a job's rank (worker/spawned)."""
     growing: list[Any] = []
 
     def launch(original: Callable[..., Any], launcher: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -31,9 +31,9 @@ from zrun.watch.process import script_children
 from zrun.watch.rank.context import RankContext, armed_rank
 from zrun.watch.rank.marked_stream import MarkedStream
 from zrun.watch.rank.metrics import recorder_of
-from zrun.worker.spawned import child
+from zrun.worker.spawned import admission, child
 from zrun.worker.spawned.child import WorkerContext, WorkerStart
-from zrun.worker.startup import admission, output
+from zrun.worker.startup import output
 
 _ADMISSION_S: Final = 10.0
 """The training goes on after this long, even if the agent has not answered."""
