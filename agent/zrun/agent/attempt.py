@@ -32,7 +32,7 @@ from zrun.agent.run_storage import RunStorage
 from zrun.core.diagnosis.user_code import format_call
 from zrun.core.errors import LaunchError
 from zrun.core.ipc.events import RankEvent, RankEventKind, RankEventReader
-from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path, wake_path
+from zrun.core.ipc.heartbeat import heartbeat_path, wake_path
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.redact import Redactor
 from zrun.decisions.stop_step import StopProposal
@@ -112,29 +112,24 @@ class Attempt:
     def _request_profile(self, rank: int, request: int) -> None:
         self.watched.request_profile(rank, request)
 
-    def add_rank(self, rank: int, size: int) -> None:
-        """Add a rank that runs the whole script. Raises OSError."""
-        block = heartbeat_path(self.paths.shm_dir, rank)
-        create_heartbeat(block, rank, self.paths.attempt, time.time())
-        self.heartbeats.add_rank(rank, block, time.monotonic())
-        self.added_ranks = [*self.added_ranks, rank]
-        self.ranks = [*self.ranks, rank]
-        self._add_log(rank, size)
-        self._follow_files([rank])
+    def add_rank(self, group: int | None, rank: int, size: int, block_name: str | None) -> None:
+        """Follow a rank that the script has started. Raises OSError or ValueError.
 
-    def add_member(self, group: int, rank: int, size: int, block_name: str | None) -> None:
-        """Add a rank of a group. Without a block of its own, it is the script. Raises OSError or ValueError."""
+        Without a group, it runs the whole script. Without a block of its own, it is the script.
+        """
         shm_dir = self.paths.shm_dir
-        if group not in self.group_heartbeats:
+        if group is not None and group not in self.group_heartbeats:
             self.group_heartbeats[group] = HeartbeatMonitor(shm_dir, [], time.monotonic(), LogSteps(None))
-        monitor = self.group_heartbeats[group]
+        monitor = self.heartbeats if group is None else self.group_heartbeats[group]
         block = heartbeat_path(shm_dir, 0) if block_name is None else shm_dir / block_name
         monitor.add_rank(rank, block, time.monotonic())
         monitor.activity.storage_may_block = self.heartbeats.activity.storage_may_block
         monitor.activity.output_files[rank] = [spool_path(self.paths.spool_dir, rank, number) for number, _ in STREAMS]
-        self._add_log(rank, size)
 
-    def _add_log(self, rank: int, size: int) -> None:
+        if group is None:
+            self.added_ranks = [*self.added_ranks, rank]
+            self.ranks = [*self.ranks, rank]
+            self._follow_files([rank])
         if rank not in self._logged_ranks:
             self._logged_ranks.append(rank)
             self.logs.add_ranks([rank], cap_per_rank(self._log_bytes, size))

@@ -1,33 +1,30 @@
-"""Entry point of a rank that Lightning's rank 0 starts: `python -m zrun.worker.added_rank SCRIPT ARGS`.
+"""`python -m zrun.worker.added_rank PIPE SCRIPT ARGS`, for zrun 0.5.0 processes that keep running during an upgrade.
 
-Once the agent has taken it in, it runs the normal bootstrap. worker/spawned/lightning.py is the other side.
+Their rank 0 expects the new rank to leave it, and reads its pid from PIPE. Their shim admits all ranks with one file.
 """
 
 import sys
 
 from zrun.watch.process.own_modules import without_script_dir
 
+with without_script_dir():
+    import os
+    import time
+    from pathlib import Path
 
-def main(arguments: list[str]) -> None:
-    with without_script_dir():
-        from zrun.core.ipc.heartbeat import Flag
-        from zrun.watch.errors.report import exit_code_of
-        from zrun.watch.rank.context import current_rank
-        from zrun.worker import bootstrap
-        from zrun.worker.spawned import admission
-    admission.wait()  # if the attempt is ending, the shim kills this process
-    rank = current_rank()
-    rank.passes_status = True
-    try:
-        bootstrap.main(arguments)
-    except SystemExit as end:
-        if not (end.code and rank.has_flag(Flag.FINISHED)):
-            raise
-        # As without zrun, the caller gets the status of rank 0. This exit is a fault only if the others need this rank.
-        if not isinstance(end.code, int):
-            print(end.code, file=sys.stderr)
-        rank.say(f"rank {rank.rank} exits with status {exit_code_of(end)}; only that of rank 0 is passed on")
-
+    from zrun.core import env
+    from zrun.core.ipc.events import admission_path
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    pipe = int(sys.argv[1])
+    if pid := os.fork():
+        os.write(pipe, str(pid).encode())
+        os._exit(0)
+    os.close(pipe)
+    os.setsid()
+
+    folder = Path(env.get(env.SPOOL_DIR))
+    while not (folder / "admitted").exists():
+        time.sleep(0.01)
+    admission_path(folder, os.getpid()).touch()
+    os.execv(sys.executable, [sys.executable, "-m", "zrun.worker", *sys.argv[2:]])  # noqa: S606 - this interpreter

@@ -40,6 +40,7 @@ from zrun.watch.rank.script_kinds import script_kinds_of
 from zrun.watch.script_hooks import script_hooks_of
 from zrun.worker.command.host import Host
 from zrun.worker.script import load_module, load_script, without_our_frames
+from zrun.worker.spawned import admission
 from zrun.worker.startup import descriptors, import_record, launcher_variables, output, script_globals, seeds
 
 _QUICK_FLUSH_S: Final = 0.1
@@ -59,8 +60,13 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
         KeyboardInterrupt: If the script was interrupted, so that Python ends the process with SIGINT.
 
     """
+    is_added = bool(env.get(env.ADDED_RANK))
+    if is_added:
+        admission.wait()  # if the attempt is ending, the shim kills this process
+
     with own_modules.without_script_dir():
         rank = _start_rank(arguments)
+        rank.passes_status = is_added
         host = Host(rank)
     hooks = script_hooks_of(rank)
     try:
@@ -95,8 +101,18 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
         ending = None
         _report_finished(rank)
     atexit.register(rank.raise_flag, Flag.THREADS_JOINED)  # the last one registered runs first
-    if ending is not None:
+    if is_added and isinstance(ending, SystemExit) and ending.code and rank.has_flag(Flag.FINISHED):
+        _report_unused_status(rank, ending)
+    elif ending is not None:
         raise ending
+
+
+def _report_unused_status(rank: RankContext, ending: SystemExit) -> None:
+    """As without zrun, the caller gets the status of rank 0. This exit is a fault only if the others need this rank."""
+    if not isinstance(ending.code, int):
+        print(ending.code, file=sys.stderr)
+    status = errors_report.exit_code_of(ending)
+    rank.say(f"rank {rank.rank} exits with status {status}; only that of rank 0 is passed on")
 
 
 def _start_rank(arguments: list[str]) -> RankContext:

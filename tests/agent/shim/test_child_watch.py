@@ -32,3 +32,21 @@ def test_only_sigkill_is_reported_early(number, reported):
         finally:
             rank.kill()
             watch.give_up([proc])
+
+
+@pytest.mark.skipif(not kernel_tables.reports_exit_status(), reason="this kernel does not show exit statuses")
+def test_a_member_of_the_scripts_groups_is_reported_once_and_never_signalled():
+    messages = []
+    with selectors.DefaultSelector() as selector, subprocess.Popen(["sleep", "300"]) as member:
+        watch = ChildWatch(selector, messages.append, lambda _: None)
+        for rank in (0, 1):
+            watch.add_rank(rank, procfs.read_stat(member.pid).proc, is_member=True)
+        watch.signal([0, 1], signal.SIGTERM)
+        member.kill()
+        assert watch.pids == []
+
+        os.waitid(os.P_PID, member.pid, os.WEXITED | os.WNOWAIT)
+        watch.report_killed()
+        assert not selector.get_map()
+    (message,) = messages
+    assert (message["name"], message["signal"], message["parent"]) == ("member", "SIGKILL", os.getpid())

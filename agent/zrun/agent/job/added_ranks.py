@@ -1,11 +1,11 @@
 """Takes in the ranks that the script starts itself, and follows those of its process groups.
 
-Each is announced by the event JOINED, gets a log and channels for its output, and stays the script's child. Lightning's
-ranks run the whole script, so the shim watches them like any other. The others are members of a SpawnedGroup.
+Each is announced by the event JOINED, gets a log and channels for its output, and stays the script's child. The shim
+reports its exit. A rank that runs the whole script, as Lightning's do, is then judged like one of torchrun's. Any other
+is judged as a member of a SpawnedGroup.
 """
 
 import signal
-import time
 from contextlib import suppress
 
 from zrun.agent.attempt import Attempt
@@ -14,9 +14,8 @@ from zrun.agent.decisions.finish import ACTIVE_STATES
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.job.context import Job
 from zrun.agent.job.exits import describe_exit
-from zrun.agent.shim.child_watch import split_status
+from zrun.agent.shim.messages import RankExit
 from zrun.core.diagnosis.failure import FailureKind
-from zrun.core.host import procfs
 from zrun.core.ipc.events import RankEvent, spawned_group_path
 
 
@@ -26,60 +25,49 @@ def admit(job: Job, attempt: Attempt, event: RankEvent) -> None:
     if job.shim is None or state.doing not in ACTIVE_STATES or state.record.killing:
         return
     rank = event["index"]
-    runs_script = "name" not in event
-    job.log.info("adding a rank", attempt=attempt.paths.attempt, rank=rank, pid=event["pid"])
+    size = event["size"]
+    pid = event["pid"]
+    rendezvous = event["rendezvous"]
+    is_script = "path" not in event
+    group = None if rendezvous is None else state.record.group_number(rendezvous, size, rank)
+
+    job.log.info("adding a rank", attempt=attempt.paths.attempt, rank=rank, pid=pid)
     try:
-        if runs_script:
-            attempt.add_rank(rank, event["size"])
-        else:
-            _add_member(job, attempt, event)
+        attempt.add_rank(group, rank, size, event.get("path"))
     except (OSError, ValueError) as error:
-        if runs_script:
+        if group is None:  # rank 0 cannot save or stop without it
             job.feed(e.LaunchRefused(job.failure(FailureKind.LAUNCH, str(error))))
         else:
             job.warn(f"rank {rank}, which the script has started, is not watched: {error}")
         return
-    if runs_script or "path" in event:  # otherwise it is the script itself
-        job.shim.admit(attempt.paths.spool_dir, attempt.paths.attempt, rank, event["pid"], runs_script=runs_script)
+
+    if group is not None:
+        job.feed(e.MemberJoined(group, rendezvous or "", size, rank, pid, is_script))
+    if state.record.spawned is not None:
+        with suppress(OSError):  # the shim reports a full disk
+            spawned_group_path(attempt.paths.spool_dir).touch()
+    if not is_script:
+        job.shim.admit(attempt.paths.spool_dir, attempt.paths.attempt, rank, pid, runs_script=group is None)
 
 
-def _add_member(job: Job, attempt: Attempt, event: RankEvent) -> None:
-    rank = event["index"]
-    size = event["size"]
-    record = job.machine.state.record
-    number = record.group_number(event["name"], size, rank)
-    attempt.add_member(number, rank, size, event.get("path"))
-    job.feed(e.MemberJoined(number, event["name"], size, rank, event["pid"], is_script="path" not in event))
-    if record.spawned is not None:
-        spawned_group_path(attempt.paths.spool_dir).touch()
-
-
-def find_ended(job: Job) -> dict[int, int | None]:
-    """Return the pids of the members that have just exited, each with its wait status if that is known.
+def report_ended(job: Job, attempt: Attempt, message: RankExit) -> None:
+    """Answer the shim's report of a member's exit.
 
     The status is taken only for the script's own children, because zrun may not see the signals of another parent.
     """
-    ended: dict[int, int | None] = {}
-    for group in job.machine.state.record.groups:
-        for child in group.children:
-            if not child.alive:
-                continue
-            stat = procfs.read_stat(child.pid)
-            if stat is None:
-                ended[child.pid] = None
-            elif not stat.alive:
-                ended[child.pid] = stat.exit_status if stat.ppid == group.script.pid else None
-    return ended
-
-
-def report_ended(job: Job, attempt: Attempt, ended: dict[int, int | None]) -> None:
-    for pid, status in ended.items():
-        code, name = (None, None) if status is None else split_status(status)
-        _report_exit(job, attempt, job.machine.state.record.child(pid), code, name, time.time())
+    job.read_events(0)  # first: no exit may be seen before the events that precede it
+    record = job.machine.state.record
+    child = record.child(message["pid"])
+    if child is None or not child.alive:
+        return
+    if message["parent"] == record.worker(0).pid:
+        _report_exit(job, attempt, child, message["exit_code"], message["signal"], message["at"])
+    else:
+        _report_exit(job, attempt, child, None, None, message["at"])
 
 
 def report_reaped(job: Job, attempt: Attempt, event: RankEvent) -> None:
-    """Answer an event CHILD_EXITED."""
+    """Answer an event CHILD_EXITED. A parent may reap its child before the shim can read the status."""
     child = job.machine.state.record.child(event["pid"])
     code = event["exit_code"] or 0
     if code >= 0:
@@ -92,7 +80,7 @@ def report_reaped(job: Job, attempt: Attempt, event: RankEvent) -> None:
 def _report_exit(
     job: Job, attempt: Attempt, child: WorkerRecord | None, code: int | None, name: str | None, at: float
 ) -> None:
-    if child is None or child.exit_code is not None or child.signal is not None:
+    if child is None or child.exit_code or child.signal is not None:  # a status of 0 may only have been assumed
         return
     read_heartbeats(job, attempt)
     attempt.logs.poll()

@@ -167,7 +167,6 @@ class JobRunner(Job):
         attempt = self.attempt
         if attempt is None:
             return
-        ended = added_ranks.find_ended(self)  # first: no exit may be seen before the events that precede it
         for event in attempt.read_events(rank):
             kind = event.get("kind")
             if kind == RankEventKind.JOINED:
@@ -176,7 +175,6 @@ class JobRunner(Job):
                 added_ranks.report_reaped(self, attempt, event)
             else:
                 self.feed(e.RankEventRead(rank, self.redactor.value(event)))
-        added_ranks.report_ended(self, attempt, ended)
         added_ranks.read_heartbeats(self, attempt)
 
     def _poll_memory(self) -> None:

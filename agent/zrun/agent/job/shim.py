@@ -8,7 +8,7 @@ from typing import Final, cast
 
 from zrun.agent.decisions import events as e
 from zrun.agent.decisions.rank import WorkerRecord
-from zrun.agent.job import snapshot_writer
+from zrun.agent.job import added_ranks, snapshot_writer
 from zrun.agent.job.context import Job
 from zrun.agent.job.exits import describe_exit
 from zrun.agent.job.launch import Launcher
@@ -16,7 +16,7 @@ from zrun.agent.job.snapshot_writer import SnapshotWriter
 from zrun.agent.launch.torchrun import address_in_use, describe_error
 from zrun.agent.shim.client import KeepaliveThread, ShimClient, ShimStarter
 from zrun.agent.shim.lease import MAX_PAUSE_S
-from zrun.agent.shim.messages import RankExit, ShimMessage, SpawnFailed, StandbyMessage
+from zrun.agent.shim.messages import MEMBER, RankExit, ShimMessage, SpawnFailed, StandbyMessage
 from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.errors import LaunchError
 from zrun.core.host.private_files import open_append
@@ -112,6 +112,9 @@ class ShimLink:
                 job.feed(e.AgentStalled(line["stood_s"], line["at"]))
             case "rank":
                 job.feed(e.RankSeen(line["rank"], line["pid"]))
+            case "rank-exited" if line["name"] == MEMBER:
+                if job.attempt is not None:
+                    added_ranks.report_ended(job, job.attempt, line)
             case "rank-exited":
                 self._rank_exited(line)
             case "exited" | "not-spawned" if job.shim is None or line["id"] != job.shim.spawned:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 from zrun.agent.host import kernel_tables
-from zrun.agent.shim.messages import ExitStatus, ShimMessage
+from zrun.agent.shim.messages import MEMBER, ExitStatus, ShimMessage
 from zrun.core.host import procfs, syscalls
 from zrun.core.host.procfs import Proc
 
@@ -70,10 +70,16 @@ class ChildWatch:
         if ranks is not None:
             self._expecting = ExpectedRanks(pid, ranks[0], ranks[1])
 
-    def add_rank(self, rank: int, proc: Proc) -> None:
-        """Watch a child of torchrun, or a standby that has become a rank."""
-        self._send({"said": "rank", "rank": rank, "pid": proc.pid, "started": proc.started})
-        self._watch(proc, "rank", rank)
+    def add_rank(self, rank: int, proc: Proc, *, is_member: bool = False) -> None:
+        """Watch a child of torchrun or of the script, or a standby that has become a rank.
+
+        A *member* of one of the script's process groups is not signalled, and its number need not be unique.
+        """
+        if not is_member:
+            self._send({"said": "rank", "rank": rank, "pid": proc.pid, "started": proc.started})
+            self._watch(proc, "rank", rank)
+        elif proc.pid not in self._watched:  # it may join one group after another
+            self._watch(proc, MEMBER, rank)
 
     def turn(self, fds: Collection[int]) -> None:
         """Report exits and new ranks. `fds` are the ready file descriptors."""
@@ -89,11 +95,12 @@ class ChildWatch:
         for watched in [w for w in self._watched.values() if w.rank is not None]:
             found = procfs.read_stat(watched.proc.pid)
             if found is not None and found.proc == watched.proc and found.exit_status == signal.SIGKILL:
-                self._ended(watched, found.exit_status)
+                self._ended(watched, found.exit_status, found.ppid)
 
     @property
     def pids(self) -> list[int]:
-        return [*self._watched]
+        """The processes that are no strays. A member that outlives its script is one."""
+        return [pid for pid, watched in self._watched.items() if watched.name != MEMBER]
 
     def all_pidfds(self) -> list[int]:
         return [watched.pidfd for watched in self._watched.values() if watched.pidfd is not None]
@@ -104,7 +111,7 @@ class ChildWatch:
         SIGTERM spares the children of a Python rank: its loader's workers would die while its handler saves.
         """
         for watched in self._watched.values():
-            if watched.rank is not None and watched.rank in ranks:
+            if watched.name != MEMBER and watched.rank in ranks:
                 pid = watched.proc.pid
                 children = [] if number == signal.SIGTERM and _runs_worker(pid) else procfs.descendants(pid)
                 group = [stat.proc for stat in map(procfs.read_stat, children) if stat and _group_of(stat.pid) == pid]
@@ -177,16 +184,16 @@ class ChildWatch:
             if found is None or found.started != watched.proc.started:
                 self._ended(watched, None)
             elif not found.alive and found.ppid != os.getpid():
-                self._ended(watched, found.exit_status if self._has_status else None)
+                self._ended(watched, found.exit_status if self._has_status else None, found.ppid)
 
-    def _ended(self, watched: WatchedProcess, status: int | None) -> None:
+    def _ended(self, watched: WatchedProcess, status: int | None, parent: int = 0) -> None:
         if watched.pidfd is not None:
             self._selector.unregister(watched.pidfd)
             os.close(watched.pidfd)
         del self._watched[watched.proc.pid]
-        self._report_exit(watched, status)
+        self._report_exit(watched, status, parent)
 
-    def _report_exit(self, watched: WatchedProcess, status: int | None) -> None:
+    def _report_exit(self, watched: WatchedProcess, status: int | None, parent: int = 0) -> None:
         code, by = (None, None) if status is None else split_status(status)
         fields = ExitStatus(
             name=watched.name,
@@ -200,7 +207,7 @@ class ChildWatch:
         if watched.rank is None:
             self._send({"said": "exited", "rank": None, **fields})
         else:
-            self._send({"said": "rank-exited", "rank": watched.rank, **fields})
+            self._send({"said": "rank-exited", "rank": watched.rank, "parent": parent, **fields})
 
 
 def kill(procs: Collection[Proc]) -> None:

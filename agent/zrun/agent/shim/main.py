@@ -312,10 +312,11 @@ class Shim:
         except OSError as error:
             self._report_no_relay(error)
 
+        stat = procfs.read_stat(pid)
+        proc = procfs.Proc(pid, stat.started if stat else 0)
         try:
+            self._watch.add_rank(rank, proc, is_member=not request["runs_script"])
             if request["runs_script"]:
-                stat = procfs.read_stat(pid)
-                self._watch.add_rank(rank, procfs.Proc(pid, stat.started if stat else 0))
                 self._memory.make([rank])
             admission_path(folder, pid).touch()
         except OSError as error:

@@ -6,6 +6,8 @@ after an upgrade, an agent that is still running starts shims of the new version
 
 from typing import Final, Literal, NotRequired, TypedDict
 
+MEMBER: Final = "member"
+"""The name in the exit of a rank that belongs to one of the script's process groups."""
 SNAPSHOT_WRITER: Final = "persist"
 """The name of the process that writes the newest snapshot to disk."""
 
@@ -59,7 +61,7 @@ class RelayRequest(TypedDict):
 
 
 class AdmitRequest(TypedDict):
-    """Create the channels of a rank that the script has started, and let it go on."""
+    """Watch a rank that the script has started, create its channels, and let it go on."""
 
     do: Literal["admit"]
     folder: str
@@ -67,7 +69,7 @@ class AdmitRequest(TypedDict):
     rank: int
     pid: int
     runs_script: bool
-    """It also needs memory for snapshots, and the shim is to watch and signal it."""
+    """It also needs memory for snapshots, and the shim is to signal it."""
 
 
 class SignalRequest(TypedDict):
@@ -224,6 +226,8 @@ class ProcessExit(ExitStatus):
 class RankExit(ExitStatus):
     said: Literal["rank-exited"]
     rank: int
+    parent: int
+    """The pid of its parent if the status was read from /proc, or else 0."""
 
 
 class StandbyProgress(TypedDict):

@@ -1,4 +1,7 @@
-"""Waits until the agent has taken in a rank that the script has started, after its event JOINED."""
+"""The one way in which a process below the script becomes a rank: it is announced, and waits for the agent.
+
+agent/job/added_ranks.py is the other side.
+"""
 
 import math
 import os
@@ -7,25 +10,38 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
-from zrun.core.ipc.events import admission_path
+from zrun.core.ipc.events import RankEventKind, admission_path
+from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path
+from zrun.watch.rank.context import RankContext
 
 _POLL_S: Final = 0.01
+
+
+def announce(sender: RankContext, pid: int, number: int, size: int, rendezvous: str | None) -> Path:
+    """Ask the agent to watch a process as rank `number` of `size`. Return its new heartbeat block. Raises OSError.
+
+    A rank without a `rendezvous` belongs to no single group, and runs the whole script.
+    """
+    folder = Path(env.get(env.SHM_DIR))
+    block = heartbeat_path(folder, number)  # where the bootstrap looks for it
+    if rendezvous is not None:  # other groups may have the same number
+        block = folder / f"spawned.{pid}.{time.monotonic_ns()}"
+    create_heartbeat(block, number, sender.attempt, time.time())
+
+    _path(pid).unlink(missing_ok=True)  # it may have been a rank of an earlier group
+    sender.note(RankEventKind.JOINED, pid=pid, index=number, size=size, rendezvous=rendezvous, path=block.name)
+    return block
 
 
 def wait(limit_s: float = math.inf) -> bool:
     """Return whether this process is watched, and has its channels for output."""
     deadline = time.monotonic() + limit_s
-    while not _path().exists():
+    while not _path(os.getpid()).exists():
         if time.monotonic() >= deadline:
             return False
         time.sleep(_POLL_S)
     return True
 
 
-def forget() -> None:
-    """Call before the process joins, since it may have been a rank of an earlier group."""
-    _path().unlink(missing_ok=True)
-
-
-def _path() -> Path:
-    return admission_path(Path(env.get(env.SPOOL_DIR)), os.getpid())
+def _path(pid: int) -> Path:
+    return admission_path(Path(env.get(env.SPOOL_DIR)), pid)

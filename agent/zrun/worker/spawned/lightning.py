@@ -1,7 +1,7 @@
 """Lets Lightning's and Fabric's launcher add its ranks to the job whose only rank is the script.
 
 That process stays rank 0, so nothing runs twice. Lightning decides the command, directory and environment of the
-others as it always does. zrun only puts worker/added_rank.py in front of their script, and names them to the agent.
+others as it always does. zrun only puts `-m zrun.worker` in front of their script, and announces them.
 Every attempt begins with one rank, and grows again when the script gets here.
 """
 
@@ -18,14 +18,13 @@ from zrun.core import env
 from zrun.core.command import injection
 from zrun.core.hooks.patches import Patches
 from zrun.core.host import procfs
-from zrun.core.ipc.events import RankEventKind
 from zrun.watch.process import script_children
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.sigterm import EndedByAgent
 from zrun.watch.steps.framework import framework_steps_of
 from zrun.worker import reexec
+from zrun.worker.spawned import admission
 
-_ENTRY: Final = "zrun.worker.added_rank"
 _OF_THE_COMMAND: Final = (env.COMMAND, env.COMMAND_DIR, env.INVITATION)
 """Only rank 0 is the user's command."""
 _EXIT_WAIT_S: Final = 5.0
@@ -73,7 +72,7 @@ class OwnRanks:
         env.drop(env.INVITATION)
         self._rank.world_size = len(self._pids) + 1
         for number, pid in enumerate(self._pids, 1):
-            self._rank.note(RankEventKind.JOINED, pid=pid, index=number, size=self._rank.world_size)
+            admission.announce(self._rank, pid, number, self._rank.world_size, rendezvous=None)
 
     def _await_others(self) -> None:
         """An exit with a status ends the other ranks, which may still be writing their files."""
@@ -91,7 +90,7 @@ class OwnRanks:
         variables = {name: value for name, value in given.items() if name not in _OF_THE_COMMAND}
         variables[env.ADDED_RANK] = str(len(self._pids) + 1)
         process = subprocess.Popen(
-            [command[0], "-m", _ENTRY, *command[1:]],
+            [command[0], "-m", "zrun.worker", *command[1:]],
             env=reexec.add_zrun_to_path(variables, self._home),
             start_new_session=True,
             **options,

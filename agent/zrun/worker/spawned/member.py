@@ -8,7 +8,6 @@ import atexit
 import os
 import pickle
 import sys
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -21,7 +20,7 @@ from zrun.core.hooks.table import FEATURES
 from zrun.core.host import trust
 from zrun.core.ipc.command_folder import CommandFolder
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.ipc.heartbeat import Phase, create_heartbeat
+from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.formats.batches.records import RecordWriter
 from zrun.formats.logs.spools import inlet_path, spool_path
@@ -114,7 +113,7 @@ class Membership:
             return
         recorder.count_anew(script)
         script.has_own_peers = True
-        script.note(RankEventKind.JOINED, pid=self.pid, index=0, size=size, name=_rendezvous())
+        script.note(RankEventKind.JOINED, pid=self.pid, index=0, size=size, rendezvous=_rendezvous())
 
     def _join_as_child(self, start: WorkerStart, number: int, size: int) -> None:
         env.drop(env.INVITATION)  # the children of a rank only work for it
@@ -130,14 +129,10 @@ class Membership:
         # This function is in no later stack, so no exception is predicted to end the process.
         rank.script_caller = Membership.join.__code__
         self._rank = rank
-        path = Path(env.get(env.SHM_DIR), f"spawned.{self.pid}.{time.monotonic_ns()}")
-        create_heartbeat(path, number, rank.attempt, time.time())
-        rank.heartbeat = HeartbeatWriter(path)
+        rank.heartbeat = HeartbeatWriter(admission.announce(rank, self.pid, number, size, _rendezvous()))
         rank.enter_phase(Phase.SETUP)
 
         folder = Path(env.get(env.SPOOL_DIR))
-        admission.forget()
-        rank.note(RankEventKind.JOINED, pid=self.pid, index=number, size=size, name=_rendezvous(), path=path.name)
         rank.spools = {}
         if admission.wait(_ADMISSION_S):
             _connect_output(rank, folder, streams)

@@ -26,7 +26,7 @@ JOIN_S: Final = 120.0
 """How long the script's processes get to form a group, before zrun warns that it does not watch them."""
 _SHELLS: Final = frozenset({"bash", "sh", "dash", "zsh", "ksh", "busybox"})
 _REMOTE: Final = frozenset({"srun", "ssh", "pdsh", "mpirun", "mpiexec", "docker", "podman", "apptainer", "singularity"})
-_OWN_MODULES: Final = ("zrun.cli.", "zrun.launch.", "zrun.worker.added_rank")
+_OWN_MODULES: Final = ("zrun.cli.", "zrun.launch.")
 _RANK_VARIABLES: Final = (b"LOCAL_RANK", b"WORLD_SIZE", b"MASTER_PORT", b"TORCHELASTIC_RUN_ID")
 _LOOK_EVERY_S: Final = 1.0
 _LONG_S: Final = 300.0
@@ -158,7 +158,10 @@ def _has_job(pid: int) -> bool:
 
 def _is_zrun(pid: int) -> bool:
     """Whether the process runs one of zrun's modules, after any number of the interpreter's options."""
-    return any(option == "-m" and module.startswith(_OWN_MODULES) for option, module in pairwise(_words(pid)))
+    modules = [module for option, module in pairwise(_words(pid)) if option == "-m"]
+    if "zrun.worker" in modules and os.fsencode(env.ADDED_RANK) in procfs.environ(pid):  # and not a fork of the script
+        return True
+    return any(module.startswith(_OWN_MODULES) for module in modules)
 
 
 def _words(pid: int) -> list[str]:

@@ -30,8 +30,8 @@ class RankEventKind(StrEnum):
     JOINED = "joined"
     """pid, index, size: a process of a job with one rank is to be rank `index` of `size`.
 
-    One that has joined a group adds the `name` of its rendezvous and, unless it is the script, the `path` of its
-    heartbeat block. Its events are in the script's file, with its pid in `sender`.
+    `path` names its heartbeat block, unless it is the script. `rendezvous` is where its group has met, or null if it
+    runs the whole script. The events of a group's rank are in the script's file, with its pid in `sender`.
     """
     LEFT_GROUP = "left-group"
     """The process has destroyed that group."""
@@ -194,6 +194,7 @@ class RankEventFields(TypedDict, total=False):
     finite: bool
     # Groups and stages
     name: str
+    rendezvous: str | None
     whole: bool
     timeout_s: float
     limit_s: float
