@@ -28,7 +28,7 @@ class GroupReporter:
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
-        self.timeouts = GroupTimeouts(rank)
+        self.timeouts = rank.part(GroupTimeouts)
         self._reported: dict[str, tuple[float, float]] = {}
         self._count = 0
         self._checked_at = 0.0

@@ -42,6 +42,10 @@ class GroupTimeouts:
         patches.around("_get_default_timeout", default_timeout)
         patches.observe("_new_process_group_helper", self._record, self._guard)
 
+    def adopt(self, earlier: "GroupTimeouts") -> None:
+        """Take over what an earlier context of this process knows of its groups."""
+        vars(self).update(vars(earlier), _guard=self._guard)
+
     def of(self, group: Any) -> tuple[float, float]:
         """(The group's actual timeout, its timeout under torchrun); zeros if unknown."""
         actual = _configured_s(group) or self._created.get(group.group_name, 0.0)

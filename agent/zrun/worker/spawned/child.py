@@ -20,6 +20,7 @@ from zrun.core.ipc.settings import RankSettings
 from zrun.formats.script_saves import history
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.watch import hook_installer
+from zrun.watch.collectives.group_timeouts import GroupTimeouts
 from zrun.watch.errors import report
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.marked_stream import MarkedStream
@@ -106,7 +107,10 @@ def set_up(start: WorkerStart) -> None:
     with tempfile.TemporaryDirectory(dir=env.get(env.SHM_DIR)) as folder:  # the mapping outlives the file
         create_heartbeat(Path(folder, "heartbeat"), worker.rank, worker.attempt, 0.0)
         worker.heartbeat = HeartbeatWriter(Path(folder, "heartbeat"))
-    install(worker, start, ["own-store"])
+    features = ["own-store"]
+    if env.get(env.INVITATION):  # a group gets its timeout before its processes become ranks
+        features.append("group-timeouts")
+    install(worker, start, features)
     if start.is_copy and not worker.settings.observe:
         own_group.watch(worker, worker.fail_rank)
 
@@ -118,8 +122,6 @@ def own_start() -> WorkerStart | None:
 
 def new_context(start: WorkerStart, number: int, size: int) -> WorkerContext:
     """Return a context without a heartbeat. The process's earlier one falls silent."""
-    for earlier, _ in _current:
-        earlier.forget()
     wake = wake_path(Path(env.get(env.SHM_DIR)))
     worker = WorkerContext(
         rank=number,
@@ -131,6 +133,9 @@ def new_context(start: WorkerStart, number: int, size: int) -> WorkerContext:
         stderr_spool=start.stderr_spool,
         spawned=True,
     )
+    for earlier, _ in _current:
+        earlier.forget()
+        worker.part(GroupTimeouts).adopt(earlier.part(GroupTimeouts))
     os.register_at_fork(after_in_child=worker.forget)
     _current[:] = [(worker, start)]
     return worker
