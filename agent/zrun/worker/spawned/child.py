@@ -54,16 +54,19 @@ _UNKNOWN_WORLD_SIZE: Final = 1 << 30
 
 @dataclass(frozen=True, slots=True)
 class WorkerStart:
-    """What a worker needs from its rank."""
+    """What a worker needs from its rank.
+
+    Another version of Python may unpickle it, so it holds only built-in types and zrun's. Even Path has moved.
+    """
 
     rank: int
     """The worker's number in the ledger. Only the first worker of rank 0 has 0."""
     variables: dict[str, str | None]
     """Changes of the environment. None unsets a variable."""
     store: Store
-    notes: Path | None
+    notes: str | None
     spools: dict[int, MarkedStream]
-    stderr_spool: Path | None
+    stderr_spool: str | None
     handover: dict[str, Any] | None
     """None if the rank does not track saves."""
     trained_until: int | None
@@ -128,9 +131,9 @@ def new_context(start: WorkerStart, number: int, size: int) -> WorkerContext:
         world_size=size,
         attempt=int(env.get(env.ATTEMPT) or 0),
         settings=RankSettings.from_json(env.get(env.SETTINGS)),
-        notes=RankEventWriter(start.notes, wake) if start.notes is not None else None,
+        notes=RankEventWriter(Path(start.notes), wake) if start.notes is not None else None,
         spools=start.spools,
-        stderr_spool=start.stderr_spool,
+        stderr_spool=Path(start.stderr_spool) if start.stderr_spool is not None else None,
         spawned=True,
     )
     for earlier, _ in _current:
