@@ -29,7 +29,7 @@ _standard: dict[str, ModuleType] = {}
 shadowed: set[str] = set()
 """The names of standard modules that the user's files replace."""
 shadowing_dirs: list[str] = []
-"""The script's directory, if it has such files."""
+"""The entries of sys.path that have such files."""
 
 
 def is_user_module(name: str) -> bool:
@@ -107,23 +107,52 @@ def prefer_users_modules() -> None:
         sys.meta_path.insert(0, _ZrunFinder())
 
 
+def avoid_users_modules() -> None:
+    """Call before the rest of zrun is imported into a process whose script is running already."""
+    for folder in sys.path[: _library_index()]:
+        if not isinstance(folder, str) or folder in shadowing_dirs:
+            continue
+        names = {name for name in find_shadows(folder) if not (file_of(name) or "").startswith(_STANDARD_LIBRARY)}
+        if names:
+            shadowed.update(names)
+            shadowing_dirs.append(folder)
+
+    if shadowed and not any(isinstance(finder, _ZrunFinder) for finder in sys.meta_path):
+        sys.meta_path = [_ZrunFinder(), *sys.meta_path]  # a new list, since the caller is one of its finders
+
+
+def _library_index() -> int:
+    """Return how many entries of sys.path come before the standard library."""
+    library = _STANDARD_LIBRARY.rstrip("/")
+    return sys.path.index(library) if library in sys.path else int(_HAS_SCRIPT_DIR)
+
+
 def _remove_shadowed() -> dict[str, ModuleType]:
     return {name: sys.modules.pop(name) for name in list(sys.modules) if name.partition(".")[0] in shadowed}
 
 
+def _import_standard(name: str) -> None:
+    """Import a standard module, and those that it needs, while the user's files are hidden."""
+    path = sys.path[:]
+    users = _remove_shadowed()
+    sys.modules.update(_standard)
+    sys.path[:] = path[_library_index() :]
+    try:
+        importlib.import_module(name)
+    finally:
+        sys.path[:] = path
+        _standard.update(_remove_shadowed())
+        sys.modules.update(users)
+
+
 def _import_for_zrun(name: str, scope: "Any" = None, local: "Any" = None, names: "Any" = (), level: int = 0) -> "Any":
-    if level or name.partition(".")[0] not in shadowed:
+    package = "" if level else name.partition(".")[0]
+    loaded = _standard if package in shadowed else sys.modules
+    if package in sys.stdlib_module_names and name not in loaded:
+        _import_standard(name)
+    if package not in shadowed:
         return builtins.__import__(name, scope, local, names, level)
-    if name not in _standard:
-        users = _remove_shadowed()
-        sys.modules.update(_standard)
-        try:
-            with without_script_dir():
-                importlib.import_module(name)
-        finally:
-            _standard.update(_remove_shadowed())
-            sys.modules.update(users)
-    return _standard[name if names else name.partition(".")[0]]
+    return _standard[name if names else package]
 
 
 class _ZrunLoader(SourceFileLoader):

@@ -17,12 +17,18 @@ _LAUNCHERS = ("torchrun", "torch.distributed.run", "deepspeed.launcher.launch")
 _OLDEST = (3, 10)
 
 
+def _import(name):
+    """Import a module of zrun. The script may have files that are named like standard modules."""
+    __import__("zrun.watch.process.own_modules", fromlist=["_"]).avoid_users_modules()
+    return __import__(name, fromlist=["_"])  # this file is no part of core
+
+
 def _call(function, *arguments):
     """Call a function of zrun.worker.command.launchers. If zrun cannot be imported, the launch escapes."""
     if _RANK_PATH not in sys.path:
         sys.path.append(_RANK_PATH)
     try:
-        launchers = __import__("zrun.worker.command.launchers", fromlist=[function])  # this file is no part of core
+        launchers = _import("zrun.worker.command.launchers")
     except Exception as error:
         sys.stderr.write("zrun: warning: cannot take over launches in " + sys.executable + ": " + repr(error) + "\n")
     else:
@@ -34,8 +40,7 @@ def _await_group():
     path = sys.path[:]
     sys.path.append(_RANK_PATH)
     try:
-        with __import__("zrun.watch.process.own_modules", fromlist=["_"]).without_script_dir():
-            __import__("zrun.worker.spawned.joining", fromlist=["watch"]).watch()
+        _import("zrun.worker.spawned.joining").watch()
     except Exception as error:
         sys.stderr.write("zrun: warning: cannot watch ranks in " + sys.executable + ": " + repr(error) + "\n")
     finally:
