@@ -94,6 +94,30 @@ def test_other_kills_are_left_to_the_script(play, before):
     assert (play.doing, failures(play)) == (Doing.FINISHED, [])
 
 
+def test_a_later_command_does_not_make_a_fault_of_an_earlier_ones_kill(play):
+    play.say(note(RankEventKind.COMMAND_STARTED), ended(1, signal="SIGKILL"))
+    play.say(note(RankEventKind.COMMAND_STARTED, at=1003.0))
+    assert failures(play) == []
+
+
+@pytest.mark.parametrize(("last_seen", "is_fault"), [(999, False), (997, True)])
+def test_a_kill_may_be_a_commands_for_as_long_as_that_runs(play, last_seen, is_fault):
+    play.say(note(RankEventKind.COMMAND_STARTED, at=990.0))
+    play.say(*(e.CommandSeen(1, unix) for unix in range(991, last_seen + 1)), ended(1, signal="SIGKILL"))
+    assert bool(failures(play)) is is_fault
+
+
+@pytest.mark.parametrize("sees_signal", [True, False])
+def test_a_rank_that_continues_after_a_pause_can_hang_and_crash(play, sees_signal):
+    play.say(members(WAITING, {"beat_at": play.now}), sent("SIGSTOP"))
+    play.at(play.now + 60)
+    assert play.machine.state.record.spawned.is_idle
+    play.say(sent("SIGCONT") if sees_signal else members(WAITING, {"beat_at": play.now}))
+    assert not play.machine.state.record.spawned.is_idle
+    play.say(ended(1, signal="SIGSEGV"))
+    assert failures(play) == [(201, FailureKind.SIGNALED)]
+
+
 def test_a_rank_that_kills_itself_is_a_fault_once_a_peer_misses_it(play):
     play.say(sent("SIGKILL", sender=201), ended(1, signal="SIGKILL"), raised(sender=200))
     assert (201, FailureKind.SIGNALED) in failures(play)

@@ -182,6 +182,14 @@ class MembersRead:
 
 
 @dataclass(frozen=True, slots=True)
+class CommandSeen:
+    """A command that the script has started beside such a group is still running."""
+
+    group: int
+    unix: float
+
+
+@dataclass(frozen=True, slots=True)
 class MemberExited:
     """A rank of such a group has exited. If its status is not known yet, a second event may bring it."""
 
@@ -297,6 +305,7 @@ NodeEvent = (
     | Launched
     | MemberJoined
     | MembersRead
+    | CommandSeen
     | MemberExited
     | RankSeen
     | RankExited

@@ -138,6 +138,8 @@ class NodeMachine:
                 state.record.add_member(event, state.now)
             case e.MembersRead(group, heartbeats):
                 state.record.members_read(group, heartbeats)
+            case e.CommandSeen(group, unix):
+                state.record.command_seen(group, unix)
             case e.MemberExited():
                 state.record.member_exited(event.exit, state.now)
             case e.Signalled(ranks, unix):

@@ -21,8 +21,10 @@ AFTERMATH_S: Final = 5.0
 """For this long after its end, a group stays in the reports, and can explain a failure of the script."""
 STRANDED_S: Final = 30.0
 _COMMAND_S: Final = 2.0
-"""A command that the script has started this recently may be `kill`."""
-_ENDING_SIGNALS: Final = frozenset({"SIGTERM", "SIGKILL", "SIGINT", "SIGSTOP"})
+"""A command of the script that has run this recently may have been `kill`. Linux does not tell who sent a signal."""
+_STOPS_WITHIN_S: Final = 1.0
+_ENDING_SIGNALS: Final = frozenset({"SIGTERM", "SIGKILL", "SIGINT"})
+_PAUSING_SIGNALS: Final = frozenset({"SIGSTOP", "SIGTSTP"})
 _OWN_SIGNALS: Final = frozenset({"SIGABRT", "SIGALRM", "SIGINT"})
 """A process usually brings these on itself, so they count as its errors."""
 
@@ -41,14 +43,18 @@ class SpawnedGroup:
     left: set[int] = field(default_factory=set)
     """The ranks that have destroyed the group."""
     sent_signals: set[str] = field(default_factory=set)
-    """Those with which the script has ended or paused any member."""
+    """Those with which the script has ended any member."""
     other_signals: set[str] = field(default_factory=set)
     """Those that the script has probably sent as messages, or to other processes."""
     killed: set[int] = field(default_factory=set)
     """The ranks that have died of a signal that the script has not sent."""
     self_killed: set[int] = field(default_factory=set)
-    command_unix: float = 0.0
-    """When the script last started a command."""
+    killed_during_command: set[int] = field(default_factory=set)
+    paused_at: dict[int, float] = field(default_factory=dict)
+    """When the script paused each rank, until it lets that continue."""
+    commands_since_unix: float = 0.0
+    commands_until_unix: float = 0.0
+    """The latest period in which commands of the script are known to have run."""
     has_failed: bool = False
     """The members' ends explain that of the attempt."""
     has_successor: bool = False
@@ -95,13 +101,18 @@ class SpawnedGroup:
             return False
         return self.ended_at is not None and now >= self.ended_at + AFTERMATH_S
 
-    def apply_event(self, sender: WorkerRecord, note: RankEvent) -> None:
+    def apply_event(self, sender: WorkerRecord, note: RankEvent, now: float) -> None:
         is_member = self.members.get(sender.rank) is sender
         match note.get("kind"):
             case RankEventKind.LEFT_GROUP if is_member:
                 self.left.add(sender.rank)
             case RankEventKind.COMMAND_STARTED if self.is_complete:
-                self.command_unix = note["at"]
+                self.record_command(note["at"])
+            case RankEventKind.SIGNAL_SENT if note["name"] in _PAUSING_SIGNALS:
+                self.paused_at.update(dict.fromkeys(self._receivers(note["pid"]), now))
+            case RankEventKind.SIGNAL_SENT if note["name"] == "SIGCONT":
+                for rank in self._receivers(note["pid"]):
+                    self.paused_at.pop(rank, None)
             case RankEventKind.SIGNAL_SENT if is_member and note["pid"] == sender.pid:
                 self.self_killed.add(sender.rank)
             case RankEventKind.SIGNAL_SENT if note["pid"] in (child.pid for child in self.children):
@@ -109,6 +120,17 @@ class SpawnedGroup:
                 signals.add(note["name"])
             case RankEventKind.SIGNAL_SENT if not note["pid"]:
                 self.other_signals.add(note["name"])
+
+    def _receivers(self, pid: int) -> list[int]:
+        return [child.rank for child in self.children if pid in (0, child.pid)]
+
+    def record_command(self, unix: float) -> None:
+        if unix >= self.commands_until_unix + _COMMAND_S:
+            self.commands_since_unix = unix
+        self.commands_until_unix = max(unix, self.commands_until_unix)
+
+    def may_run_command(self, unix: float) -> bool:
+        return self.commands_since_unix <= unix < self.commands_until_unix + _COMMAND_S
 
     def record_exit(self, child: WorkerRecord) -> None:
         """Decide who has ended a child. Once the script ends one, the others may crash in any way."""
@@ -119,6 +141,8 @@ class SpawnedGroup:
             return
         if Flag.FINISHED not in child.flags:
             self.killed.add(child.rank)
+        if self.may_run_command(child.ended_unix) and not child.oom:
+            self.killed_during_command.add(child.rank)
 
     # Hangs
 
@@ -126,7 +150,7 @@ class SpawnedGroup:
     def is_idle(self) -> bool:
         """Whether standing still is no hang, because the ranks may be waiting for work or for their end."""
         active = self.active
-        if self.sent_signals or not active:
+        if self.sent_signals or not active or any(map(self._is_paused, active)):
             return True
         if len(active) == self.size and all(map(_is_in_collective, active)):
             return False
@@ -137,6 +161,12 @@ class SpawnedGroup:
         is_held = any(_is_waiting(member) or Flag.IN_LOADER in member.flags for member in active)
         return len(active) < self.size or not is_held
 
+    def _is_paused(self, member: WorkerRecord) -> bool:
+        """A later heartbeat shows that the rank has continued, even if zrun has not seen the signal for that."""
+        if member.rank not in self.paused_at:
+            return False
+        return member.heartbeat is None or member.heartbeat.beat_at < self.paused_at[member.rank] + _STOPS_WITHIN_S
+
     @property
     def _holds_up_script(self) -> bool:
         return self.includes_script or Flag.AWAITS_CHILDREN in self.script.flags
@@ -146,8 +176,7 @@ class SpawnedGroup:
     def was_killed_in_training(self, child: WorkerRecord) -> bool:
         if not self.has_trained or child.rank not in self.killed - self.left or child.signal in _OWN_SIGNALS:
             return False
-        follows_command = 0 <= child.ended_unix - self.command_unix < _COMMAND_S
-        if child.error_report is not None or (follows_command and not child.oom):
+        if child.error_report is not None or child.rank in self.killed_during_command:
             return False
         if child.rank in self.self_killed:
             # Some scripts end that way, to skip a teardown that hangs. Then no other rank misses this one.

@@ -176,6 +176,11 @@ class AttemptRecord:
             for child in group.children if group.number == number else ():
                 child.record_heartbeat(heartbeats[child.rank])
 
+    def command_seen(self, number: int, unix: float) -> None:
+        for group in self.groups:
+            if group.number == number:
+                group.record_command(unix)
+
     def member_exited(self, event: RankExited, now: float) -> None:
         child = self.child(event.pid)
         if child is None:
@@ -247,7 +252,7 @@ class AttemptRecord:
             worker = self.child(note["sender"]) or WorkerRecord(rank)  # its group may have expired
             rank = worker.rank
         for group in self.groups:
-            group.apply_event(worker, note)
+            group.apply_event(worker, note, now)
         match note.get("kind"):
             case RankEventKind.ERROR_REPORT:
                 worker.record_error(note, now)

@@ -6,6 +6,7 @@ is judged as a member of a SpawnedGroup.
 """
 
 import signal
+import time
 from contextlib import suppress
 
 from zrun.agent.attempt import Attempt
@@ -16,6 +17,7 @@ from zrun.agent.job.context import Job
 from zrun.agent.job.exits import describe_exit
 from zrun.agent.shim.messages import RankExit
 from zrun.core.diagnosis.failure import FailureKind
+from zrun.core.host import procfs
 from zrun.core.ipc.events import RankEvent, spawned_group_path
 
 
@@ -85,6 +87,28 @@ def _report_exit(
     read_heartbeats(job, attempt)
     attempt.logs.poll()
     job.feed(e.MemberExited(describe_exit(job, attempt, child, code, name, at)))
+
+
+def follow_commands(job: Job) -> None:
+    """Report the script's commands for as long as they run, since one may take its time before it kills a rank."""
+    record = job.machine.state.record
+    now = time.time()
+    for group in list(record.groups):
+        if not group.may_run_command(now):
+            continue
+        ranks = {child.pid for child in record.living_children}
+        if _has_command(group.script.pid, ranks, now - group.commands_since_unix):
+            job.feed(e.CommandSeen(group.number, now))
+
+
+def _has_command(parent: int, ranks: set[int], max_age_s: float) -> bool:
+    """Whether a process of at most that age runs below `parent`, apart from the ranks and their children."""
+    first_tick = (time.clock_gettime(time.CLOCK_BOOTTIME) - max_age_s) * procfs.TICKS_S - 2  # ticks are rounded down
+    for pid in set(procfs.children(parent)) - ranks:
+        stat = procfs.read_stat(pid)
+        if stat is not None and stat.alive and (stat.started >= first_tick or _has_command(pid, ranks, max_age_s)):
+            return True
+    return False
 
 
 def read_heartbeats(job: Job, attempt: Attempt) -> None:

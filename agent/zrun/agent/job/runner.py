@@ -157,6 +157,7 @@ class JobRunner(Job):
             for rank in attempt.ranks:
                 self.read_events(rank)
             self.feed(e.HeartbeatsRead(heartbeats))
+            added_ranks.follow_commands(self)
             attempt.growth.poll(state.record.living_ranks, self.memory.zruns, total_steps(state))
         self._poll_memory()
         due = self.machine.deadline()
