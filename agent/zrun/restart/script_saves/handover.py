@@ -13,6 +13,7 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.errors import ZrunError
 from zrun.core.host.file_system import is_network
+from zrun.core.ipc.events import has_spawned_group
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types, history, saves
@@ -90,8 +91,13 @@ class Handover:
         beside_run = folder.stat().st_dev == self._ledger.node_dir.stat().st_dev
         return history.sees_all_ranks(entries or self._entries, attempt) and (beside_run or is_network(folder))
 
+    @property
+    def has_mixed_saves(self) -> bool:
+        """Whether the saves of earlier attempts belong to several trainings, which zrun cannot tell apart."""
+        return history.has_concurrent_groups(self._entries)
+
     def _is_left_to_others(self) -> bool:
-        return self._rank.settings.committed is not None or self._uses_framework()
+        return self._rank.settings.committed is not None or self._uses_framework() or self.has_mixed_saves
 
     def _uses_framework(self) -> bool:
         """Whether an earlier attempt trained with Trainer or Lightning, which zrun resumes without an option."""
@@ -121,7 +127,9 @@ class Handover:
             return None
         if settings.restart_args:
             return f"by adding {shlex.join(settings.restart_args)}"
-        return None if self.option is None else f"by setting its {self.option.name}"
+        if self.option is None or (has_spawned_group() and history.has_concurrent_groups(self._ledger.read())):
+            return None
+        return f"by setting its {self.option.name}"
 
     # The script's resume option
 

@@ -164,6 +164,8 @@ class Resumption:
             optimizer_steps_of(self._rank).continue_from(step, after_warm_up=self.stepped)
 
     def _resume(self, source: str, found: list[SaveId], *, by_zrun: bool, reload: Reload | None = None) -> Resume:
+        if self._handover.has_mixed_saves:  # a reference may have the weights of another group
+            found = []
         candidates = {save: reference for save in found if (reference := self._references.read(save))}
         shared = all(self._handover.is_shared(save.attempt) for save in candidates)
         return Resume(source, candidates, by_zrun, reload, shared, after_warm_up=self.may_warm_up)

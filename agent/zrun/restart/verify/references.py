@@ -5,6 +5,7 @@ swapped in. Training continued from the changed weights, so those are the refere
 """
 
 import json
+import os
 import shutil
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, fields
@@ -57,7 +58,7 @@ class References:
         )
 
     def write(self, save: SaveId, reference: Reference) -> None:
-        partial = self._path(save, ".tmp")
+        partial = self._path(save, f".{os.getpid()}.tmp")  # another group may have a rank of this number
         make_folder(partial.parent)
         write_text(partial, json.dumps(asdict(reference)))
         partial.replace(self._path(save, ".json"))

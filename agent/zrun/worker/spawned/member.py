@@ -32,6 +32,7 @@ from zrun.watch.rank.marked_stream import MarkedStream
 from zrun.watch.rank.metrics import recorder_of
 from zrun.worker.spawned import admission, child
 from zrun.worker.spawned.child import WorkerContext, WorkerStart
+from zrun.worker.spawned.overlap import TrainingLock
 from zrun.worker.startup import output
 
 _ADMISSION_S: Final = 10.0
@@ -60,6 +61,7 @@ class Membership:
         self._script = armed_rank()
         self._start: WorkerStart | None = None
         self._rank: WorkerContext | None = None
+        self._lock: TrainingLock | None = None
         self._stop_watching: Callable[[], None] = lambda: None
 
     def prepare(self) -> None:
@@ -113,6 +115,7 @@ class Membership:
             return
         recorder.count_anew(script)
         script.has_own_peers = True
+        self._lock = TrainingLock(script)
         script.note(RankEventKind.JOINED, pid=self.pid, index=0, size=size, rendezvous=_rendezvous())
 
     def _join_as_child(self, start: WorkerStart, number: int, size: int) -> None:
@@ -139,8 +142,12 @@ class Membership:
         rank.batch_record = RecordWriter(folder, number)
         child.install(rank, start, _WATCHING)
         self._stop_watching = monitoring.start_in_worker(rank, folder)
+        if number == 0:
+            self._lock = TrainingLock(rank)
 
     def leave(self) -> None:
+        if self._lock is not None:
+            self._lock.release()
         if (rank := self._script or self._rank) is not None:
             rank.note(RankEventKind.LEFT_GROUP)
 

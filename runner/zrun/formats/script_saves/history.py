@@ -10,6 +10,8 @@ from zrun.formats.script_saves.ledger import Entry
 
 PUT_BACK: Final = "put-back"
 """A ledger event: `path` is as before the set-up of the attempt `removed_in` removed it."""
+CONCURRENT_GROUPS: Final = "concurrent-groups"
+"""A ledger event: process groups have trained at the same time, so one SaveId may stand for several saves."""
 
 
 class SaveId(NamedTuple):
@@ -75,6 +77,10 @@ def sees_all_ranks(entries: Sequence[Entry], attempt: int) -> bool:
     """Return whether every rank of the attempt wrote to this ledger, so that all nodes share the run directory."""
     stepped = [entry for entry in entries if entry["event"] == "stepped" and entry["attempt"] == attempt]
     return bool(stepped) and len({entry["rank"] for entry in stepped}) == stepped[0].get("world_size")
+
+
+def has_concurrent_groups(entries: Sequence[Entry]) -> bool:
+    return any(entry["event"] == CONCURRENT_GROUPS for entry in entries)
 
 
 def checkpoints(files: Files) -> Files:
