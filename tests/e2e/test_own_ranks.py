@@ -1,5 +1,6 @@
 """A process that the script starts is a rank once it joins a process group. The bare command is the reference."""
 
+import importlib.util
 import json
 import os
 import signal
@@ -9,6 +10,8 @@ from pathlib import Path
 
 import pytest
 import torch
+from playwright.sync_api import expect
+from tests.dashboard.conftest import SLOW_MS, browser  # noqa: F401 - a fixture
 from tests.e2e import test_takeover
 from tests.e2e.conftest import ZRUN
 
@@ -130,3 +133,116 @@ def test_a_signal_ends_the_ranks_without_a_restart(folder, whom, status):
     assert folder.finish() == status
     assert len(verdict(folder)["attempts"]) == 1
     assert verdict(folder)["script_checkpoint"]["step"] == 20
+
+
+def test_a_slow_command_may_kill_a_rank_and_a_hang_after_a_pause_is_seen(folder):
+    limits = ("--set", "watchdog.step=8s", "--set", "watchdog.patience=1s", "--max-restarts", "0")
+    start(folder, "fork:1:command fork:2:pause", options=limits)
+    assert folder.finish() != 0
+    assert "group-1 ended with [-9]" in folder.output()
+    faults = [incident for incident in verdict(folder)["incidents"] if not incident["suspicion"]]
+    assert [(fault["class"], fault["rank"]) for fault in faults] == [("hang", 1)]
+
+
+def test_the_dashboard_has_a_row_for_each_rank(folder, browser):  # noqa: F811
+    start(folder, "fork:3:hold")
+    held_pid(folder)
+    address = json.loads((folder.run_dir / "coordinator.json").read_text())["address"]
+    with browser.new_page(viewport={"width": 1440, "height": 1100}) as page:
+        page.goto(f"{address}/login#token={(folder.run_dir / 'token').read_text().strip()}")
+        page.wait_for_url(f"{address}/")
+        page.goto(f"{address}/#/{folder.run_dir.name}")
+        rows = page.locator(".rank-table tbody tr")
+        expect(rows.locator("th")).to_have_text(["0", "1", "2"], timeout=SLOW_MS)
+        expect(rows.locator("td:nth-of-type(3)")).to_have_text(["25"] * 3, timeout=SLOW_MS)
+        expect(rows.locator("td:nth-of-type(4)")).to_contain_text(["reduce", "reduce", "\N{EN DASH}"], timeout=SLOW_MS)
+        page.screenshot(path=folder.folder / "ranks.png", full_page=True)
+    folder.write("group-1.release", "")
+    assert folder.finish() == 0
+
+
+LONE_WORKERS = """
+import json, os, subprocess, sys
+
+def work(_index, name):
+    import torch, torch.distributed as dist
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    timeout = dist.group.WORLD._get_backend(torch.device("cpu")).options._timeout.total_seconds()
+    modules = sorted(name for name, module in list(sys.modules.items()) if "IS_USERS" in getattr(module, "__dict__", ()))
+    json.dump({"timeout": timeout, "users": modules, "all": list(sys.modules)}, open(f"seen-{name}", "w"))
+
+if __name__ == "__main__" and sys.argv[1:]:
+    work(0, sys.argv[1])
+elif __name__ == "__main__":
+    subprocess.run([sys.executable, "worker/work.py", "subprocess"], check=True)
+    import torch
+    for method in ("spawn", "fork"):
+        torch.multiprocessing.start_processes(work, (method,), start_method=method)
+"""
+
+
+@pytest.fixture
+def lone_workers(folder):
+    (folder.folder / "worker").mkdir()
+    folder.write("train.py", LONE_WORKERS)
+    folder.write("worker/work.py", LONE_WORKERS)
+    return folder
+
+
+def test_a_first_group_outlasts_the_watchdog_however_its_rank_was_started(lone_workers):
+    output = lone_workers.ends("--set", "watchdog.step=1h", "python", "train.py")
+    for name in ("subprocess", "spawn", "fork"):
+        assert lone_workers.seen(name)["timeout"] > 3600, name
+    assert "zrun: warning" not in output
+
+
+def test_a_subprocess_may_have_files_that_are_named_like_standard_modules(lone_workers):
+    folder = lone_workers
+    subprocess.run([sys.executable, "worker/work.py", "bare"], cwd=folder.folder, check=True)
+    names = sys.stdlib_module_names - {*folder.seen("bare")["all"], *sys.builtin_module_names}
+    names = sorted(filter(importlib.util.find_spec, names))  # the library probes for those of other systems
+    for name in names:
+        folder.write(f"worker/{name}.py", "IS_USERS = True")
+    folder.write("run.sh", "python worker/work.py shadowed\nexit $?")
+    output = folder.ends("bash", "run.sh")
+    assert folder.seen("shadowed")["users"] == []
+    assert set(folder.seen("shadowed")["all"]).isdisjoint(names), "the script would not get its own"
+    assert "zrun: warning" not in output
+
+
+def test_groups_that_train_at_once_resume_from_their_own_checkpoints(folder):
+    folder.write("train.py", SCRIPT.with_name("concurrent_groups.py").read_text())
+    bare = folder.folder / "bare"
+    bare.mkdir()
+    (bare / "killed").touch()
+    subprocess.run([sys.executable, "../train.py"], cwd=bare, check=True)
+
+    output = folder.ends("python", "train.py")
+    for trial, step in (("fast", 30), ("slow", 20)):
+        assert (folder.folder / f"{trial}.txt").read_text() == (bare / f"{trial}.txt").read_text()
+        assert f"{trial} begins after step {step}" in output
+    assert "several process groups train at the same time" in output
+    assert "resume risk" not in output
+    assert "--resume" not in output
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("framework", ["lightning", "trainer"])
+def test_a_framework_in_spawned_workers_ends_with_the_bare_weights_after_a_kill(folder, framework):
+    folder.write("train.py", SCRIPT.with_name("spawned_frameworks.py").read_text())
+    folder.env["OMP_NUM_THREADS"] = "1"
+    bare = folder.folder / "bare"
+    bare.mkdir()
+    (bare / "group-1.pid").touch()
+    subprocess.run([sys.executable, "../train.py", framework], cwd=bare, env=folder.env, check=True)
+
+    folder.type("python", "train.py", framework)
+    pid = held_pid(folder)
+    folder.until("both rows", lambda: [row["step"] for row in folder.ranks().values()] == [11, 11], 30)
+    os.kill(pid, signal.SIGKILL)
+    assert folder.finish(300) == 0
+    assert (folder.folder / "weights").read_text() == (bare / "weights").read_text()
+    assert "rank 1: killed by SIGKILL" in folder.output()
+    assert "zrun: warning" not in folder.output()
+    assert "resume risk" not in folder.output()
+    assert [attempt["resumed_step"] for attempt in verdict(folder)["attempts"]][1:] == [8]

@@ -31,7 +31,7 @@ def disturb(name, event):
         raise ValueError("a bad trial")
     elif event == "mismatch":
         dist.barrier()
-    elif event in ("hold", "terminate", "dismiss"):
+    elif event in ("hold", "terminate", "dismiss", "command", "pause"):
         wait_for(f"{name}.release")
 
 
@@ -89,6 +89,13 @@ def run(name, how, size, event):
         wait_for(f"{name}.pid")
         for worker in workers:
             os.kill(worker.pid, signal.SIGTERM if event == "terminate" else signal.SIGKILL)
+    elif event == "command":
+        wait_for(f"{name}.pid")
+        subprocess.run(["sh", "-c", f"sleep 4; kill -9 {workers[-1].pid}"], check=True)
+    elif event == "pause":
+        wait_for(f"{name}.pid")
+        os.kill(workers[-1].pid, signal.SIGSTOP)
+        os.kill(workers[-1].pid, signal.SIGCONT)
     for worker in workers:
         worker.join()
     return [worker.exitcode for worker in workers]

@@ -116,3 +116,31 @@ def test_ranks_on_two_nodes_that_take_different_paths_get_one_verdict(make_clust
     assert [(path["ranks"], path["exited"]) for path in save] == [([0], False), ([1], True)]
     assert save[0]["where"].endswith(line_of("different_paths.py", "GATHER"))
     assert [path["module"] for path in skip] == ["vision", "text"]
+
+
+SPAWNS = """
+import os, time, torch, torch.distributed as dist
+
+def work(_index, node):
+    dist.init_process_group("gloo", f"file://{os.getcwd()}/store", rank=node, world_size=2)
+    while not os.path.exists("release"):
+        time.sleep(0.02)
+    dist.barrier()
+    dist.destroy_process_group()
+
+if __name__ == "__main__":
+    torch.multiprocessing.spawn(work, (int(os.environ["NODE_RANK"]),))
+"""
+
+
+@pytest.mark.long
+@pytest.mark.cold
+def test_workers_that_the_script_spawns_on_two_nodes_run_with_a_warning(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster("a", "b")
+    (cluster.folder / "spawns.py").write_text(SPAWNS)
+    job = cluster.job("spawns.py", extra="once_per_node: true\n", restart=NEVER)
+    job.start()
+    job.until("the warning", lambda: "in child processes, so only crashes are watched" in job.output())
+    (cluster.folder / "release").touch()
+    assert job.finish() == 0, job.story()
+    assert cluster.events("a", "adding a rank") == cluster.events("b", "adding a rank") == []
