@@ -36,6 +36,9 @@ JOBS = {
     "no-optimizer": FailingJob("no_optimizer.py"),
     "bad-load": FailingJob("bad_load.py", "checkpoint: {memory_every: off}\ndata: {max_quarantined: 0}\n"),
     "other-loop": FailingJob("other_loop.py", "checkpoint: {memory_every: 4 steps}\ndata: {max_quarantined: 0}\n"),
+    "stream": FailingJob(
+        "stream.py", "checkpoint: {every: 20 steps, memory_every: 10 steps}\ndata: {quarantine_after: 1}\n"
+    ),
 }
 SECRET = "the-secret-of-the-recording"
 _SCRIPTS = Path(__file__).with_name("scripts") / "failures"
@@ -54,22 +57,21 @@ _OF_THE_MACHINE = (
 def record(name, archive):
     with tempfile.TemporaryDirectory() as temporary:
         root = Path(temporary)
-        (root / "sitecustomize.py").write_text(runs.NAME_THE_NODE)
         folder = _lay_out(JOBS[name], root / "failed")
         (folder / ".broken").touch()
         assert _launch(folder) == 100
         (folder / ".broken").unlink()
         shutil.copy(_run_undisturbed(JOBS[name], root / "reference"), folder / "expected.json")
-        _drop_what_is_of_the_machine(run_of(folder))
+        drop_what_is_of_the_machine(run_of(folder))
         runs.pack(folder, archive)
 
 
 def run_of(folder):
-    (root,) = folder.glob("runs/golden-*")
+    (root,) = folder.glob("runs/golden-??????")  # a launch has a longer name
     return RunFolder(root)
 
 
-def _drop_what_is_of_the_machine(run):
+def drop_what_is_of_the_machine(run):
     for pattern in _OF_THE_MACHINE:
         for path in list(run.root.glob(pattern)):
             if path.is_dir():
@@ -87,9 +89,7 @@ def _lay_out(job, folder):
 
 
 def _launch(folder):
-    variables = {"XDG_STATE_HOME": f"{folder}-state", "PYTHONPATH": str(folder.parent), "GOLDEN_TOKEN": SECRET}
-    command = [sys.executable, "-m", "zrun.cli.main", "launch", "job.yaml"]
-    return subprocess.call(command, cwd=folder, env=os.environ | variables)
+    return runs.launch(folder, {"GOLDEN_TOKEN": SECRET})
 
 
 def _run_undisturbed(job, folder):

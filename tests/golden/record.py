@@ -9,10 +9,11 @@ from importlib.metadata import version
 from pathlib import Path
 
 from tests.golden import answers, commands, entry_points, failures, formats, histories, interface, runs
+from tests.golden.records import jobs
 
 from zrun.decisions.job.machine import JobMachine
 
-PARTS = ("interface", "formats", "histories", *runs.RUNS, *commands.COMMANDS, *failures.JOBS, "answers")
+PARTS = ("interface", "formats", "histories", *runs.RUNS, *commands.COMMANDS, *failures.JOBS, *jobs.JOBS, "answers")
 
 
 def record_histories(target):
@@ -57,6 +58,8 @@ def main(parts):
             commands.record(part, target / f"command-{part}.tar.xz")
         elif part in failures.JOBS:
             failures.record(part, target / f"failed-{part}.tar.xz")
+        elif part in jobs.JOBS:
+            jobs.record(part, target / f"records-{part}.tar.xz")
         else:
             runs.record(part, target / f"run-{part}.tar.xz")
 

@@ -28,6 +28,7 @@ class Run:
 RUNS = {
     "ddp": Run("train.py", "ddp", 2),
     "fsdp": Run("train.py", "fsdp", 2),
+    "session-stream": Run("train.py", "stream", 1),
     "trainer": Run("train.py", "trainer", 1),
     "unedited-trainer": Run("unedited.py", "trainer", 1),
     "unedited-lightning": Run("unedited.py", "lightning", 1),
@@ -40,19 +41,20 @@ _RECORDS = (
     "audit/steps-of-attempt-*/*",
     "audit/result-*",
     "audit/sources-*.json",
+    "audit/optimizer-settings.json",
     "command.json",
+    "job-file.json",
     "launch-*",
 )
 _TEXTS = ("**/*.json", "**/*.jsonl", "**/*.txt", "audit/result-*", "job.yaml")
 _NETWORKS = re.compile(r'"networks": \{[^}]*\}')
-NAME_THE_NODE = "import socket\nsocket.gethostname = lambda: 'golden-node'\n"
+_NAME_THE_NODE = "import socket\nsocket.gethostname = lambda: 'golden-node'\n"
 
 
 def record(name, archive):
     run = RUNS[name]
     with tempfile.TemporaryDirectory() as temporary:
         root = Path(temporary)
-        (root / "sitecustomize.py").write_text(NAME_THE_NODE)
         folder = root / "preempted"
         assert _launch(run, folder, preempt="1") == 105
         _record_reference(run, root / "reference", folder)
@@ -108,7 +110,18 @@ def _launch(run, folder, preempt):
     shutil.copy(Path(__file__).with_name("scripts") / run.script, folder)
     job = f"name: golden\nnproc_per_node: {run.nproc}\nrun: {run.script} {run.argument}\nstandby: {{enabled: false}}\n"
     (folder / "job.yaml").write_text(job)
-    env = os.environ | {"XDG_STATE_HOME": f"{folder}-state", "PYTHONPATH": str(folder.parent), "PREEMPT": preempt}
+    return launch(folder, {"PREEMPT": preempt})
+
+
+def launch(folder, variables):
+    """Launch the folder's job file. A run records its variables, so it gets few of the recording machine's."""
+    (folder.parent / "sitecustomize.py").write_text(_NAME_THE_NODE)
+    env = variables | {
+        "HOME": str(Path.home()),
+        "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin",
+        "PYTHONPATH": os.pathsep.join(filter(None, [str(folder.parent), variables.get("PYTHONPATH")])),
+        "XDG_STATE_HOME": f"{folder}-state",
+    }
     return subprocess.call([sys.executable, "-m", "zrun.cli.main", "launch", "job.yaml"], cwd=folder, env=env)
 
 
@@ -128,8 +141,8 @@ def _placeholders(folder):
 
 
 def _substitute(folder, replacements):
-    (run,) = folder.glob("runs/golden-*")
-    substitute_in_run(run, replacements)
+    for run in folder.glob("runs/*-*"):
+        substitute_in_run(run, replacements)
 
 
 def substitute_in_run(run, replacements):

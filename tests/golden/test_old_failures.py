@@ -35,6 +35,7 @@ RESUMES = {
     "no-optimizer": {},
     "bad-load": {"resumed_step": 9},
     "other-loop": {"first_step": 1, "lost_work": True},
+    "stream": {"resumed_step": 22, "resume_verified": True},
 }
 """What the attempt that finishes must say. A plain loop is verified only by the earlier release's step records."""
 DECIDED = {

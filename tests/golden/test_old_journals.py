@@ -13,7 +13,7 @@ from tests.decisions.playbook import After, Playbook, heard, submitted
 from tests.golden import formats, histories
 
 from zrun.coordinator.journal.log import Journal, JournalError, Listener
-from zrun.decisions.events import CoordinatorStarted
+from zrun.decisions.events import Command, CoordinatorStarted
 from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.policy import CURRENT_POLICY, Policy
 from zrun.decisions.views.status import job_view
@@ -62,6 +62,20 @@ def test_replay_repeats_every_decision(release, tmp_path):
             assert histories.decide(machine, entry) == decision, f"see decisions/policy.py: {entry}"
             tags.add(entry.event.__struct_config__.tag)
     assert tags == {sample["value"]["e"] for sample in samples_of(release) if sample["codec"] == "event"}
+
+
+def test_the_notice_of_a_slow_save_still_ends_the_ranks(tmp_path):
+    (tmp_path / "journal.db").write_bytes(lzma.decompress((HERE / "0.6.0" / "histories.db.xz").read_bytes()))
+    notice = Command("save_too_slow", options={"why": "too slow"})
+    states = set()
+    for job, entries in histories.read(tmp_path / "journal.db").items():
+        if any(entry.event == notice for entry in entries):
+            machine = JobMachine(job)
+            for entry in entries:
+                machine.handle(entry.event, entry.n, entry.at)
+            if "too slow" in machine.job.reason:
+                states.add(machine.job.state)
+    assert states == {"STOPPED", "PREEMPTED"}
 
 
 def test_an_unfinished_job_keeps_its_past_and_adopts_new_rules_at_the_upgrade():

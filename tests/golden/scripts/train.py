@@ -1,4 +1,4 @@
-"""A tiny job with dropout, shuffling and a schedule: `train.py ddp|fsdp|trainer`. Writes weights.json at its end."""
+"""A tiny job with dropout, shuffling and a schedule: `train.py ddp|fsdp|stream|trainer`. It writes weights.json."""
 
 import json
 import os
@@ -30,6 +30,23 @@ class Model(nn.Module):
         return {"loss": nn.functional.mse_loss(self.layers(inputs), labels)}
 
 
+class Stream(torch.utils.data.IterableDataset):
+    def __init__(self, samples):
+        self.samples = samples
+        self.position = 0
+
+    def __iter__(self):
+        while True:
+            self.position += 1
+            yield self.samples[self.position % len(self.samples)]
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
 def train_with_session(model, data, strategy):
     dist.init_process_group("gloo")
     if strategy == "fsdp":
@@ -40,7 +57,11 @@ def train_with_session(model, data, strategy):
         model = nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
-    with Session(model=model, optimizer=optimizer, scheduler=scheduler, data=Loader(data, global_batch=8)) as run:
+    if strategy == "stream":
+        loader = torch.utils.data.DataLoader(Stream(data), batch_size=8)
+    else:
+        loader = Loader(data, global_batch=8)
+    with Session(model=model, optimizer=optimizer, scheduler=scheduler, data=loader) as run:
         for batch in run.steps(total=STEPS):
             (model(**batch)["loss"] * run.weight).backward()
             optimizer.step()

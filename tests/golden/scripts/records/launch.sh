@@ -1,0 +1,2 @@
+#!/bin/sh
+torchrun --standalone --nproc-per-node 2 paths.py
