@@ -18,7 +18,7 @@ from zrun.formats.script_saves.ledger import Entry
 from zrun.formats.script_saves.separate_saves import narrow
 from zrun.restart.fixed_size import SizeTerms, has_fixed_size
 from zrun.restart.script_saves import latest, shield
-from zrun.restart.script_saves.earlier_output.origin import Origin
+from zrun.restart.script_saves.earlier_output.origin import OriginFinder
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.tracker import FinishedSaves, Tracker
 from zrun.watch.guard import Guard
@@ -89,7 +89,7 @@ class Announcer:
         self._newest: saves.Save | None = None
         """The last save that was announced."""
         self._all_nodes_see_saves = False
-        self._origin = Origin(tracker.resumption)
+        self._origin = OriginFinder(tracker.resumption)
         tracker.listeners.append(self._origin.on_event)
         guard = Guard("the report of the script's saves", rank.warn)
         tracker.ledger.listeners.append(guard.wrap(self._follow))

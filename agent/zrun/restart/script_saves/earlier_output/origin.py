@@ -13,7 +13,7 @@ from zrun.restart.script_saves.resumption import Resumption
 _MAX_FILES: Final = 256
 
 
-class Origin:
+class OriginFinder:
     """Collects the state files that the script reads before its first step, while the job has no checkpoint.
 
     Most are pretrained weights or data. The origin is the one that the script's own saves turn out to be named like.
