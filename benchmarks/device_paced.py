@@ -9,8 +9,8 @@ tensors of GPT-2's blocks, and so needs as much host time. Copying a rank's stat
 The first form prints the mean step under zrun, on default settings, as a ratio to torchrun's. It counts from the end of
 the first step, so every snapshot is in it. `session` is FSDP2 with Session, and `trainer` an unedited Trainer with DDP.
 Nothing changes over time under torchrun, so it runs for only 40 s, and its steps after the warm-up are extrapolated.
-The median step shows the part of the cost that is due neither to snapshots nor the start. The noise is the ratio of
-each torchrun job to the one before.
+The mean after those 40 s leaves out the costs that a job pays once, and the median step also the snapshots. The noise
+is the ratio of each torchrun job to the one before.
 
 With `--faults`, each trial runs the FSDP2 job under torchrun without checkpoints or faults, under torchrun with
 `dcp.async_save`, and under zrun; the last two lose rank 1 at the same seeded random moment. Their order alternates.
@@ -65,6 +65,11 @@ class Result:
         run = min(steps, len(self.steps) - 1)
         return (self.steps[run][1] - self.steps[0][1] + (steps - run) * self.step_s(len(self.steps) + 1)) / steps
 
+    def later_mean_s(self, early_steps: int, steps: int) -> float:
+        """As `mean_s`, without the early steps."""
+        later_s = steps * self.mean_s(steps) - early_steps * self.mean_s(early_steps)
+        return later_s / (steps - early_steps)
+
     def median_s(self) -> float:
         return median(after - before for (_, before), (_, after) in pairwise(self.steps))
 
@@ -113,7 +118,10 @@ def compare_steps(job: str, seconds: float, step_s: float, count: int) -> None:
 
     pairs.print_heading(count, list(lengths))
     measures = {f"first {span_s:.0f} s": partial(Result.mean_s, steps=steps) for span_s, steps in spans.items()}
-    for name, measure in (measures | {"median step": Result.median_s}).items():
+    if seconds > EARLY_S + step_s:
+        measures[f"after {EARLY_S} s"] = partial(Result.later_mean_s, early_steps=spans[EARLY_S], steps=spans[seconds])
+    measures["median step"] = Result.median_s
+    for name, measure in measures.items():
         baselines = [measure(result) for result in bare]
         pairs.print_row(f"{job}, {name}", [measure(result) for result in watched], baselines)
         if count > 1:
