@@ -244,8 +244,9 @@ class Patches:
         self._set(owner, name, replacement)
         if on is None and isinstance(owner, ModuleType) and callable(original):
             for module_name, module in list(sys.modules.items()):
-                ordinary = type(module) is ModuleType and module_name not in sys.builtin_module_names
-                if ordinary and vars(module).get(name) is original:
+                if type(module) is not ModuleType or module.__dict__.get(name) is not original:
+                    continue
+                if module_name not in sys.builtin_module_names:  # a slow search, and there are thousands of modules
                     self._set(module, name, replacement)
 
     def _set(self, owner: Any, name: str, value: object) -> None:
