@@ -8,7 +8,7 @@ reliably survive a fork, and all ranks would share one /proc/PID/environ. So the
 outside the job's cgroup. It has the rank's environment from the start, because libraries read RANK and OMP_NUM_THREADS
 at import. The CUDA context and compilation are not prepared.
 
-If an attempt needs the standby before it is ready, the shim says so. On a job's only node, the standby then finishes
+If the attempt fails before the standby is ready, the shim says so. On a job's only node, the standby then finishes
 at full speed, which is faster than a cold start. On several nodes, it stops after the current import: the other nodes
 begin only once the first has ranks, so their imports would come after its own.
 """

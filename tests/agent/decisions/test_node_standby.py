@@ -76,6 +76,23 @@ def test_multi_node_jobs_have_standbys_too() -> None:
     assert prepared(step(play, 0, 0) + step(play, 1, 1)) == 1
 
 
+def hurried(out):
+    return sum(isinstance(action, a.HurryStandbys) for action in out)
+
+
+def test_standbys_hurry_from_the_fault_on_and_not_only_once_the_ranks_have_ended():
+    play = running()
+    step(play, 1, 1)
+    assert hurried(play.say(ending(1, End.KILL, keep=True))) == 1
+    assert not hurried(play.at(play.now + 1))
+
+
+def test_standbys_take_no_time_from_the_save_at_a_preemption():
+    play = running()
+    step(play, 1, 1)
+    assert not hurried(play.say(ending(1, End.SAVE)))
+
+
 def test_a_lost_standby_is_replaced_but_not_forever() -> None:
     play = running()
     made = prepared(step(play, 1, 1))

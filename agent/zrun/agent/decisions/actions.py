@@ -120,6 +120,13 @@ class PrepareSpare:
 
 
 @dataclass(frozen=True, slots=True)
+class HurryStandbys:
+    """Let the standbys finish their imports at full speed."""
+
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
 class DropStandbys:
     why: str
 
@@ -175,6 +182,7 @@ NodeAction = (
     | AppendRankLog
     | PrepareStandbys
     | PrepareSpare
+    | HurryStandbys
     | DropStandbys
     | PersistSnapshot
     | DeleteCheckpoints

@@ -6,9 +6,9 @@ They start once training has, on a spare node, and again after one is lost. They
 from typing import Final
 
 from zrun.agent.decisions import events as e
-from zrun.agent.decisions.actions import DropStandbys, EnsureShim, PrepareSpare, PrepareStandbys
+from zrun.agent.decisions.actions import DropStandbys, EnsureShim, HurryStandbys, PrepareSpare, PrepareStandbys
 from zrun.agent.decisions.state import NodeState
-from zrun.wire.order import JobOrder
+from zrun.wire.order import End, Ending, JobOrder
 from zrun.wire.report import Doing
 
 TRIES: Final = 8
@@ -39,6 +39,14 @@ def drive_standbys(state: NodeState) -> None:
         state.out.append(PrepareStandbys("training has started"))
 
 
+def drive_hurry(state: NodeState, ending: Ending | None) -> None:
+    """After a fault, training no longer needs the CPUs, so the standbys can import while the old ranks are ended."""
+    is_after_fault = ending is not None and ending.how == End.KILL and ending.keep
+    if is_after_fault and state.standbys_requested and not state.standbys_hurried:
+        state.standbys_hurried = True
+        state.out.append(HurryStandbys("the attempt has failed"))
+
+
 def drive_spare(state: NodeState, order: JobOrder) -> None:
     """Request or drop standbys on an idle spare node. A node that must still run setup gets none."""
     if order.spare is None or state.setup or not state.standby_bytes:
@@ -62,7 +70,9 @@ def _may_try(state: NodeState) -> bool:
 
 def forget(state: NodeState) -> None:
     """Record that there are no usable standbys."""
-    state.standbys_requested = state.spare_requested = False
+    state.standbys_requested = False
+    state.standbys_hurried = False
+    state.spare_requested = False
 
 
 def handle_standby_event(state: NodeState, event: e.StandbyReady | e.StandbyLost) -> None:

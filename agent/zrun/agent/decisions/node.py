@@ -75,6 +75,7 @@ class NodeMachine:
         ending = stop.wanted_ending(state)
         fault_snapshot.drive_snapshot(state, ending)
         abort.drive_abort(state, ending)
+        background.drive_hurry(state, ending)
         if ending is not None and ending.how == End.KILL and state.collecting and not state.collect_shortened:
             state.collect_shortened = True
             state.collect_until = min(state.collect_until, state.now + COLLECT_BEFORE_KILL_S)

@@ -438,6 +438,7 @@ class NodeState:
         self.standby_bytes = standby_bytes
         """The memory limit per standby; 0 disables standbys."""
         self.standbys_requested = False
+        self.standbys_hurried = False
         self.spare_requested = False
         """Whether standbys were requested for this node as a spare."""
         self.standby_tries = 0

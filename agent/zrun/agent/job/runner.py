@@ -301,11 +301,14 @@ class JobRunner(Job):
             case a.PrepareSpare(plan, why) if self.shim is not None:
                 self.log.info("preparing spare standbys", why=why)
                 launcher.prepare_spare(self.shim, plan)
+            case a.HurryStandbys(why) if self.shim is not None:
+                self.log.info("hurrying standbys", why=why)
+                self.shim.hurry_standbys()
             case a.DropStandbys(why) if self.shim is not None:
                 self.log.warning("dropping standbys", why=why)
                 launcher.ranks.forget()
                 self.shim.drop_standbys()
-            case a.PrepareStandbys() | a.PrepareSpare() | a.DropStandbys():
+            case a.PrepareStandbys() | a.PrepareSpare() | a.HurryStandbys() | a.DropStandbys():
                 pass  # the shim is lost
             case a.PersistSnapshot(plan, request):
                 self.log.info("writing the newest snapshot to disk")
