@@ -5,6 +5,8 @@ import torch
 from tests.e2e.conftest import SCRIPTS
 
 from zrun.core.hooks.table import FEATURES
+from zrun.formats.script_saves import history
+from zrun.formats.script_saves.ledger import Ledger
 
 pytestmark = pytest.mark.extended
 
@@ -153,3 +155,15 @@ def test_ranks_with_uneven_data_under_join_count_and_resume_alike(make_job, shor
     starts = [(attempt["first_step"], attempt["resume_verified"]) for attempt in job.verdict["attempts"]]
     assert starts == [(1, None), (201, True)], job.story()
     assert (job.verdict["step"], job.verdict["resume_risks"]) == (400, [])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("arguments", ["13 model", "3 model optimizer"])
+def test_a_save_of_the_rank_does_not_hide_the_later_saves_of_its_child(make_job, arguments):
+    job = make_job(f"{SCRIPTS / 'unedited/rank_and_child_save.py'} {arguments}", nproc=1)
+    assert job.run() == 0, job.story()
+    assert [attempt["first_step"] for attempt in job.verdict["attempts"]] == [1, 21], job.story()
+
+    (node_dir,) = job.folder.glob("runs/*/node-*/")
+    steps = {path.name: file.step for path, file in history.replay(Ledger(node_dir, 1, 0).read()).items()}
+    assert (steps["model-10.pt"], steps["model-20.pt"]) == (10, 20)

@@ -23,7 +23,7 @@ from zrun.watch.guard import Guard
 from zrun.watch.objects import digests
 from zrun.watch.steps.training import training_of
 
-_MAX_FILES_BEFORE_WEIGHTS: Final = 8
+_MAX_WAITING_ENTRIES: Final = 16
 _WEIGHT_FORMATS: Final = (".safetensors", ".distcp")
 """The ledger does not know what these files hold."""
 
@@ -38,7 +38,7 @@ class _Writer:
 
     - What a fork has inherited has the step of the fork.
     - Once the process has loaded weights from a file, it can only continue a series of saves, and not begin one.
-    - Beside the ranks' own checkpoints, weights count only together with an optimizer's state.
+    - Beside the ranks' own checkpoints, weights begin a series only together with an optimizer's state.
     """
 
     def __init__(self, training: Description, guard: Guard) -> None:
@@ -50,7 +50,7 @@ class _Writer:
         self._shapes = {tuple(shape) for shape in training.shapes}
         self._ledger = Ledger(Path(training.node_dir), training.attempt, training.rank)
         self._ledger.listeners.append(self._tell_rank)
-        self._waiting: deque[dict[str, Any]] = deque(maxlen=_MAX_FILES_BEFORE_WEIGHTS)
+        self._waiting: deque[tuple[str, dict[str, Any]]] = deque(maxlen=_MAX_WAITING_ENTRIES)
         self._step = 0
         self._holds = Holds(0)
         """Of the current save."""
@@ -65,8 +65,10 @@ class _Writer:
 
     def saving(self, value: object, path: Path) -> None:
         holds = file_types.contents_of(value, self._shapes)
-        if Holds.WEIGHTS in holds:
+        if Holds.WEIGHTS in holds and not self.has_saved_weights:
             self.has_saved_weights = True
+            if follower := patches.acquire("child-files"):
+                follower.listen(self._guard.wrap(self._audit))
         if holds:
             self._preserve(path, in_place=True)
         if self._has_loaded_weights and not self._continues_series(path, holds):
@@ -75,21 +77,29 @@ class _Writer:
         if not self._holds or holds & self._holds:
             self._begin_save(value)
         self._holds |= holds
-        if holds == Holds.WEIGHTS and self._ranks_save_weights():
+        if holds == Holds.WEIGHTS and self._ranks_save_weights() and not self._is_in_series(path):
             self._needs = Holds.WEIGHTS | Holds.OPTIMIZER
 
         kind = file_types.kind_of_value(value, path)
-        self._waiting.append({"path": str(path), "kind": kind, "holds": holds, "new": not path.exists()})
+        fields = {"path": str(path), "kind": kind, "holds": holds, "new": not path.exists()}
+        self._waiting.append(("written", fields | {"setup": False, "save": None}))
         if self._needs in self._holds:
             self._enter_files()
 
     def _enter_files(self) -> None:
-        if not self._is_followed:
-            self._is_followed = True
-            if follower := patches.acquire("child-files"):
-                follower.listen(self._guard.wrap(self._audit))
+        self._is_followed = True
         while self._waiting:
-            self._ledger.append("written", step=self._step, setup=False, save=None, **self._waiting.popleft())
+            event, fields = self._waiting.popleft()
+            self._ledger.append(event, step=self._step, **fields)
+
+    def _enter_change(self, event: str, path: Path, **fields: Any) -> None:
+        """The rename or removal of a waiting file waits too, so that the ledger keeps their order."""
+        fields["path"] = str(path)
+        waiting_paths = {entry.get("target", entry["path"]) for _, entry in self._waiting}
+        if str(path) in waiting_paths:
+            self._waiting.append((event, fields))
+        elif self._is_followed:
+            self._ledger.append(event, step=self._step, **fields)
 
     def _begin_save(self, value: object) -> None:
         step = self._step_of(value)
@@ -112,6 +122,9 @@ class _Writer:
         """A writer may read its own files back, to check them."""
         if self._holds and not holds & self._holds:  # a further file of the current save
             return True
+        return self._is_in_series(path)
+
+    def _is_in_series(self, path: Path) -> bool:
         series = {saves.pattern(entry["path"]) for entry in self._written() if history.save_of(entry) is None}
         return saves.pattern(path) in series
 
@@ -136,12 +149,11 @@ class _Writer:
             for path in kept_files.files_of(event.path):
                 target = event.target / path.relative_to(event.path)
                 self._preserve(target, in_place=False)
-                is_new = not target.exists()
-                self._ledger.append("moved", path=str(path), target=str(target), step=self._step, new=is_new)
+                self._enter_change("moved", path, target=str(target), new=not target.exists())
         elif event.changes():
             for path in kept_files.files_of(event.path):
                 self._preserve(path, in_place=False)
-                self._ledger.append("removed", path=str(path), step=self._step)
+                self._enter_change("removed", path)
 
     def _tell_rank(self, entry: Entry) -> None:
         with Path(self._training.inbox).open("a") as inbox:
