@@ -58,7 +58,7 @@ class References:
         )
 
     def write(self, save: SaveId, reference: Reference) -> None:
-        partial = self._path(save, f".{os.getpid()}.tmp")  # another group may have a rank of this number
+        partial = self._path(save, f".{os.getpid():06x}.tmp")  # another group may have a rank of this number
         make_folder(partial.parent)
         write_text(partial, json.dumps(asdict(reference)))
         partial.replace(self._path(save, ".json"))
