@@ -125,11 +125,13 @@ class Handover:
             return f"through the {self.option.name} that it is given"
         if settings.resume == "never":
             return None
-        if settings.restart_args:
-            return f"by adding {shlex.join(settings.restart_args)}"
-        if self.option is None or (has_spawned_group() and history.has_concurrent_groups(self._ledger.read())):
+        arguments = settings.restart_args
+        needs_choice = any(map(latest.PLACEHOLDER.search, arguments)) if arguments else self.option is not None
+        if needs_choice and has_spawned_group() and history.has_concurrent_groups(self._ledger.read()):
             return None
-        return f"by setting its {self.option.name}"
+        if arguments:
+            return f"by adding {shlex.join(arguments)}"
+        return None if self.option is None else f"by setting its {self.option.name}"
 
     # The script's resume option
 

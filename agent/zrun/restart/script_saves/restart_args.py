@@ -30,6 +30,8 @@ def extra_arguments(rank: RankContext) -> list[str]:
         arguments = of_any_rank(rank, arguments, "restart-args")
     if rank.rank == 0 and arguments:
         rank.say(f"restarting with {shlex.join(arguments)}")
+    elif rank.rank == 0 and tracker is not None and tracker.handover.has_mixed_saves:
+        rank.warn("restart.args are not applied: several process groups have saved, and one checkpoint cannot suit all")
     elif rank.rank == 0:
         rank.warn("restart.args are not applied: zrun has not seen this job save a complete checkpoint")
     return arguments
@@ -45,7 +47,7 @@ def _on_this_node(rank: RankContext) -> list[str]:
         with tracker.guard, tracker.paused():
             if not names_checkpoint:
                 return words if tracker.can_resume() else []
-            if (checkpoint := tracker.handover.newest) is not None:
+            if not tracker.handover.has_mixed_saves and (checkpoint := tracker.handover.newest) is not None:
                 tracker.handover.passed = checkpoint
                 return [checkpoint.fill(word) for word in words]
     return []

@@ -16,6 +16,7 @@ from typing import Final
 
 from zrun.core import env
 from zrun.core.hooks.layers import Layer
+from zrun.core.hooks.patches import is_on
 from zrun.core.hooks.table import FEATURES
 from zrun.core.host import trust
 from zrun.core.ipc.command_folder import CommandFolder
@@ -32,7 +33,7 @@ from zrun.watch.rank.marked_stream import MarkedStream
 from zrun.watch.rank.metrics import recorder_of
 from zrun.worker.spawned import admission, child
 from zrun.worker.spawned.child import WorkerContext, WorkerStart
-from zrun.worker.spawned.overlap import TrainingLock
+from zrun.worker.spawned.overlap import SaverLock
 from zrun.worker.startup import output
 
 _ADMISSION_S: Final = 10.0
@@ -61,7 +62,7 @@ class Membership:
         self._script = armed_rank()
         self._start: WorkerStart | None = None
         self._rank: WorkerContext | None = None
-        self._lock: TrainingLock | None = None
+        self._lock: SaverLock | None = None
         self._stop_watching: Callable[[], None] = lambda: None
 
     def prepare(self) -> None:
@@ -115,7 +116,7 @@ class Membership:
             return
         recorder.count_anew(script)
         script.has_own_peers = True
-        self._lock = TrainingLock(script)
+        self._lock = _follow_saves()
         script.note(RankEventKind.JOINED, pid=self.pid, index=0, size=size, rendezvous=_rendezvous())
 
     def _join_as_child(self, start: WorkerStart, number: int, size: int) -> None:
@@ -142,12 +143,12 @@ class Membership:
         rank.batch_record = RecordWriter(folder, number)
         child.install(rank, start, _WATCHING)
         self._stop_watching = monitoring.start_in_worker(rank, folder)
-        if number == 0:
-            self._lock = TrainingLock(rank)
+        self._lock = _follow_saves()
 
     def leave(self) -> None:
         if self._lock is not None:
             self._lock.release()
+            self._lock = None
         if (rank := self._script or self._rank) is not None:
             rank.note(RankEventKind.LEFT_GROUP)
 
@@ -172,6 +173,15 @@ class Membership:
         error = getattr(sys, "last_value", None)
         trace = getattr(error, "__traceback__", None)
         self.end(error if trace is not None and trace.tb_frame.f_back is None else None)
+
+
+def _follow_saves() -> SaverLock | None:
+    if not is_on("checkpoint-tracking"):
+        return None
+    from zrun.restart.script_saves import hooks
+
+    tracker = hooks.current()
+    return None if tracker is None else SaverLock(tracker)
 
 
 def _connect_output(rank: RankContext, folder: Path, streams: dict[int, MarkedStream]) -> None:

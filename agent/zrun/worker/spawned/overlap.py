@@ -1,18 +1,22 @@
-"""Notices that two of the script's process groups train at the same time.
+"""Notices that two of the script's process groups run at the same time, and that both save.
 
 zrun's records tell saves apart by step and rank, which such groups have in common. So a restart must not rely on them.
 """
 
 import fcntl
 import os
+import time
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from zrun.core import env
+from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.history import CONCURRENT_GROUPS
-from zrun.formats.script_saves.ledger import Ledger
+from zrun.formats.script_saves.ledger import Entry
 from zrun.watch.guard import Guard
-from zrun.watch.rank.context import RankContext
+
+if TYPE_CHECKING:
+    from zrun.restart.script_saves.tracker import Tracker
 
 _WARNING: Final = (
     "several process groups train at the same time. zrun looks for hangs only in the oldest, and cannot tell their "
@@ -20,29 +24,41 @@ _WARNING: Final = (
 )
 
 
-class TrainingLock:
-    """A group's rank 0 holds this from its first step until it leaves the group or exits. Its forks do not."""
+class SaverLock:
+    """A rank locks a file for its number from its first save until it leaves its group or exits. Its forks do not.
 
-    def __init__(self, rank: RankContext) -> None:
-        self._rank = rank
+    The file has the time of the last save, which shows a group that has saved beside this one and has ended since.
+    """
+
+    def __init__(self, tracker: "Tracker") -> None:
+        self._tracker = tracker
+        self._guard = Guard("the search for other groups that save", tracker.rank.warn)
+        self._joined_ns = time.monotonic_ns()
         self._descriptor: int | None = None
-        rank.step_listeners.append(self._take)
+        tracker.ledger.listeners.append(self._on_entry)
 
-    def _take(self, _step: int) -> None:
-        rank = self._rank
-        rank.step_listeners.remove(self._take)
-        with Guard("the search for other groups that train", rank.warn):
-            self._descriptor = os.open(Path(env.get(env.SHM_DIR), "training"), os.O_RDWR | os.O_CREAT, 0o600)
-            try:
-                fcntl.lockf(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except (BlockingIOError, PermissionError):
-                ledger = Ledger(Path(env.get(env.ATTEMPT_DIR)).parent, rank.attempt, rank.rank, rank.warn)
-                ledger.append(CONCURRENT_GROUPS)
-                rank.warn(_WARNING)
+    def _on_entry(self, entry: Entry) -> None:
+        if entry["event"] != "written" or entry["kind"] != Kind.STATE or entry["setup"]:
+            return
+        tracker = self._tracker
+        with self._guard, tracker.paused():
+            if self._descriptor is None:
+                path = Path(env.get(env.SHM_DIR), f"saver-{tracker.rank.rank}")
+                self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+                if not self._take(self._descriptor):
+                    tracker.ledger.append(CONCURRENT_GROUPS)
+                    tracker.rank.warn(_WARNING)
+            os.pwrite(self._descriptor, time.monotonic_ns().to_bytes(8, "big"), 0)
+
+    def _take(self, descriptor: int) -> bool:
+        """Return whether this group is the only one that saves."""
+        try:
+            fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except (BlockingIOError, PermissionError):
+            return False
+        return int.from_bytes(os.pread(descriptor, 8, 0), "big") < self._joined_ns
 
     def release(self) -> None:
-        if self._take in self._rank.step_listeners:
-            self._rank.step_listeners.remove(self._take)
+        self._tracker.ledger.listeners.remove(self._on_entry)
         if self._descriptor is not None:
             os.close(self._descriptor)
-            self._descriptor = None
