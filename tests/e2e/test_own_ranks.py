@@ -144,6 +144,14 @@ def test_a_slow_command_may_kill_a_rank_and_a_hang_after_a_pause_is_seen(folder)
     assert [(fault["class"], fault["rank"]) for fault in faults] == [("hang", 1)]
 
 
+def test_a_command_in_the_background_excuses_no_kill(folder):
+    start(folder, "fork:1:monitor", options=("--max-restarts", "0"))
+    folder.until("the monitor", (folder.folder / "monitoring").exists)
+    os.kill(held_pid(folder), signal.SIGKILL)
+    assert folder.finish() != 0
+    assert "rank 0: killed by SIGKILL" in folder.output()
+
+
 def test_the_dashboard_has_a_row_for_each_rank(folder, browser):  # noqa: F811
     start(folder, "fork:3:hold")
     held_pid(folder)

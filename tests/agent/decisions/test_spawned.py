@@ -66,8 +66,9 @@ def play():
         [sent("SIGUSR1"), ended(1, signal="SIGTERM")],
         [sent("SIGTERM"), ended(1, signal="SIGKILL")],
         [ended(1), ended(1, signal="SIGKILL")],
+        [note(RankEventKind.COMMAND_STARTED), ended(1, signal="SIGSEGV")],
     ],
-    ids=["kill", "crash", "after a message", "seen late", "status comes late"],
+    ids=["kill", "crash", "after a message", "seen late", "status comes late", "crash beside a command"],
 )
 def test_a_killed_rank_fails_a_script_that_succeeds(play, events):
     play.say(*events, exited(0, 0))

@@ -31,7 +31,7 @@ def disturb(name, event):
         raise ValueError("a bad trial")
     elif event == "mismatch":
         dist.barrier()
-    elif event in ("hold", "terminate", "dismiss", "command", "pause"):
+    elif event in ("hold", "terminate", "dismiss", "command", "pause", "monitor"):
         wait_for(f"{name}.release")
 
 
@@ -92,6 +92,11 @@ def run(name, how, size, event):
     elif event == "command":
         wait_for(f"{name}.pid")
         subprocess.run(["sh", "-c", f"sleep 4; kill -9 {workers[-1].pid}"], check=True)
+    elif event == "monitor":
+        wait_for(f"{name}.pid")
+        monitor = subprocess.Popen(["sh", "-c", "sleep 3; touch monitoring; exec sleep 1000"])
+        workers[-1].join()
+        monitor.kill()
     elif event == "pause":
         wait_for(f"{name}.pid")
         os.kill(workers[-1].pid, signal.SIGSTOP)

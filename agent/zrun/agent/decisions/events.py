@@ -183,7 +183,7 @@ class MembersRead:
 
 @dataclass(frozen=True, slots=True)
 class CommandSeen:
-    """A command that the script has started beside such a group is still running."""
+    """A command that the script waits for beside such a group is still running."""
 
     group: int
     unix: float

@@ -52,6 +52,8 @@ class SpawnedGroup:
     killed_during_command: set[int] = field(default_factory=set)
     paused_at: dict[int, float] = field(default_factory=dict)
     """When the script paused each rank, until it lets that continue."""
+    awaited_command_unix: float | None = None
+    """When the script started its last command, if it waits for that. Any other command counts only at its start."""
     commands_since_unix: float = 0.0
     commands_until_unix: float = 0.0
     """The latest period in which commands of the script are known to have run."""
@@ -108,6 +110,7 @@ class SpawnedGroup:
                 self.left.add(sender.rank)
             case RankEventKind.COMMAND_STARTED if self.is_complete:
                 self.record_command(note["at"])
+                self.awaited_command_unix = note["at"] if note.get("waits") else None
             case RankEventKind.SIGNAL_SENT if note["name"] in _PAUSING_SIGNALS:
                 self.paused_at.update(dict.fromkeys(self._receivers(note["pid"]), now))
             case RankEventKind.SIGNAL_SENT if note["name"] == "SIGCONT":
@@ -141,7 +144,7 @@ class SpawnedGroup:
             return
         if Flag.FINISHED not in child.flags:
             self.killed.add(child.rank)
-        if self.may_run_command(child.ended_unix) and not child.oom:
+        if child.signal in _ENDING_SIGNALS and self.may_run_command(child.ended_unix) and not child.oom:
             self.killed_during_command.add(child.rank)
 
     # Hangs

@@ -90,23 +90,25 @@ def _report_exit(
 
 
 def follow_commands(job: Job) -> None:
-    """Report the script's commands for as long as they run, since one may take its time before it kills a rank."""
+    """Report a command for as long as the script waits for it, since it may take its time before it kills a rank."""
     record = job.machine.state.record
     now = time.time()
     for group in list(record.groups):
-        if not group.may_run_command(now):
+        if group.awaited_command_unix is None or not group.may_run_command(now):
             continue
         ranks = {child.pid for child in record.living_children}
-        if _has_command(group.script.pid, ranks, now - group.commands_since_unix):
+        if _has_command(group.script.pid, ranks, now - group.awaited_command_unix):
             job.feed(e.CommandSeen(group.number, now))
 
 
-def _has_command(parent: int, ranks: set[int], max_age_s: float) -> bool:
-    """Whether a process of at most that age runs below `parent`, apart from the ranks and their children."""
-    first_tick = (time.clock_gettime(time.CLOCK_BOOTTIME) - max_age_s) * procfs.TICKS_S - 2  # ticks are rounded down
+def _has_command(parent: int, ranks: set[int], age_s: float) -> bool:
+    """Whether a process of that age, to a second, runs below `parent`, apart from the ranks and their children."""
+    first_tick = (time.clock_gettime(time.CLOCK_BOOTTIME) - age_s) * procfs.TICKS_S - 2  # ticks are rounded down
     for pid in set(procfs.children(parent)) - ranks:
         stat = procfs.read_stat(pid)
-        if stat is not None and stat.alive and (stat.started >= first_tick or _has_command(pid, ranks, max_age_s)):
+        if stat is None or not stat.alive:
+            continue
+        if 0 <= stat.started - first_tick < procfs.TICKS_S or _has_command(pid, ranks, age_s):
             return True
     return False
 

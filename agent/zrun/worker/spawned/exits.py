@@ -6,6 +6,9 @@ reports what it does to a rank, in the script's event file. A signal is reported
 
 import os
 import signal
+import sys
+import threading
+import traceback
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -45,7 +48,7 @@ def _report_exit(process: Any, *_: Any, **__: Any) -> Observation:
 def _report_signal(event: str, arguments: tuple[Any, ...]) -> None:
     if event not in ("os.kill", "os.killpg"):
         if has_spawned_group() and not _is_rank(os.getpid()):
-            _note(RankEventKind.COMMAND_STARTED)
+            _note(RankEventKind.COMMAND_STARTED, waits=_waits_for_command(event))
         return
 
     pid, number = arguments
@@ -54,6 +57,15 @@ def _report_signal(event: str, arguments: tuple[Any, ...]) -> None:
         with suppress(ValueError):  # a real-time signal has no name
             name = signal.Signals(number).name
             _note(RankEventKind.SIGNAL_SENT, pid=0 if is_for_many else pid, name=name, sender=os.getpid())
+
+
+def _waits_for_command(event: str) -> bool:
+    """Whether the main thread stands still until the command that is starting has ended."""
+    if threading.current_thread() is not threading.main_thread():
+        return False
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))  # noqa: SLF001 - the current frame
+    callers = {frame.f_code.co_name for frame in frames if frame.f_globals.get("__name__") == "subprocess"}
+    return event == "os.system" or not callers.isdisjoint({"run", "call"})
 
 
 def _is_rank(pid: int) -> bool:

@@ -40,7 +40,7 @@ class RankEventKind(StrEnum):
     SIGNAL_SENT = "signal-sent"
     """pid (0 for several processes), name, sender: a process of the script is about to signal such a rank."""
     COMMAND_STARTED = "command-started"
-    """A process of the script, other than such a rank, is starting a command."""
+    """waits (bool, for its end): a process of the script, other than such a rank, is starting a command."""
     SESSION = "session"
     """resumed_step (0 if none), tier, checkpoint (path or null), total_steps (int or null), and skipped, a list of
     {path, reason} for skipped checkpoints. seconds is the duration of the restore, if it was measured.
@@ -130,6 +130,7 @@ class RankEventFields(TypedDict, total=False):
     # The process
     pid: int
     sender: int
+    waits: bool
     python: str
     argv: list[str]
     inode: int
