@@ -90,5 +90,5 @@ def test_a_load_has_its_step_and_a_refusal_its_arguments(ledger):
 
 
 @each_release("records-groups")
-def test_groups_that_have_trained_at_the_same_time_are_known(ledger):
+def test_groups_that_have_saved_at_the_same_time_are_known(ledger):
     assert history.has_concurrent_groups(ledger.earlier())
