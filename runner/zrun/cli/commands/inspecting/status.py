@@ -171,7 +171,7 @@ def _format_counters(found: StatusView) -> list[str]:
     lines = [", ".join(parts)] if parts else []
     spent = () if found["state"] in FINAL else restarts["spent"]
     if left := [f"{restarts['left'][fault]} after a {_FAULTS.get(fault, fault)}" for fault in spent]:
-        lines.append(f"restarts left until the job gets further: {', '.join(left)}")
+        lines.append(f"restarts left: {', '.join(left)} (progress renews them)")
     return lines
 
 
