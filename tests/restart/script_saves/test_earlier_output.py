@@ -368,3 +368,15 @@ def test_nodes_take_turns_although_their_locks_do_not_see_each_other(tmp_path, m
         messages = pool.map(partial(output_folders.put_back, output_folders.place_of(out, ledgers[0]), out), ledgers)
         assert sum(map(bool, messages)) == 1
     assert len(list(out.iterdir())) == 200
+
+
+def test_another_rank_reports_its_changes_to_the_agent_since_its_output_may_be_hidden(restart):
+    with_logs(restart(1))
+    restart(2)
+    assert is_retried(GUARD)
+    attempt = restart(3, REFUSAL, rank=1, world_size=2)
+    attempt.train()
+
+    renamed, returned = attempt.of(RankEventKind.WARNING, "message")
+    assert renamed.startswith(f"renamed {OUT.absolute()} to out.aside-")
+    assert returned.endswith(f"are back in {OUT.absolute()}")

@@ -139,6 +139,13 @@ class RankContext:
                 2, encode_mark(*self._marked, time.time()) + f"zrun: {message}\n".encode(errors="backslashreplace")
             )
 
+    def report_change(self, message: str) -> None:
+        """Tell the user of a change to their files, which any rank may have made. Never raises."""
+        if self.rank == 0:
+            self.say(message)
+        else:
+            self.warn(message)  # the console may show no output of this rank
+
     def print_warning(self, message: str) -> None:
         """Print a warning about something that the agent learns from another event."""
         self._log(f"warning: {message}")

@@ -114,7 +114,7 @@ class EarlierOutput:
         for folder, place in self._places.items():
             try:
                 if output_folders.set_aside(folder, self._ledger):
-                    self._rank.say(
+                    self._rank.report_change(
                         f"renamed {folder} to {place.name}, because the script's set-up has failed with the output of "
                         "this job's earlier attempts in it. The files move back when training resumes"
                     )
@@ -141,7 +141,7 @@ class EarlierOutput:
     def _put_back(self, place: Path, folder: Path, yields: Callable[[Path], bool]) -> None:
         try:
             if message := reads.retry(lambda: output_folders.put_back(place, folder, self._ledger, yields)):
-                self._rank.say(message)
+                self._rank.report_change(message)
         except OSError as error:
             what = f"zrun cannot move the job's earlier output from {place} back to {folder}: {error}"
             if find_outage_of(error) is not None:  # the next attempt finishes the work

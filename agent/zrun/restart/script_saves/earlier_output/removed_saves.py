@@ -74,7 +74,7 @@ class RemovedSaves:
 
         if returned:
             where = os.path.commonpath([path.parent for path in returned])
-            self._rank.say(f"the saves that the script's set-up had removed are back in {where}")
+            self._rank.report_change(f"the saves that the script's set-up had removed are back in {where}")
         return returned
 
     def _move_back(self, place: Path, path: Path) -> bool:
