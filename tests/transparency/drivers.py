@@ -91,7 +91,7 @@ def signalled(number):
 
 
 def crashed_with_standbys(side, line):
-    """Have surroundings.py crash on zrun's side, once its standbys are ready. Each attempt reads a line of stdin."""
+    """Have the script crash on zrun's side, once its standbys are ready. Each attempt may read a line of stdin."""
     if side.has_zrun:
         (side.root / "will-crash").touch()
     with side.start(line, stdin=subprocess.PIPE).stdin as stdin:

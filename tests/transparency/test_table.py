@@ -107,6 +107,8 @@ IN_PLACE = [
     Case("in-place", "[torchrun|zrun] --nproc-per-node 2 loop.py > log", "model.pt log", TORCHRUN),
     Case("in-place-restart", in_place("--nproc-per-node 2 --max-restarts 1 surroundings.py --lr '${local_rank}'", "--set standby.paced=false"),
          "atexit-1", (allowed.RENDEZVOUS, allowed.RESTART), drivers.crashed_with_standbys, check=checks.restarted_from_standbys),
+    Case("in-place-preloaded", in_place("--nproc-per-node 2 --max-restarts 1 preloaded.py", "--set standby.paced=false"), "weight-1.npy",
+         (allowed.RENDEZVOUS, allowed.RESTART, allowed.PRELOADED), drivers.crashed_with_standbys),
     Case("in-place-terminal", in_place("interactive.py"), "interrupted.pt", (allowed.LAUNCHER_LINES, allowed.CTRL_C), drivers.in_dialogue,
          status=1, check=checks.used_the_terminal),
     Case("in-place-logging", f"{PREFIX} {in_place(f'--nproc-per-node 4 {LOGGING} talks.py')}", "logs/*/attempt_0/1/stderr.log",
@@ -147,7 +149,7 @@ SWEEPS = [
     case
     for members, warns in [("all", f"{UNSAVED}|model-1.pt of attempt 1 was never loaded"), ("missing", "")]
     for case in [
-        preempted(f"hydra-{members}", f"[zrun] python multirun.py --multirun +members={members} +value=1,2,3", 3, (*LONE, allowed.PRELOADED), warns=warns),
+        preempted(f"hydra-{members}", f"[zrun] python multirun.py --multirun +members={members} +value=1,2,3", 3, LONE, warns=warns),
         preempted(f"folds-{members}", f"[zrun] python folds.py {members} fold-{{}}", 3, LONE, warns=warns),
         # Nothing that zrun sees tells these folds apart, so it must resume none.
         preempted(f"folds-in-one-folder-{members}", f"[zrun] python folds.py {members} out", 3, LONE, check=None, warns=warns or UNSAVED),
