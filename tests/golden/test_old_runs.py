@@ -13,7 +13,7 @@ ROUNDING = 1e-5
 """CPUs and torch versions round differently."""
 IN_CI = {
     "0.1.0": {"ddp", "fsdp", "trainer"},
-    "0.2.0": {"fsdp"},
+    "0.2.0": {"ddp", "fsdp", "trainer"},
     "0.3.0.dev0-bb1ae0d6": {"unedited-trainer", "unedited-lightning"},
     "0.5.0": {"unedited-trainer"},
 }
