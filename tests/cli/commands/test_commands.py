@@ -113,7 +113,7 @@ def test_status_shows_state_reason_ranks_attempts_and_incidents(
         "incident 1: hang of rank 0 on node a",
         "newest checkpoint: step 4",
         "attempt 1, 1 restart\n",
-        "gets further: 4 after a crash\n",
+        "restarts left: 4 after a crash (progress renews them)\n",
     ):
         assert text in shown
     assert main(["status", "--json"]) == 0
