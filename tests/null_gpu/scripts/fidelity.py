@@ -22,6 +22,21 @@ assert [part.item() for part in gathered] == [5, 6]
 dist.all_gather_object(gathered, f"rank {rank}")
 assert gathered == ["rank 0", "rank 1"]
 
+# A communicator's collectives end in order, also on several streams as under FSDP. The delay queues rank 0's.
+streams = [torch.cuda.Stream(), torch.cuda.Stream()]
+for first_stream, later_stream in [streams, streams[::-1]] * 10:
+    sums = [torch.tensor([number]).cuda() for number in (1, 10, 100)]
+    torch.cuda.synchronize()
+    if rank == 1:
+        first_stream = later_stream = torch.cuda.current_stream()  # noqa: PLW2901
+        controls.busy(0.01)
+
+    for stream, tensor in zip((first_stream, later_stream, later_stream), sums, strict=True):
+        with torch.cuda.stream(stream):
+            dist.all_reduce(tensor)
+    torch.cuda.synchronize()
+    assert [tensor.item() for tensor in sums] == [2, 20, 200]
+
 # Messages arrive in order, also if they are larger than the buffer.
 for size in (3, 700_001):
     message = (torch.arange(size) * rank).cuda()
