@@ -53,7 +53,7 @@ def test_the_store_outlives_its_rank_and_a_schedulers_signal(tmp_path, trouble):
         command = [sys.executable, "-c", STARTS, str(descriptor)]
         subprocess.run(command, env=variables, cwd=tmp_path, pass_fds=[descriptor], check=True, timeout=60)
     store = TCPStore("127.0.0.1", port, is_master=False, timeout=timedelta(seconds=60))
-    _, parent, child = map(int, (tmp_path / "pids").read_text().split())
+    group, parent, child = map(int, (tmp_path / "pids").read_text().split())
     host = child if trouble == "pass" else parent
     try:
         os.kill(host, signal.SIGTERM)
@@ -61,4 +61,4 @@ def test_the_store_outlives_its_rank_and_a_schedulers_signal(tmp_path, trouble):
         assert Path(f"/proc/{host}/comm").read_text().strip() == STORE_PROCESS_NAME
         assert (tmp_path / "imported-all").exists() is (host == parent)
     finally:
-        os.kill(host, signal.SIGKILL)
+        os.killpg(group, signal.SIGKILL)  # the parent would replace a child that has not yet reported that it serves
