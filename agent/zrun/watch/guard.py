@@ -6,6 +6,7 @@ from types import TracebackType
 from typing import ParamSpec, TypeVar
 
 from zrun.core.diagnosis.script_errors import is_for_script
+from zrun.core.errors import message_of
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -67,7 +68,7 @@ class Guard:
 
 def summarize(error: Exception) -> str:
     """Return the error's class and the first line of its message."""
-    reason = str(error).partition("\n")[0]
+    reason = message_of(error).partition("\n")[0]
     return f"{type(error).__name__}: {reason}"
 
 

@@ -139,6 +139,14 @@ class LaunchError(ZrunError):
     """The processes of a job could not be started on this node."""
 
 
+def message_of(error: BaseException) -> str:
+    """Return `str(error)`, or a placeholder if that fails. Use it for exceptions that the script may have defined."""
+    try:
+        return str(error)
+    except BaseException as formatting_error:
+        return f"<{type(formatting_error).__name__} in __str__>"
+
+
 def describe_error(error: BaseException) -> str:
     """Return an error's message, after its class unless it is a CheckpointError, which explains itself."""
-    return str(error) if isinstance(error, CheckpointError) else f"{type(error).__name__}: {error}"
+    return str(error) if isinstance(error, CheckpointError) else f"{type(error).__name__}: {message_of(error)}"

@@ -15,7 +15,7 @@ from zrun.capture.refusal import RefusalError
 from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.risks import ResumeRiskError
-from zrun.core.errors import CheckpointError
+from zrun.core.errors import CheckpointError, message_of
 from zrun.core.ipc.heartbeat import Flag
 from zrun.restart.script_saves import hooks
 from zrun.watch.errors import report
@@ -48,7 +48,7 @@ def fail_resume(rank: RankContext, error: BaseException) -> NoReturn:
         refuse_resume(rank, error)
     is_of_storage = isinstance(error, OSError) and not isinstance(error, _LASTING)
     is_fault = is_of_storage or isinstance(error, (CheckpointError, ResumeRiskError, MemoryError, KeyboardInterrupt))
-    if is_fault or _is_lost_peer(error) or device_error_code(str(error)) is not None or _is_interrupted(rank):
+    if is_fault or _is_lost_peer(error) or device_error_code(message_of(error)) is not None or _is_interrupted(rank):
         _exit(rank, error)
     traceback.print_exception(error)
     what = summarize(error) if isinstance(error, Exception) else type(error).__name__

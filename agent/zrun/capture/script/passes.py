@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.capture.refusal import RefusalError
 from zrun.capture.script import frames
+from zrun.core.errors import message_of
 from zrun.core.hooks.patches import Patches
 from zrun.state.audit.exemptions import Exemptions
 from zrun.state.components import rng
@@ -188,7 +189,7 @@ class Passes:
         reads.listen(patches, self._rank, ReadListener(self._guard, serve=self._read))
 
     def _fail(self, error: Exception) -> None:
-        self.problem = f"a DataLoader could not be followed ({type(error).__name__}: {error})"
+        self.problem = f"a DataLoader could not be followed ({type(error).__name__}: {message_of(error)})"
 
     # The hooks
 

@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+from zrun.core.errors import message_of
 from zrun.core.hooks.patches import Patches
 from zrun.integrations.lightning import progress
 from zrun.integrations.lightning.data_position import DataPosition
@@ -328,6 +329,7 @@ def _reporting_errors() -> Iterator[None]:
     except Exception as error:
         current_rank().report_risk(
             Risk.INEXACT_RESUME,
-            f"on_train_epoch_start raised {type(error).__name__} when it ran again in the resumed epoch: {error}",
+            f"on_train_epoch_start raised {type(error).__name__} when it ran again in the resumed epoch: "
+            f"{message_of(error)}",
             "Its effects on weights and optimizers were restored. Let it tolerate that, so that its later lines run.",
         )

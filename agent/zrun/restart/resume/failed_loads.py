@@ -11,6 +11,7 @@ from typing import Final
 from zrun.core import env
 from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.core.errors import message_of
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.handover import NOT_THE_SCRIPTS_FAULT
@@ -22,7 +23,7 @@ _EVENT: Final = "load-failed"
 def record(checkpoint: str, error: Exception) -> None:
     """Call on a rank that has raised between the choice of `checkpoint` and the start of its loop."""
     text = summarize(error)
-    is_of_machine = isinstance(error, OSError | MemoryError) or device_error_code(str(error)) is not None
+    is_of_machine = isinstance(error, OSError | MemoryError) or device_error_code(message_of(error)) is not None
     if is_of_machine or isinstance(error, ResumeRiskError) or NOT_THE_SCRIPTS_FAULT.search(text):
         return
     if (tracker := hooks.current()) is not None:

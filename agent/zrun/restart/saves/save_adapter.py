@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.core.errors import message_of
 from zrun.core.ipc.heartbeat import Phase
 from zrun.restart.script_saves import room
 from zrun.restart.script_saves.extra_saves import extra_saves_of, is_remote
@@ -96,7 +97,7 @@ def problem_of(action: Callable[[], object]) -> str:
     except (SystemExit, KeyboardInterrupt):
         raise
     except BaseException as error:  # torch's CheckpointException is no Exception
-        return f"{type(error).__name__}: {error}"
+        return f"{type(error).__name__}: {message_of(error)}"
     finally:
         rank.catches_errors = False
     return ""

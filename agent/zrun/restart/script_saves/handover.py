@@ -11,7 +11,7 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.risks import ResumeRiskError
-from zrun.core.errors import ZrunError
+from zrun.core.errors import ZrunError, message_of
 from zrun.core.host.file_system import is_network
 from zrun.core.ipc.events import has_spawned_group
 from zrun.core.ipc.heartbeat import Flag
@@ -180,7 +180,10 @@ class Handover:
         asked = request is not None or (heartbeat is not None and heartbeat.has_flag(Flag.TERM_SEEN))
         stopped = isinstance(error, KeyboardInterrupt) or (asked and isinstance(error, SystemExit | None))
         succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
-        text = "it ended without reading the checkpoint" if succeeded else f"{type(error).__name__}: {error}"
+        text = "it ended without reading the checkpoint"
+        if error is not None and not succeeded:
+            text = f"{type(error).__name__}: {message_of(error)}"
+
         if not self._filled or stopped or (succeeded and has_read) or isinstance(error, ResumeRiskError):
             return None
         is_outage = error is not None and find_outage_of(error) is not None

@@ -13,7 +13,7 @@ from typing import Any, Final
 import torch
 from torch import nn
 
-from zrun.core.errors import CheckpointError
+from zrun.core.errors import CheckpointError, message_of
 from zrun.restart.models.byte_view import dtype_name
 from zrun.restart.resume.model_changes import NOT_RESTORED
 from zrun.restart.verify.results import FoundRisk, Risk
@@ -235,7 +235,8 @@ class AttributeState:
             encode(content, where, tensors)
         except Exception as error:  # also from a state_dict() of the script; the rest is still worth saving
             own = isinstance(error, CheckpointError)
-            raise CheckpointError(str(error) if own else f"{where}: {type(error).__name__}: {error}") from None
+            message = message_of(error)
+            raise CheckpointError(message if own else f"{where}: {type(error).__name__}: {message}") from None
         if form == "tensors" and len(tensors) > MAX_TENSORS:
             raise CheckpointError(f"{where} {TOO_LONG}")
         if form != "tensors" and self._is_late(found.path, found.value):

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import torch
 
-from zrun.core.errors import CheckpointError
+from zrun.core.errors import CheckpointError, message_of
 from zrun.core.strings.formatting import format_list
 from zrun.restart import sources
 from zrun.restart.resume.model_changes import NOT_RESTORED
@@ -99,7 +99,7 @@ class Restoration:
             try:
                 self._restore(path, final=final)
             except Exception as error:  # also from a load_state_dict() of the script
-                self.problems[path] = str(error) or type(error).__name__
+                self.problems[path] = message_of(error) or type(error).__name__
                 if _has_objects(record.get("tensors")):
                     missing.setdefault(name, path)
         for path in started_over:

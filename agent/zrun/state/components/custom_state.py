@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import torch
 
-from zrun.core.errors import CheckpointError
+from zrun.core.errors import CheckpointError, message_of
 from zrun.state.tensors import placement
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.values import decode, encode
@@ -68,7 +68,7 @@ class CustomState:
         try:
             state = dict(self._owner.state_dict())
         except Exception as error:  # the standard state is still worth saving
-            return [f"state_dict() of {self._name} raised {type(error).__name__}: {error}"]
+            return [f"state_dict() of {self._name} raised {type(error).__name__}: {message_of(error)}"]
         problems = []
         for entry, value in state.items():
             if entry in self._standard:

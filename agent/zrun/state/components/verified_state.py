@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from zrun.core.diagnosis.risks import ResumeRiskError
-from zrun.core.errors import CheckpointError
+from zrun.core.errors import CheckpointError, message_of
 from zrun.state.components.progress import Progress
 from zrun.state.components.replicas import Comparison, Replicas
 from zrun.state.components.train_state import TrainState
@@ -58,7 +58,7 @@ def capture(
     except CheckpointError as error:
         problem = str(error)
     except Exception as error:  # from a state_dict() of the script; the other ranks are waiting
-        problem = f"{type(error).__name__}: {error}"
+        problem = f"{type(error).__name__}: {message_of(error)}"
     used = devices.accelerators(shard.local for shard in shards)
     devices.synchronize(used)
     # Only now: it may be the abort itself that let the device finish.

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from zrun.core.diagnosis.error_codes import ErrorCode
-from zrun.core.errors import CheckpointError, DamagedError, LoadError, StoreError, UnreadableError
+from zrun.core.errors import CheckpointError, DamagedError, LoadError, StoreError, UnreadableError, message_of
 from zrun.core.storage import reads
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
@@ -256,7 +256,7 @@ class Restorer:
         except (OSError, CheckpointError) as error:
             failure, damaged, trouble = str(error), isinstance(error, DamagedError), read_errors.transient_errno(error)
         except Exception as error:  # from a device or the script's load_state_dict(); the other ranks are waiting
-            failure = f"{type(error).__name__}: {error}"
+            failure = f"{type(error).__name__}: {message_of(error)}"
             trouble = read_errors.RAISED
         reason, errnos = self._agree(failure, trouble)
         if reason is not None and not errnos:

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from zrun.core.diagnosis.error_codes import ErrorCode
-from zrun.core.errors import CheckpointError
+from zrun.core.errors import CheckpointError, message_of
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.core.strings.formatting import current_timestamp
@@ -242,7 +242,7 @@ def _outcome(act: Callable[[], Any], path: StoragePath) -> list[Any]:
     except CheckpointError as error:
         return ["", error.code, str(error), error.hint]
     except Exception as error:  # the other ranks are waiting
-        return ["", CheckpointError.code, f"{type(error).__name__}: {error}", ""]
+        return ["", CheckpointError.code, f"{type(error).__name__}: {message_of(error)}", ""]
 
 
 def _raise_if(failed: dict[int, list[Any]]) -> None:

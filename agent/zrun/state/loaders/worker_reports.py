@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 from torch._utils import ExceptionWrapper
 from torch.utils.data import get_worker_info
 
+from zrun.core.errors import message_of
 from zrun.state.data import worker_generators
 from zrun.state.data.worker_generators import States
 from zrun.state.marks.in_worker import SeekingInit, TakeState, WorkerData
@@ -195,7 +196,7 @@ class _ReportingWorker:
             return action()
         except Exception as error:
             self._failed = True
-            self._problem = f"{type(error).__name__}: {error}"
+            self._problem = f"{type(error).__name__}: {message_of(error)}"
             return None
 
     def _search(self) -> None:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.diagnosis.error_codes import ErrorCode
-from zrun.core.errors import CheckpointError, LoadError, UnreadableError
+from zrun.core.errors import CheckpointError, LoadError, UnreadableError, message_of
 from zrun.core.storage import reads
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint.manifest import claims, newest_complete, overtaken_by
@@ -184,7 +184,7 @@ class SnapshotRestorer:
                 train_state.load(source)
                 sources = describe_places(source.model_files.paths)
         except Exception as error:  # the other ranks are waiting, and all can fall back to disk
-            failure = str(error) or type(error).__name__
+            failure = message_of(error) or type(error).__name__
             self._load_has_raised = not isinstance(error, CheckpointError | TimeoutError)
         if (reason := self._agree(failure)) is None:
             saved = Incomplete(f"the snapshot of step {snapshot.key.step}", snapshot.manifest, sources)
@@ -208,5 +208,5 @@ def _defect(snapshot: Snapshot | str) -> str | None:
     try:
         _ = snapshot.manifest
     except Exception as error:  # perhaps written by another zrun version; the other ranks are waiting
-        return f"{type(error).__name__}: {error}"
+        return f"{type(error).__name__}: {message_of(error)}"
     return None

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.outage import Outage
+from zrun.core.errors import message_of
 
 PROBE_BYTES: Final = 64 << 20
 """A failed write may have freed its last blocks, or its whole file, so one byte would often fit."""
@@ -58,10 +59,10 @@ def examine(errors: Sequence[BaseException], target: object = None) -> FailedWri
         if target is None and _FINDING in vars(error):
             return FailedWrite(*vars(error)[_FINDING])
 
-    suspects = [error for error in errors if _NO_SPACE.search(str(error)) and not _SHARED_MEMORY.search(str(error))]
+    suspects = [error for error in errors if _reports_full_disk(message_of(error))]
     is_full = bool(suspects)
     if not is_full:
-        suspects = [error for error in errors if _WITHOUT_ERRNO.search(str(error))]
+        suspects = [error for error in errors if _WITHOUT_ERRNO.search(message_of(error))]
     if not suspects:
         return None
 
@@ -72,6 +73,10 @@ def examine(errors: Sequence[BaseException], target: object = None) -> FailedWri
         is_full = lacks_space(file.parent)
     vars(suspects[0])[_FINDING] = (file, is_full)  # plain values, because the script may pickle its error
     return FailedWrite(file, is_full)
+
+
+def _reports_full_disk(message: str) -> bool:
+    return bool(_NO_SPACE.search(message)) and not _SHARED_MEMORY.search(message)
 
 
 def describe(errors: Sequence[BaseException]) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.diagnosis.outage import Outage
+from zrun.core.errors import message_of
 from zrun.watch.errors import failed_requests, remote
 
 FOUND_IN_WORKER: Final = "_zrun_outage"
@@ -163,7 +164,7 @@ def _read(error: BaseException) -> Iterator[_Facts]:
     if printed := remote.printed_chain(error):
         yield from map(_read_printed, printed)
         return
-    message = str(error)
+    message = message_of(error)
     frames = [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
     types = _name_types(type(error))
     number = error.errno if isinstance(error, OSError) else None

@@ -4,6 +4,8 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
+from zrun.core.errors import message_of
+
 _REMOTE_TRACEBACK: Final = re.compile(
     r"(?:Caught \w+ in [^\n]*\.\nOriginal |\s*-- Process \d+ terminated with the following error:\n)(.+)",
     re.DOTALL,
@@ -37,7 +39,7 @@ def printed_chain(error: BaseException) -> list[RemoteFailure]:
     """Return the chain, root first, whose traceback torch or a process pool has put into `error` or its cause."""
     if error.__cause__ is not None and carries_text(error.__cause__):
         trace = str(error.__cause__).strip('"\n')
-    elif found := _REMOTE_TRACEBACK.search(str(error)):  # some types put words of their own before it
+    elif found := _REMOTE_TRACEBACK.search(message_of(error)):  # some types put words of their own before it
         trace = found[1]
     else:
         return []

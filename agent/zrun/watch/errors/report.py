@@ -23,7 +23,7 @@ from zrun.core import env
 from zrun.core.diagnosis import user_code
 from zrun.core.diagnosis.error_codes import NOT_RESTORABLE
 from zrun.core.diagnosis.user_code import UserCode
-from zrun.core.errors import CheckpointError, ZrunError
+from zrun.core.errors import CheckpointError, ZrunError, message_of
 from zrun.core.hooks.patches import Patches
 from zrun.core.host.private_files import write_text
 from zrun.core.ipc.events import RankEventKind
@@ -110,12 +110,12 @@ def _from_worker(error: BaseException) -> remote.RemoteFailure | None:
 
     Its type may differ from that of `error`, because some types cannot be constructed from a message alone.
     """
-    return remote.parse(_text(error)) if error.args else None
+    return remote.parse(message_of(error)) if error.args else None
 
 
 def _remote_frames(error: BaseException) -> list[tuple[str, int]]:
     if error.__cause__ is not None and remote.carries_text(error.__cause__):
-        return remote.frames_in(_text(error.__cause__))
+        return remote.frames_in(message_of(error.__cause__))
     found = _from_worker(error)
     return found.frames if found else []
 
@@ -134,13 +134,6 @@ def type_name(error: BaseException) -> str:
     )
 
 
-def _text(error: BaseException) -> str:
-    try:
-        return str(error)
-    except BaseException as second:  # a broken __str__ must not prevent the report
-        return f"<{type_name(second)} in __str__>"
-
-
 def exit_code_of(error: BaseException) -> int:
     """Return Python's exit code for an uncaught `error`."""
     if isinstance(error, SystemExit):
@@ -156,7 +149,7 @@ def describe(error: BaseException) -> dict[str, Any]:
     root = errors[0]
     trace = "".join(traceback.format_exception(error))
     worker = _from_worker(root)
-    name, message = (worker.exception, worker.message) if worker else (type_name(root), _text(root))
+    name, message = (worker.exception, worker.message) if worker else (type_name(root), message_of(root))
     if isinstance(root, SystemExit):
         message = "" if isinstance(root.code, int) else message
     if isinstance(root, ZrunError) and root.hint and root.code not in NOT_RESTORABLE:  # the verdict has their hint
@@ -330,7 +323,7 @@ def send_final(rank: RankContext, error: BaseException, before: Callable[[], Non
                 _thread.start_new_thread(write_once, ())
             done.wait()
         except Exception as second:
-            if "start new thread" not in _text(second):
+            if "start new thread" not in message_of(second):
                 raise
 
     retry_if_interrupted(write_on_thread)

@@ -19,6 +19,7 @@ from typing import Any, Final
 import torch
 
 from zrun.core.diagnosis.device_errors import device_error_code
+from zrun.core.errors import message_of
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import Kind
 from zrun.core.ipc.heartbeat import Phase
@@ -135,7 +136,7 @@ class BackwardLoss:
             action(*args)
         except Exception as error:
             # The script's next device call raises a device error again.
-            is_of_device = isinstance(error, RuntimeError) and device_error_code(str(error)) is not None
+            is_of_device = isinstance(error, RuntimeError) and device_error_code(message_of(error)) is not None
             if not (is_of_device or self._guard.absorbs(error)):
                 raise
 

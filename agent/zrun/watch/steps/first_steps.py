@@ -5,6 +5,7 @@ from typing import Any
 
 import torch
 
+from zrun.core.errors import message_of
 from zrun.core.host.procfs import PROC, read_number
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.first_steps import STEPS
@@ -32,7 +33,7 @@ class FirstSteps:
         try:
             self._report()
         except Exception as error:  # an unusual model or optimizer must not end training
-            self._rank.warn(f"the first {STEPS} steps were not measured: {type(error).__name__}: {error}")
+            self._rank.warn(f"the first {STEPS} steps were not measured: {type(error).__name__}: {message_of(error)}")
 
     def _report(self) -> None:
         spread = self.parallelism or inspect_optimizers(self._optimizers.stepping(), self._rank.world_size)
