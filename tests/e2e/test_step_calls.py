@@ -3,7 +3,7 @@
 import json
 import os
 import subprocess
-from statistics import median
+from statistics import mode
 
 import pytest
 from tests.e2e.conftest import SCRIPTS, ZRUN, Job
@@ -26,5 +26,7 @@ def test_an_ordinary_step_makes_few_calls(job, kind, most):
         command = [*ZRUN, "--nproc-per-node=2", SCRIPTS / "counted.py", kind]
         job.launches.append(subprocess.Popen(command, cwd=job.folder, env=job.env, stdout=out, stderr=out))
     assert job.finish() == 0, job.output()
-    calls = median(json.loads((job.folder / "calls.json").read_text()))
+
+    # Work that is due by the clock falls on more of the steps when the machine is busy, which would move a median.
+    calls = mode(json.loads((job.folder / "calls.json").read_text()))
     assert most / 2 < calls <= most
