@@ -5,3 +5,4 @@ run: train.py
 nodes: 2
 resources: {gpus: 1}
 slurm: {time: 4h}
+checkpoint: {every: auto}

@@ -26,6 +26,7 @@ parser.add_argument("--model", help="a pretrained model, such as Qwen/Qwen3.5-9B
 parser.add_argument("--data", help="a folder of train-*.parquet and validation-*.parquet, with a column `text`")
 parser.add_argument("--sharding", choices=SHARDING, default="fsdp2")
 parser.add_argument("--steps", type=int, default=200)
+parser.add_argument("--save-steps", type=int, default=100, help="steps between Trainer's own checkpoints")
 parser.add_argument("--length", type=int, default=64, help="tokens per sample")
 parser.add_argument("--learning-rate", type=float, default=1e-4)
 parser.add_argument("--output", default="outputs", help="the folder for checkpoints and the trained model")
@@ -45,7 +46,7 @@ arguments = TrainingArguments(
     logging_steps=5,
     eval_strategy="steps",
     eval_steps=25,
-    save_steps=25,
+    save_steps=options.save_steps,
     save_total_limit=2,
     disable_tqdm=True,
     report_to="none",
