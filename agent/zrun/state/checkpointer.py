@@ -382,9 +382,14 @@ class Checkpointer:
         self._may_write.wait(hold_s)
         started = time.monotonic() - flight.blocked_s
         try:
-            bad, good = self._saver.back.largest([stamp.finite_loss is False, stamp.finite_loss is True])
+            facts = [stamp.finite_loss is False, stamp.finite_loss is True, staged.live]
+            bad, good, live = self._saver.back.largest(facts)
+            flight.is_blocking = bool(live)
             stamp = replace(stamp, finite_loss=not bad if bad or good else None)
-            path, size = self._saver.commit(staged, stamp, claim)
+            try:
+                path, size = self._saver.commit(staged, stamp, claim)
+            finally:
+                flight.write_s = time.monotonic() - started - flight.blocked_s
             if staged.live:
                 flight.blocked_s = time.monotonic() - started
             self._saver.doing = "is pruning old checkpoints"

@@ -357,9 +357,9 @@ CHECKPOINT: Final = Block(
         Field(
             "every",
             CADENCE,
-            "The interval between checkpoints. The default is 500 steps with `Session`, and 25 to 30 min otherwise. "
-            "With `auto`, a `Session` chooses the interval from the cost of a save and the failure rate, and any "
-            "other script gets the default.",
+            "The interval between checkpoints. `auto` is 5 to 25 min, depending on how long a write takes. The "
+            "default is 500 steps with `Session`, 30 min where the program writes the checkpoint, and otherwise "
+            "`auto`.",
             ("every_steps", "every_s", "every_epochs", "every_auto", "every_explicit"),
         ),
         Field(

@@ -26,9 +26,9 @@ parser.add_argument("--timed-every", type=float, help="seconds that stand for zr
 options = parser.parse_args()
 
 if options.timed_every:
-    import zrun.state.resume.cache
+    from zrun.restart.saves import save_interval
 
-    zrun.state.resume.cache.LONGEST_S = options.timed_every
+    save_interval.LONGEST_S = options.timed_every
 
 
 def local_weights(model):

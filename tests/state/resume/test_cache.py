@@ -67,13 +67,13 @@ def start(attempt, tmp_path, monkeypatch):
 def test_the_room_is_checked_again_after_a_save_and_before_the_next(start, monkeypatch, capsys):
     job = start()
     size = job.save(1).bytes
-    assert job.cache.admits(covered=bool)
+    assert job.cache.admits()
     monkeypatch.setattr(file_system, "free_bytes", lambda _: size + 100)
     job.save(2)
-    assert not job.cache.admits(covered=bool)
+    assert not job.cache.admits()
     assert "zrun writes no timed checkpoints" in capsys.readouterr().err
     monkeypatch.setattr(file_system, "free_bytes", lambda _: 4 * size)
-    assert job.cache.admits(covered=bool)
+    assert job.cache.admits()
 
 
 def test_it_holds_one_also_after_a_resume_and_is_announced_once(start, capsys):
@@ -92,7 +92,7 @@ def test_what_the_user_has_configured_is_no_cache(start, chosen):
     job.save(5)
     room.make_room(QUOTA)
     job.cache.training_ended(framework_saved=True)
-    assert (job.steps(), job.cache.admits(covered=lambda: True)) == ([5], True)
+    assert (job.steps(), job.cache.admits(), job.cache.counts_other_saves) == ([5], True, False)
 
 
 @pytest.mark.parametrize("unshared", [False, True])
@@ -101,7 +101,7 @@ def test_the_frameworks_checkpoint_replaces_it_only_if_the_nodes_share_a_directo
     job = start()
     job.save(5)
     job.cache.training_ended(framework_saved=True)
-    assert (job.cache.admits(covered=lambda: True), job.steps()) == ((True, [5]) if unshared else (False, []))
+    assert (job.cache.counts_other_saves, job.steps()) == ((False, [5]) if unshared else (True, []))
 
 
 def test_pinned_and_requested_checkpoints_and_those_of_a_session_stay(start):
@@ -147,19 +147,19 @@ def test_a_job_that_sets_the_default_retention_keeps_its_checkpoints(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("text", "steps", "seconds"), [("", None, 1500), ("every: auto", None, 1500), ("every: 500 steps", 500, None)]
+    ("text", "steps", "is_auto"), [("", None, True), ("every: auto", None, True), ("every: 500 steps", 500, False)]
 )
-def test_an_interval_that_the_job_names_applies_even_if_it_is_the_default(tmp_path, text, steps, seconds):
+def test_an_interval_that_the_job_names_applies_even_if_it_is_the_default(tmp_path, text, steps, is_auto):
     (tmp_path / "t.py").touch()
     (file := tmp_path / "job.yaml").write_text(f"name: a\nrun: t.py\ncheckpoint: {{{text}}}")
     file.write_text(to_yaml(load_job(file, caller_env={})))
     settings = frugal(torchrun.settings(load_job(file, caller_env={}), LaunchPlan(1, 0, 1, 1, "", 0, [])))
-    assert (settings.save_every_steps, settings.save_every_s) == (steps, seconds)
+    assert (settings.save_every_steps, settings.save_every_auto) == (steps, is_auto)
 
 
 @pytest.mark.parametrize("named", [False, True])
 def test_a_save_of_the_framework_stands_in_only_if_the_job_names_no_interval(start, named):
-    assert start(save_every_explicit=named).cache.admits(covered=lambda: True) == named
+    assert start(save_every_explicit=named).cache.counts_other_saves != named
 
 
 @pytest.mark.parametrize(
@@ -180,7 +180,7 @@ def test_a_full_disk_ends_the_cache_while_it_lasts(start, monkeypatch, error, fu
     (wrapped := RuntimeError("the save failed")).__cause__ = error
     room.make_room(wrapped)
     assert job.steps() == ([] if full else [5])
-    assert [one.cache.admits(covered=bool) for one in (job, start(2))] == [not full] * 2
+    assert [one.cache.admits() for one in (job, start(2))] == [not full] * 2
 
 
 def _fill_another_device():
@@ -199,7 +199,7 @@ def test_it_stays_if_another_file_system_is_full(start, write):
     with pytest.raises((OSError, RuntimeError)) as raised:
         write()
     room.make_room(raised.value)
-    assert (job.steps(), job.cache.admits(covered=bool)) == ([5], True)
+    assert (job.steps(), job.cache.admits()) == ([5], True)
 
 
 @pytest.mark.parametrize(("loss", "disposable"), [(0.5, [5]), (float("nan"), [])])
@@ -227,7 +227,7 @@ def test_a_save_that_did_not_fit_stops_the_timed_ones_and_keeps_its_predecessor(
     job.save(5)
     monkeypatch.setattr(failed_writes.tempfile, "TemporaryFile", over_quota)
     job.cache.save_ended(SaveOutcome(9, None, 0.0, error=DiskFullError("disk full")))
-    assert (job.steps(), job.cache.admits(covered=bool)) == ([5], False)
+    assert (job.steps(), job.cache.admits()) == ([5], False)
 
 
 def test_a_write_of_the_script_is_repeated_once_the_cache_is_gone(start):
@@ -271,9 +271,9 @@ def test_timed_checkpoints_resume_once_a_probe_fits(start, monkeypatch, capsys):
         with monkeypatch.context() as full:
             full.setattr(failed_writes.tempfile, "TemporaryFile", over_quota)
             room.make_room(QUOTA)
-            assert not job.cache.admits(covered=bool)
-        assert job.cache.admits(covered=bool)
-    assert start(2).cache.admits(covered=bool)
+            assert not job.cache.admits()
+        assert job.cache.admits()
+    assert start(2).cache.admits()
     assert capsys.readouterr().err.count("has room again") == 2
 
 
@@ -281,11 +281,11 @@ def test_after_a_quota_only_a_new_launch_tries_checkpoints_that_are_larger_than_
     monkeypatch.setattr(failed_writes, "PROBE_BYTES", 8)
     job = start()
     room.make_room(OSError(errno.EDQUOT, os.strerror(errno.EDQUOT), "final.pt"))
-    assert not job.cache.admits(covered=bool)
+    assert not job.cache.admits()
     monkeypatch.setenv(env.RESTART_CAUSE, "incident 1: disk")
-    assert not start(2).cache.admits(covered=bool)
+    assert not start(2).cache.admits()
     monkeypatch.setenv(env.RESTART_CAUSE, "asked for")
-    assert start(3).cache.admits(covered=bool)
+    assert start(3).cache.admits()
 
 
 @pytest.mark.parametrize("is_full", [False, True])
@@ -307,7 +307,7 @@ def test_a_probe_judges_a_write_that_has_failed_without_an_errno(start, monkeypa
         assert full_disks([], fields["file_without_space"])[0].endswith(f"while writing {tmp_path / 'final.pt'}")
     else:
         assert (job.steps(), fields["outage"], fields["code"]) == ([5], "storage", "write-failed")
-        assert start(2).cache.admits(covered=bool)
+        assert start(2).cache.admits()
 
 
 def test_a_checkpoint_that_was_passed_over_stays_until_its_step_is_reached(start):

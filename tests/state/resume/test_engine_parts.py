@@ -183,5 +183,5 @@ def test_a_path_to_resume_from_is_reported_as_ignored(resume, codes, risks, monk
 def test_only_default_checkpoint_settings_become_frugal():
     usual, chosen = frugal(RankSettings()), frugal(RankSettings(save_every_steps=50, keep_last=5))
     assert (usual.save_every_steps, usual.keep_last, usual.keep_every_steps) == (None, 1, None)
-    assert usual.save_every_s < 30 * 60
+    assert usual.save_every_auto
     assert (chosen.save_every_steps, chosen.save_every_s, chosen.keep_last) == (50, None, 5)

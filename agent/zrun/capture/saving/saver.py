@@ -172,7 +172,7 @@ class LoopSaver(Saver, DiskPolicy):
         return self._ranks.on_any_rank(own)
 
     def wants_timed_save(self) -> bool:
-        return not self._ranks.on_any_rank(not self._sequence.cache.admits(covered=None))
+        return not self._ranks.on_any_rank(not self._sequence.cache.admits())
 
     def has_room(self) -> bool:
         return not self._ranks.on_any_rank(self._sequence.cache.was_full)

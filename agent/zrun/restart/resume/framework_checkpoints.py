@@ -47,6 +47,7 @@ from zrun.restart.resume import (
 from zrun.restart.resume.call_matching import Call
 from zrun.restart.resume.chooser import Candidate, DefectCheck, Lack, Origin, Selection
 from zrun.restart.resume.model_changes import FLAGS, NOT_RESTORED, ModelChanges
+from zrun.restart.saves.save_interval import OtherSave
 from zrun.restart.script_saves import hooks, staging
 from zrun.restart.script_saves.announcements import FrameworkTerms, SaveTerms
 from zrun.restart.script_saves.extra_saves import extra_saves_of
@@ -176,6 +177,8 @@ class FrameworkCheckpoints:
         """On the leader: this training's checkpoints that nobody has replaced, newest first."""
         self._saved_after: dict[Path, int] = {}
         """On the leader: the job's step at each save of this attempt."""
+        self._saved_at: dict[Path, float] = {}
+        """On the leader: the monotonic time at which each of them ended."""
         self._settings: Mapping[str, str] = {}
         """On the leader: those of the interrupted training that this one continues or replaces."""
         self._chosen: Entry | None = None
@@ -317,14 +320,19 @@ class FrameworkCheckpoints:
         return replace(found, lacks=self.format.lacks)
 
     def newest_step(self) -> int:
-        """On the leader: the step of the newest usable checkpoint, or 0 if it cannot replace one of zrun's.
+        """On the leader: the step of `newest_save`, or 0."""
+        save = self.newest_save()
+        return 0 if save is None else save.step
+
+    def newest_save(self) -> OtherSave | None:
+        """On the leader: the newest usable checkpoint, or None if it cannot replace one of zrun's.
 
         It cannot if it lacks a part of the trained state, or if it loads only on the present number of ranks.
         """
         chosen = self._select_in_training()
         if chosen.path is None or self._candidate(chosen.path).lossy or self._has_fixed_size(chosen.path):
-            return 0
-        return chosen.step
+            return None
+        return OtherSave(chosen.step, self._saved_at.get(chosen.path))
 
     def _has_fixed_size(self, path: Path) -> bool:
         with self._extras.untracked():
@@ -557,6 +565,7 @@ class FrameworkCheckpoints:
         if (after := self._stamp(path)) != before or "://" in path:  # else it is asynchronous
             self._record("saved", path=path, stamp=after, **changes)
             self._saved_after[Path(path)] = training_of(self._rank).step
+            self._saved_at[Path(path)] = time.monotonic()
             sources.writes_to(Path(path).parent)
             newest = {Path(path): {"attempt": self._rank.attempt, **changes}}
             self._entries = newest | self._entries | newest

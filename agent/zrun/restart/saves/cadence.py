@@ -9,6 +9,8 @@ from collections.abc import Callable
 from typing import Any, Final
 
 _FURTHEST: Final = 10_000
+_FURTHEST_S: Final = 120.0
+"""The ranks check at least this often, because a deadline can move closer."""
 
 
 class EverySteps:
@@ -42,19 +44,18 @@ class EveryEpochs:
         return self._intervals > before
 
 
-class EverySeconds:
-    """Saves every `every_s` seconds. `broadcast_from_rank_zero` broadcasts rank 0's value."""
+class Countdown:
+    """Tells all ranks at the same step that rank 0's `left_s` has run out."""
 
     def __init__(
         self,
-        every_s: float | Callable[[], float],
+        left_s: Callable[[], float],
         broadcast_from_rank_zero: Callable[[Any], Any],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._interval = every_s if callable(every_s) else lambda: every_s
+        self._left_s = left_s
         self._from_first = broadcast_from_rank_zero
         self._clock = clock
-        self._saved_at = clock()
         self._last: tuple[int, float] | None = None
         self._meet_at = 0
 
@@ -63,19 +64,32 @@ class EverySeconds:
         if step < self._meet_at:
             return False
         now = self._clock()
-        every_s = self._interval()
-        left_s = self._saved_at + every_s - now
-        is_due = left_s <= 0
-        wait_s = every_s if is_due else left_s
+        left_s = self._left_s()
         pace = None
         if self._last is not None and step > self._last[0]:
             pace = (now - self._last[1]) / (step - self._last[0])
-        # Check again after half the remaining time, so that a slowdown is noticed early enough.
-        ahead = 1 if not pace else max(1, min(_FURTHEST, int(wait_s / pace / 2)))
         self._last = (step, now)
-        is_due, ahead = self._from_first([is_due, ahead])
+
+        # Check again after half the remaining time, so that a slowdown is noticed early enough.
+        wait_s = min(left_s / 2, _FURTHEST_S)
+        ahead = 1 if not pace else max(1, min(_FURTHEST, int(wait_s / pace)))
+        is_due, ahead = self._from_first([left_s <= 0, ahead])
         self._meet_at = step + ahead
         return bool(is_due)
+
+
+class EverySeconds(Countdown):
+    """Saves every `every_s` seconds."""
+
+    def __init__(
+        self,
+        every_s: float | Callable[[], float],
+        broadcast_from_rank_zero: Callable[[Any], Any],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        interval = every_s if callable(every_s) else lambda: every_s
+        self._saved_at = clock()
+        super().__init__(lambda: self._saved_at + interval() - clock(), broadcast_from_rank_zero, clock)
 
     def saved(self) -> None:
         """Restart the interval after any save."""

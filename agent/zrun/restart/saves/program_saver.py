@@ -1,6 +1,7 @@
 """The saver for a program of which zrun keeps no state: every save is the program's own."""
 
 import contextlib
+import time
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +21,7 @@ from zrun.restart.saves.save_adapter import (
     save_if_due,
     supersede,
 )
-from zrun.restart.saves.save_interval import RISK_LIMIT_S
+from zrun.restart.saves.save_interval import RISK_LIMIT_S, choose_interval
 from zrun.restart.script_saves.announcements import announce
 from zrun.restart.script_saves.extra_saves import extra_saves_of, is_remote
 from zrun.watch.guard import Guard, summarize
@@ -64,6 +65,8 @@ class ProgramSaver(Saver):
         self._regular: tuple[str, int] | None = None
         """The path and the step of the program's newest regular save, until it has replaced the extra one."""
         self._has_timed = False
+        self._write_s = 0.0
+        """How long training has waited for the newest extra save."""
 
     def open(self) -> None:
         """Join the Training's savers, if the program can save on every rank. Collective."""
@@ -77,8 +80,19 @@ class ProgramSaver(Saver):
                 raise ValueError("the default process group does not have all ranks")
             self._ranks = consensus.Consensus(rank.rank, rank.world_size)
             if not self._ranks.on_any_rank(not self._adapter.enabled):
-                self.timer = _timer_for(rank.settings, self._ranks)
+                self.timer = self._make_timer(rank.settings)
                 self._training.add_saver(self)
+
+    def _make_timer(self, settings: RankSettings) -> EverySteps | EverySeconds:
+        broadcast = self._ranks.broadcast_from_rank_zero
+        if settings.save_every_auto:
+            return EverySeconds(lambda: choose_interval(self._write_s, blocks=True), broadcast)
+
+        steps = settings.save_every_steps
+        is_default = steps == RankSettings().save_every_steps and not settings.save_every_explicit
+        if steps is not None and not is_default:  # the default is for Session
+            return EverySteps(steps)
+        return EverySeconds(settings.save_every_s or RISK_LIMIT_S, broadcast)
 
     def close(self, *, failed: bool) -> None:
         """Report the last save, and leave the Training's savers."""
@@ -122,7 +136,7 @@ class ProgramSaver(Saver):
                 self._has_timed = True
                 rank.say("asking the program for a timed save; checkpoint.every sets how often")
 
-        outcome = self._await_regular() if has_saved else save_extra(self._adapter, self._step, self.on_any_rank)
+        outcome = self._await_regular() if has_saved else self._save_extra()
         problems = self._ranks.problems(outcome.problem or None)
         if not problems:
             self._note_save(outcome.path)
@@ -136,6 +150,12 @@ class ProgramSaver(Saver):
 
     def on_any_rank(self, own: bool) -> bool:
         return self._ranks.on_any_rank(own)
+
+    def _save_extra(self) -> ExtraSaveOutcome:
+        began_at = time.monotonic()
+        outcome = save_extra(self._adapter, self._step, self.on_any_rank)
+        self._write_s = time.monotonic() - began_at
+        return outcome
 
     def _await_regular(self) -> ExtraSaveOutcome:
         self._extras.serves_user()  # so that no later extra save is taken for the user's
@@ -177,12 +197,3 @@ class ProgramSaver(Saver):
         consensus.disconnect()
         if not consensus.is_lost_peer(error):  # that rank has given its own warning, or its failure ends the attempt
             self._rank.warn(f"saving on request was disabled after an error ({summarize(error)})")
-
-
-def _timer_for(settings: RankSettings, ranks: consensus.Consensus) -> EverySteps | EverySeconds:
-    steps = settings.save_every_steps
-    is_default = steps == RankSettings().save_every_steps and not settings.save_every_explicit
-    if steps is not None and not is_default:  # the default is for Session
-        return EverySteps(steps)
-    every_s = None if settings.save_every_auto else settings.save_every_s
-    return EverySeconds(every_s or RISK_LIMIT_S, ranks.broadcast_from_rank_zero)

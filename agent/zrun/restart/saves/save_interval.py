@@ -1,62 +1,114 @@
-"""Chooses the interval of `checkpoint.every: auto`, and estimates the work that a crash would lose."""
+"""Decides when a timed checkpoint is due, and estimates the work that a loss of all nodes would cost. Pure."""
 
-import math
-import statistics
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
-SHORTEST_S: Final = 60.0
+SHORTEST_S: Final = 300.0
 LONGEST_S: Final = 1500.0
 RISK_LIMIT_S: Final = 1800.0
-_DAY_S: Final = 86_400.0
-_RANK_MTBF_S: Final = 8 * 1000 * _DAY_S / 6.5
-"""The default rate of `zrun plan`: 6.5 failures per 1,000 days of a node with eight ranks."""
-_BACKGROUND_COST: Final = 0.1
-"""The assumed slowdown of training during a background write."""
+_BACKGROUND_FACTOR: Final = 10
+_BLOCKING_FACTOR: Final = 100
 _SAMPLES: Final = 5
 
 
-def choose_interval(blocked_s: float, save_s: float, ranks: int, restarts: int, trained_s: float) -> float:
-    """Apply Young's formula, with a failure rate that moves from an assumed one towards the job's own."""
-    mtbf_s = (min(_DAY_S, _RANK_MTBF_S / ranks) + trained_s) / (1 + restarts)
-    cost_s = blocked_s + _BACKGROUND_COST * (save_s - blocked_s)
-    return max(SHORTEST_S, 2 * save_s, min(LONGEST_S, math.sqrt(2 * cost_s * mtbf_s)))
+def choose_interval(write_s: float, *, blocks: bool = False) -> float:
+    """Return the interval of `checkpoint.every: auto`. `write_s` is 0 until a write has been measured.
+
+    A write may take a tenth of the time, or a hundredth if it `blocks` the training. The limits override that, except
+    that the storage always rests for as long as it has worked.
+    """
+    factor = _BLOCKING_FACTOR if blocks else _BACKGROUND_FACTOR
+    interval_s = min(LONGEST_S, max(SHORTEST_S, factor * write_s))
+    return max(interval_s, 2 * write_s)
 
 
-class SaveInterval:
-    """Measures steps and saves on one rank."""
+class OtherSave(NamedTuple):
+    """A complete checkpoint that zrun has not written."""
 
-    def __init__(self, ranks: int, restarts: int, clock: Callable[[], float] = time.monotonic) -> None:
-        self._ranks = ranks
-        self._restarts = restarts
+    step: int
+    ended_at: float | None
+    """By the SaveClock's clock. None if an earlier attempt has written it."""
+
+
+class SaveClock:
+    """Measures the training that is not on disk, and compares it with `every_s`, which is None for `auto`.
+
+    The clock runs from the moment at which training went on from the newest saved state: the beginning of a save in
+    the background, or the end of one that blocks. An attempt that resumes from a snapshot inherits steps that are not
+    on disk. Until its first save, they count at the pace of its own steps.
+    """
+
+    def __init__(self, every_s: float | None = None, clock: Callable[[], float] = time.monotonic) -> None:
+        self._every_s = every_s
         self._clock = clock
+        self._auto_s = choose_interval(0.0)
+        self._saved_at = clock()
+        self._is_writing = False
+        self._resumed_step = 0
+        self._inherited_steps = 0
         self._durations: deque[float] = deque(maxlen=_SAMPLES)
-        self._step = 0
         self._step_ended: float | None = None
         self._unsaved_s = 0.0
-        self._cost = (0.0, 0.0)
         self._warned = False
 
-    def step_done(self, step: int) -> None:
+    def resumed(self, step: int, disk_step: int) -> None:
+        """Training continues after `step`, and zrun's newest checkpoint is that of `disk_step`."""
+        self._saved_at = self._clock()
+        self._resumed_step = step
+        self._inherited_steps = max(0, step - disk_step)
+
+    def step_done(self) -> None:
         now = self._clock()
         if self._step_ended is not None:
             self._durations.append(now - self._step_ended)
             self._unsaved_s += now - self._step_ended
-        self._step = step
         self._step_ended = now
 
-    def save_done(self, blocked_s: float, save_s: float) -> None:
-        self._cost = (blocked_s, save_s)
+    def save_began(self) -> None:
+        self._restart(self._clock())
+        self._is_writing = True
+
+    def save_done(self, write_s: float, *, blocks: bool = False) -> None:
         self._unsaved_s = 0.0
+        self._end_write(write_s, blocks=blocks)
+
+    def save_failed(self, blocked_s: float = 0.0) -> None:
+        """The next try comes after the shortest interval, unless training has waited for this write."""
+        self._end_write(blocked_s, blocks=blocked_s > 0)
 
     def save_skipped(self) -> None:
+        self._restart(self._clock())
         self._unsaved_s = 0.0
 
-    def seconds(self) -> float:
-        step_s = statistics.median(self._durations) if self._durations else 0.0
-        return choose_interval(*self._cost, self._ranks, self._restarts, self._step * step_s)
+    def other_saved(self, save: OtherSave) -> None:
+        if save.ended_at is not None:
+            self._restart(save.ended_at)
+        else:
+            self._inherited_steps = min(self._inherited_steps, max(0, self._resumed_step - save.step))
+
+    def _end_write(self, write_s: float, *, blocks: bool) -> None:
+        self._auto_s = choose_interval(write_s, blocks=blocks)
+        if blocks:
+            self._restart(self._clock())
+        self._is_writing = False
+
+    def _restart(self, saved_at: float) -> None:
+        self._saved_at = max(self._saved_at, saved_at)
+        self._inherited_steps = 0
+
+    def left_s(self) -> float:
+        """Return the time until the next checkpoint is due."""
+        if self._every_s is not None:
+            interval_s = self._every_s
+        elif self._is_writing:  # training would wait for this write, which may be slower than any before
+            interval_s = max(self._auto_s, LONGEST_S)
+        else:
+            interval_s = self._auto_s
+
+        inherited_s = self._inherited_steps * min(self._durations, default=0.0)
+        return self._saved_at + interval_s - inherited_s - self._clock()
 
     def warning(self, every_steps: int | None, total_steps: int | None) -> str | None:
         """Return a warning, once, if more than RISK_LIMIT_S of training is or will be unsaved."""

@@ -61,3 +61,7 @@ class SaveOutcome:
     error: BaseException | None = None
     staged_bytes: int = 0
     """This rank's share of the checkpoint."""
+    write_s: float = 0.0
+    """How long the write has taken, without the copy and the pruning."""
+    is_blocking: bool = False
+    """A rank had no memory for a copy, so training has waited for the write."""

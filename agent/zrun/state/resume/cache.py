@@ -18,7 +18,6 @@ from zrun.formats.checkpoint.deletion import Occasion, Successor
 from zrun.formats.checkpoint.manifest import CheckpointInfo, scan
 from zrun.formats.checkpoint.retention import ProtectedSteps, RetentionPolicy, apply_policy, find_successor
 from zrun.formats.script_saves.ledger import Entry
-from zrun.restart.saves.save_interval import LONGEST_S
 from zrun.restart.script_saves import hooks, room
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.state.components.progress import SaveOutcome
@@ -44,10 +43,10 @@ _Choice = Callable[[Sequence[CheckpointInfo]], list[CheckpointInfo]]
 
 
 def frugal(settings: RankSettings) -> RankSettings:
-    """Replace the defaults, which suit a script without checkpoints of its own, by one checkpoint that is rare."""
+    """Replace the defaults, which suit a script without checkpoints of its own, by one timed checkpoint."""
     settings = replace(settings, resume="auto", save_initial=False, committed=None)
     if not _sets_interval(settings):
-        settings = replace(settings, save_every_auto=False, save_every_steps=None, save_every_s=LONGEST_S)
+        settings = replace(settings, save_every_auto=True, save_every_steps=None, save_every_s=None)
     return settings if _sets_retention(settings) else replace(settings, keep_last=1, keep_every_steps=None)
 
 
@@ -94,8 +93,6 @@ class Cache:
         self._events = {entry["event"] for entry in self._tracker.entries} if self._tracker is not None else set()
         self._full = _find_full_disk(self._tracker.entries) if self._tracker is not None else None
         """The ledger's entry for the full disk, until there is room again."""
-        self._skips = self._enabled and not _sets_interval(settings)
-        """A save of the framework stands in for a timed checkpoint."""
         self._awaits_first = settings.fresh  # a fresh start lasts until the first checkpoint
 
     @property
@@ -157,24 +154,26 @@ class Cache:
     def _check_room(self, found: space.Room) -> None:
         self._needed = found.needed
         self._has_room = found.fits(self._copies)
-        if not self.admits(covered=None):
+        if not self.admits():
             lack = f"has {format_size(found.free)} free and needs {format_size(found.needed * self._copies)}"
             self._context.warn(
                 f"zrun writes no timed checkpoints of this training, because the disk of {self._directory} "
                 f"{'has been full' if self._has_room else lack}; set checkpoint.dir to a larger disk"
             )
 
-    def admits(self, covered: Callable[[], bool] | None) -> bool:
-        """Whether to write a timed checkpoint. `covered` returns whether the framework has saved since the last one."""
+    @property
+    def counts_other_saves(self) -> bool:
+        """Whether a save of the framework stands in for a timed checkpoint."""
+        all_see_it = not self._saver.checkpoints.unshared
+        return self._enabled and all_see_it and not self._awaits_first and not _sets_interval(self._context.settings)
+
+    def admits(self) -> bool:
+        """Whether the disk has room for a timed checkpoint."""
         if self._enabled and self._context.rank == 0:
             self._check_full_disk()
         if not self._has_room:  # others may have freed space since
             self._has_room = space.measure_after(self._needed, self._directory).fits(self._copies)
-        all_see_it = not self._saver.checkpoints.unshared  # other nodes may not see the framework's checkpoint
-        skips = self._skips and all_see_it and not self._awaits_first
-        if not self._has_room or self.was_full:
-            return False
-        return not (skips and covered is not None and covered())
+        return self._has_room and not self.was_full
 
     def requested(self, step: int) -> None:
         """The user has asked for the checkpoint of `step`, unless the supervisor has left its mark."""

@@ -37,6 +37,7 @@ from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints, Trai
 from zrun.restart.resume.source import Saved
 from zrun.restart.saves.extra_saver import ExtraSaver
 from zrun.restart.saves.save_adapter import SaveAdapter
+from zrun.restart.saves.save_interval import OtherSave
 from zrun.restart.script_saves import hooks, room
 from zrun.restart.verify.verification import verifier_of
 from zrun.state.attributes.attribute_state import AttributeState
@@ -127,8 +128,6 @@ class ManagedTraining(Saver, DiskPolicy):
         """The job's step minus the framework's."""
         self._framework_saved = False
         self._safe_points = 0
-        self._due_at = 0
-        """The framework's step when the previous timed checkpoint was due."""
 
         self._report_ignored_resume()
         is_available = self._is_wanted() and self._sequence.use is Use.FREE
@@ -249,7 +248,6 @@ class ManagedTraining(Saver, DiskPolicy):
 
     def _run(self, state: TrainState, make_adapter: Callable[[], SaveAdapter] | None) -> None:
         sequence = self._sequence
-        self._due_at = self._done
         sequence.cache.training_begins(state, sequence.settings.keep_last)
         verifier = verifier_of(self._context)
         state.on_capture = lambda *_: verifier.record_steps(after_checkpoint=False)
@@ -476,11 +474,13 @@ class ManagedTraining(Saver, DiskPolicy):
     def on_any_rank(self, own: bool) -> bool:
         return self._saver.on_any_rank(own)
 
+    def find_other_save(self) -> OtherSave | None:
+        if not self._sequence.cache.counts_other_saves or (save := self._checkpoints.newest_save()) is None:
+            return None
+        return OtherSave(save.step + self._offset, save.ended_at)
+
     def wants_timed_save(self) -> bool:
-        before = self._due_at
-        self._due_at = self._done
-        is_admitted = self._sequence.cache.admits(covered=lambda: self._checkpoints.newest_step() > before)
-        return not self._sequence.open().on_any_rank(not is_admitted)
+        return not self._sequence.open().on_any_rank(not self._sequence.cache.admits())
 
     def has_room(self) -> bool:
         return not self._sequence.open().on_any_rank(self._sequence.cache.was_full)

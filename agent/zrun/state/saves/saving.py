@@ -1,7 +1,8 @@
 """Restores and saves zrun's own checkpoints, and reports them to the agent.
 
 All ranks request a save between two steps. It is written in the background, and the next save waits for it. A failed
-save is reported at once and training continues, until FAILURES_IN_A_ROW saves have failed.
+save is reported at once and training continues, until FAILURES_IN_A_ROW saves have failed. A framework's training
+with the automatic interval has no such limit, because it would lose its snapshots too.
 """
 
 import threading
@@ -17,8 +18,8 @@ from zrun.core.ipc.heartbeat import Phase, RankMemory
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_list
-from zrun.restart.saves.cadence import EverySeconds, EverySteps
-from zrun.restart.saves.save_interval import SaveInterval
+from zrun.restart.saves.cadence import Countdown, EverySteps
+from zrun.restart.saves.save_interval import OtherSave, SaveClock
 from zrun.state import first_node
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.export_info import describe_models
@@ -76,7 +77,7 @@ class NoCheckpoints:
     def memory(self, _resumed: int) -> NoMemoryTier:
         return NoMemoryTier()
 
-    def due(self, step: int) -> bool | None: ...
+    def due(self, *_: object) -> bool | None: ...
 
     def agreed(self, **_: bool) -> bool:
         return True
@@ -126,7 +127,7 @@ class CheckpointManager:
         """The state is sharded over nodes that share no directory, so there are only snapshots."""
         self._directory = parse_location(directory)
         self._diverged = False
-        self._interval = SaveInterval(world_size, max(0, context.attempt - 1))
+        self._clock = SaveClock(None if settings.save_every_auto else settings.save_every_s)
         self._previewed: Progress | None = None
         self._stage: tuple[int, int] | None = None
         self._checkpoints = Checkpointer(
@@ -158,9 +159,9 @@ class CheckpointManager:
         self._training_thread = threading.get_ident()
         allowance.connect(context.heartbeat)
         context.pollers.append(self._watch_budget)
-        self._cadence: EverySteps | EverySeconds = EverySteps(settings.save_every_steps)
-        if every_s := self._interval.seconds if settings.save_every_auto else settings.save_every_s:
-            self._cadence = EverySeconds(every_s, self._consensus.broadcast_from_rank_zero)
+        self._cadence: EverySteps | Countdown = EverySteps(settings.save_every_steps)
+        if settings.save_every_auto or settings.save_every_s:
+            self._cadence = Countdown(self._clock.left_s, self._consensus.broadcast_from_rank_zero)
 
     def take_over(self, previous: "CheckpointManager") -> None:
         """Replace a manager of this process, whose connections are closed."""
@@ -224,6 +225,8 @@ class CheckpointManager:
             self._in_memory = found.tier == "memory"
             self._from_other_run = found.tier == "disk" and not found.own
             self._saved_step = progress.step if found.tier == "disk" and found.own else None
+            disk_step = (context.settings.committed or 0) if self._in_memory else progress.step
+            self._clock.resumed(progress.step, disk_step)
         if self._rank == 0:
             keep = Retention(settings.keep_last, settings.keep_every_steps, total)
             resumed = progress is not None
@@ -320,24 +323,31 @@ class CheckpointManager:
             if self._from_other_run or max(self._consensus.numbers(self._checkpoints.staged_bytes)) <= _AWAITED_BYTES:
                 self._settle()
 
-    def due(self, step: int) -> bool:
+    def due(self, step: int, find_other_save: Callable[[], OtherSave | None]) -> bool:
         """Return whether a periodic save is due. Call once at the end of each step, on every rank."""
         if self._memory_only:
             return False
         settings = self._settings
         self._checkpoints.start_writing()
         self.frozen.step_done()
-        self._interval.step_done(step)
+        self._clock.step_done()
         if settings.save_every_auto:
-            return self._cadence.due(step) or EverySteps(settings.keep_every_steps).due(step)
-        if warning := self._interval.warning(settings.save_every_steps, self._fingerprint.get("total_steps")):
+            is_kept = not self._training.saves_for_framework and EverySteps(settings.keep_every_steps).due(step)
+            return (self._cadence.due(step) and self._is_still_due(find_other_save)) or is_kept
+        if warning := self._clock.warning(settings.save_every_steps, self._fingerprint.get("total_steps")):
             self._warn_on_rank_zero(warning)
         return self._cadence.due(step)
 
+    def _is_still_due(self, find_other_save: Callable[[], OtherSave | None]) -> bool:
+        """Look for another save only once the time is up, because that reads its files. Collective."""
+        with in_phase(self._context, Phase.SAVE):
+            if self._rank == 0 and (other_save := find_other_save()) is not None:
+                self._clock.other_saved(other_save)
+            return bool(self._consensus.broadcast_from_rank_zero(self._clock.left_s() <= 0))
+
     def skip(self) -> None:
         """The periodic save that is due will not be made."""
-        self._cadence.saved()
-        self._interval.save_skipped()
+        self._clock.save_skipped()
 
     def agreed(self, *, ready: bool, late: bool) -> bool:
         """Return whether all ranks are `ready` to save this step, or any is too `late` to wait. Collective."""
@@ -403,7 +413,7 @@ class CheckpointManager:
         if step in (self._saved_step, checkpoints.in_flight):
             return False
         self._requested_at = time.monotonic()
-        self._cadence.saved()
+        self._clock.save_began()
         if self._rank == 0:
             self._context.note(RankEventKind.SAVE_REQUESTED, step=step, batch=progress.batch, waited_s=waited_s)
         plan = self.frozen.plan(step)
@@ -412,6 +422,7 @@ class CheckpointManager:
         try:
             checkpoints.request(self._train_state, progress, self._fingerprint, state, copy, hold_s=hold_s, plan=plan)
         except CheckpointError as error:
+            self._clock.save_failed()
             self._count_failure(error)
             self._report_failure(step, error)
             return False
@@ -443,6 +454,8 @@ class CheckpointManager:
         return waited_s
 
     def _count_failure(self, error: CheckpointError) -> None:
+        if self._training.saves_for_framework and self._settings.save_every_auto:
+            return
         self._failures += 1
         # The error's traceback would keep the script's variables alive.
         self._last_error = CheckpointError(str(error), error.hint, code=error.code, failed_ranks=error.failed_ranks)
@@ -451,9 +464,10 @@ class CheckpointManager:
         """Report the outcome of a save. Runs on the background thread."""
         saved = outcome.saved
         if isinstance(outcome.error, CheckpointError):
+            self._clock.save_failed(outcome.write_s if outcome.is_blocking else 0.0)
             self._report_failure(outcome.step, outcome.error)
         elif saved is not None and self._rank == 0:
-            self._interval.save_done(outcome.blocked_s, saved.seconds)
+            self._clock.save_done(outcome.write_s, blocks=outcome.is_blocking)
             self._context.note(
                 RankEventKind.CHECKPOINT,
                 step=saved.step,

@@ -26,6 +26,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.ipc.settings import RankSettings
 from zrun.restart.saves.cadence import EveryEpochs
+from zrun.restart.saves.save_interval import OtherSave
 from zrun.restart.verify.verification import verifier_of
 from zrun.state.components.accumulation import Accumulation
 from zrun.state.components.progress import Progress
@@ -59,7 +60,11 @@ class Position(Protocol):
 
 
 class DiskPolicy:
-    """Limits the saves that nobody has asked for. This one allows all. Its answers must be equal on all ranks."""
+    """Limits the saves that nobody has asked for. This one allows all. Ranks must give equal answers."""
+
+    def find_other_save(self) -> OtherSave | None:
+        """Return the newest save that stands in for a timed checkpoint. Only rank 0 is asked."""
+        return None
 
     def wants_timed_save(self) -> bool:
         """Return whether to write the periodic checkpoint that is due."""
@@ -246,7 +251,7 @@ class StateSaver(Saver):
         """Advance both schedules, and return whether one of them has a save that the policy wants."""
         if self._asked_at == self._position.step:
             return False
-        by_step_or_time = self.checkpoints.due(self._position.step)
+        by_step_or_time = self.checkpoints.due(self._position.step, self.policy.find_other_save)
         by_epoch = self._every_epochs.due()
         if not (by_step_or_time or by_epoch):
             return False
