@@ -250,6 +250,8 @@ class Checkpointer:
                 self._warn_on_rank_zero(
                     f"disk full: {self.directory} has no space for a claim file; the first save will retry"
                 )
+            with suppress(OSError):  # the first save then tries again
+                commit.commits_by_manifest(self.directory)
             self._sweep(made.attempt)
             return [made.attempt, made.device, made.by]
 

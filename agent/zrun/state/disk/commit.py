@@ -1,22 +1,23 @@
-"""Creates, commits, replaces and prunes checkpoint directories. Runs on rank 0 only.
+"""Creates, commits, replaces and prunes checkpoint directories.
 
 A checkpoint is written under a temporary name and renamed, so a directory with a final name always has its manifest.
-Directories move to the trash before deletion. Object stores are handled by zrun.state.disk.object_commit.
+Directories move to the trash before deletion. For storage without renames, see zrun.state.disk.object_commit.
 """
 
 import ctypes
 import os
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import Final
 
 from zrun.core.host.atomic_files import fsync_folder, write_bytes
 from zrun.core.host.file_system import free_bytes
 from zrun.core.host.shared_files import FILE_MODE, make_shared_folder
-from zrun.core.storage import reads
+from zrun.core.storage import moves, reads
 from zrun.core.storage.path import ObjectPath, StoragePath
 from zrun.formats.checkpoint import pruning
-from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST, Manifest, folder_name, scan
+from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST, Manifest, folder_name, parse_prefix, scan
 from zrun.formats.checkpoint.pruning import set_aside
 from zrun.formats.checkpoint.retention import RetentionPolicy
 from zrun.restart.drill.kill_points import reached
@@ -30,29 +31,46 @@ _RENAME_EXCHANGE: Final = 2
 discard: Final = pruning.drop
 
 
+@cache
+def commits_by_manifest(directory: StoragePath) -> bool:
+    """Whether checkpoints are written in place, because folders cannot be renamed there. Raises OSError."""
+    if isinstance(directory, ObjectPath):
+        return True
+    make_shared_folder(directory / CONTROL)
+    return not moves.can_rename_folders(directory / CONTROL)
+
+
+def folder_for(directory: StoragePath, step: int, attempt: int) -> StoragePath:
+    """Return the folder in which an attempt first writes a step. Raises OSError."""
+    name = object_commit.prefix_name(step, attempt)
+    return directory / (name if commits_by_manifest(directory) else f"{name}.tmp")
+
+
 def begin(directory: StoragePath, step: int, attempt: int, needed: int, warn: Callable[[str], None]) -> StoragePath:
     """Create the directory for a new save. Raises OSError, or DiskFullError if `needed` bytes are not free."""
     if isinstance(directory, ObjectPath):
         return object_commit.begin(directory, step, attempt, warn)
     make_shared_folder(directory / CONTROL)
-    unfinished = directory / f"{folder_name(step)}.attempt-{attempt}.tmp"
-    if unfinished.exists():
+    unfinished = directory / folder_for(directory, step, attempt).name
+    if commits_by_manifest(directory):
+        unfinished = directory / object_commit.begin(directory, step, attempt, warn).name
+    elif unfinished.exists():
         warn(
             f"{unfinished.name} was left unfinished by an interrupted save; moved to {set_aside(directory, unfinished)}"
         )
     free = free_bytes(directory)
     if 0 <= free < needed:
         raise make_disk_full_error(directory, needed, free)
-    unfinished.mkdir()
+    unfinished.mkdir(exist_ok=True)
     return unfinished
 
 
 def publish(unfinished: StoragePath, manifest: Manifest, warn: Callable[[str], None]) -> StoragePath:
-    """Write the manifest durably and rename the directory to its final name. Raises OSError.
+    """Write the manifest durably, and rename the directory unless it has its final name. Raises OSError.
 
     An existing checkpoint of the same step is replaced so that one of the two always survives a crash.
     """
-    if isinstance(unfinished, ObjectPath):
+    if isinstance(unfinished, ObjectPath) or parse_prefix(unfinished.name):
         return object_commit.publish(unfinished, manifest, warn)
     directory = unfinished.parent
     final = directory / folder_name(manifest.step)
@@ -62,18 +80,28 @@ def publish(unfinished: StoragePath, manifest: Manifest, warn: Callable[[str], N
         warn(f"{final.name} has no manifest; moved to {set_aside(directory, final)}")
     reached("rename")
     if not final.exists():
-        unfinished.rename(final)
+        if not moves.try_rename(unfinished, final):
+            return _move_into_place(unfinished, manifest, warn)
     elif _exchange(unfinished, final):
         discard(directory, unfinished, warn)
     else:
         replaced = pruning.make_control_dir(directory, "replaced") / final.name
         if replaced.exists():
             discard(directory, replaced, warn)
-        final.rename(replaced)  # after a crash here, the next restore moves it back
-        unfinished.rename(final)
+        if not moves.try_rename(final, replaced):  # after a crash here, the next restore moves it back
+            return _move_into_place(unfinished, manifest, warn)
+        moves.move(unfinished, final)
         discard(directory, replaced, warn)
     fsync_folder(directory)
     return final
+
+
+def _move_into_place(unfinished: Path, manifest: Manifest, warn: Callable[[str], None]) -> StoragePath:
+    """Commit by the manifest after all. gcsfuse can be set to rename only folders with few files, like the probe."""
+    directory = unfinished.parent
+    final = directory / object_commit.begin(directory, manifest.step, manifest.attempt, warn).name
+    moves.move_files(unfinished, final)
+    return object_commit.publish(final, manifest, warn)
 
 
 def _exchange(one: Path, other: Path) -> bool:

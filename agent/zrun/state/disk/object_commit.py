@@ -1,6 +1,6 @@
-"""Commits checkpoints in an object store. Runs on rank 0 only.
+"""Commits checkpoints by their manifest, in an object store or a directory that cannot rename folders.
 
-Shards are uploaded to their final prefix, `step-N.attempt-A`, and the PUT of the manifest is the commit. When a step is
+Shards are written to their final prefix, `step-N.attempt-A`, and writing the manifest is the commit. When a step is
 saved again, the old checkpoint is deleted only after the new one is complete.
 
 The attempt in the prefix keeps late writers apart. A step that one attempt saves twice gets a suffix (`.2`), because
@@ -11,21 +11,25 @@ from collections.abc import Callable
 
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.object_store import ObjectStore
-from zrun.core.storage.path import ObjectPath
+from zrun.core.storage.path import ObjectPath, StoragePath
 from zrun.formats.checkpoint import pruning
 from zrun.formats.checkpoint.added_files import find_added
-from zrun.formats.checkpoint.manifest import MANIFEST, Manifest, folder_name, parse_prefix
+from zrun.formats.checkpoint.manifest import MANIFEST, Manifest, folder_name, has_manifest, parse_prefix
 from zrun.restart.drill.kill_points import reached
 
 
-def begin(directory: ObjectPath, step: int, attempt: int, warn: Callable[[str], None]) -> ObjectPath:
+def prefix_name(step: int, attempt: int) -> str:
+    return f"{folder_name(step)}.attempt-{attempt}"
+
+
+def begin(directory: StoragePath, step: int, attempt: int, warn: Callable[[str], None]) -> StoragePath:
     """Return an empty prefix for a new save. Raises OSError."""
     store = get_storage(directory)
-    base = f"{folder_name(step)}.attempt-{attempt}"
+    base = prefix_name(step, attempt)
     taken = []
     for name in store.folders(directory):
         if parse_prefix(name) == (step, attempt):
-            if MANIFEST in store.files(directory / name) or find_added(directory / name):
+            if has_manifest(directory / name) or find_added(directory / name):
                 taken.append(name)
             else:
                 warn(f"{name} was left unfinished by an interrupted save; removed")
@@ -34,16 +38,20 @@ def begin(directory: ObjectPath, step: int, attempt: int, warn: Callable[[str], 
     return directory / next(name for name in names if name not in taken)
 
 
-def publish(prefix: ObjectPath, manifest: Manifest, warn: Callable[[str], None]) -> ObjectPath:
+def publish(prefix: StoragePath, manifest: Manifest, warn: Callable[[str], None]) -> StoragePath:
     """Write the manifest, then delete older checkpoints of the same step. Raises OSError."""
     store, directory = get_storage(prefix), prefix.parent
     reached("manifest")
-    store.write(prefix / MANIFEST, manifest.to_json().encode())
+    if not has_manifest(prefix):  # otherwise another node has committed the same files
+        store.write(prefix / MANIFEST, manifest.to_json().encode())
     reached("rename")
-    for name in store.folders(directory):
-        step, attempt = parse_prefix(name) or (-1, 0)
-        if step == manifest.step and attempt <= manifest.attempt and name != prefix.name:
-            pruning.drop(directory, directory / name, warn)
+    try:
+        for name in store.folders(directory):
+            step, attempt = parse_prefix(name) or (-1, 0)
+            if step == manifest.step and attempt <= manifest.attempt and name != prefix.name:
+                pruning.drop(directory, directory / name, warn)
+    except OSError as error:  # the caller deletes a save that has failed, and this one may now be the only one
+        warn(f"older saves of step {manifest.step} could not be removed: {error}")
     return prefix
 
 

@@ -7,6 +7,7 @@ checkpoint changes.
 import platform
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import astuple, dataclass, field, replace
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -17,7 +18,7 @@ from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.core.strings.formatting import current_timestamp
 from zrun.formats.checkpoint.file_index import INDEX, encode_index
-from zrun.formats.checkpoint.manifest import FORMAT, OMITTING_FORMAT, Manifest, Omitted, ShardFile
+from zrun.formats.checkpoint.manifest import FORMAT, OMITTING_FORMAT, Manifest, Omitted, ShardFile, parse_prefix
 from zrun.restart.drill.kill_points import reached
 from zrun.restart.models.byte_view import dense
 from zrun.state.components.comparison import collect_catalog, stored_as
@@ -191,6 +192,8 @@ class DiskSaver:
         """Wait until all shards are on disk. Rank 0 gets the fields of every rank's ShardFile, where it has one."""
 
         def act() -> Any:
+            if isinstance(unfinished, Path) and parse_prefix(unfinished.name) and self.collect is None:
+                unfinished.mkdir(exist_ok=True)  # in a mounted bucket, only its creator may see an empty folder
             made = None
             if staged.shards or staged.omitted:
                 made = get_storage(unfinished).retry(lambda: astuple(_write_shard(unfinished, self.back.rank, staged)))

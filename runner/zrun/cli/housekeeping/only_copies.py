@@ -9,7 +9,7 @@ from typing import Final, Literal
 from zrun.client.stored import read_state
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
-from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST, folder_name, newest_complete
+from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST, newest_complete, scan
 
 _PRESERVED: Final = "preserved"
 
@@ -32,7 +32,8 @@ def find_only_copies(folder: RunFolder, deleted: Collection[Path]) -> list[OnlyC
         for directory in _checkpoint_directories(folder, deleted):
             step = newest_complete(directory)
             if step:  # step 0 holds no training
-                found.append(_measure("checkpoint", directory / folder_name(step), step, deleted))
+                names = [saved.path.name for saved in scan(directory, tensors=False) if saved.step == step]
+                found += [_measure("checkpoint", directory / name, step, deleted) for name in names]
     found.append(_measure("preserved", folder.root / _PRESERVED, None, deleted))
     return [one for one in found if one.files]
 

@@ -9,6 +9,8 @@ from typing import Any, Final
 
 _NO_LINKS: Final = {errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK}
 """Errors from file systems without hard links, such as FAT and some FUSE mounts."""
+NO_RENAMES: Final = {errno.EOPNOTSUPP, errno.ENOSYS}
+"""Errors from file systems that cannot rename a file, such as Mountpoint for S3."""
 
 
 def write_bytes(path: Path, data: bytes, *, mode: int = 0o600) -> None:
@@ -17,11 +19,19 @@ def write_bytes(path: Path, data: bytes, *, mode: int = 0o600) -> None:
     _write_new(temporary, data, mode)
     try:
         temporary.replace(path)
-    except BaseException:
+    except BaseException as error:
         with contextlib.suppress(OSError):
             temporary.unlink()
-        raise
+        if not isinstance(error, OSError) or error.errno not in NO_RENAMES:
+            raise
+        _write_object(path, data, mode)
     fsync_folder(path.parent)
+
+
+def _write_object(path: Path, data: bytes, mode: int) -> None:
+    """A mounted bucket shows the new content only once the file is closed. A kill closes it too, perhaps empty."""
+    handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
+    _write_and_close(handle, data)
 
 
 def write_json(path: Path, value: Any, *, mode: int = 0o600) -> None:
@@ -63,14 +73,18 @@ def _write_new(path: Path, data: bytes, mode: int) -> None:
     """Create a file, and remove it if the write fails."""
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
     try:
-        with os.fdopen(handle, "wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
+        _write_and_close(handle, data)
     except BaseException:
         with contextlib.suppress(OSError):
             path.unlink()
         raise
+
+
+def _write_and_close(handle: int, data: bytes) -> None:
+    with os.fdopen(handle, "wb") as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
 
 
 def fsync_folder(folder: Path) -> None:

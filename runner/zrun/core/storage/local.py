@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import shutil
 import stat
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
@@ -11,7 +10,7 @@ from typing import Final
 
 from zrun.core.host import atomic_files, file_system
 from zrun.core.host.shared_files import FILE_MODE, make_shared_folder
-from zrun.core.storage import read_lock, reads
+from zrun.core.storage import moves, read_lock, reads
 from zrun.core.storage.path import StoragePath
 from zrun.core.storage.protocol import NewFile, OpenFolder, Result
 
@@ -118,12 +117,12 @@ class LocalDisk:
         return True
 
     def remove_all(self, folder: StoragePath) -> None:
-        shutil.rmtree(_path(folder))
+        moves.remove_files(_path(folder))
 
     def move(self, source: StoragePath, target: StoragePath) -> None:
         path = _path(target)
         make_shared_folder(path.parent)
-        _path(source).rename(path)
+        moves.move(_path(source), path)
 
     @contextlib.contextmanager
     def new_file(self, place: StoragePath, size: int) -> Iterator[NewFile]:  # noqa: ARG002  (an object store wants the size)

@@ -20,6 +20,7 @@ from typing import Final
 from zrun.core.errors import CheckpointError, DamagedError, UsageError
 from zrun.core.host.atomic_files import fsync_folder, write_json
 from zrun.core.host.shared_files import FILE_MODE
+from zrun.core.storage import moves
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.core.storage.protocol import MAX_OPEN_FILES, OpenFile, OpenFolder, read_blocks
@@ -111,13 +112,24 @@ def new_directory(target: Path, needed: int) -> Iterator[Path]:
             else:
                 with path.open("rb") as file:
                     os.fsync(file.fileno())
-        unfinished.rename(target)
+        _publish(unfinished, target)
         fsync_folder(target.parent)
     except BaseException:
         shutil.rmtree(unfinished, ignore_errors=True)
         with suppress(OSError):
             for parent in created:
                 parent.rmdir()
+        raise
+
+
+def _publish(unfinished: Path, target: Path) -> None:
+    if moves.try_rename(unfinished, target):
+        return
+    target.mkdir()  # proves that it is this export's to delete
+    try:
+        moves.move_files(unfinished, target)
+    except BaseException:
+        shutil.rmtree(target, ignore_errors=True)
         raise
 
 

@@ -1,8 +1,8 @@
 """The checkpoint manifest, the directory layout, and the rules for which checkpoints are valid.
 
 `checkpoint.dir` contains directories such as `step-000500/`, each with `manifest.json` and `*.safetensors` shards. A
-directory without a manifest is not a checkpoint. Object stores cannot rename, so they use names such as
-`step-000500.attempt-2`.
+directory without a manifest is not a checkpoint. Object stores and mounted buckets cannot rename, so there a
+checkpoint is written in place, under a name such as `step-000500.attempt-2`.
 
 Before the first step of attempt A, rank 0 writes `.zrun/claim-A` with the step that it resumed from. A checkpoint of
 attempt a at step s is valid only if no attempt b > a resumed from a step before s; otherwise it is "overtaken". An
@@ -26,7 +26,7 @@ from zrun.core.errors import CheckpointError, StoreError
 from zrun.core.host.atomic_files import json_bytes
 from zrun.core.storage import protocol
 from zrun.core.storage.factory import get_storage
-from zrun.core.storage.path import ObjectPath, StoragePath
+from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint.catalog import Catalog, Piece, pack_ranks, unpack_ranks
 from zrun.formats.checkpoint.file_index import FileIndex, read_index
 
@@ -44,7 +44,7 @@ HOLDERS: Final = "#holders"
 """Optional key of `Manifest.values`: for each value that only some ranks had, the list of those ranks."""
 _FOLDER: Final = re.compile(r"step-(\d{6,})")
 _PREFIX: Final = re.compile(r"step-(\d{6,})\.attempt-(\d+)(?:\.\d+)?")
-"""A name in an object store. The final number is added if the attempt saves the same step again."""
+"""The name of a checkpoint written in place. The final number is added if the attempt saves the same step again."""
 _DAMAGED: Final = re.compile(r"step-(\d{6,})\.json")
 _CLAIM: Final = re.compile(r"claim-(\d+)")
 _OWN: Final = re.compile(r"#rank-\d+\Z")
@@ -307,9 +307,14 @@ def folder_name(step: int) -> str:
 
 
 def parse_prefix(name: str) -> tuple[int, int] | None:
-    """Parse an object store prefix into (step, attempt), or return None."""
+    """Parse the name of a checkpoint that is written in place into (step, attempt), or return None."""
     match = _PREFIX.fullmatch(name)
     return (int(match[1]), int(match[2])) if match else None
+
+
+def has_manifest(folder: StoragePath) -> bool:
+    """Whether a folder that is written in place is committed. A kill can leave an empty manifest. Raises OSError."""
+    return bool(get_storage(folder).files(folder).get(MANIFEST))
 
 
 def claims(directory: StoragePath) -> dict[int, int | None]:
@@ -386,24 +391,35 @@ def _damaged(directory: StoragePath) -> dict[int, dict[str, Any]]:
 def scan(directory: StoragePath, *, tensors: bool = True) -> list[CheckpointInfo]:
     """List all checkpoints, newest first, checking manifests and file sizes only. Raises OSError.
 
-    Pass `tensors=False` unless the manifests' tensors are needed; see `read_outline`. In an object
-    store, prefixes without a manifest are omitted; zrun.formats.checkpoint.pruning lists them.
+    Pass `tensors=False` unless the manifests' tensors are needed; see `read_outline`. Unfinished saves
+    are omitted; zrun.formats.checkpoint.pruning lists them.
     """
-    folders = [(name, _parse_step(directory, name)) for name in get_storage(directory).folders(directory)]
+    folders = [(name, parse_step(name)) for name in get_storage(directory).folders(directory)]
     if not folders:
         return []
     claimed, marks = claims(directory), _damaged(directory)
     found = [
         _inspect(directory / name, step, claimed, marks, tensors=tensors) for name, step in folders if step is not None
     ]
-    if isinstance(directory, ObjectPath):
-        found = [one for one in found if one.state != "partial"]
-    return sorted(found, key=lambda f: (f.step, f.manifest.attempt if f.manifest else 0), reverse=True)
+    finished = [checkpoint for checkpoint in found if not _is_unfinished(checkpoint)]
+    return sorted(finished, key=_order_of, reverse=True)
 
 
-def _parse_step(directory: StoragePath, name: str) -> int | None:
+def _is_unfinished(checkpoint: CheckpointInfo) -> bool:
+    if checkpoint.manifest is not None or checkpoint.trouble is not None or not parse_prefix(checkpoint.path.name):
+        return False
+    return checkpoint.state == "partial" or not has_manifest(checkpoint.path)
+
+
+def _order_of(checkpoint: CheckpointInfo) -> tuple[int, int, str]:
+    if checkpoint.manifest is None:
+        return checkpoint.step, 0, ""
+    return checkpoint.step, checkpoint.manifest.attempt, checkpoint.manifest.saved_at
+
+
+def parse_step(name: str) -> int | None:
     """Parse the step from the name of a checkpoint directory."""
-    match = (_PREFIX if isinstance(directory, ObjectPath) else _FOLDER).fullmatch(name)
+    match = _FOLDER.fullmatch(name) or _PREFIX.fullmatch(name)
     return int(match[1]) if match else None
 
 
@@ -420,7 +436,7 @@ def newest_complete(place: StoragePath, job: str | None = None) -> int | None:
 
     `job` restricts the search to that job. A checkpoint with a transient read error counts as complete.
     """
-    own = _parse_step(place.parent, place.name)
+    own = parse_step(place.name)
     if own is None:
         found = scan(place, tensors=False)
     else:

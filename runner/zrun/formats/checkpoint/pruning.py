@@ -1,7 +1,7 @@
 """Deletes expired checkpoints and the leftovers of interrupted saves.
 
-A directory is moved to the trash first, and is never deleted while it is being read. Object stores have neither renames
-nor read locks, so there the manifest is deleted first. A directory to which someone has added files is never deleted.
+A directory is moved to the trash first, and is never deleted while it is being read. Where it cannot be renamed,
+its manifest is deleted first. Object stores have no read locks. A directory with added files is never deleted.
 """
 
 import errno
@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.host.shared_files import make_shared_folder
-from zrun.core.storage import read_lock
+from zrun.core.storage import moves, read_lock
 from zrun.core.storage.factory import get_storage
-from zrun.core.storage.path import ObjectPath, StoragePath
+from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint import frozen_store, pins, retention
 from zrun.formats.checkpoint.added_files import describe_added, find_added
 from zrun.formats.checkpoint.deletion import Occasion, SavedState, Successor, find_reason_to_keep
@@ -25,13 +25,14 @@ from zrun.formats.checkpoint.manifest import (
     MANIFEST,
     CheckpointInfo,
     claims,
+    has_manifest,
     newest_resume_step,
     parse_prefix,
     scan,
 )
 from zrun.formats.checkpoint.retention import ProtectedSteps, RetentionDecision, RetentionPolicy
 
-UNFINISHED: Final = re.compile(r"step-(\d{6,})\.attempt-(\d+)\.tmp")
+UNFINISHED: Final = re.compile(r"step-(\d{6,})\.attempt-(\d+)(?:\.\d+)?\.tmp")
 """A checkpoint that is being written, or whose writer died."""
 
 
@@ -119,9 +120,10 @@ def remove(directory: StoragePath, entry: StoragePath) -> bool:
         except OSError as error:
             if error.errno not in {errno.ENOSPC, errno.EDQUOT}:
                 raise
-            (entry / MANIFEST).unlink(missing_ok=True)  # a full disk has no room for the trash
-            target = entry
-    shutil.rmtree(target, ignore_errors=True)
+            target = None  # a full disk has no room for the trash
+        if target is None:
+            (entry / MANIFEST).unlink(missing_ok=True)
+    shutil.rmtree(target or entry, ignore_errors=True)
     return True
 
 
@@ -129,17 +131,19 @@ def drop(directory: StoragePath, entry: StoragePath, warn: Callable[[str], objec
     """Move an unfinished save, or one whose step was saved again, to the trash, even if it is being read.
 
     Its files are deleted only when it has no readers. One with added files is set aside instead, with a warning, and
-    the result is False. An object store reuses no name, so there it stays in its place. Raises OSError.
+    the result is False. One that was written in place stays there, because no save needs its name. Raises OSError.
     """
     reason = find_reason_to_keep(SavedState(changes=describe_added(find_added(entry))), Occasion.REWRITTEN)
     place = entry
-    if isinstance(directory, Path) and isinstance(entry, Path):
+    if isinstance(directory, Path) and isinstance(entry, Path) and not parse_prefix(entry.name):
         if reason:
             place = set_aside(directory, entry)
+        elif (trash := _move_to_trash(directory, entry)) is not None:
+            _empty(trash)
         else:
-            _empty(_move_to_trash(directory, entry))
+            moves.remove_files(entry)
     elif not reason:
-        get_storage(entry).remove_all(entry)
+        remove(directory, entry)
     if reason:
         warn(f"an outdated checkpoint is kept as {place}, because {reason}")
     return not reason
@@ -148,14 +152,14 @@ def drop(directory: StoragePath, entry: StoragePath, warn: Callable[[str], objec
 def set_aside(directory: Path, entry: Path) -> Path:
     """Move an entry to the leftovers directory and return its new path. Raises OSError."""
     target = make_control_dir(directory, "leftovers") / f"{entry.name}.{secrets.token_hex(3)}"
-    entry.rename(target)
+    moves.move(entry, target)
     return target
 
 
-def _move_to_trash(directory: Path, entry: Path) -> Path:
+def _move_to_trash(directory: Path, entry: Path) -> Path | None:
+    """Return None if the file system cannot rename it."""
     target = make_control_dir(directory, "trash") / f"{entry.name}.{secrets.token_hex(3)}"
-    entry.rename(target)
-    return target
+    return target if moves.try_rename(entry, target) else None
 
 
 def _empty(trash: Path) -> bool:
@@ -178,9 +182,8 @@ def unfinished(directory: StoragePath) -> list[tuple[StoragePath, int, int]]:
     found: list[tuple[StoragePath, int, int]] = []
     for name in store.folders(directory):
         entry = directory / name
-        if isinstance(entry, ObjectPath):
-            named = parse_prefix(name)
-            if named and MANIFEST not in store.files(entry):
+        if named := parse_prefix(name):
+            if not has_manifest(entry):
                 found.append((entry, *named))
         elif match := UNFINISHED.fullmatch(name):
             found.append((entry, int(match[1]), int(match[2])))
