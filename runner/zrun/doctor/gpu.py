@@ -130,7 +130,7 @@ def _judge_pinning(outcome: Outcome) -> CheckResult:
     text = f"pinning and filling {gib:.1f} GiB took {seen['seconds']:.1f} s, and a forked child copied {child_mib} MiB"
     if seen["seconds"] > max(1.0, _SLOW_PINNING_S_PER_GIB * gib):
         return CheckResult(
-            "pinning", Severity.WARNING, f"{text}; training pauses that long for its first snapshots", _NO_PINNING
+            "pinning", Severity.WARNING, f"{text}; steps may be slow while zrun pins memory", _NO_PINNING
         )
     return CheckResult("pinning", Severity.OK, text)
 

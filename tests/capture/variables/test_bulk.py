@@ -1,4 +1,4 @@
-"""Large data gets a digest of the whole, and the first snapshot waits until the account can pay for that."""
+"""Large data gets a digest of the whole, and the first snapshot waits for up to a minute if that is slow."""
 
 import numpy as np
 import pytest
@@ -36,4 +36,5 @@ def test_the_first_step_only_estimates_what_a_large_data_set_costs(monkeypatch):
     monkeypatch.setattr(bulk, "digest", lambda _: pytest.fail("it was read"))
     digests = bulk.Digests()
     digests.begin("features", torch.empty(4 * 10**9, dtype=torch.uint8))
-    assert time_to_earn(digests.cost_s) == pytest.approx(300)
+    assert digests.cost_s == pytest.approx(2)
+    assert time_to_earn(digests.cost_s) == 60

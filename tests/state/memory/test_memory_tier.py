@@ -150,15 +150,59 @@ def test_the_copy_for_the_initial_checkpoint_is_freed_by_the_first_snapshot(trai
     assert held == [64, 0]
 
 
-@pytest.mark.parametrize(("every", "allocated"), [("auto", False), ("4", True)])
-def test_a_short_job_allocates_no_slot_that_it_cannot_afford_unless_it_asks(
-    train, monkeypatch, tmp_path, every, allocated
-):
-    monkeypatch.setattr("zrun.state.memory.cadence._RANK_BYTES_PER_S", 1e-3)
-    train((7, "before"), memory_every=every, save_every_steps=4)
-    assert [bool((tmp_path / kind).stat().st_size) for kind in SNAPSHOT_SLOTS] == [allocated] * 2
+@pytest.fixture
+def slow_allocation(monkeypatch):
+    """Every slot counts as large, and gets its pages only once the event is set. Also returns who allocated them."""
+    monkeypatch.setattr("zrun.state.snapshot.slot._PIECE_BYTES", mmap.PAGESIZE // 2)
+    released = threading.Event()
+    threads = record_calls(
+        monkeypatch, Slot, "allocate_piece", lambda _: released.wait(60) and threading.current_thread()
+    )
+    yield released, threads
+    released.set()
+    wait_for_preparation()
+
+
+def wait_for_preparation():
+    for thread in threading.enumerate():
+        if thread.name.startswith("zrun preparing"):
+            thread.join()
+
+
+def test_training_and_saves_go_on_while_a_thread_allocates_the_slots(train, slow_allocation, monkeypatch, tmp_path):
+    released, threads = slow_allocation
+    taken = record_calls(monkeypatch, Snapshots, "take", lambda _, state, *_more: state.progress.step)
+
+    def in_step(step):
+        if step >= 5:
+            released.set()
+            wait_for_preparation()
+
+    train((20, "before"), total=20, memory_every="auto", save_every_steps=4, keep_last=9, in_step=in_step)
+    assert 5 <= taken[0] <= 8
+    assert len(threads) == 4
+    assert threading.current_thread() not in threads
     assert saved_weight(tmp_path, 4) == 4
-    assert train(memory_every=every) == (4, 12)
+    assert train(total=20, memory_every="off") == (taken[-1], 20)
+
+
+def test_a_fault_during_the_preparation_does_not_lose_the_resumed_step(train, slow_allocation):
+    released, _ = slow_allocation
+    released.set()
+    train((7, "before"))
+    released.clear()
+    assert train((9, "before"), memory_every="auto") == (4, 8)
+    released.set()
+    wait_for_preparation()
+    assert train() == (4, 12)
+
+
+@pytest.mark.usefixtures("slow_allocation")
+def test_a_large_state_without_room_is_reported_at_the_first_step_with_the_remedy(train, monkeypatch, capsys):
+    monkeypatch.setattr("zrun.state.tensors.allowance.free_memory", lambda: 0)
+    monkeypatch.setattr("zrun.state.tensors.allowance.slurm_allocation", lambda: 1 << 30)
+    train((2, "before"), memory_every="auto")
+    assert capsys.readouterr().err.count("Give the job a larger --mem") == 1
 
 
 def test_periodic_saves_write_from_the_snapshot(train, monkeypatch, tmp_path):

@@ -1,24 +1,23 @@
 """The schedule of snapshots."""
 
-from dataclasses import replace
-from itertools import chain, pairwise, repeat
+from itertools import chain, repeat
 
 import pytest
 
-from zrun.state.memory.cadence import Measurements, MemoryCadence, Occasion
+from zrun.state.memory.cadence import Measurements, MemoryCadence, Occasion, SlotState
 
 
-def schedule(cadence, steps, costs, *, step_s=0.1, setups=(), occasions=None, **measured):
-    """The steps with a snapshot. `costs` and `setups`: the seconds that each takes to copy and to allocate."""
-    costs, setups, taken, cost_s, spent_s = iter(costs), iter(setups), [], None, 0.0
+def schedule(cadence, steps, costs, *, step_s=0.1, slot_at=lambda _: SlotState.READY, occasions=None, **measured):
+    """The steps with a snapshot. `costs`: the seconds that each takes."""
+    costs, taken, cost_s, spent_s = iter(costs), [], None, 0.0
     for step in steps:
         occasion = (occasions or {}).get(step, Occasion.PERIODIC)
-        now = Measurements(step_s, cost_s, trained_s=step * step_s, spent_s=spent_s, **measured)
+        now = Measurements(step_s, cost_s, trained_s=step * step_s, spent_s=spent_s, slot=slot_at(step), **measured)
         if (cadence.due(step) or occasion is not Occasion.PERIODIC) and cadence.allows(step, now, occasion):
             cadence.taken(step, now)
             taken.append(step)
             cost_s = next(costs)
-            spent_s += (cost_s or 0) + next(setups, 0)
+            spent_s += cost_s or 0
     return taken
 
 
@@ -38,14 +37,14 @@ def test_a_young_attempt_takes_snapshots_more_often():
 
 @pytest.mark.parametrize("cost_s", [0.002, 0.03, 0.15, 0.6])
 @pytest.mark.parametrize("step_s", [0.05, 0.4, 3.0])
-def test_all_costs_of_the_first_five_minutes_stay_below_one_percent(step_s, cost_s):
+def test_all_snapshots_but_the_first_stay_within_the_budget(step_s, cost_s):
     steps = round(300 / step_s)
     saves = dict.fromkeys(range(10, steps, 10), Occasion.FRAMEWORK_SAVE)
-    for occasions, share in ((None, 0.0085), (saves, 0.01)):
+    for occasions, debt_s in ((None, 0.0), (saves, 0.5 + cost_s)):
         cadence = MemoryCadence("auto")
-        taken = schedule(cadence, range(steps), repeat(cost_s), step_s=step_s, setups=[0.2, 0.2], occasions=occasions)
+        taken = schedule(cadence, range(steps), repeat(cost_s), step_s=step_s, occasions=occasions)
         assert len(taken) >= 3
-        assert len(taken) * cost_s + 0.4 <= 300 * share
+        assert (len(taken) - 1) * cost_s <= 0.5 + 0.005 * 300 + debt_s
 
 
 def test_after_trainings_that_spent_the_opening_balance_a_short_one_gets_no_periodic_snapshot():
@@ -58,24 +57,48 @@ def test_a_longer_one_gets_its_first_snapshot_after_five_seconds():
     assert schedule(MemoryCadence("auto"), range(100), repeat(0.01), earlier_s=0.6)[0] == pytest.approx(50, abs=1)
 
 
-def test_slow_pinning_is_paid_off_before_the_next_snapshot():
-    taken = schedule(MemoryCadence("auto"), range(1200), repeat(0.01), step_s=1, setups=[3, 3])
-    assert taken[:3] == pytest.approx([1, (3 - 0.5) / 0.005, (6 - 0.5) / 0.005], rel=0.01)
+def test_an_expensive_first_snapshot_is_free_and_the_second_follows_after_a_minute():
+    costs = chain([30.0], repeat(0.75))
+    taken = schedule(MemoryCadence("auto"), range(600), costs, step_s=1, node_bytes=100e9)
+    assert taken == pytest.approx([1, 61, 200, 350, 500], abs=1)
 
 
-def test_a_short_job_pins_no_large_state_on_any_occasion_and_a_long_one_does():
+@pytest.mark.parametrize("resumed", [0, 5000])
+@pytest.mark.parametrize("step_s", [0.1, 10.0])
+def test_the_first_snapshot_follows_the_allocation_within_ten_seconds(step_s, resumed):
+    def slot_at(step):
+        return SlotState.ALLOCATING if (step - resumed) * step_s < 55 else SlotState.READY
+
+    steps = range(resumed, resumed + 2000)
+    taken = schedule(MemoryCadence("auto", resumed), steps, repeat(3.0), step_s=step_s, slot_at=slot_at)
+    assert 55 <= (taken[0] - resumed) * step_s <= 65
+
+
+@pytest.mark.parametrize("step_s", [0.1, 10.0, 45.0, 600.0])
+def test_training_waits_for_a_slow_allocation_before_two_minutes_or_three_steps_are_over(step_s):
     cadence = MemoryCadence("auto")
-    cadence.price(12.5e9, 8)  # 200 GB in two slots each
-    occasions = {100: Occasion.FRAMEWORK_SAVE, 500: Occasion.NEEDED}
-    taken = schedule(cadence, range(20_000), repeat(0.5), step_s=1, setups=[25, 25], occasions=occasions)
-    assert taken[0] == pytest.approx(9900, abs=1)
-    assert len(taken) > 90
+    (first,) = schedule(cadence, range(2000), [3.0], step_s=step_s, slot_at=lambda _: SlotState.ALLOCATING)
+    assert 80 <= (first - 1) * step_s <= max(115, 2 * step_s)
+
+
+def test_only_a_checkpoint_copies_into_a_slot_that_is_being_pinned():
+    measured = Measurements(1.0, 0.1, slot=SlotState.PINNING)
+    assert [MemoryCadence("auto").allows(9, measured, occasion) for occasion in Occasion] == [False, False, True]
+
+
+@pytest.mark.parametrize(("steps_left", "pays"), [(10, False), (100, True), (0, True)])
+def test_a_training_that_ends_soon_pins_nothing(steps_left, pays):
+    cadence = MemoryCadence("auto")
+    measured = Measurements(10.0, steps_left=steps_left)
+    cadence.observe(3, measured)
+    assert cadence.pinning_pays(measured) == pays
 
 
 def test_in_debt_only_other_occasions_get_a_snapshot():
     def allowed(spent_s):
-        measured = Measurements(1.0, spent_s=spent_s)
-        return [MemoryCadence("auto").allows(9, measured, occasion) for occasion in Occasion]
+        cadence = MemoryCadence("auto")
+        cadence.observe(2, Measurements(1.0, 0.0))
+        return [cadence.allows(9, Measurements(1.0, 0.0, spent_s=spent_s), occasion) for occasion in Occasion]
 
     assert [allowed(0.4), allowed(0.9), allowed(9)] == [[True] * 3, [False, True, True], [False, False, True]]
 
@@ -120,32 +143,3 @@ def test_overlapped_snapshots_leave_a_step_for_comparison_and_time_to_seal():
     assert [interval(cost_s=0.001, overlapped_s=seconds) for seconds in (0, 0.4, 10)] == [1, 2, 20]
     assert interval(cost_s=0.1, overlapped_s=0.4) == 20
     assert interval(torn=True) == 1
-
-
-def large_state(steps, step_s=1.0, first_step_s=0.0):
-    """The times of the snapshots of 100 GB in a training of known length, and all that they cost."""
-    cadence, taken, cost_s, spent_s = MemoryCadence("auto"), [], None, 0.0
-    cadence.price(12.5e9, 8)
-    for step in range(1, steps):
-        trained_s = first_step_s + step * step_s
-        now = Measurements(trained_s if step == 1 else step_s, cost_s, trained_s=trained_s, spent_s=spent_s)
-        now = replace(now, steps_left=steps - step)
-        if cadence.due(step) and cadence.allows(step, now, Occasion.PERIODIC):
-            cadence.taken(step, now)
-            taken.append(trained_s)
-            cost_s = 2.0
-            spent_s += cost_s + (25 if len(taken) <= 2 else 0)
-    return taken, spent_s
-
-
-@pytest.mark.parametrize(("hours", "step_s"), [(8, 1.0), (48, 4.0), (48, 120.0)])
-def test_a_long_training_of_known_length_has_a_snapshot_within_ten_minutes_and_keeps_its_budget(hours, step_s):
-    taken, spent_s = large_state(round(hours * 3600 / step_s), step_s)
-    assert taken[0] <= 600
-    assert max(later - earlier for earlier, later in pairwise(taken)) <= 1800
-    assert spent_s <= 0.5 + 0.005 * hours * 3600 + 2
-
-
-@pytest.mark.parametrize("first_step_s", [0.0, 900.0])
-def test_a_short_training_borrows_nothing_even_if_its_first_step_is_slow(first_step_s):
-    assert large_state(3600, first_step_s=first_step_s) == ([], 0.0)

@@ -10,7 +10,7 @@ from zrun.watch.rank.consensus import Consensus
 
 
 @pytest.mark.parametrize(("lead_s", "lost_s"), [(0.0, 0.0), (0.25, 0.25), (30.0, 1.0)])
-def test_allocating_copying_sealing_and_the_lost_lead_are_each_charged_once(monkeypatch, lead_s, lost_s):
+def test_copying_sealing_and_the_lost_lead_are_each_charged_once_and_allocating_is_not(monkeypatch, lead_s, lost_s):
     now = [0.0]
 
     def spend(seconds):
@@ -18,7 +18,8 @@ def test_allocating_copying_sealing_and_the_lost_lead_are_each_charged_once(monk
 
     monkeypatch.setattr(snapshot_exchange, "time", SimpleNamespace(perf_counter=lambda: now[0]))
     monkeypatch.setattr(snapshot_exchange, "synchronize", lambda _: spend(lead_s))
-    exchange = snapshot_exchange.SnapshotExchange(Consensus(0, 1), 1, 0, snapshot_exchange.Spending(None))
+    spending = snapshot_exchange.Spending(None)
+    exchange = snapshot_exchange.SnapshotExchange(Consensus(0, 1), 1, 0, spending)
     snapshots = SimpleNamespace(sealing=False, pending=None, lent=lambda: (False, False))
 
     def meet(step, *, accumulating=False):
@@ -33,4 +34,5 @@ def test_allocating_copying_sealing_and_the_lost_lead_are_each_charged_once(monk
     snapshots.pending = Snapshot(1, 0, setup_s=8, indices=[], contended_s=3, sealed=True)
     meet(2, accumulating=True)
     for measured in (meet(3), meet(4)):
-        assert (measured.step_s, measured.cost_s, measured.spent_s) == (1, 5 + lost_s, 13 + lost_s)
+        assert (measured.step_s, measured.cost_s, measured.spent_s) == (1, 5 + lost_s, 5 + lost_s)
+    assert spending.total_s == 13 + lost_s

@@ -110,3 +110,46 @@ def test_the_agent_frees_a_slot_only_once_no_rank_has_it_mapped(path):
     slot.release()
     free_unless_mapped(path)
     assert Path(path).stat().st_size == allocated_bytes(path) == 0
+
+
+@pytest.fixture
+def large(monkeypatch):
+    """Tensors that fill four pieces."""
+    monkeypatch.setattr(snapshot_slot, "_PIECE_BYTES", 4 << 20)
+    return [torch.full((15 << 20,), 7, dtype=torch.uint8)]
+
+
+def test_a_large_slot_is_allocated_in_pieces_and_only_while_there_is_room(path, large, monkeypatch):
+    slot = snapshot_slot.Slot(path)
+    slot.prepare(large, keep_content=False)
+    assert allocated_bytes(path) == 0
+    slot.allocate_piece()
+    assert allocated_bytes(path) == 4 << 20
+
+    monkeypatch.setattr("zrun.state.tensors.allowance.free_memory", lambda: 0)
+    with pytest.raises(CheckpointError, match="too little host memory"):
+        slot.reserve(large)
+    assert allocated_bytes(path) == 0
+
+
+@pytest.mark.parametrize("size", [9 << 20, 15 << 20, 20 << 20])
+def test_an_inherited_snapshot_stays_intact_while_its_slot_is_prepared(path, large, size):
+    filled(path, large).seal({"step": 4})
+    before = Path(path).read_bytes()
+    newer = [torch.ones(size, dtype=torch.uint8)]
+    slot = snapshot_slot.Slot(path)
+    slot.prepare(newer, keep_content=True)
+    while not slot.is_allocated:
+        slot.allocate_piece()
+    assert Path(path).read_bytes() == before
+
+    slot.reserve(newer)
+    assert snapshot_slot.read(path) is None
+    slot.fill(newer)
+    slot.seal({"step": 5})
+    assert snapshot_slot.read(path)["step"] == 5
+
+
+def test_a_slot_gives_back_its_memory_once_the_snapshots_are_much_smaller(path, large):
+    filled(path, large).reserve(tensors())
+    assert allocated_bytes(path) <= 2 << 20

@@ -160,14 +160,16 @@ def test_shards_resume_on_any_number_of_ranks(tmp_path, base, on_ranks, after):
     assert on_ranks(after, resume) == [[True] * 3] * after
 
 
-@pytest.mark.parametrize(("every", "early"), [("auto", []), ("1", [1, 2])])
-def test_the_first_snapshot_waits_for_the_comparison_unless_an_interval_is_set(
-    tmp_path, base, slots, monkeypatch, every, early
+@pytest.mark.parametrize(
+    ("every", "delay_s", "early"), [("auto", 3600, []), ("auto", 0, [4]), ("1", 3600, [4, 5])], ids=str
+)
+def test_the_first_snapshot_waits_a_while_for_the_comparison_unless_an_interval_is_set(
+    tmp_path, base, slots, monkeypatch, every, delay_s, early
 ):
+    monkeypatch.setattr("zrun.state.memory.memory_tier.FIRST_DELAY_S", delay_s)
     compared = threading.Event()
     read = ModelFiles.read
     monkeypatch.setattr(ModelFiles, "read", lambda *given: read(*given) if compared.wait(60) else None)
-    monkeypatch.setattr("zrun.state.memory.cadence._RANK_BYTES_PER_S", LAYER)  # too slow for the base model
     create_heartbeat(tmp_path / "heartbeat", 0, 1, 0.0)
     context = RankContext(0, 1, 1, RankSettings(memory_every=every), HeartbeatWriter(tmp_path / "heartbeat"))
     job = Attempt(tmp_path, Tuned(base=base))
@@ -180,9 +182,9 @@ def test_the_first_snapshot_waits_for_the_comparison_unless_an_interval_is_set(
         tier._snapshots.wait()
         return {one.header["step"]: one.header["spans"] for slot in slots if (one := read_sealed(slot))}
 
-    assert sorted(train(1, 2)) == early
+    assert sorted(train(1, 2, 3, 4, 5)) == early
     compared.set()
     job.frozen.wait()
-    later = train(3, 4)
+    later = train(8)
     tier.finish()
-    assert sum(end - start for start, end, _ in later[4]) < SMALL
+    assert sum(end - start for start, end, _ in later[8]) < SMALL

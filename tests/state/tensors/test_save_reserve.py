@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from zrun.state.tensors import allowance
 from zrun.state.tensors.save_reserve import StateSizes, measure, reserve_bytes
 
 SIZES = StateSizes(whole=960, weights=320, of_rank=15)
@@ -27,3 +28,23 @@ def test_replicas_count_once():
     sizes = measure(shards, [4, 1], {"model/w"}, 4)
     assert sizes == StateSizes(whole=200, weights=100, of_rank=125)
     assert reserve_bytes(sizes, range(2, 4), 1000, saves_shards=False) == 200
+
+
+@pytest.mark.parametrize(
+    ("saves_shards", "ranks", "missing", "helps"),
+    [
+        (False, range(2), 500, True),
+        (False, range(2), 700, False),
+        (False, range(2, 4), 1, False),
+        (False, range(8), 1, False),
+        (True, range(2), 1, False),
+        (None, range(2), 1, False),
+    ],
+)
+def test_sharded_saves_are_the_remedy_only_where_they_free_enough(monkeypatch, saves_shards, ranks, missing, helps):
+    monkeypatch.setattr(allowance, "_heartbeats", [])
+    monkeypatch.setattr(allowance, "_state_bytes", 0)
+    monkeypatch.setattr(allowance, "_gathered_bytes", 0)
+    monkeypatch.setattr(allowance, "_saves_shards", saves_shards)
+    allowance.report_state(StateSizes(whole=800, weights=100, of_rank=100), ranks)
+    assert ("sharded saves" in allowance.describe_remedy(missing)) == helps

@@ -3,7 +3,7 @@
 import math
 from collections import deque
 from dataclasses import dataclass
-from enum import Enum
+from enum import Enum, IntEnum
 from typing import Final
 
 _BUDGET: Final = 0.005
@@ -15,15 +15,21 @@ _LATER_WAIT_S: Final = 5.0
 _EARLY_PACE: Final = 0.1
 _EARLY_LOSS: Final = 0.25
 """While the balance lasts, the interval is at most this share of the steps done, as far as `_EARLY_PACE` allows."""
-_RANK_BYTES_PER_S: Final = 1e9
-_NODE_BYTES_PER_S: Final = 4e9
-"""The assumed rates of allocating and pinning. Ranks allocate side by side, but pin under one lock of the driver."""
-_LOAN_SHARE: Final = 0.5
-"""The part of the remaining training's budget that may be borrowed for the slots. The rest pays for the copies."""
-_LOAN_AFTER_S: Final = 300.0
-_LOAN_AFTER_PRICES: Final = 20
-_LOAN_AFTER_STEPS: Final = 3
-"""A loan waits for the shorter of those two times and for these steps: the first steps say little about the length."""
+_FIRST_WITHIN_S: Final = 100.0
+_FIRST_WITHIN_STEPS: Final = 3
+"""After this time and these steps, the training waits for the first snapshot's memory."""
+FIRST_DELAY_S: Final = 60.0
+"""How long the first snapshot may be put off to save its cost. That leaves time to allocate its memory."""
+_SECOND_WAIT_S: Final = 60.0
+_COSTLY_BYTES: Final = 256 << 20
+_COSTLY_S: Final = _OPENING_S / 2
+"""The interval after a first snapshot that exceeded both of these. A small one is slow only because it is the first."""
+_RETRY_S: Final = 10.0
+"""The ranks ask at least this often whether what a snapshot waits for has ended."""
+_PINNED_BYTES_PER_S: Final = 0.5e9
+"""A node's pace. Pinning holds a lock of the driver, which is free for most of the time at this rate."""
+_PINNING_PAYS_S: Final = 240.0
+"""A training with less time left has too few snapshots to come."""
 _BUSY_SHARE: Final = 0.5
 """The share of the time in which an overlapped snapshot may be under way."""
 _RECENT: Final = 3
@@ -33,12 +39,25 @@ _MIRROR_S: Final = 5.0
 
 
 def time_to_earn(cost_s: float) -> float:
-    """Return how long the training must run before a new account can pay this much."""
-    return max(0.0, cost_s - _OPENING_S) / _BUDGET
+    """Return the time until a new account has earned this much, or the first snapshot can be put off no longer."""
+    return min(FIRST_DELAY_S, max(0.0, cost_s - _OPENING_S) / _BUDGET)
+
+
+def time_to_pin(node_bytes: float) -> float:
+    """Return the time over which a node spreads the pinning of this much memory."""
+    return node_bytes / _PINNED_BYTES_PER_S
+
+
+class SlotState(IntEnum):
+    """What a thread is still doing to the slot that is written next. The job's state is the largest of any rank."""
+
+    READY = 0
+    PINNING = 1
+    ALLOCATING = 2
 
 
 class Occasion(Enum):
-    """Why a snapshot is wanted. The value is the debt, in seconds, up to which `auto` takes it."""
+    """Why a snapshot is wanted. The value is the debt, in seconds, that `auto` accepts for it."""
 
     PERIODIC = 0.0
     FRAMEWORK_SAVE = 0.5
@@ -61,40 +80,26 @@ class Measurements:
     """The previous snapshot was discarded, and later ones do not overlap."""
     trained_s: float = 0.0
     spent_s: float = 0.0
-    """The time since the first step began, and all that snapshots have taken of it."""
+    """The time since the first step began, and all that snapshots have taken of it, without allocation."""
     steps_left: float = 0
     """0 if the training's length is unknown."""
     earlier_s: float = 0.0
     """What snapshots have taken of the process's earlier trainings."""
     mirror_wait_s: float = 0.0
     """How much longer the agents need for the previous snapshot's mirrors, at least."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Loan:
-    """`amount_s` was borrowed at the training time `taken_at_s`, and is repaid evenly within `term_s`."""
-
-    amount_s: float = 0.0
-    taken_at_s: float = 0.0
-    term_s: float = math.inf
-
-    def outstanding_s(self, trained_s: float) -> float:
-        repaid = min(1.0, (trained_s - self.taken_at_s) / self.term_s)
-        return self.amount_s * (1 - repaid)
+    slot: SlotState = SlotState.READY
 
 
 class MemoryCadence:
-    """`auto` keeps an account. Training earns 0.5 % of its time, and everything that snapshots cost is charged.
+    """`auto` keeps an account. Training earns 0.5 % of its time, and every snapshot but the first is charged.
 
-    A snapshot is taken only while the account is not in debt, so a cost that was higher than expected is made up for
-    before the next one. The first also waits until the balance covers the estimated price of both slots. So a short
-    job with a large state allocates and pins nothing.
+    1. The first snapshot is taken as soon as a thread has allocated its slot.
+    2. The second waits until its slot is pinned too. The first copy was cold and not pinned, and so says little about
+       later ones. If it was expensive, the second comes a minute later, and measures the cost again.
+    3. Any other waits until the balance covers it, so a cost that was higher than expected is made up for.
 
     Each training has its own account. A script with many short ones would spend the opening balance again and again, so
     later ones begin without periodic snapshots.
-
-    If the training's length is known, the slots are bought with a loan against the budget of the remaining time. A long
-    job so gets its first snapshot within minutes, and still spends no more than its share in all.
 
     `every`: auto, a number of steps ("50") or of seconds ("30.0s"). `resumed`: the step the attempt starts after.
     """
@@ -107,10 +112,14 @@ class MemoryCadence:
         self.next_at = self._earliest = max(1, resumed)
         self._delay = 1
         self._failures = 0
-        self.priced = every != "auto"
-        self._slots_s = 0.0
-        """The estimated price of the slots, until the first snapshot."""
-        self._loan = _Loan()
+        self._began_s: float | None = None
+        """The training time of the first try after a step."""
+        self._taken_s = 0.0
+        """The training time of the newest snapshot."""
+        self._free_s: float | None = None
+        """What was spent until the first snapshot was complete. None until then."""
+        self._has_charged = False
+        self._follows_costly_first = False
 
     def due(self, step: int, *, checkpoint: bool = False) -> bool:
         """`checkpoint`: the step is also saved to disk. The save is written from its snapshot, and so needs no copy.
@@ -119,19 +128,9 @@ class MemoryCadence:
         """
         return step >= (self._earliest if checkpoint and self._every == "auto" else self.next_at)
 
-    def price(self, rank_bytes: float, node_ranks: float) -> None:
-        """Call once, unless `priced`, with the largest slot and the most ranks on any node."""
-        self.priced = True
-        self._slots_s = 2 * rank_bytes * max(1 / _RANK_BYTES_PER_S, node_ranks / _NODE_BYTES_PER_S)
-
-    def shrunk(self) -> None:
-        """The slots will be smaller than they were priced. If they are not bought yet, have them priced again."""
-        if self._slots_s:
-            self.priced = False
-            self._slots_s = 0.0
-
     def allows(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
-        """Whether the mirrors and the account allow a snapshot of `step`. If not, schedule the next try."""
+        """Whether the mirrors, the slot and the account allow a snapshot of `step`. If not, schedule the next try."""
+        self.observe(step, measured)
         has_previous = measured.cost_s is not None
         if measured.mirror_wait_s and has_previous and occasion is Occasion.PERIODIC:
             self.next_at = max(self.next_at, step + math.ceil(measured.mirror_wait_s / measured.step_s))
@@ -139,49 +138,62 @@ class MemoryCadence:
 
         if self._every != "auto":
             return True
-        wait_s = _LATER_WAIT_S - measured.trained_s if measured.earlier_s >= _OPENING_S else 0.0
-        if wait_s > 0 and occasion is Occasion.PERIODIC:
-            steps = min(math.ceil(wait_s / measured.step_s), step - self._resumed)
-            self.next_at = max(self.next_at, step + max(1, steps))
+        if self._awaits_slot(step, measured, occasion):
+            self.postponed(step, measured)
             return False
-        if self._slots_s:
-            return self._buy_slots(step, measured)
-        needed_s = -occasion.value
-        if self._balance_s(measured) >= needed_s:
-            return True
-        steps = self._steps_until(needed_s + min(self._costs, default=0), step, measured)
-        self.next_at = max(self.next_at, step + steps)
-        return False
 
-    def _buy_slots(self, step: int, measured: Measurements) -> bool:
-        """Allow the first snapshot if the balance and a loan cover the slots. If not, schedule the next try."""
-        missing_s = self._slots_s - self._balance_s(measured)
-        if missing_s <= 0:
-            self._slots_s = 0.0
-            return True
-        done = step - self._resumed
-        # The lower estimate, because a compilation or an evaluation inflates either.
-        step_s = min(measured.step_s, measured.trained_s / max(1, done))
-        left_s = measured.steps_left * step_s
-        credit_s = _LOAN_SHARE * _BUDGET * left_s
-        early_s = min(_LOAN_AFTER_S, _LOAN_AFTER_PRICES * self._slots_s) - measured.trained_s
-        if missing_s <= credit_s and early_s <= 0 and done >= _LOAN_AFTER_STEPS:
-            self._loan = _Loan(missing_s, measured.trained_s, left_s)
-            self._slots_s = 0.0
-            return True
-        unaided = self._steps_until(self._slots_s, step, measured)
-        until_credit = self._steps_until(self._slots_s - credit_s, step, measured)
-        with_loan = max(until_credit, math.ceil(early_s / measured.step_s))
-        self.next_at = max(self.next_at, step + min(unaided, with_loan))
-        return False
+        wait_s = self._wait_s(measured, occasion)
+        if wait_s > 0:
+            self.next_at = max(self.next_at, step + self._steps_in(wait_s, step, measured))
+        return wait_s <= 0
 
-    def postponed(self, step: int) -> None:
-        """No snapshot was possible at `step`. Retry at doubling intervals, because each try synchronizes the device."""
-        self.next_at, self._delay = step + self._delay, min(2 * self._delay, _LONGEST)
+    def observe(self, step: int, measured: Measurements) -> None:
+        """Note when the training began, and what its first snapshot cost. `allows` does this too."""
+        if self._began_s is None and step > self._resumed:
+            self._began_s = measured.trained_s
+        if self._free_s is None and measured.cost_s is not None:
+            self._free_s = measured.spent_s
+            self._follows_costly_first = measured.cost_s > _COSTLY_S and measured.node_bytes > _COSTLY_BYTES
+
+    def is_first_late(self, step: int, measured: Measurements, limit_s: float) -> bool:
+        """Whether there was no snapshot yet, and the next step would end more than `limit_s` after the first."""
+        if self._free_s is not None or self._began_s is None or step - self._resumed < _FIRST_WITHIN_STEPS:
+            return False
+        return measured.trained_s + measured.step_s - self._began_s > limit_s
+
+    def pinning_pays(self, measured: Measurements) -> bool:
+        """Whether to pin the slot of the next snapshot. It does unless the training is known to end soon."""
+        if self._every != "auto" or self._began_s is None or not measured.steps_left:
+            return True
+        return measured.steps_left * measured.step_s > _PINNING_PAYS_S
+
+    def _awaits_slot(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
+        if measured.slot is SlotState.ALLOCATING:
+            return not self.is_first_late(step, measured, _FIRST_WITHIN_S)
+        return measured.slot is SlotState.PINNING and occasion is not Occasion.NEEDED
+
+    def _wait_s(self, measured: Measurements, occasion: Occasion) -> float:
+        """Return the training time until the account allows a snapshot."""
+        if occasion is not Occasion.PERIODIC:
+            return self._time_until(-occasion.value, measured)
+        if measured.earlier_s >= _OPENING_S and measured.trained_s < _LATER_WAIT_S:
+            return _LATER_WAIT_S - measured.trained_s
+        if self._follows_costly_first:
+            return self._taken_s + _SECOND_WAIT_S - measured.trained_s
+        if measured.cost_s is None or not self._has_charged:
+            return self._time_until(0.0, measured)
+        return self._time_until(min([*self._costs, measured.cost_s]), measured)
+
+    def postponed(self, step: int, measured: Measurements) -> None:
+        """No snapshot was possible at `step`. Retry at growing intervals, because each try synchronizes the device."""
+        self.next_at = step + max(1, min(self._delay, int(_RETRY_S / measured.step_s)))
+        self._delay = min(2 * self._delay, _LONGEST)
 
     def taken(self, step: int, measured: Measurements) -> None:
         """Schedule the snapshot that follows the one of `step`."""
         self._delay = 1
+        self._taken_s = measured.trained_s
+        self._has_charged = self._free_s is not None
         self.next_at = self._earliest = step + 1
         if self._every.isdigit():
             self.next_at = step + int(self._every) - step % int(self._every)
@@ -205,20 +217,25 @@ class MemoryCadence:
             self._failures += 1
             return min(1 << (self._failures - 1), _LONGEST)  # retry at doubling intervals
         self._failures = 0
+        if self._follows_costly_first:
+            self._follows_costly_first = False
+            return 1  # to learn what this one has cost
+
         self._costs.append(measured.cost_s)
         cost_s = min(self._costs)  # the steady cost: cold caches and interruptions only ever add time
         early = max(done * _EARLY_LOSS, cost_s / _EARLY_PACE / step_s)
-        # At most doubling, so that a slow first snapshot is soon measured again.
+        # At most doubling, so that a slow early snapshot is soon measured again.
         steps = round(min(cost_s / _BUDGET / step_s, early, done, _LONGEST))
         if measured.overlapped_s:  # the second step is the baseline for the cost
             steps = max(steps, 2, min(math.ceil(measured.overlapped_s / _BUSY_SHARE / step_s), done))
-        return max(steps, self._steps_until(2 * cost_s, step, measured))  # this one is not charged yet
+        wait_s = self._time_until(2 * cost_s, measured)  # this one is not charged yet
+        return max(steps, self._steps_in(wait_s, step, measured))
 
-    def _steps_until(self, balance_s: float, step: int, measured: Measurements) -> int:
+    def _steps_in(self, seconds: float, step: int, measured: Measurements) -> int:
         """At most doubling, because the steps so far may have been shorter than later ones."""
-        steps = (balance_s - self._balance_s(measured)) / _BUDGET / measured.step_s
-        return max(1, min(math.ceil(steps), step - self._resumed))
+        return max(1, min(math.ceil(seconds / measured.step_s), step - self._resumed))
 
-    def _balance_s(self, measured: Measurements) -> float:
+    def _time_until(self, balance_s: float, measured: Measurements) -> float:
+        charged_s = 0.0 if self._free_s is None else measured.spent_s - self._free_s
         earned_s = _OPENING_S + _BUDGET * measured.trained_s
-        return earned_s + self._loan.outstanding_s(measured.trained_s) - measured.spent_s
+        return (balance_s + charged_s - earned_s) / _BUDGET

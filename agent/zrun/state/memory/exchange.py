@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import torch
 
-from zrun.state.memory.cadence import Measurements
+from zrun.state.memory.cadence import Measurements, SlotState
 from zrun.state.snapshot.save import Snapshot, Snapshots
 from zrun.watch.objects.devices import synchronize
 from zrun.watch.rank.consensus import Consensus
@@ -31,9 +31,10 @@ class Spending:
 class SnapshotExchange:
     """Times this rank's steps, and all that snapshots cost it. `node_ranks` is the number of ranks on its node.
 
-    The costs are the meetings, the pauses for listing, allocating and copying, the host's lost lead over the device,
+    The costs are the meetings, the pauses for listing and copying, the host's lost lead over the device,
     sealing if it competes for a core, and the delay on the device after an overlapped snapshot. At each meeting at
     which all are ready, the slowest rank's costs since the last such meeting are added to the total.
+    A pause for allocating counts only in the `Spending` of the process.
     """
 
     def __init__(self, consensus: Consensus, node_ranks: int, resumed: int, spending: Spending) -> None:
@@ -45,6 +46,7 @@ class SnapshotExchange:
         self._last_step = resumed
         self._step_s = 1e-6
         self._lead_s = self._exchange_s = self._paused_s = self._spent_s = self._cost_s = 0.0
+        self._setup_s = 0.0
         self._charged: Snapshot | None = None
 
     def step_done(self) -> None:
@@ -76,6 +78,7 @@ class SnapshotExchange:
         device_s: float,
         last_step: int = 0,
         mirror_wait_s: float = 0.0,
+        slot: SlotState = SlotState.READY,
     ) -> Readiness:
         """`device_s`: the cost of an overlapped snapshot, as measured on the device. `last_step`: 0 if unknown."""
         started = time.perf_counter()
@@ -88,6 +91,7 @@ class SnapshotExchange:
         spent_s = self._paused_s
         if new is not None:  # a longer delay than the copy itself has another cause, such as an evaluation
             spent_s = max(spent_s, min(device_s, spent_s + new.overlapped_s)) + new.contended_s
+        setup_s = new.setup_s if new is not None else 0.0
         own = {
             "lent_newer": lent_newer,
             "lent_older": lent_older,
@@ -96,10 +100,12 @@ class SnapshotExchange:
             "step_s": self._step_s,
             "trained_s": started - self._began,
             "steps_left": max(0, last_step - step),
-            "spent_s": spent_s,
+            "spent_s": spent_s - setup_s,
+            "setup_s": setup_s,
+            "slot": int(slot),
             "earlier_s": self._earlier_s,
             "mirror_wait_s": mirror_wait_s,
-            "copy_s": spent_s - new.setup_s if new is not None else 0.0,
+            "copy_s": spent_s - setup_s if new is not None else 0.0,
             "overlapped_s": previous.overlapped_s if previous is not None else 0.0,
             "torn": previous is not None and previous.torn,
             "bytes": previous.bytes * self._node_ranks if previous is not None else 0,
@@ -112,9 +118,10 @@ class SnapshotExchange:
         self._spent_s -= worst["exchange_s"]
         if not worst["not_ready"]:
             self._spent_s += worst["spent_s"]
+            self._setup_s += worst["setup_s"]
             self._cost_s = worst["copy_s"] - worst["exchange_s"] if worst["copy_s"] else self._cost_s
             self._paused_s, self._charged, self._last_step, self._last_time = 0.0, previous, step, self._continued
-        self._spending.total_s = self._earlier_s + self._spent_s
+        self._spending.total_s = self._earlier_s + self._spent_s + self._setup_s
         return Readiness(
             not worst["not_ready"],
             bool(worst["lent_newer" if worst["unsealed"] else "lent_older"]),
@@ -129,5 +136,6 @@ class SnapshotExchange:
                 worst["steps_left"],
                 worst["earlier_s"],
                 worst["mirror_wait_s"],
+                SlotState(int(worst["slot"])),
             ),
         )

@@ -3,8 +3,8 @@
 Each rank has two slots. A snapshot goes through these states:
 
     due         The cadence names this step. The ranks meet, and try again after the next step if any of them is
-                accumulating gradients or still sealing, or later if the snapshot cannot be afforded yet or the
-                previous one is still being mirrored.
+                accumulating gradients or still sealing, or later if the snapshot cannot be afforded yet, its slot is
+                still being allocated or pinned (preparation.py), or the previous one is still being mirrored.
     copied      The state is in the older slot, or on its way there (overlap.py). Training continues.
     sealed      A background thread has verified it and added the digests.
                 Only a sealed slot can be restored.
@@ -14,7 +14,7 @@ With `auto` as the interval, a checkpoint of the same step borrows the snapshot 
 that needs a lent slot is postponed. If that lasts long, later checkpoints make their own copy.
 
 Under LoRA, a snapshot omits the base model once that has been compared with its files (disk/frozen.py). With `auto`,
-the first one waits for this comparison, because a complete one would use up the budget of minutes.
+snapshots wait for this comparison, because a complete one would use up the budget of minutes. The first waits less.
 
 Invariants:
     A slot is overwritten only if a newer snapshot is confirmed, and no save is reading it. So from the first confirmed
@@ -39,6 +39,7 @@ needless if it found the step in the memory of its only node.
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from typing import Final
@@ -54,9 +55,10 @@ from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
 from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk.frozen import FrozenTensors
-from zrun.state.memory.cadence import Measurements, MemoryCadence, Occasion
+from zrun.state.memory.cadence import FIRST_DELAY_S, Measurements, MemoryCadence, Occasion, SlotState
 from zrun.state.memory.exchange import SnapshotExchange, Spending
 from zrun.state.memory.overlap import SnapshotOverlap
+from zrun.state.memory.preparation import SlotPreparation
 from zrun.state.snapshot.files import SnapshotPaths, find_local_files, this_node
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import CopyOrigin
@@ -118,10 +120,10 @@ class MemoryTier:
         """`frozen`, until the ranks know what to omit."""
         node = this_node(origin.world_size)
         threads = copy_threads(checkpoints.cores)
-        self._node_ranks = len(node.ranks)
         self._cadence = MemoryCadence(context.settings.memory_every, resumed, node.nodes)
-        self._exchange = SnapshotExchange(checkpoints.consensus, self._node_ranks, resumed, context.part(Spending))
+        self._exchange = SnapshotExchange(checkpoints.consensus, len(node.ranks), resumed, context.part(Spending))
         self._snapshots = Snapshots(files, origin, threads, resumed)
+        self._preparation = SlotPreparation(len(node.ranks), context.warn)
         self._guard = Guard("taking snapshots in memory", context.warn)
         self._overlap = SnapshotOverlap(train_state, context.warn, wanted=context.settings.memory_overlap)
         self._warned: set[str] = set()
@@ -196,10 +198,12 @@ class MemoryTier:
         with in_phase(self._context, Phase.SAVE):
             self._checkpoints.wait()  # it may be reading a slot
         with self._slots_lock:
+            self._preparation.stop()
             self._snapshots.discard(step)
 
     def leave(self) -> None:
         """The script is raising an exception."""
+        self._preparation.cancel()
         self._snapshots.wait()
         self._captured = None
         self._close()
@@ -209,6 +213,7 @@ class MemoryTier:
         with self._slots_lock:
             self._holding = False
             self._captured = None
+            self._preparation.stop()
             self._snapshots.release()
         self._close()
         self._context.remove_poller(self._watch_budget)
@@ -243,6 +248,7 @@ class MemoryTier:
         with self._slots_lock:
             if self._holding and self._captured is None and not any(self._snapshots.lent()):
                 self._holding = False
+                self._preparation.stop()
                 self._snapshots.free()
                 if self._context.heartbeat is not None:
                     self._context.heartbeat.forget_copy()
@@ -260,6 +266,8 @@ class MemoryTier:
         if snapshots.sealing and (occasion is not Occasion.PERIODIC or self._context.settings.memory_every != "auto"):
             with in_phase(self._context, Phase.SAVE), self._context.own_work(), self._exchange.pause():
                 snapshots.wait()
+        if occasion is Occasion.NEEDED:
+            self._preparation.wait_briefly()
         heartbeat = self._context.heartbeat
         ready, slot_lent, measured = self._exchange.meet(
             snapshots,
@@ -268,6 +276,7 @@ class MemoryTier:
             device_s=self._overlap.cost_s(),
             last_step=heartbeat.total() if heartbeat is not None else 0,
             mirror_wait_s=heartbeat.mirror_wait_s() if heartbeat is not None else 0.0,
+            slot=self._preparation.state,
         )
         if snapshots.pending is not None and snapshots.pending.torn:
             self._overlap.give_up(snapshots.pending.error)
@@ -275,12 +284,13 @@ class MemoryTier:
             self._warn_once(snapshots.pending.error)
         if not ready:
             return
+        self._cadence.observe(step, measured)
         if slot_lent:
-            self._postpone(step, measured.node_bytes)
+            self._postpone(step, measured)
             return
         self._postponed_at = None
-        if self._awaits_comparison(measured, occasion):
-            self._cadence.postponed(step)
+        if self._awaits_comparison(step, measured, occasion):
+            self._cadence.postponed(step, measured)
             return
         if not self._cadence.allows(step, measured, occasion):
             return
@@ -292,22 +302,23 @@ class MemoryTier:
         finally:
             self._copying = False
 
-    def _awaits_comparison(self, measured: Measurements, occasion: Occasion) -> bool:
+    def _awaits_comparison(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
         """Return whether to do without this snapshot, because a later one can omit the base model. Collective."""
         if self._unsettled is None:
             return False
         if self._unsettled.is_settled():
             self._unsettled = None
-            self._cadence.shrunk()
+            return False
+        if self._cadence.is_first_late(step, measured, FIRST_DELAY_S):
             return False
         is_optional = occasion is not Occasion.NEEDED and self._context.settings.memory_every == "auto"
         return is_optional and measured.trained_s < _MAX_COMPARING_S
 
-    def _postpone(self, step: int, node_bytes: float) -> None:
-        self._cadence.postponed(step)
+    def _postpone(self, step: int, measured: Measurements) -> None:
+        self._cadence.postponed(step, measured)
         self._postponed_at = self._postponed_at or time.perf_counter()
         if time.perf_counter() - self._postponed_at > _MAX_POSTPONED_S:
-            self._lends &= node_bytes > staging_limit()
+            self._lends &= measured.node_bytes > staging_limit()
             if self._checkpoints.consensus.rank == 0:
                 reason = f"the save of step {self._checkpoints.in_flight} is slow, and still uses that memory"
                 self._warn_once(reason, kind="delay")
@@ -325,29 +336,49 @@ class MemoryTier:
                 self._warn_once(str(error))
             return
         omitted = cache(lambda: self._find_omitted(state))  # it reads the whole base model
-        if not cadence.priced:  # only a capture shows how replicas share their state
-            size = self._guard.wrap(lambda: self._snapshots.size_of(state, omitted()))() or 0
-            cadence.price(*checkpoints.consensus.largest([size, self._node_ranks]))
-        if cadence.allows(progress.step, measured, occasion):
-            cadence.taken(progress.step, measured)
-            if self._lends:  # later saves write from a snapshot, so the initial save's copy would stay unused
-                checkpoints.release_buffers()
-            self._guard.wrap(lambda: self._copy(state, omitted()))()
+        if self._lends:  # later saves write from a snapshot, so the initial save's copy would stay unused
+            checkpoints.release_buffers()
+
+        if measured.cost_s is None:  # some rank may lack its slot, whose size only a capture shows
+            self._guard.wrap(lambda: self._prepare(state, omitted()))()
+            slot = SlotState(max(checkpoints.consensus.numbers(int(self._preparation.state))))
+            if not cadence.allows(progress.step, replace(measured, slot=slot), occasion):
+                return
+
+        cadence.taken(progress.step, measured)
+        pins = self._unsettled is None and cadence.pinning_pays(measured)
+        self._guard.wrap(lambda: self._copy(state, omitted(), pins=pins))()
 
     def _find_omitted(self, state: CapturedState) -> dict[int, str]:
         return self._frozen.omitted_in_memory(self._snapshots.held(state)) if self._frozen is not None else {}
 
-    def _copy(self, state: CapturedState, omitted: Mapping[int, str]) -> None:
+    def _prepare(self, state: CapturedState, omitted: Mapping[int, str]) -> None:
+        self._preparation.stop()
+        try:
+            slot = self._snapshots.prepare(state, omitted)
+        except (CheckpointError, OSError) as error:
+            self._warn_once(str(error))
+        else:
+            self._holding = True
+            self._preparation.start(slot)
+            self._preparation.wait_briefly()
+
+    def _copy(self, state: CapturedState, omitted: Mapping[int, str], *, pins: bool) -> None:
+        """Take the snapshot, and begin to prepare the slot of the next."""
+        self._preparation.stop()
         try:
             snapshot = self._snapshots.take(state, self._overlap.prepare(self._device), omitted)
         except (CheckpointError, OSError, MemoryError) as error:
             self._warn_once(str(error))
-        else:
-            self._holding = True
-            if snapshot.setup_s < _ALLOCATING_S:
-                self._overlap.begin_timing()
-            if self._context.heartbeat is not None:
-                self._context.heartbeat.copied(snapshot.step, snapshot.bytes)
+            return
+
+        self._holding = True
+        if snapshot.setup_s < _ALLOCATING_S:
+            self._overlap.begin_timing()
+        if self._context.heartbeat is not None:
+            self._context.heartbeat.copied(snapshot.step, snapshot.bytes)
+        with suppress(CheckpointError, OSError):  # the next snapshot tries again, and reports it
+            self._preparation.start(self._snapshots.prepare_other(state, omitted), self._device if pins else None)
 
     def _warn_once(self, reason: str, kind: str = "failure") -> None:
         if kind not in self._warned:

@@ -203,7 +203,7 @@ class StateSaver(Saver):
             self.save_for_retry()
 
     def snapshot_now(self, *, last: bool) -> None:
-        """Take a snapshot even if none was due. A short job with a large state cannot afford any."""
+        """Take a snapshot even if none was due, unless its memory is not ready yet."""
         self._memory.snapshot_now(self._progress(), accumulating=self.accumulating, last=last)
 
     def save_for_retry(self) -> None:

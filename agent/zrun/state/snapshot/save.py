@@ -108,6 +108,23 @@ class Snapshots:
             self._share = _find_share(state, self._origin.rank, self._neighbours)
         return self._share
 
+    def prepare(self, state: CapturedState, omitted: Container[int]) -> Slot:
+        """Return the slot that `take` would write now, after `Slot.prepare`. Raises CheckpointError or OSError."""
+        slot = self._slots[0]
+        slot.prepare(self._tensors(state, omitted), keep_content=False)
+        return slot
+
+    def prepare_other(self, state: CapturedState, omitted: Container[int]) -> Slot:
+        """Likewise for the slot that follows, whose snapshot is still needed."""
+        slot = self._slots[1]
+        if not slot.copies:  # a save may be reading them
+            slot.prepare(self._tensors(state, omitted), keep_content=True)
+        return slot
+
+    def _tensors(self, state: CapturedState, omitted: Container[int]) -> list[torch.Tensor]:
+        nothing = torch.empty(0, device="cpu")
+        return [nothing if index in omitted else state.shards[index].local for index in self._share_of(state).indices]
+
     @collector_paused()
     def take(
         self, state: CapturedState, overlap: Overlap | None = None, omitted: Mapping[int, str] | None = None
@@ -124,8 +141,7 @@ class Snapshots:
         header = cast("SlotHeader", {**self._origin.header(state.progress, state.values), **share.described})
         content_ids = {at: omitted[index] for at, index in enumerate(share.indices) if index in omitted}
         copied = {at: shard for at, shard in enumerate(own) if at not in content_ids}
-        nothing = torch.empty(0, device="cpu")
-        tensors = [shard.local if at in copied else nothing for at, shard in enumerate(own)]
+        tensors = self._tensors(state, omitted)
         slot = self._slots[0]
         started = time.perf_counter()
         slot.reserve(tensors)

@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import torch
 
@@ -22,14 +22,18 @@ from zrun.core.ipc.snapshots import (
     allocated_bytes,
     lock_for_mapping,
     pack_trailer,
+    read_checksum,
     read_sealed,
 )
 from zrun.restart.models.byte_view import aligned, dense
 from zrun.state.components.progress import Progress
-from zrun.state.tensors.allowance import allowed_bytes
+from zrun.state.tensors.allowance import allowed_bytes, describe_remedy
 from zrun.state.tensors.safetensors_file import digest_of
 from zrun.state.tensors.staging import Pair, Spread, copy_pairs
 from zrun.watch.objects.devices import HostBuffer, accelerators
+
+_PIECE_BYTES: Final = 64 << 20
+"""A slot up to this size is allocated and pinned at once. A larger one is allocated in such pieces."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +72,8 @@ class CopyOrigin:
 class Slot:
     """Call `reserve`, `fill` and `seal` in this order. Memory is allocated and pinned once, and then reused.
 
+    For a large slot, a thread can do that beforehand: after `prepare`, it calls `allocate_piece` and `pin_piece`.
+
     `group`: the node's slots, including this one, that will be about as large and must fit into memory together.
     All methods may raise OSError.
     """
@@ -77,6 +83,7 @@ class Slot:
         self._group = group or [path]
         self._buffer: HostBuffer | None = None
         self._size = 0
+        self._allocated = 0
         self._layout: list[tuple[torch.dtype, torch.Size]] = []
         self._spans: list[tuple[int, int]] = []
         self.copies: list[torch.Tensor] = []
@@ -84,15 +91,58 @@ class Slot:
         """By index into the tensors. Complete once the slot is sealed."""
         self._fingerprints: dict[int, str] = {}
 
+    @property
+    def is_allocated(self) -> bool:
+        """Whether all that is mapped has its pages."""
+        return self._buffer is None or self._allocated >= self._size
+
+    @property
+    def can_pin(self) -> bool:
+        return self._buffer is not None and self._buffer.can_pin
+
+    def prepare(self, tensors: Sequence[torch.Tensor], *, keep_content: bool) -> None:
+        """Map a large slot for `tensors`, without allocating it. Raises CheckpointError if memory is short.
+
+        A slot that must grow loses its seal. With `keep_content`, it is left to `reserve` instead, like a small one.
+        """
+        size = _slot_size(spans_of(tensors)[1])
+        if size <= _PIECE_BYTES or (self._fits(size) and self.is_allocated):
+            return
+        if keep_content and self._must_grow(size) and read_checksum(self.path):
+            return
+        self._check_room(size)
+        if not self._fits(size):
+            self._map(size, tensors)
+
+    def allocate_piece(self) -> None:
+        """Raises CheckpointError if the training has meanwhile taken the memory."""
+        assert self._buffer is not None
+        self._check_room(self._size)
+        # Reading a page of a file in memory allocates it. Unlike MAP_POPULATE, that blocks no other thread's mmap.
+        self._buffer.data[self._allocated : self._allocated + _PIECE_BYTES : mmap.PAGESIZE].max()
+        self._allocated += _PIECE_BYTES
+
+    def pin_piece(self) -> int:
+        """See `HostBuffer.pin_piece`."""
+        assert self._buffer is not None
+        return self._buffer.pin_piece()
+
     def reserve(self, tensors: Sequence[torch.Tensor]) -> None:
         """Remove the seal and make room for `tensors`. Raises CheckpointError if memory is short."""
         layout = [(tensor.dtype, tensor.shape) for tensor in tensors]
         spans = self._spans if layout == self._layout else spans_of(tensors)[0]
-        needed = aligned(spans[-1][1]) if spans else 0
-        if self._buffer is None or not needed <= self._size <= Path(self.path).stat().st_size:
-            self._resize(needed)
-            data = torch.frombuffer(map_file(self.path, self._size), dtype=torch.uint8)
-            self._buffer = HostBuffer(data, accelerators(tensors))
+        size = _slot_size(aligned(spans[-1][1]) if spans else 0)
+        try:
+            if not self._fits(size):
+                self._check_room(size)
+                self._map(size, tensors)
+            while not self.is_allocated:
+                self.allocate_piece()
+        except CheckpointError:
+            self.clear()
+            raise
+
+        assert self._buffer is not None
         os.truncate(self.path, self._size)
         if layout != self._layout:
             self.copies = [self._buffer.view(span[0], tensor) for span, tensor in zip(spans, tensors, strict=True)]
@@ -137,32 +187,53 @@ class Slot:
 
     def clear(self) -> None:
         """Discard the content and free the memory."""
-        self._truncate(0)
+        self.release()
+        os.truncate(self.path, 0)
 
     def release(self) -> None:
         """Unmap and unpin the memory, whose content stays."""
         self._buffer, self._layout, self._spans, self.copies = None, [], [], []
         self.digests, self._fingerprints = {}, {}
 
-    def _truncate(self, size: int) -> None:
+    def _fits(self, size: int) -> bool:
+        """Whether the mapping can stay. It is far too large once the snapshots omit a base model."""
+        return self._buffer is not None and size <= self._size <= min(2 * size, Path(self.path).stat().st_size)
+
+    def _must_grow(self, size: int) -> bool:
+        return Path(self.path).stat().st_size - SEAL.size < size
+
+    def _map(self, size: int, tensors: Sequence[torch.Tensor]) -> None:
+        """The pages of an earlier attempt are reused, because allocating them takes several times as long as a copy."""
         self.release()
-        os.truncate(self.path, size)
+        is_small = size <= _PIECE_BYTES
+        flags = mmap.MAP_SHARED
+        if is_small:
+            flags |= getattr(mmap, "MAP_POPULATE", 0)
 
-    def _resize(self, needed: int) -> None:
-        """Invalidate the slot and choose its new size. A copy must never trigger the out-of-memory killer.
+        with Path(self.path).open("r+b") as file:
+            lock_for_mapping(file.fileno())
+            if self._must_grow(size):
+                file.truncate(max(0, os.fstat(file.fileno()).st_size - SEAL.size))
+                resize_for_mapping(file.fileno(), size)  # a full file system raises here, instead of a later SIGBUS
+            data = torch.frombuffer(mmap.mmap(file.fileno(), size, flags=flags), dtype=torch.uint8)
 
-        The pages of an earlier attempt are reused, because allocating them takes several times as long as a copy.
-        """
-        self._size = (needed // mmap.PAGESIZE + 1) * mmap.PAGESIZE
-        self._truncate(max(0, min(self._size, Path(self.path).stat().st_size - SEAL.size)))
-        allocated = sum(min(self._size, allocated_bytes(path)) for path in self._group)
-        wanted, allowed = self._size * len(self._group), allowed_bytes(RankMemory.SNAPSHOTS, allocated)
+        self._size = size
+        self._allocated = size if is_small else 0
+        self._buffer = HostBuffer(data, accelerators(tensors), pin_later=not is_small)
+
+    def _check_room(self, size: int) -> None:
+        """A copy must never trigger the out-of-memory killer."""
+        wanted = size * len(self._group)
+        allowed = allowed_bytes(RankMemory.SNAPSHOTS, sum(min(size, allocated_bytes(path)) for path in self._group))
         if wanted > allowed:
-            self.clear()
             raise CheckpointError(
                 f"there is too little host memory: this node's copies need {wanted >> 20} MiB, "
-                f"and training can spare {allowed >> 20} MiB"
+                f"and training can spare {allowed >> 20} MiB. {describe_remedy(wanted - allowed)}"
             )
+
+
+def _slot_size(tensor_bytes: int) -> int:
+    return (tensor_bytes // mmap.PAGESIZE + 1) * mmap.PAGESIZE
 
 
 def _detached(tensor: torch.Tensor) -> torch.Tensor:
@@ -170,14 +241,6 @@ def _detached(tensor: torch.Tensor) -> torch.Tensor:
     if tensor.requires_grad or tensor.layout is not torch.strided:
         return dense(tensor)
     return tensor
-
-
-def map_file(path: str, size: int) -> mmap.mmap:
-    """Allocate and map an empty file. A full file system raises OSError here instead of SIGBUS at a later write."""
-    with Path(path).open("r+b") as file:
-        lock_for_mapping(file.fileno())
-        resize_for_mapping(file.fileno(), size)
-        return mmap.mmap(file.fileno(), size, flags=mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0))
 
 
 def spans_of(tensors: Sequence[torch.Tensor]) -> tuple[list[tuple[int, int]], int]:

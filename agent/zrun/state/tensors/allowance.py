@@ -3,14 +3,17 @@
 The agent's limits are a moment old, and without an agent there are none. So a rank also checks the free memory itself.
 """
 
-from zrun.core.host.memory import MAX_SHARE, free_memory, read_memory
+from zrun.core.host.memory import MAX_SHARE, free_memory, read_memory, slurm_allocation
 from zrun.core.ipc.heartbeat import RankMemory
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.state.tensors.save_reserve import StateSizes, reserve_bytes
 
 _heartbeats: list[HeartbeatWriter] = []
 _state_bytes = 0
-_saves_shards = False
+_gathered_bytes = 0
+"""The part of `_state_bytes` that the framework's sharded checkpoints would not need."""
+_saves_shards: bool | None = None
+"""None without a framework."""
 
 
 def connect(heartbeat: HeartbeatWriter | None) -> None:
@@ -31,6 +34,17 @@ def allowed_bytes(use: RankMemory, allocated: int = 0) -> int:
     return max(0, min(own, limit - missing))
 
 
+def describe_remedy(missing: int) -> str:
+    """Return what the user can do if `missing` more bytes are needed than are allowed."""
+    more_memory = "a larger --mem" if slurm_allocation() else "more host memory"
+    if missing <= _gathered_bytes:
+        return (
+            f"zrun leaves {_state_bytes >> 20} MiB free for the script's saves, which gather the state on this node. "
+            f"Use sharded saves (FSDP's state_dict_type), or give the job {more_memory}"
+        )
+    return f"Give the job {more_memory}"
+
+
 def is_wanted_back(use: RankMemory) -> bool:
     return bool(_heartbeats) and _heartbeats[0].memory_wanted(use)
 
@@ -49,7 +63,11 @@ def expect_saves(*, in_shards: bool) -> None:
 
 def report_state(sizes: StateSizes, node_ranks: range) -> None:
     """From now on leave room for what a save of the script copies to this node. So does the agent."""
-    global _state_bytes  # noqa: PLW0603 - one budget per process
-    _state_bytes = reserve_bytes(sizes, node_ranks, read_memory().limit, saves_shards=_saves_shards)
+    global _state_bytes, _gathered_bytes  # noqa: PLW0603 - one budget per process
+    node_memory = read_memory().limit
+    _state_bytes = reserve_bytes(sizes, node_ranks, node_memory, saves_shards=bool(_saves_shards))
+    _gathered_bytes = 0
+    if _saves_shards is False:
+        _gathered_bytes = _state_bytes - reserve_bytes(sizes, node_ranks, node_memory, saves_shards=True)
     if _heartbeats:
         _heartbeats[0].put_state_bytes(_state_bytes)

@@ -5,6 +5,7 @@ import functools
 import mmap
 import os
 import weakref
+from collections import deque
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
@@ -143,42 +144,59 @@ class HostBuffer:
     Torch's pinned allocator rounds sizes up to a power of two and cannot pin shared memory, so the bytes are
     registered in place. They must be shared memory or come from `allocate_host`, and copies between them and a device
     must be split at the pieces. Without registration, copies are slower but still correct.
+
+    With `pin_later`, the owner calls `pin_piece` for as long as `can_pin` holds.
     """
 
-    def __init__(self, data: torch.Tensor, devices: Iterable[torch.device]) -> None:
+    def __init__(self, data: torch.Tensor, devices: Iterable[torch.device], *, pin_later: bool = False) -> None:
         self.data = data
+        self._pinned: list[torch.Tensor] = []
+        self._unpinned: deque[torch.Tensor] = deque()
         cuda = next((device for device in devices if device.type == "cuda"), None)
         if cuda is None or not data.numel() or not is_on("pinning"):
             return
-        # CUDA keeps its last error per thread. On this thread, a refusal would fail the script's next kernel launch.
-        with ThreadPoolExecutor(1, "zrun-pin") as pool:
-            pieces, error = pool.submit(_register, data, cuda).result()
-        weakref.finalize(self, _unregister, pieces, cuda, os.getpid()).atexit = False
+
+        self._unpinned.extend(data[start:end] for start, end in pairwise(_piece_bounds(data)))
+        weakref.finalize(self, _unregister, self._pinned, cuda, os.getpid()).atexit = False
+        if not pin_later:
+            with ThreadPoolExecutor(1, "zrun-pin") as pool:
+                pool.submit(self._pin_all, cuda).result()
+
+    @property
+    def can_pin(self) -> bool:
+        """Whether a piece is left, and CUDA has refused none."""
+        return bool(self._unpinned)
+
+    def pin_piece(self) -> int:
+        """Pin the next piece, and return its size. Call it on a thread of zrun's that has set its device.
+
+        CUDA keeps its last error per thread. On the script's thread, a refusal would fail the next kernel launch.
+        """
+        cuda: Any = torch.cuda
+        piece = self._unpinned.popleft()
+        error = int(cuda.cudart().cudaHostRegister(piece.data_ptr(), piece.nbytes, _REGISTER_PORTABLE))
         if error:
-            pinned = sum(piece.nbytes for piece in pieces)
+            self._unpinned.clear()
+            pinned = piece.data_ptr() - self.data.data_ptr()
             warn_once(
                 "pinning",
-                f"CUDA pinned only {pinned >> 20} of {data.nbytes >> 20} MiB of host memory (error {error}), so "
+                f"CUDA pinned only {pinned >> 20} of {self.data.nbytes >> 20} MiB of host memory (error {error}), so "
                 "snapshots and checkpoints interrupt training for longer; check the free memory and `ulimit -l`",
             )
+        else:
+            self._pinned.append(piece)
+        return piece.nbytes
+
+    def _pin_all(self, device: torch.device) -> None:
+        torch.cuda.set_device(device)
+        while self.can_pin:
+            self.pin_piece()
 
     def view(self, start: int, like: torch.Tensor) -> torch.Tensor:
         """A contiguous tensor with the dtype and shape of `like`, at byte `start`."""
         if not like.numel():
             return torch.empty(like.shape, dtype=like.dtype, device="cpu")
         return self.data[start : start + like.nbytes].view(like.dtype).view(like.shape)
-
-
-def _register(data: torch.Tensor, device: torch.device) -> tuple[list[torch.Tensor], int]:
-    """Pin up to the first refusal. Returns the pinned pieces, and CUDA's error code or 0."""
-    cuda: Any = torch.cuda
-    cuda.set_device(device)
-    pieces: list[torch.Tensor] = []
-    for start, end in pairwise(_piece_bounds(data)):
-        if error := int(cuda.cudart().cudaHostRegister(data.data_ptr() + start, end - start, _REGISTER_PORTABLE)):
-            return pieces, error
-        pieces.append(data[start:end])
-    return pieces, 0
 
 
 def _unregister(pieces: list[torch.Tensor], device: torch.device, owner: int) -> None:

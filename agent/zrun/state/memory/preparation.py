@@ -1,0 +1,93 @@
+"""Allocates and pins a large slot while the training goes on."""
+
+import atexit
+import threading
+import time
+from collections.abc import Callable
+from typing import Final
+
+import torch
+
+from zrun.core.errors import CheckpointError
+from zrun.state.memory.cadence import SlotState, time_to_pin
+from zrun.state.snapshot.slot import Slot
+from zrun.watch.device.threads import start_thread
+from zrun.watch.guard import Guard
+
+_BRIEF_S: Final = 0.25
+_EXIT_WAIT_S: Final = 10.0
+
+
+class SlotPreparation:
+    """One thread works on the slot that is written next. It allocates the pages, and then pins them if asked to.
+
+    Both happen in pieces and leave the slot's content alone. So the thread can stop at any time, and a later one
+    continues its work. `Slot.reserve` allocates whatever is missing, and a piece that is not pinned is only slower.
+
+    Call `stop` before a slot is written, resized or freed.
+    """
+
+    def __init__(self, node_ranks: int, warn: Callable[[str], None]) -> None:
+        self._node_ranks = node_ranks
+        self._guard = Guard("preparing the snapshots' memory in the background", warn)
+        self._thread: threading.Thread | None = None
+        self._cancelled = threading.Event()
+        self._state = SlotState.READY
+        self._next_pin_at = 0.0
+
+    @property
+    def state(self) -> SlotState:
+        if self._thread is None or not self._thread.is_alive():
+            return SlotState.READY
+        return self._state
+
+    def start(self, slot: Slot, pin_for: torch.device | None = None) -> None:
+        """Begin to work on a mapped slot, unless nothing is left to do."""
+        self.stop()
+        if slot.is_allocated and (pin_for is None or not slot.can_pin):
+            return
+
+        self._state = SlotState.PINNING if slot.is_allocated else SlotState.ALLOCATING
+        self._cancelled.clear()
+        self._thread = start_thread(self._guard, pin_for, lambda: self._prepare(slot, pins=pin_for is not None))
+        atexit.register(self._stop_at_exit)
+
+    def wait_briefly(self) -> None:
+        """Give an allocation a moment to finish, so that a state of moderate size misses no snapshot."""
+        if self._thread is not None and self.state is SlotState.ALLOCATING:
+            self._thread.join(_BRIEF_S)
+
+    def cancel(self) -> None:
+        """Have the thread end after its current piece."""
+        self._cancelled.set()
+
+    def stop(self) -> None:
+        """Cancel the thread, and wait for it."""
+        if self._thread is not None:
+            self.cancel()
+            self._thread.join()
+            self._thread = None
+            atexit.unregister(self._stop_at_exit)
+
+    def _stop_at_exit(self) -> None:
+        """A thread that returns from torch during Python's teardown aborts the rank."""
+        if self._thread is not None and self._thread.is_alive():
+            self.cancel()
+            self._thread.join(_EXIT_WAIT_S)
+
+    def _prepare(self, slot: Slot, *, pins: bool) -> None:
+        while not slot.is_allocated:
+            if self._cancelled.is_set():
+                return
+            try:
+                slot.allocate_piece()
+            except CheckpointError:
+                return  # if the memory is still short at the snapshot, that reports it
+
+        self._state = SlotState.PINNING
+        while pins and slot.can_pin:
+            if self._cancelled.wait(self._next_pin_at - time.monotonic()):
+                return
+            began_at = time.monotonic()
+            size = slot.pin_piece()
+            self._next_pin_at = began_at + time_to_pin(size * self._node_ranks)

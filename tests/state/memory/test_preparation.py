@@ -1,0 +1,48 @@
+"""A thread pins a large slot in pieces, at the node's pace."""
+
+import threading
+from contextlib import nullcontext
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from zrun.state.memory import preparation as slot_preparation
+from zrun.state.memory.cadence import SlotState
+from zrun.state.snapshot.slot import Slot
+
+CUDA = torch.device("cuda", 1)
+
+
+def test_pinning_rests_after_each_piece_and_can_be_stopped_and_continued(tmp_path, monkeypatch):
+    runtime = Mock(**{"cudaHostRegister.return_value": 0})
+    monkeypatch.setattr(torch.cuda, "cudart", lambda: runtime)
+    monkeypatch.setattr(torch.cuda, "device", nullcontext)
+    monkeypatch.setattr("zrun.watch.device.threads.bind_thread", Mock())
+    monkeypatch.setattr("zrun.watch.objects.devices.PIECE_BYTES", 1 << 20)
+    monkeypatch.setattr("zrun.state.snapshot.slot._PIECE_BYTES", 1 << 20)
+    monkeypatch.setattr("zrun.state.snapshot.slot.accelerators", lambda _: {CUDA})
+    path = tmp_path / "slot"
+    path.touch()
+    slot = Slot(str(path))
+    slot.reserve([torch.empty(4 << 20, dtype=torch.uint8)])
+    runtime.cudaHostRegister.assert_not_called()
+
+    is_resting = threading.Event()
+    monkeypatch.setattr(slot_preparation, "time_to_pin", lambda _: is_resting.set() or 3600)
+    preparation = slot_preparation.SlotPreparation(8, pytest.fail)
+    preparation.start(slot, CUDA)
+    assert is_resting.wait(60)
+    assert preparation.state is SlotState.PINNING
+    preparation.stop()
+    assert runtime.cudaHostRegister.call_count == 1
+
+    monkeypatch.setattr(slot_preparation, "time_to_pin", lambda _: 0)
+    preparation = slot_preparation.SlotPreparation(8, pytest.fail)
+    preparation.start(slot, CUDA)
+    preparation._thread.join()
+    assert preparation.state is SlotState.READY
+    assert sum(call.args[1] for call in runtime.cudaHostRegister.call_args_list) == path.stat().st_size
+
+    slot.release()
+    assert runtime.cudaHostUnregister.call_count == runtime.cudaHostRegister.call_count
