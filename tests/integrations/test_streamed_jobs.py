@@ -1,5 +1,7 @@
 """Unedited jobs seek in their streams at each restart, and train on the samples that they get under torchrun."""
 
+import re
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -38,3 +40,34 @@ def test_each_restart_continues_at_the_right_sample(make_job, loop, source):
     seeks = [any("a seek has passed over" in line["msg"] for line in job.log_lines(number, 0)) for number in restarts]
     assert seeks == [case in SEEKING for case in cases for _ in range(1 + ("workers" in case))], job.story()
     assert [risk for risk in job.verdict["resume_risks"] if "Lightning's checkpoint lacks" not in risk["what"]] == []
+
+
+@pytest.mark.parametrize(
+    ("loop", "memory"),
+    [
+        ("transformers", "1 steps"),
+        ("transformers", "'off'"),
+        ("lightning", "1 steps"),
+        ("lightning-epoch", "1 steps"),
+        ("session", "1 steps"),
+        ("plain", "1 steps"),
+    ],
+)
+def test_a_resampled_stream_is_read_again_only_if_its_end_ends_the_training(make_job, loop, memory):
+    capture = "checkpoint.capture_loop: true" if loop == "plain" else ""
+    script = SCRIPT.with_name("resampled.py")
+    job = make_job(f"{script} {loop}", every=1000, memory=memory, extra=capture, env=OFFLINE)
+    assert job.run(timeout=400) == 0, job.story()
+
+    is_read_again = loop == "lightning-epoch"
+    for attempt, rank in product((2, 3), (0, 1)):
+        matches = (re.fullmatch(r"step (\d+) row (\d+)", line["msg"]) for line in job.log_lines(attempt, rank))
+        # A captured loop has saved the batch of its first step, so the second one shows the stream's position.
+        step, row = map(int, list(filter(None, matches))[1].groups())
+        assert step > 90, job.story()
+        assert row > 90 if is_read_again else row < 25
+
+    assert job.verdict["step"] == 120
+    risks = job.verdict["resume_risks"]
+    assert {risk["code"] for risk in risks} == {"batch-differs"}
+    assert any("continues near" in risk["what"] for risk in risks) != is_read_again

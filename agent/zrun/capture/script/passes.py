@@ -24,6 +24,7 @@ from zrun.core.errors import message_of
 from zrun.core.hooks.patches import Patches
 from zrun.state.audit.exemptions import Exemptions
 from zrun.state.components import rng
+from zrun.state.data.passes import length_of
 from zrun.state.data.walker import Walker, dict_of, set_attribute
 from zrun.state.loaders.epoch_order import RewoundOrder
 from zrun.state.loaders.loader_workers import OtherLoaders
@@ -55,10 +56,13 @@ class _Reader(EpochReader):
 
     def __init__(self, guard: Guard, loader: Any) -> None:
         super().__init__(guard, loader, _NoOtherLoaders())
-        self.has_differed = False
+        self.difference = ""
 
     def _report_difference(self) -> None:
-        self.has_differed = True
+        self.difference = "gives other batches than before"
+
+    def _report_other_order(self) -> None:
+        self.difference = "gives other batches than before, so it continues near its start"
 
 
 class LoopPass:
@@ -300,15 +304,16 @@ class Passes:
             reader.prepare(0)
             reader.begin_epoch()
             replay = _Replay(loader, state["first_read"], is_reread=state["reader"]["batches"] <= _Replay.RECORDED)
-            reader.replay(replay, by_index=True)
+            # A loader with a length must not yield more batches than that.
+            reader.replay(replay, by_index=True, may_give_up=length_of(loader) is None)
             successor = _begin_again(loader) if replay.iterator is None else replay.iterator
         finally:
             self._is_restoring = False
         name = f"the DataLoader of {type(loader.dataset).__name__}"
         if reader.batches != state["reader"]["batches"]:
             raise RefusalError(f"{name} ends before its saved batch")
-        if reader.has_differed:
-            self.other_order = f"{name} gives other batches than before"
+        if reader.difference:
+            self.other_order = f"{name} {reader.difference}"
         found.first_read = state["first_read"]
         found.premises = _premises_of(loader) if reader.batches else None
         found.restored = number

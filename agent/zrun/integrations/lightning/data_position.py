@@ -24,6 +24,8 @@ from zrun.watch.rank.context import current_rank
 
 _ALWAYS_REREAD: Final = 3
 """EpochReader sets the generators before its last reads, so the epoch must have been started by then."""
+_DEFAULT_EPOCHS: Final = 1000
+"""Lightning sets this limit if the script sets none."""
 
 
 class DataPosition:
@@ -215,7 +217,13 @@ class DataPosition:
         if self._is_indexed() and batches > _ALWAYS_REREAD:
             self._reader.replay(self._skipping_batches(), by_index=True)
         else:
-            self._reader.replay(self._batches(), by_index=False)
+            self._reader.replay(self._batches(), by_index=False, may_give_up=not self._ends_with_stream())
+
+    def _ends_with_stream(self) -> bool:
+        """Whether only the stream's end limits the training, so that each batch left unread would add a step."""
+        trainer = self._trainer
+        has_step_limit = trainer.max_steps != -1 or trainer.fit_loop.max_batches != float("inf")
+        return not has_step_limit and trainer.max_epochs not in (-1, _DEFAULT_EPOCHS)
 
     def _load_own_states(self, own: dict[str, Any], batches: int, *, seeded: bool) -> None:
         """Releases up to 0.5.0 saved the loaders' states, and the batch that the fetcher had read ahead."""

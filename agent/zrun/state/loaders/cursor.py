@@ -19,6 +19,7 @@ from zrun.core.strings.formatting import format_duration
 from zrun.restart.verify.results import Risk
 from zrun.state.data.sampler_state import has_state_dict
 from zrun.state.loaders import dispatch
+from zrun.state.loaders.first_batches import COMPARED_BATCHES, FirstBatches
 from zrun.state.loaders.loader_cursor import LoaderCursor, Reading
 from zrun.state.loaders.loader_workers import base_of
 from zrun.state.loaders.outcome import Quality, SeekOutcome, combine, keeps_seek
@@ -53,6 +54,8 @@ class Cursor:
         self._cursors: list[LoaderCursor] = []
         self._awaited: list[LoaderCursor] = []
         self._saved: list[dict[str, Any]] = []
+        self._has_other_order = False
+        """The stream has been seen not to repeat, so the next resume will not read it again either."""
 
         pairs = [(loader, _base_or_self(loader)) for loader in loaders]
         is_wanted = all(is_stream(base) or (base is loader and has_state_dict(base)) for loader, base in pairs)
@@ -108,7 +111,7 @@ class Cursor:
 
     def report_cost(self) -> None:
         """Tell the resume point for how long a resume would read. Call after each read."""
-        if self._cursors and self._rank.rank == 0:
+        if self._cursors and self._rank.rank == 0 and not self._has_other_order:
             seconds = sum(cursor.resume_cost_s() for cursor in self._cursors)
             training_of(self._rank).protection.note_reread(seconds)
 
@@ -191,6 +194,23 @@ class Cursor:
             rank.say_in_log(f"a seek has passed over {unread:,} batches of the data")
         elif reason and rank.rank == 0:
             rank.say_in_log(f"reading the data again from the start of the epoch: {reason}")
+
+    def ends_reread(self, first_batches: FirstBatches, position: int, target: int) -> bool:
+        """Return whether to give up reading the epoch again. Call after each read on the way to `target`.
+
+        With `gather`, this is collective: all ranks give up if one does, so that their streams still end together.
+        """
+        if not first_batches.is_used or position != COMPARED_BATCHES or position >= target:
+            return False
+        # After a doubtful seek, the read is short, and it leaves a position to which later resumes can seek.
+        if self.outcome.quality != Quality.FAILED or self._rank.settings.strict:
+            return False
+
+        has_other_order = first_batches.have_other_order()
+        if self._gather is not None:
+            has_other_order = any(self._gather(has_other_order) or ())
+        self._has_other_order = has_other_order
+        return has_other_order
 
     def load_unchecked(self, states: Sequence[Any], position: int) -> None:
         """Have the next pass continue from the loaders' own states, as a release up to 0.5.0 has saved them."""

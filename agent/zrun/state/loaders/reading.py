@@ -8,6 +8,7 @@ reported.
 
 Loader workers have generators of their own, which loader_workers.py saves and restores. epoch_order.py does so for
 the other attributes of the samplers. A map-style loader skips by index. In a stream, the data cursor seeks if it can.
+Otherwise the stream is read again, unless its first batches show that it has another order now.
 """
 
 import random
@@ -27,6 +28,7 @@ from zrun.state.loaders.batch_seeding import get_seeder
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.epoch_datasets import EpochDatasets
 from zrun.state.loaders.epoch_order import EpochOrder
+from zrun.state.loaders.first_batches import OTHER_ORDER, FirstBatches
 from zrun.state.loaders.loader_workers import OtherLoaders, TrainingWorkers, base_of, undescribed
 from zrun.state.loaders.outcome import Quality
 from zrun.state.loaders.progress import RereadProgress, rereading
@@ -89,6 +91,7 @@ class EpochReader:
         self._order = self._order_class(loaders)
         self.cursor = cursor or Cursor([])
         self.datasets = EpochDatasets(loaders if cursor else [], _RECORDED_READS)
+        self._first_batches = FirstBatches(_members(loader))
 
         direct = _find_generators(loader)
         self._places = direct | _find_nested_generators(loaders, direct)
@@ -119,6 +122,7 @@ class EpochReader:
             "order": self._order.state_dict(),
             "recent": [record.saved() for record in self._recent],
             "digest": self._digest(),
+            "first_batches": self._first_batches.state_dict(),
             "workers": [one.state_dict(_unread(self.batches)) for one in self._workers],
             "others": self._others.state_dict([one.loader for one in self._workers]),
             "own_of_others": {name: states for name, states in of_others.items() if states},
@@ -132,7 +136,7 @@ class EpochReader:
     def move_to(self, batches: int) -> None:
         """Return to another batch of the restored epoch, because the global batch has changed."""
         if self._restored is not None:
-            self._restored |= {"batches": batches, "recent": [], "digest": None}
+            self._restored |= {"batches": batches, "recent": [], "digest": None, "first_batches": None}
 
     def share_order(self) -> None:
         """Restore the samplers and streams although other ranks have saved them: all ranks deal out one order."""
@@ -212,6 +216,7 @@ class EpochReader:
     def end_epoch(self) -> None:
         self.cursor.end_pass()
         self.datasets.end_epoch()
+        self._first_batches.clear()
         self.batches = 0
         self._start = None
         self._last = None
@@ -239,6 +244,7 @@ class EpochReader:
                 if self.datasets.are_changing:
                     attributes = self.datasets.before_read()
         batch = fetch()
+        self._first_batches.add(self.batches, batch)
         self.batches += 1
         if record is not None:
             with self._guard:
@@ -266,10 +272,11 @@ class EpochReader:
             if self.cursor.seek(unread, partial(self._undo_seek, saved)):
                 self.batches = unread
 
-    def replay(self, iterator: Iterator[Any], *, by_index: bool) -> None:
+    def replay(self, iterator: Iterator[Any], *, by_index: bool, may_give_up: bool = True) -> None:
         """After a resume, advance a new iterator to the saved position. Errors of the loader are the script's.
 
         With `by_index`, each batch is one index of the underlying DataLoader, so that it can be skipped unread.
+        With `may_give_up`, a stream that has another order now counts as being at the position. It then ends later.
         """
         saved = self._restored
         self._restored = None
@@ -277,7 +284,9 @@ class EpochReader:
             return
         target = saved["batches"]
         rereads = self._has_workers and not self._planned and target <= _REREAD_WITH_WORKERS
-        self._read_up_to(iterator, saved, by_index=by_index and not (rereads or self.cursor.is_used))
+        self._first_batches.load_state_dict(saved.get("first_batches"))
+        skips = by_index and not (rereads or self.cursor.is_used)
+        has_given_up = self._read_up_to(iterator, saved, by_index=skips, may_give_up=may_give_up)
 
         self._end_plans()
         _set_own_states(self._places, saved["own"])
@@ -288,7 +297,9 @@ class EpochReader:
                 workers.check_order()
 
         differs = self.batches != target or saved["digest"] not in {None, self._digest()}
-        if differs and not self.cursor.has_reported_risk:
+        if has_given_up:
+            self._report_other_order()
+        elif differs and not self.cursor.has_reported_risk:
             self._report_difference()
         elif self.cursor.outcome.quality == Quality.EXACT and saved["digest"] is not None:
             Agreed.DATA.report(current_rank())
@@ -296,7 +307,7 @@ class EpochReader:
     def drop(self, iterator: Iterator[Any], batches: int) -> None:
         """Read the first `batches` of an epoch of which nothing is saved, in the place of the framework's skipping."""
         self.batches = 0
-        self._read_up_to(iterator, {"batches": batches, "recent": []}, by_index=False)
+        self._read_up_to(iterator, {"batches": batches, "recent": []}, by_index=False, may_give_up=False)
 
     def _undo_seek(self, saved: dict[str, Any]) -> None:
         self.datasets.undo_changes(saved.get("datasets"))  # persistent workers got their copies in the first epoch
@@ -305,7 +316,8 @@ class EpochReader:
             workers.begin_epoch()
         self._return_to_start(saved)
 
-    def _read_up_to(self, iterator: Iterator[Any], saved: dict[str, Any], *, by_index: bool) -> None:
+    def _read_up_to(self, iterator: Iterator[Any], saved: dict[str, Any], *, by_index: bool, may_give_up: bool) -> bool:
+        """Return whether it has given up, because the stream has another order than before."""
         target = saved["batches"]
         recent = [_GeneratorRecord(self._places, one) for one in saved["recent"]]
         unread = _unread(target)
@@ -328,6 +340,11 @@ class EpochReader:
             may_skip = False
             progress.advance(self.batches)
 
+            if may_give_up and self.cursor.ends_reread(self._first_batches, self.batches, target):
+                self.batches = target
+                return True
+        return False
+
     def _skip_and_read(self, iterator: Iterator[Any], unread: int) -> None:
         """Make the first read of a pass, which leaves out `unread` batches if the loader can skip by index."""
         seeder = get_seeder()
@@ -340,6 +357,9 @@ class EpochReader:
             self.read(iterator.__next__)
         if seeder.skips > earlier_skips:  # otherwise it is a stream, or was created earlier
             self.batches += unread
+
+    def _report_other_order(self) -> None:
+        OTHER_ORDER.report(current_rank())
 
     def _report_difference(self) -> None:
         hint = "Make the order of the samples depend only on a seed and on the epoch."
@@ -368,12 +388,14 @@ class EpochReader:
         return total
 
 
+def _members(loader: Any) -> list[Any]:
+    """Return the loaders that are read together."""
+    return loader.loaders if isinstance(loader, SimpleNamespace) else [loader]
+
+
 def _base_loaders(loader: Any) -> list[Any]:
     """Return the DataLoaders inside a framework's loader, or inside several that are read together."""
-    loaders = [loader]
-    if isinstance(loader, SimpleNamespace):
-        loaders = loader.loaders
-    return [base for base in map(base_of, loaders) if base is not None]
+    return [base for base in map(base_of, _members(loader)) if base is not None]
 
 
 def _unread(batches: int) -> int:

@@ -29,6 +29,7 @@ from zrun.state.data.sampler_state import has_state_dict, inner_streams
 from zrun.state.data.seeding import GlobalSeeds, current_seeds, sample_seed
 from zrun.state.loaders import dispatch
 from zrun.state.loaders.cursor import Cursor
+from zrun.state.loaders.first_batches import OTHER_ORDER
 from zrun.state.resize import dealing
 from zrun.state.resize.resizer import Resizer
 from zrun.state.session.feeder import Feeder
@@ -313,7 +314,10 @@ class DataLoaderFeeder(Feeder):
                 batch = self._pass.read()
             finally:
                 self._record_samples(step)
-        if self._expected is not None and self._expected[0] <= self.batch_index:
+        if isinstance(self._pass, StreamPass) and self._pass.has_given_up:
+            self._expected = None
+            OTHER_ORDER.report(self._context)
+        elif self._expected is not None and self._expected[0] <= self.batch_index:
             self._expected = None
             self._other_data().report(self._context)
         self._pass_quarantined(step)
@@ -412,7 +416,8 @@ class DataLoaderFeeder(Feeder):
         if not resumed:
             stream.begin()
             return stream
-        stream.resume(saved, self._return_to_origin)
+        # In a loop over epochs, each batch left unread would add a step to the training.
+        stream.resume(saved, self._return_to_origin, may_give_up=not self._in_lockstep)
         if self._streams.has_reported_risk:
             self._expected = None
         return stream

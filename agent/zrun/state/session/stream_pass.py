@@ -7,6 +7,7 @@ from typing import Any
 from zrun.state.data.passes import END, EpochPlan
 from zrun.state.data.seeding import PrivateRng
 from zrun.state.loaders.cursor import Cursor
+from zrun.state.loaders.first_batches import FirstBatches
 from zrun.state.loaders.progress import RereadProgress
 from zrun.watch.objects.digests import sampled_digest
 
@@ -21,6 +22,10 @@ class StreamPass:
     def __init__(self, loader: Any, plan: EpochPlan, cursor: Cursor, *, seeds_reads: bool) -> None:
         self.end: int | None = None
         """The number of batches in the epoch, once its end has been read."""
+        self.has_given_up = False
+        """The stream has another order than before, so it was not read up to the plan's start."""
+        self._may_give_up = False
+        self._first_batches = FirstBatches([loader])
         self._loader = loader
         self._plan = plan
         self._cursor = cursor
@@ -38,12 +43,18 @@ class StreamPass:
         self._cursor.begin_pass()
         self._iterate()
 
-    def resume(self, saved: Mapping[str, Any], return_to_origin: Callable[[], None]) -> None:
+    def resume(
+        self, saved: Mapping[str, Any], return_to_origin: Callable[[], None], *, may_give_up: bool = True
+    ) -> None:
+        """See `EpochReader.replay` for `may_give_up`."""
+
         def reset() -> None:
             return_to_origin()
             self._generators = PrivateRng(self._plan.order_seeds)
 
         start = self._plan.start
+        self._may_give_up = may_give_up
+        self._first_batches.load_state_dict(saved.get("first_batches"))
         self._cursor.load_state_dict(saved.get("streams"))
         if saved.get("loader") is not None:
             self._cursor.load_unchecked([saved["loader"]], start)
@@ -74,6 +85,7 @@ class StreamPass:
         return {
             "next": self._next and [self._next[0], sampled_digest(self._next[1])],
             "streams": self._cursor.state_dict(_unread(self._delivered), self._delivered),
+            "first_batches": self._first_batches.state_dict(),
         }
 
     def close(self) -> None:
@@ -97,11 +109,18 @@ class StreamPass:
                 self.end = position if self.end is None else self.end
                 return position, END
 
+            self._first_batches.add(position, batch)
             self._plan.on_pass(position, batch)
             if position < self._plan.start:
                 self._progress.advance(position + 1)
+                self._check_order()
             elif position not in self._plan.quarantined:
                 return position, batch
+
+    def _check_order(self) -> None:
+        if self._may_give_up and self._cursor.ends_reread(self._first_batches, self._fetched, self._plan.start):
+            self.has_given_up = True
+            self._fetched = self._plan.start
 
 
 def _unread(batches: int) -> int:

@@ -1,0 +1,94 @@
+"""Tells from a stream's first batches that reading it again cannot lead to the saved position."""
+
+from collections.abc import Mapping, Sequence
+from itertools import islice
+from typing import Any, Final
+
+from zrun.restart.verify.results import FoundRisk, Risk
+from zrun.state.loaders.loader_workers import base_of
+from zrun.state.loaders.sources import is_stream
+from zrun.watch.guard import Guard
+from zrun.watch.objects import digests
+from zrun.watch.rank.context import current_rank
+
+COMPARED_BATCHES: Final = 8
+_FIELDS: Final = 16
+
+OTHER_ORDER: Final = FoundRisk(
+    Risk.BATCH_DIFFERS,
+    "after the resume, the stream begins with other batches than before, so zrun did not read up to the saved "
+    "position, and the training continues near the stream's start",
+    "That is harmless if the stream draws its samples at random. Otherwise samples are repeated: seed its shuffles "
+    "and its augmentation, or give it a state_dict().",
+)
+
+
+class FirstBatches:
+    """The digests of each field of a pass's first batches, such as the inputs and the labels.
+
+    A pass calls `add` for each batch. A resumed pass loads the earlier digests, reads COMPARED_BATCHES again, and then
+    asks `have_other_order`. Its saves keep the earlier digests, because the position counts from those batches.
+    Nothing is recorded unless one of the `loaders` is over a stream, and all deliver their batches in order.
+    """
+
+    def __init__(self, loaders: Sequence[Any]) -> None:
+        bases = [loader if (base := base_of(loader)) is None else base for loader in loaders]
+        self.is_used = any(map(is_stream, bases)) and all(getattr(base, "in_order", True) for base in bases)
+        self._guard = Guard("the record of a stream's first batches", current_rank().warn)
+        self._workers = [base.num_workers for base in map(base_of, loaders) if base is not None]
+        self._batches: list[list[Any]] = []
+        self._earlier: list[list[int]] = []
+
+    def add(self, position: int, batch: Any) -> None:
+        if self.is_used and len(self._batches) == position < COMPARED_BATCHES:
+            with self._guard:
+                self._batches.append([_sample(field) for field in islice(digests.leaves(batch), _FIELDS)])
+
+    def clear(self) -> None:
+        self._batches = []
+        self._earlier = []
+
+    def state_dict(self) -> dict[str, Any] | None:
+        if not self.is_used:
+            return None
+        return {"layout": self._layout(), "digests": self._earlier or self._digests()}
+
+    def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
+        if state and state["layout"] == self._layout() and len(state["digests"]) == COMPARED_BATCHES:
+            self._earlier = state["digests"]
+
+    def have_other_order(self) -> bool:
+        if not self._earlier or len(self._batches) < COMPARED_BATCHES:
+            return False
+        return not _show_same_order(self._earlier, self._digests())
+
+    def _layout(self) -> list[int]:
+        """Other ranks or workers deal the same samples out to other batches."""
+        return [current_rank().world_size, *self._workers]
+
+    def _digests(self) -> list[list[int]]:
+        self._batches = [[_digest(sample) for sample in batch] for batch in self._batches]
+        return list(self._batches)
+
+
+def _sample(field: Any) -> Any:
+    """Return the field's digest. A tensor on a device only gets a small copy, so that no step waits for the device."""
+    if digests.is_dense(field) and not field.is_cpu:
+        return digests.sample_of(field).clone()
+    return digests.sampled_digest(field)
+
+
+def _digest(sample: Any) -> int:
+    return sample if isinstance(sample, int) else digests.sampled_digest(sample.cpu())
+
+
+def _show_same_order(earlier: list[list[int]], current: list[list[int]]) -> bool:
+    """Return whether the batches may hold the same samples as before, with another random augmentation."""
+    # Only the first batch is independent of the random numbers that the steps have drawn.
+    if earlier[0] == current[0]:
+        return True
+
+    # A field such as the labels identifies the samples, unless it is constant.
+    earlier_fields = zip(*earlier, strict=False)
+    current_fields = set(zip(*current, strict=False))
+    return any(len(set(field)) > 1 and field in current_fields for field in earlier_fields)

@@ -1,0 +1,122 @@
+"""Trains on a stream that never repeats: resampled.py LOOP. The last rank is killed twice.
+
+Each rank prints its steps, and how far the stream has been read.
+"""
+
+import os
+import random
+import sys
+from itertools import count
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, IterableDataset
+
+RANK = int(os.environ["RANK"])
+WORLD = int(os.environ["WORLD_SIZE"])
+STEPS = 120
+KILLS = (103, 113)
+
+
+class Resampled(IterableDataset):
+    """A sample's `row` is its position in its worker's pass, blurred so that it does not identify the sample."""
+
+    def __init__(self, rows=None):
+        self.rows = rows
+
+    def __iter__(self):
+        for row in count() if self.rows is None else range(self.rows):
+            yield {"row": torch.tensor([row + random.SystemRandom().random() / 2])}
+
+
+def make_loader(rows=None):
+    return DataLoader(Resampled(rows), 2, num_workers=2)
+
+
+def loss_of(layer, step, row):
+    print(f"step {step} row {int(row[0])}", flush=True)
+    attempt = int(os.environ["ZRUN_ATTEMPT"])
+    if RANK == WORLD - 1 and step in KILLS[attempt - 1 :]:
+        os.kill(os.getpid(), 9)
+    return layer(row / 1000).square().mean()
+
+
+def with_transformers():
+    from transformers import Trainer, TrainingArguments
+
+    class Model(torch.nn.Linear):
+        def forward(self, row):
+            return {"loss": loss_of(super().forward, trainer.state.global_step + 1, row)}
+
+    arguments = TrainingArguments(
+        "out",
+        max_steps=STEPS,
+        save_steps=10,
+        per_device_train_batch_size=2,
+        dataloader_num_workers=2,
+        use_cpu=True,
+        report_to=[],
+        disable_tqdm=True,
+    )
+    trainer = Trainer(Model(1, 1), arguments, train_dataset=Resampled())
+    trainer.train()
+
+
+def with_lightning(rows=None, **limit):
+    import lightning
+
+    class Model(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = torch.nn.Linear(1, 1)
+
+        def training_step(self, batch):
+            return loss_of(self.layer, self.global_step + 1, batch["row"])
+
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters())
+
+    trainer = lightning.Trainer(accelerator="cpu", devices=WORLD, logger=False, enable_progress_bar=False, **limit)
+    trainer.fit(Model(), make_loader(rows))
+
+
+def make_model():
+    torch.distributed.init_process_group("gloo")
+    model = DistributedDataParallel(torch.nn.Linear(1, 1))
+    return model, torch.optim.AdamW(model.parameters())
+
+
+def with_session():
+    from zrun.worker import Session
+
+    model, optimizer = make_model()
+    with Session(model=model, optimizer=optimizer, data=make_loader()) as run:
+        for batch in run.steps(STEPS):
+            loss_of(model, run.step, batch["row"]).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+
+def with_plain_loop():
+    model, optimizer = make_model()
+    loader = make_loader()
+    for step, batch in enumerate(loader, 1):
+        loss_of(model, step, batch["row"]).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if step == STEPS:
+            break
+
+
+torch.manual_seed(0)
+match sys.argv[1]:
+    case "transformers":
+        with_transformers()
+    case "lightning":
+        with_lightning(max_steps=STEPS)
+    case "lightning-epoch":
+        with_lightning(rows=STEPS, max_epochs=1)
+    case "session":
+        with_session()
+    case "plain":
+        with_plain_loop()
