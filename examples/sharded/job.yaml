@@ -5,4 +5,3 @@ run: train.py
 nodes: 2
 resources: {gpus: 1}
 slurm: {time: 4h}
-checkpoint: {every: auto}
