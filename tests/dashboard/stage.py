@@ -215,6 +215,7 @@ class Act:
             collected=self.collected,
             standbys=[300 << 20] * min(node.ranks, 8),
             memory=MemoryCopy(max(step - 1, 0), 1 << 29),
+            mirrored_step=max(step - 2, 0),
         )
 
     def _accounts(self, node: ActedNode, step: int) -> bytes:

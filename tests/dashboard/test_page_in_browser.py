@@ -21,6 +21,9 @@ def test_a_killed_rank_is_reported_with_its_cause_and_cost_while_one_watches(sho
     expect(page.get_by_text("No incidents so far.")).to_be_visible()
     expect(page.locator(".steps")).to_contain_text(re.compile(r" per step.*about .* to go"))
     expect(page.locator(".saved")).to_contain_text("A fault now costs")
+    expect(page.locator(".saved")).to_contain_text(
+        re.compile("loss of one node costs.*snapshot.*loss of all nodes costs")
+    )
     show.fault(killed, 1)
     newest = page.get_by_role("list", name="Incidents, the newest first").get_by_role("listitem").first
     expect(newest).to_contain_text("rank 1: killed by SIGKILL")

@@ -40,4 +40,7 @@ def test_the_parts_are_stacked_in_proportion_and_a_finding_is_shown_as_text(tmp_
         card = page.get_by_role("region", name="Findings")
         expect(card.get_by_role("listitem")).to_have_text([finding.code + finding.text + finding.hint])
         expect(card.locator("img, b")).to_have_count(0)
+
+        show.nodes[0].acts[show.job].shares = {Part.SAVE: 0.3}
+        expect(page.locator(".goodput dl")).to_contain_text("blocked on saves")
         page.close()

@@ -25,7 +25,13 @@ PAUSE_FACTOR: Final = 5.0
 
 
 def build_job_report(
-    state: NodeState, attempt: Attempt | None, now: float, standbys: list[int], held: HeldMemory, missing_mirror: str
+    state: NodeState,
+    attempt: Attempt | None,
+    now: float,
+    standbys: list[int],
+    held: HeldMemory,
+    missing_mirror: str,
+    mirrored_step: int = 0,
 ) -> JobReport:
     """Build the report as of the monotonic time `now`. `standbys` has the size of each ready one."""
     record = state.record
@@ -79,6 +85,7 @@ def build_job_report(
         communicator_errors=attempt.logs.communicator_errors.unresolved(moved) if attempt is not None else {},
         mirrored=held.mirrors,
         missing_mirror=missing_mirror,
+        mirrored_step=mirrored_step,
         held=held,
         memory=None if _has_dropped_snapshots(held) else newest_snapshot(record.workers.values()),
         common=record.common,

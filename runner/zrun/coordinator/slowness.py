@@ -38,10 +38,9 @@ def check_slowness(cluster: Cluster, job: JobRecord) -> None:
     if not accounts:
         return
     watch = job.watch.slowness_of(current.number)
-    before = watch.mean
-    report_findings(cluster, job, current.number, watch.look(accounts, loader))
-    if before is not None and watch.mean is not None and watch.mean.total_s > before.total_s:
-        job.series.add_time(now, current.number, watch.mean.since(before))
+    report_findings(cluster, job, current.number, watch.look(accounts, loader, current.protection))
+    if watch.spent is not None and watch.spent.total_s > 0:
+        job.series.add_time(now, current.number, watch.spent)
     job.series.measure_speed_from(watch.steady_since)
 
 

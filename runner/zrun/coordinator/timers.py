@@ -18,10 +18,12 @@ from zrun.coordinator.nodes.reports import ALIVE_S, Assignment, derive_events
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.coordinator.slowness import check_slowness
 from zrun.coordinator.watchdog import check_job
+from zrun.core.ipc.time_account import unpack_accounts
 from zrun.decisions.events import Command, DurationOver, NodeGone, NodeHeard, NodeSilent, TimerFired
 from zrun.decisions.job.membership.leases import ABSENT
 from zrun.decisions.job.membership.nodes import Silence, classify_silence
 from zrun.decisions.job.membership.placement import WORKLOAD
+from zrun.decisions.transitions import Stage
 from zrun.wire.metrics import ALL_CHARTED_NODES
 
 ALLOCATE_S: Final = 1.0
@@ -206,6 +208,10 @@ class Sweep:
         rows, metrics = (report.rows, report.metrics) if report is not None and known else (b"", {})
         now = self.cluster.clock.now()
         job.series.sample(now, job.state.attempt, rows, metrics)
+        if report is not None and known and job.state.stage is Stage.RUNNING:
+            is_stalled = job.state.attempt in job.views.standstill.latest.spans or job.journaled.suspected is not None
+            accounts = unpack_accounts(report.accounts).values()
+            job.series.sample_saves(now, job.state.attempt, accounts, is_stalled=is_stalled)
         if current is not None and not current.down and job.series.is_usage_due(now):
             table, nodes = self.cluster.table.nodes, current.assignments
             spread = nodes[:: -(-len(nodes) // ALL_CHARTED_NODES)]

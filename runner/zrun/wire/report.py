@@ -268,6 +268,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """Only the node of rank 0 has it, once that rank trains."""
     missing_mirror: str = ""
     """Says why this node has no usable mirror of its neighbour's snapshots, if that has lasted."""
+    mirrored_step: int = 0
+    """The step with which this node's mirror would let the job outlive the loss of its neighbour, or 0."""
     group: int = 0
     """If the rows are those of a process group that the script has started, its number in the attempt."""
     group_is_idle: bool = False

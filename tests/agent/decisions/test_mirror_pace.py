@@ -93,3 +93,16 @@ def test_a_mirror_that_was_freed_is_missing():
     pace.lacked_memory(1)
     pace.observe(7, 1)
     assert pace.missing(20) == "too little host memory"
+
+
+def test_a_mirror_is_usable_while_the_own_ranks_hold_its_step():
+    pace = MirrorPace()
+    pace.observe(10, 0.0)
+    assert pace.usable_step == 0
+
+    pace.synced(10, 1.0)
+    pace.observe(20, 2.0)
+    assert pace.usable_step == 10
+
+    pace.observe(30, 3.0)
+    assert pace.usable_step == 0

@@ -49,3 +49,25 @@ def test_the_cost_of_a_reread_is_said_whenever_it_has_grown_tenfold():
         statuses.append(status(9, "zrun", zrun_saves=True))
         statuses[-1]["resume_point"] |= {"reread_s": seconds, "text": str(seconds)}
     assert lines(*statuses) == ["0", "5", "60"]
+
+
+def test_a_late_first_mirror_and_the_first_checkpoint_are_said():
+    def with_fallbacks(node, allocation):
+        snapshot = status(12, "zrun", zrun_saves=True)
+        snapshot["resume_point"] |= {"step": 9, "tier": "memory"}
+        snapshot["resume_point"] |= {"after_node_loss": node, "after_allocation_loss": allocation}
+        return snapshot
+
+    start = {"source": "start", "step": 0, "tier": None, "text": "start over"}
+    mirror = {"source": "zrun", "step": 9, "tier": "memory", "text": "use the mirror"}
+    disk = {"source": "zrun", "step": 5, "tier": "disk", "text": "use the disk"}
+    unmirrored = with_fallbacks(start, start)
+    later = [with_fallbacks(mirror, start), with_fallbacks(mirror | {"step": 7}, start), with_fallbacks(mirror, disk)]
+
+    said = lines(*[unmirrored] * 5, *later)
+    assert said == [
+        "zrun; the loss of a node may make the job start over",
+        "zrun; the loss of one node would cost no more; the loss of all nodes would make it start over",
+        "zrun; the loss of one node would cost no more; the loss of all nodes would make it use the disk",
+    ]
+    assert lines(unmirrored, *later) == said[1:]

@@ -12,6 +12,7 @@ from tests.coordinator.conftest import rows
 from zrun.coordinator.jobs.series import FILE, Series, read_loss
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.core.ipc.heartbeat import Phase
+from zrun.core.ipc.time_account import Account, Part
 from zrun.core.run_dir import RunFolder
 from zrun.formats.metrics.points import MAX_CHARTS, MAX_POINTS, Point, Summary
 from zrun.wire.metrics import ChartData, LastLoss
@@ -63,10 +64,11 @@ def test_time_in_saves_is_counted_and_all_of_it_is_there_after_a_restart(
     series = Series(folder, file_writer)
     for at in (1.0, 1.25, 1.5):
         series.sample(at, 1, rows(5, phase=Phase.SAVE), {"loss": 1.5})
+        series.sample_saves(at, 1, [Account(0, 5, 1.0, (0.0,) * len(Part))], is_stalled=False)
     series.save(1.5, over=False)
     assert file_writer.drain(10)
     again = Series(folder, file_writer)
-    assert (again.saving_s, again.newest()) == (0.5, series.newest())
+    assert (again.saves.seconds, again.newest()) == ({1: 0.5}, series.newest())
     (folder.root / FILE).write_text(json.dumps({"every_s": 1, "saving_s": 0, "columns": {"at_s": [1], "step": []}}))
     assert Series(folder, file_writer).newest() == {}, "a file of another make is no harm"
 

@@ -19,6 +19,7 @@ from tests.decisions.playbook import (
     verified,
 )
 
+from zrun.cli.output.resume_notice import describe_losses
 from zrun.cli.output.verdict import format_verdict
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.resume_point import SavedWork
@@ -26,7 +27,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.decisions.events import AttemptStarted, ProtectionReported, RiskReported, ScriptSaved
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.resuming import resume_point_view
-from zrun.decisions.views.status import verdict_view
+from zrun.decisions.views.status import LiveNode, job_view, verdict_view
 from zrun.launch.runs import find_saved_work
 from zrun.spec.job import Restart, Torchrun
 from zrun.wire.report import Protection, ScriptSave
@@ -127,12 +128,32 @@ def test_the_cost_of_a_reread_and_a_datasets_attributes_are_named_in_advance():
 
 
 def test_a_missing_mirror_says_what_the_loss_of_a_node_would_cost():
-    job = running().given(ZRUN, committed(1, 40)).job
+    job = running(spec_of(nodes=2), "ab").given(ZRUN, committed(1, 40)).job
     assert resume_point_view(job, 95, ["", ""])["missing_mirror"] is None
-    assert resume_point_view(job, 95, ["", "a has no mirror"])["text"] == (
-        "resume from zrun's snapshot of step 95; a has no mirror, "
-        "so the loss of a node may make the job resume from zrun's checkpoint of step 40"
-    )
+    assert describe_losses(resume_point_view(job, 95, ["", "a has no mirror"])) == [
+        "a has no mirror, so the loss of a node may make the job resume from zrun's checkpoint of step 40"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("mirrored", "after_node"),
+    [((95, 95), "cost no more"), ((95, 80), "make it resume from zrun's snapshot of step 80")],
+)
+def test_the_loss_of_one_node_leads_to_the_step_that_all_have_mirrored(mirrored, after_node):
+    play = running(spec_of(nodes=2), "ab").given(ZRUN, committed(1, 40))
+    nodes = {name: LiveNode(memory=(95, 1), mirrored_step=step) for name, step in zip("ab", mirrored, strict=True)}
+    assert describe_losses(job_view(play.job, play.now, nodes)["resume_point"]) == [
+        f"the loss of one node would {after_node}",
+        "the loss of all nodes would make it resume from zrun's checkpoint of step 40",
+    ]
+
+
+def test_a_single_node_falls_back_to_the_disk_if_that_is_older():
+    play = running().given(ZRUN)
+    assert describe_losses(resume_point_view(play.job, 95)) == [
+        "the loss of its node would make it start over from step 1, because there is no checkpoint yet"
+    ]
+    assert describe_losses(resume_point_view(play.given(committed(1, 95)).job, 95)) == []
 
 
 def test_a_resume_from_zruns_state_does_not_show_that_the_script_can_resume():

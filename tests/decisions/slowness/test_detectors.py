@@ -70,7 +70,8 @@ def test_a_slowdown_has_its_step_and_part_and_ends():
     job = Job()
     assert job.trains(198) == []
     assert job.trains(150, rest=0.06, save=0.24) == [
-        "steps take 6.0 x as long since step 200 (50 ms to 300 ms); saves grew from 0 ms to 240 ms"
+        "saves block the training 41% of the time",
+        "steps take 6.0 x as long since step 200 (50 ms to 300 ms); saves grew from 0 ms to 240 ms",
     ]
     assert job.watch.steady_since == 200
     assert job.trains(1000) == ["over: slowdown:step 200"]

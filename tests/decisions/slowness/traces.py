@@ -130,6 +130,10 @@ class Trace:
         return False
 
     def _is_consequence(self, finding):
+        if finding.code == "slow-saves":  # of a habit, and not of the fault
+            spent = [ranks[0] for ranks in self.steps[1 : finding.evidence["step"]]]
+            share = sum(own["save"] for own in spent) / sum(sum(own.values()) for own in spent)
+            return share >= 0.05 and abs(finding.evidence["share"] - share) <= 0.03
         if finding.code == "slowdown":
             return self.fault == "slow rank" and self._is_at_onset(finding)
         return finding.code == "waits-for-data" and (self.fault, self.part) == ("slowdown", "data")

@@ -131,14 +131,20 @@ def crashed() -> Playbook:
 
 def test_time_by_cause_leaves_nothing_out() -> None:
     play = crashed()
-    spent = time_by_cause(play.job, play.now, 160, saving_s=3.0)
+    spent = time_by_cause(play.job, play.now, 160, saves={2: 3.0})
     assert sum(spent.values()) == pytest.approx(play.now - play.job.submitted_at, abs=0.01)
     assert spent["save"] == 3.0
     assert spent["down"] >= 2.0
     assert 10 < spent["again"] < 20
     assert spent["again"] == time_by_cause(play.job, play.now, 160)["again"]
-    productive = spent["train"] + spent["save"]
-    assert productive / sum(spent.values()) == pytest.approx(goodput(play.job, play.now, 160), abs=1e-4)
+    share = goodput(play.job, play.now, 160, saves={2: 3.0})
+    assert spent["train"] / sum(spent.values()) == pytest.approx(share, abs=1e-4)
+
+
+def test_the_saves_of_an_attempt_that_has_lost_steps_count_once() -> None:
+    play = crashed()
+    spent = time_by_cause(play.job, play.now, 160, saves={1: 40.0})
+    assert (spent["save"], spent["again"], spent["train"]) == pytest.approx((40, 10, 100), abs=2)
 
 
 def test_an_attempt_that_only_lived_at_first_was_starting_until_its_first_step() -> None:

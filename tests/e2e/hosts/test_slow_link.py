@@ -53,6 +53,7 @@ def test_snapshots_wait_for_a_slow_mirror_which_is_reported_until_it_exists(make
     mirrored_step = point()["step"]
     job.until("the mirror", lambda: point()["missing_mirror"] is None, 60)
     job.until("the next snapshot", lambda: point()["step"] > mirrored_step, 60)
+    assert point()["after_node_loss"]["step"] == mirrored_step
 
     hosts.start_agent("c")
     hosts.kill("a")

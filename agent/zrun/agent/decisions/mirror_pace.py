@@ -106,6 +106,11 @@ class MirrorPace:
             return rest_s + _SYNC_INTERVAL_S
         return rest_s
 
+    @property
+    def usable_step(self) -> int:
+        """The step of the mirror, or 0 unless this node's own ranks still hold a snapshot of that step."""
+        return next((step for step in self._local_steps if step == self._mirrored_step), 0)
+
     def missing(self, now: float) -> str:
         """Return why no snapshot that the job still holds has a mirror here, or ""."""
         if self._missing_since is None or now - self._missing_since < _REPORT_AFTER_S:

@@ -18,7 +18,8 @@ class ResumeNotice:
     """Gives one line after the first steps, and another whenever the kind of the answer has changed.
 
     A newer step is no change. Neither is the alternation of zrun's snapshots with a framework's checkpoints. "From
-    step 1" is held back until it has lasted, because it is true of every job for a moment.
+    step 1" is held back until it has lasted, because it is true of every job for a moment. So is the wait for the
+    first mirror. The first mirror and the first checkpoint are changes, if they save the job from starting over.
     """
 
     def __init__(self) -> None:
@@ -37,18 +38,41 @@ class ResumeNotice:
         if kind != self._held:
             self._held = kind
             self._held_since = now
-        is_settling = point["source"] == ResumeKind.START and now - self._held_since < _SETTLE_S
+        is_settling = _may_improve_soon(point) and now - self._held_since < _SETTLE_S
         reread_s = point.get("reread_s", 0)
         if (kind == self._shown and reread_s <= _GROWTH * self._shown_reread_s) or is_settling:
             return None
         self._shown_reread_s = reread_s
         self._shown = kind
-        return describe_resume_point(point, "a fault now would make the job")
+        return "; ".join([describe_resume_point(point, "a fault now would make the job"), *describe_losses(point)])
 
 
 def describe_resume_point(point: ResumePointStatus, subject: str) -> str:
     """Return the answer as a sentence that begins with `subject`, followed by its advice."""
     return f"{subject} {point['text']}" + (f". {point['advice']}" if point["advice"] else "")
+
+
+def describe_losses(point: ResumePointStatus) -> list[str]:
+    """Say where the loss of a node and of all nodes would lead, as far as that is further back than a rank's fault."""
+    node = point.get("after_node_loss")
+    allocation = point.get("after_allocation_loss")
+    if allocation is None or allocation["step"] >= point["step"]:
+        return []
+    if node is None:
+        return [f"the loss of its node would make it {allocation['text']}"]
+
+    if node["step"] <= allocation["step"]:
+        reason = f"{point['missing_mirror']}, so " if point.get("missing_mirror") else ""
+        return [f"{reason}the loss of a node may make the job {node['text']}"]
+
+    after_node = "cost no more" if node["step"] >= point["step"] else f"make it {node['text']}"
+    return [f"the loss of one node would {after_node}", f"the loss of all nodes would make it {allocation['text']}"]
+
+
+def _may_improve_soon(point: ResumePointStatus) -> bool:
+    node = point.get("after_node_loss")
+    awaits_mirror = node is not None and point["tier"] == "memory" and node["tier"] != "memory"
+    return point["source"] == ResumeKind.START or awaits_mirror
 
 
 def _has_trained(status: JobStatus) -> bool:
@@ -61,5 +85,7 @@ def _has_trained(status: JobStatus) -> bool:
 
 def _kind_of(point: ResumePointStatus) -> tuple[object, ...]:
     if point["zrun_saves"] and point["source"] != ResumeKind.START:
-        return ResumeKind.ZRUN, bool(point.get("missing_mirror"))
+        fallbacks = (point.get("after_node_loss"), point.get("after_allocation_loss"))
+        starts_over = [fallback is not None and fallback["source"] == ResumeKind.START for fallback in fallbacks]
+        return ResumeKind.ZRUN, bool(point.get("missing_mirror")), *starts_over
     return point["source"], point["obstacle"]

@@ -78,7 +78,8 @@ class DashboardFeed:
             left_behind=[text for one in latest if one for text in one.left_behind],
             copies=copies if len(copies) == len(assigned) else (),
             missing_mirrors=[report.missing_mirror for report in latest if report],
-            saving_s=job.series.saving_s,
+            mirrored_step=min((report.mirrored_step if report else 0 for report in latest), default=0),
+            saves=job.series.saves.seconds,
             standings=lambda name: self._cluster.table.nodes[name].standings(job.id),
             standstill=job.views.standstill.latest,
         )

@@ -91,7 +91,7 @@ def _progress(jobs: list[JobRecord], now: float) -> Iterator[Metric]:
         still.add_metric([job.id], overdue_view(job.state, now, standstill)["no_progress_s"] or 0.0)
         step.add_metric([job.id], job.state.best_step)
         attempt.add_metric([job.id], job.state.attempt)
-        if (share := goodput(job.state, now, 0, standstill)) is not None:
+        if (share := goodput(job.state, now, 0, standstill, job.series.saves.seconds)) is not None:
             good.add_metric([job.id], share)
         if steps := [one.step for one in list(job.state.checkpoints) if one.tier == "disk"]:
             saved.add_metric([job.id], max(steps))

@@ -232,6 +232,7 @@ class TimeSeries(TypedDict):
     every_s: float
     steps_per_point: int
     saving_s: float
+    saving_by_attempt: NotRequired[dict[str, float]]
     columns: dict[str, list[float | None]]
     usage: dict[str, list[float | None]]
     time: NotRequired[dict[str, Any]]

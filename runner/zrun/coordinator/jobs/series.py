@@ -19,6 +19,7 @@ from zrun.core.ipc.rows import ROW, RankRow
 from zrun.core.ipc.time_account import Account
 from zrun.core.run_dir import RunFolder
 from zrun.decisions.scheduling.capacity import Devices
+from zrun.decisions.views.save_time import SaveTime
 from zrun.decisions.views.schema import LossStatus
 from zrun.formats.metrics.losses import loss_priority
 from zrun.formats.metrics.points import MAX_CHARTS, Point, Points, Summary
@@ -50,8 +51,7 @@ class Series:
     def __init__(self, folder: RunFolder, file_writer: FileWriter) -> None:
         self._folder = folder
         self._file_writer = file_writer
-        self.saving_s = 0.0
-        """Time that rank 0 has spent saving."""
+        self.saves = SaveTime()
         self._steps, self._usage = Points(), Points(FIRST_EVERY_S)
         self._time = TimeChart()
         self._names: set[str] = set()
@@ -60,7 +60,7 @@ class Series:
         """With its attempt."""
         self._sent_attempt = 0
         """The newest attempt for which an agent has sent chart data."""
-        self._sampled_at: float | None = None
+        self._is_saving = False
         self._sampled_step = (0, 0)
         self._marks: deque[tuple[float, int]] = deque()
         """When a step of the sampled attempt was first seen, and that step."""
@@ -108,16 +108,14 @@ class Series:
 
         Its latest `metrics` are used only with an agent of zrun 0.2.0, which sends no chart data.
         """
-        before, self._sampled_at = self._sampled_at, now
+        self._is_saving = False
         if attempt != self._sampled_step[0]:
             self._marks.clear()
         try:
             row = RankRow.unpack(rows[: ROW.size])
         except (struct.error, ValueError):
             return  # no rank yet, or an incompatible row format
-        if before is not None and row.phase is Phase.SAVE:
-            self.saving_s += max(0.0, now - before)
-            self._touch()
+        self._is_saving = row.phase is Phase.SAVE
         if not row.step or (attempt, row.step) == self._sampled_step:
             return
         self._sampled_step, values = (attempt, row.step), {}
@@ -131,6 +129,13 @@ class Series:
             self._mark(now, row.step)  # so the first step, which may compile, does not count
         self._steps.add(attempt, row.step, now, values)
         self._touch()
+
+    def sample_saves(self, now: float, attempt: int, accounts: Iterable[Account], *, is_stalled: bool) -> None:
+        """Call after `sample`, with the accounts of the same report."""
+        before = self.saves.seconds
+        self.saves.look(now, attempt, accounts, is_saving=self._is_saving, is_stalled=is_stalled)
+        if self.saves.seconds is not before:
+            self._touch()
 
     def _mark(self, now: float, step: int) -> None:
         marks = self._marks
@@ -189,7 +194,8 @@ class Series:
             self._dict = {
                 "every_s": self.every_s,
                 "steps_per_point": int(self._steps.width),
-                "saving_s": round(self.saving_s, 3),
+                "saving_s": round(sum(self.saves.seconds.values(), 0.0), 3),
+                "saving_by_attempt": {str(attempt): seconds for attempt, seconds in self.saves.seconds.items()},
                 "columns": columns | _to_columns(points),
                 "usage": _to_columns(self._usage.ordered()),
                 "time": self._time.to_dict(),
@@ -234,12 +240,18 @@ class Series:
             for point in _from_columns(stored["usage"], "at_s") if "usage" in stored else ():
                 usage.add(point.attempt, point.x, point.at, point.values)
             self._time = TimeChart.from_dict(stored["time"]) if "time" in stored else self._time
-            loss, newest, saving_s = _stored_loss(stored), steps.newest(), float(stored["saving_s"])
+            loss = _stored_loss(stored)
+            newest = steps.newest()
+            saving = stored.get("saving_by_attempt", {0: stored["saving_s"]})  # up to 0.6.0, of no known attempt
+            saves = SaveTime({int(attempt): float(seconds) for attempt, seconds in saving.items()})
             if loss is not None and newest is not None:
                 self._loss = (newest.attempt, LastLoss(int(loss["step"]), str(loss["name"]), float(loss["value"])))
         except _INVALID:
             return  # missing or invalid
-        self._steps, self._usage, self.saving_s, self._omitted = steps, usage, saving_s, bool(stored.get("omitted"))
+        self.saves = saves
+        self._steps = steps
+        self._usage = usage
+        self._omitted = bool(stored.get("omitted"))
         self._names = {name for point in steps.ordered() for name in point.values} - {_STEP_TIME}
 
 

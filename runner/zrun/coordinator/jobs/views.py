@@ -84,6 +84,7 @@ class JobViews:
             submitted_unix=self._submitted,
             past=self._past,
             standstill=self.standstill.latest,
+            saves=self.series.saves.seconds,
         )
         if not self._job.over:
             view["steps_per_s"] = self.steps_per_s
@@ -114,7 +115,12 @@ class JobViews:
     def verdict(self) -> JobVerdict:
         nodes = self._nodes(self._clock.now()) if self._job.over else {}
         view = verdict_view(
-            self._job, nodes, submitted_unix=self._submitted, past=self._past, standstill=self.standstill.latest
+            self._job,
+            nodes,
+            submitted_unix=self._submitted,
+            past=self._past,
+            standstill=self.standstill.latest,
+            saves=self.series.saves.seconds,
         )
         return self._with_timestamps(self._with_restored(view))
 
@@ -199,6 +205,7 @@ class JobViews:
             held=report.held if report else None,
             session=report.session if report else False,
             missing_mirror=report.missing_mirror if report else "",
+            mirrored_step=report.mirrored_step if report else 0,
             mirrored=report.mirrored if report else 0,
             memory=(report.memory.step, report.memory.bytes) if report and report.memory else None,
         )

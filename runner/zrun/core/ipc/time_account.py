@@ -2,7 +2,7 @@
 
 import math
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from enum import IntEnum
 from operator import sub
 from typing import Final, NamedTuple
@@ -39,6 +39,8 @@ LABELS: Final = {
     "unknown": "unknown",
     "rest": "computing and the rest",
 }
+
+_ALIKE_SAVE_SHARE: Final = 0.02
 
 RECORD: Final = struct.Struct(f"<IIdd{len(Part)}d")
 """rank, SEES flags, last completed step, all seconds, and the seconds of each Part."""
@@ -84,6 +86,20 @@ def sum_accounts(accounts: Sequence[Account], divisor: int = 1) -> Account:
 def mean_account(accounts: Iterable[Account]) -> Account:
     listed = list(accounts)
     return sum_accounts(listed, len(listed))
+
+
+def typical_ranks(accounts: Mapping[int, Account]) -> list[int]:
+    """Return the ranks that stand for the job: all but those that wait while others save.
+
+    On a GPU, so rare a wait is not measured, and would pass for computing.
+    """
+    shares = {rank: account.share(Part.SAVE) for rank, account in accounts.items()}
+    highest = max(shares.values(), default=0.0)
+    return [rank for rank, share in shares.items() if share >= highest - _ALIKE_SAVE_SHARE]
+
+
+def job_account(accounts: Mapping[int, Account]) -> Account:
+    return mean_account(accounts[rank] for rank in typical_ranks(accounts))
 
 
 def unpack_accounts(block: bytes) -> dict[int, Account]:

@@ -2,10 +2,12 @@
 
 from collections.abc import Mapping
 
-from zrun.core.ipc.time_account import Account, LoaderInfo, mean_account
+from zrun.core.ipc.time_account import Account, LoaderInfo, Part, job_account, mean_account, typical_ranks
 from zrun.decisions.slowness.data_wait import DataWaitDetector
+from zrun.decisions.slowness.slow_saves import SlowSaveDetector
 from zrun.decisions.slowness.slowdown import SlowdownDetector
 from zrun.wire.findings import Finding
+from zrun.wire.report import Protection
 
 
 class SlownessWatch:
@@ -13,8 +15,11 @@ class SlownessWatch:
 
     def __init__(self) -> None:
         self.mean: Account | None = None
-        """Of the latest accounts."""
-        self._ranks: frozenset[int] = frozenset()
+        """Of the typical ranks' latest accounts."""
+        self.spent: Account | None = None
+        """What those ranks have spent between the last two looks."""
+        self._accounts: Mapping[int, Account] = {}
+        self._slow_saves = SlowSaveDetector()
         self._data_wait = DataWaitDetector()
         self._slowdown = SlowdownDetector()
 
@@ -23,13 +28,26 @@ class SlownessWatch:
         """The step since which the job has had its present speed, or 0."""
         return self._slowdown.steady_since
 
-    def look(self, accounts: Mapping[int, Account], loader: LoaderInfo | None) -> list[Finding]:
+    def look(
+        self, accounts: Mapping[int, Account], loader: LoaderInfo | None, protection: Protection | None = None
+    ) -> list[Finding]:
         """Take the latest accounts, about once a second. Return findings and withdrawals, which may be repeated."""
         mean = mean_account(accounts.values())
-        began_anew = self.mean is not None and mean.total_s < self.mean.total_s
-        if began_anew or accounts.keys() != self._ranks:
-            self._ranks = frozenset(accounts)
+        earlier = self._accounts
+        self._accounts = dict(accounts)
+        self.mean = job_account(accounts)
+
+        if accounts.keys() != earlier.keys() or mean.total_s < mean_account(earlier.values()).total_s:
+            self.spent = None
+            self._slow_saves = SlowSaveDetector()
             self._data_wait = DataWaitDetector()
             self._slowdown = SlowdownDetector()
-        self.mean = mean
-        return [*self._data_wait.look(accounts, loader), *self._slowdown.look(mean)]
+        else:
+            self.spent = self.mean.since(mean_account(earlier[rank] for rank in typical_ranks(accounts)))
+
+        saver = max(accounts.values(), key=lambda account: account.parts_s[Part.SAVE])
+        return [
+            *self._data_wait.look(accounts, loader),
+            *self._slowdown.look(mean),
+            *self._slow_saves.look(saver, protection),
+        ]

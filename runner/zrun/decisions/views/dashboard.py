@@ -22,6 +22,7 @@ from zrun.decisions.views.rank_exits import rank_exits_view
 from zrun.decisions.views.rank_grid import ranks_view
 from zrun.decisions.views.ranks import NodeRows, pace, select_rows
 from zrun.decisions.views.resuming import resume_point_view
+from zrun.decisions.views.save_time import SaveSeconds
 from zrun.decisions.views.schema import ExitGroup, ExitStatus, JobHistory, LiveStatus, PlacedRank, TruncatedIncident
 from zrun.decisions.views.standstill import ADVANCING, Standstill
 from zrun.decisions.views.status import (
@@ -57,12 +58,12 @@ class LiveReports:
     left_behind: Sequence[str] = ()
     copies: Sequence[tuple[int, int] | None] = ()
     """(step, bytes) in the memory of each node of the newest attempt."""
-    saving_s: float = 0.0
-    """Time for which saves blocked training."""
+    saves: SaveSeconds = field(default_factory=dict)
     standings: Callable[[str], Standings] = lambda _: {}
     """Returns the positions of a node's stalled ranks."""
     standstill: Standstill = ADVANCING
     missing_mirrors: Sequence[str] = ()
+    mirrored_step: int = 0
 
 
 def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
@@ -78,14 +79,16 @@ def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
         "step": reached_step(job, seen.step),
         "total_steps": reports.total_steps or None,
         "step_s": round(seen.step_s, 6) or None,
-        "goodput": goodput(job, now, seen.completed, reports.standstill),
-        "spent": time_by_cause(job, now, seen.completed, reports.saving_s, reports.standstill),
+        "goodput": goodput(job, now, seen.completed, reports.standstill, reports.saves),
+        "spent": time_by_cause(job, now, seen.completed, reports.standstill, reports.saves),
         **overdue_view(job, now, reports.standstill),
         "metrics": {name: _json_safe(value) for name, value in reports.metrics.items()},
         "warnings": list(reports.warnings[:_MOST_TEXTS]),
         "left_behind": list(reports.left_behind[:_MOST_TEXTS]),
         "memory_copy": next((c for c in checkpoints_view(job, reports.copies) if c["tier"] == "memory"), None),
-        "resume_point": resume_point_view(job, common_snapshot_step(reports.copies), reports.missing_mirrors),
+        "resume_point": resume_point_view(
+            job, common_snapshot_step(reports.copies), reports.missing_mirrors, reports.mirrored_step
+        ),
         "ranks": (ranks := ranks_view(reports.blocks, named, world, over=job.over, blamed=_root_cause_ranks(job))),
         "rows": rank_rows(job, reports, 0, _FEW_RANKS) if ranks["count"] <= _FEW_RANKS else [],
         "now_s": round(now, 3),

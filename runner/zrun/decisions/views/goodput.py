@@ -7,6 +7,7 @@ from zrun.core.states import FaultClass
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
 from zrun.decisions.transitions import Stage
 from zrun.decisions.views.incidents import is_unresolved
+from zrun.decisions.views.save_time import NO_SAVES, SaveSeconds
 from zrun.decisions.views.standstill import ADVANCING, EVERY_S, Span, Standstill
 
 _CAUSE: Final = {
@@ -26,40 +27,43 @@ _OVER: Final = "over"
 """Time between the job's end and a later resume."""
 
 
-def goodput(job: Job, now: float, completed: int, standstill: Standstill = ADVANCING) -> float | None:
+def goodput(
+    job: Job, now: float, completed: int, standstill: Standstill = ADVANCING, saves: SaveSeconds = NO_SAVES
+) -> float | None:
     """Return the productive fraction of the time since submission, or None before the first step.
 
-    An attempt's time counts from its first step, excluding hangs and standstills, in proportion to the steps that were
-    not lost. `completed` is the latest attempt's last completed step, according to its ranks.
+    An attempt's time counts from its first step, excluding saves, hangs and standstills, in proportion to the steps
+    that were not lost. `completed` is the latest attempt's last completed step, according to its ranks.
     """
     end = job.ended_at if job.ended_at is not None else now
     whole = end - job.submitted_at
     if whole <= 0 or not any(map(_has_steps, job.attempts)):
         return None
-    trained = _in_stages(job, end)["train"] - _total_hung_s(job, end, standstill)
-    productive = min(trained, _total_productive_s(job, end, completed, standstill))
+    trained = _in_stages(job, end)["train"] - _total_hung_s(job, end, standstill) - _total_saving_s(job, saves)
+    productive = min(trained, _total_productive_s(job, end, completed, standstill, saves))
     return round(min(1.0, max(0.0, productive / whole)), 4)
 
 
 def time_by_cause(
-    job: Job, now: float, completed: int, saving_s: float = 0.0, standstill: Standstill = ADVANCING
+    job: Job, now: float, completed: int, standstill: Standstill = ADVANCING, saves: SaveSeconds = NO_SAVES
 ) -> dict[str, float]:
     """Split all seconds since submission by cause.
 
     The causes are queue, setup, start, train, again (repeated steps), save, hang (from the last progress until the hang
-    was acted on), unseen (running without a step that zrun saw), suspended, down, stop and over. `saving_s` is the time
-    for which saves blocked training.
-    Saves count as part of their steps, so `goodput` is the share of train and save together.
+    was acted on), unseen (running without a step that zrun saw), suspended, down, stop and over.
+    `goodput` is the share of train.
     """
     end = job.ended_at if job.ended_at is not None else now
     spent = _in_stages(job, end)
     hung = _total_hung_s(job, end, standstill)
     unseen = _unseen_s(job, end)
+    saving = _total_saving_s(job, saves)
+    productive = _total_productive_s(job, end, completed, standstill, saves)
     for cause, seconds in (
         ("hang", hung),
         ("unseen", unseen),
-        ("again", spent["train"] - hung - unseen - _total_productive_s(job, end, completed, standstill)),
-        ("save", saving_s),
+        ("save", saving),
+        ("again", spent["train"] - hung - unseen - saving - productive),
     ):
         spent[cause] = min(spent["train"], max(0.0, seconds))
         spent["train"] -= spent[cause]
@@ -110,6 +114,10 @@ def _total_hung_s(job: Job, end: float, standstill: Standstill) -> float:
     return sum(hung.values())
 
 
+def _total_saving_s(job: Job, saves: SaveSeconds) -> float:
+    return sum(saves.get(attempt.number, 0.0) for attempt in job.attempts)
+
+
 def _has_steps(attempt: AttemptRecord) -> bool:
     return attempt.started_at is not None and bool(attempt.first_step or attempt.completed)
 
@@ -122,25 +130,25 @@ def _unseen_s(job: Job, end: float) -> float:
     )
 
 
-def _total_productive_s(job: Job, end: float, completed: int, standstill: Standstill) -> float:
+def _total_productive_s(job: Job, end: float, completed: int, standstill: Standstill, saves: SaveSeconds) -> float:
     hung = _hung_by_attempt(job, end)
     for attempt, span in _standstills(job, standstill):
         until = end if attempt.ended_at is None else attempt.ended_at
         hung[attempt.number] = max(hung.get(attempt.number, 0.0), until - span.since)
     productive = (
-        _productive_s(job.attempts, at, end, completed, hung.get(one.number, 0.0))
+        _productive_s(job.attempts, at, end, completed, hung.get(one.number, 0.0) + saves.get(one.number, 0.0))
         for at, one in enumerate(job.attempts)
     )
     return sum(productive)
 
 
-def _productive_s(attempts: Sequence[AttemptRecord], index: int, end: float, completed: int, hung_s: float) -> float:
+def _productive_s(attempts: Sequence[AttemptRecord], index: int, end: float, completed: int, idle_s: float) -> float:
     attempt = attempts[index]
     if attempt.started_at is None or not _has_steps(attempt):
         return 0.0
     last = index == len(attempts) - 1
     reached = max(attempt.completed, completed if last else 0)
-    seconds = max(0.0, (attempt.ended_at if attempt.ended_at is not None else end) - attempt.started_at - hung_s)
+    seconds = max(0.0, (attempt.ended_at if attempt.ended_at is not None else end) - attempt.started_at - idle_s)
     first = (attempt.first_step or 1) - 1
     done = reached - first
     if last or done <= 0:

@@ -9,7 +9,7 @@ from zrun.core.states import JobState
 from zrun.core.strings.formatting import format_duration
 from zrun.decisions.job.recovery.resume_point import ResumePoint, find_resume_point, name_step
 from zrun.decisions.job.state import Job
-from zrun.decisions.views.schema import ResumePointStatus
+from zrun.decisions.views.schema import FallbackStatus, ResumePointStatus
 
 _OBSTACLES: Final = {
     Obstacle.NOT_SAVED_YET: "because zrun has not saved this training yet",
@@ -25,11 +25,12 @@ _TRAINS: Final = {JobState.RUNNING, JobState.STOPPING}
 
 
 def resume_point_view(
-    job: Job, snapshot_step: int | None = None, missing_mirrors: Iterable[str] = ()
+    job: Job, snapshot_step: int | None = None, missing_mirrors: Iterable[str] = (), mirrored_step: int = 0
 ) -> ResumePointStatus | None:
     """Describe where the job would continue. Pass `snapshot_step` if the ranks' reports are at hand.
 
     `missing_mirrors` has each node's report of its mirror, which is empty if all is well.
+    `mirrored_step` is the newest step of which every node holds its neighbour's snapshot, or 0.
     Returns None after a success, and while a live job is between two attempts: nobody reports its snapshots then.
     """
     current = job.current
@@ -57,8 +58,10 @@ def resume_point_view(
         missing_mirror = next(filter(None, missing_mirrors), None)
     elif point.tier == "memory" and _has_other_nodes(job):
         missing_mirror = "nothing has been mirrored since the job's nodes changed"
-    if missing_mirror and (fallback := find_resume_point(job)) is not None:
-        text += f"; {missing_mirror}, so the loss of a node may make the job {describe_point(fallback)}"
+
+    after_node_loss = None
+    if is_live and current is not None and len(current.nodes) > 1:
+        after_node_loss = _fallback_view(job, min(mirrored_step, snapshot_step or 0) or None)
 
     is_saving = current is not None and current.protection is not None and current.protection.saver == "zrun"
     return {
@@ -73,8 +76,22 @@ def resume_point_view(
         "zrun_saves": is_saving,
         "missing_mirror": missing_mirror,
         "reread_s": reread_s,
+        "after_node_loss": after_node_loss,
+        "after_allocation_loss": _fallback_view(job, None) if is_live else None,
         "text": text,
     }
+
+
+def _fallback_view(job: Job, snapshot_step: int | None) -> FallbackStatus | None:
+    """Describe where the job would continue if only this snapshot were left, or none."""
+    point = find_resume_point(job, snapshot_step)
+    if point is None:
+        return None
+
+    text = describe_point(point)
+    if point.obstacle is Obstacle.NOT_SAVED_YET:
+        text = "start over from step 1, because there is no checkpoint yet"
+    return {"source": point.source.value, "step": point.step, "tier": point.tier or None, "text": text}
 
 
 def _has_other_nodes(job: Job) -> bool:

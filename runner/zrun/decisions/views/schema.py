@@ -330,6 +330,15 @@ class SavedStatus(TypedDict):
     use: NotRequired[str]
 
 
+class FallbackStatus(TypedDict):
+    """Where the job would continue after a fault that also takes host memory. The keys are those of a resume point."""
+
+    source: str
+    step: int
+    tier: str | None
+    text: str
+
+
 class ResumePointStatus(TypedDict):
     """Where the job would continue if it failed now, after `step` steps. A restart may do better, but not worse.
 
@@ -339,6 +348,8 @@ class ResumePointStatus(TypedDict):
     `missing_mirror` says why the snapshots would not survive the loss of a node.
     `reread_s` estimates for how long the resume would read data again.
     `text` completes the sentence "The job would".
+    All that holds for a rank's fault. A live job also has `after_allocation_loss`, for the loss of all its nodes, and
+    on several nodes `after_node_loss`, for the loss of any one.
     """
 
     source: str
@@ -352,6 +363,8 @@ class ResumePointStatus(TypedDict):
     zrun_saves: bool
     missing_mirror: NotRequired[str | None]
     reread_s: NotRequired[int]
+    after_node_loss: NotRequired[FallbackStatus | None]
+    after_allocation_loss: NotRequired[FallbackStatus | None]
     text: str
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import asdict
 
 from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition, name_collective
 from zrun.core.ipc.rows import RankRow, RowFlag
-from zrun.core.ipc.time_account import Account, mean_account
+from zrun.core.ipc.time_account import Account, job_account
 from zrun.core.resume_advice import OBSERVED, for_torchrun_form, repeat_command, same_command
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.core.states import JobState, exit_code_of
@@ -31,6 +31,7 @@ from zrun.decisions.views.goodput import goodput
 from zrun.decisions.views.incidents import WallClock, hung_ranks, incident_detail, no_wall_clock, truncate_strings
 from zrun.decisions.views.losses import bad_losses_view
 from zrun.decisions.views.resuming import describe_point, resume_point_view
+from zrun.decisions.views.save_time import NO_SAVES, SaveSeconds
 from zrun.decisions.views.schema import (
     AttemptStatus,
     CheckpointStatus,
@@ -138,6 +139,7 @@ class LiveNode:
     accounts: Mapping[int, Account] = field(default_factory=dict)
     """The time accounts of the newest attempt, by rank."""
     missing_mirror: str = ""
+    mirrored_step: int = 0
 
 
 Nodes = Mapping[str, LiveNode]
@@ -152,6 +154,7 @@ def job_view(
     submitted_unix: float | None = None,
     past: ViewCache | None = None,
     standstill: Standstill = ADVANCING,
+    saves: SaveSeconds = NO_SAVES,
 ) -> JobStatus:
     """Return the status object at machine time `now`. Timestamps are null without `submitted_unix`."""
     warnings = [text for node in nodes.values() for text in node.warnings]
@@ -160,7 +163,7 @@ def job_view(
     if job.start_check is not None and job.start_check.warning:
         warnings.append(job.start_check.warning)
     return {
-        **_outline(job, now, nodes, wall_times(job, submitted_unix), past or ViewCache(), standstill),
+        **_outline(job, now, nodes, wall_times(job, submitted_unix), past or ViewCache(), standstill, saves),
         **overdue_view(job, now, standstill),
         "metrics": next((dict(n.metrics) for n in nodes.values() if n.metrics), {}),
         "warnings": warnings,
@@ -199,22 +202,29 @@ def verdict_view(
     submitted_unix: float | None = None,
     past: ViewCache | None = None,
     standstill: Standstill = ADVANCING,
+    saves: SaveSeconds = NO_SAVES,
 ) -> JobVerdict:
     """Return the contents of verdict.json, which change only with the job's state.
 
     Pass `nodes` only for a finished job, since a running job's rows change constantly.
     """
     reports = {name: replace(node, heard_s=0.0) for name, node in (nodes or {}).items()}
-    view = _outline(job, None, reports, wall_times(job, submitted_unix), past or ViewCache(), standstill)
+    view = _outline(job, None, reports, wall_times(job, submitted_unix), past or ViewCache(), standstill, saves)
     return {**view, "nodes": [{**node, "heard_s": None} for node in view["nodes"]]}
 
 
 def _outline(
-    job: Job, now: float | None, nodes: Nodes, wall_clock: WallClock, past: ViewCache, standstill: Standstill
+    job: Job,
+    now: float | None,
+    nodes: Nodes,
+    wall_clock: WallClock,
+    past: ViewCache,
+    standstill: Standstill,
+    saves: SaveSeconds,
 ) -> JobVerdict:
     """Return the keys that the status and the verdict share. Without `now`, only journaled progress counts."""
     rows = _rows(nodes)
-    accounts = [account for node in nodes.values() for account in node.accounts.values()]
+    accounts = {rank: account for node in nodes.values() for rank, account in node.accounts.items()}
     latest, until = ([], job.ended_at) if now is None else (rows, now)
     return {
         "job": job.job,
@@ -226,7 +236,7 @@ def _outline(
         "step": _step(job, latest),
         "total_steps": max((n.total_steps for n in nodes.values()), default=0) or None,
         "step_s": _seconds(max((row.step_s for row in rows), default=0.0), 6) or None,  # the slowest rank's last step
-        "goodput": None if until is None else goodput(job, until, _completed(latest), standstill),
+        "goodput": None if until is None else goodput(job, until, _completed(latest), standstill, saves),
         "nodes": _nodes(job, nodes, standstill.limit_s),
         "incident": fatal_incident(job),
         "hint": next_step(job),
@@ -236,7 +246,10 @@ def _outline(
         "script_checkpoint": script_checkpoint(job),
         "saved": saved_view(job),
         "resume_point": resume_point_view(
-            job, None if now is None else common_snapshot_step(_copies(job, nodes)), _missing_mirrors(job, nodes)
+            job,
+            None if now is None else common_snapshot_step(_copies(job, nodes)),
+            _missing_mirrors(job, nodes),
+            _mirrored_step(job, nodes),
         ),
         "save_failures": truncate_strings(job.save_failures[-_SAVE_FAILURES:]),
         "restarts": restarts_view(job),
@@ -245,7 +258,7 @@ def _outline(
         "resume_risks": risks_view(job),
         "bad_losses": bad_losses_view(job),
         "findings": findings_view(job),
-        "time": time_view(mean_account(accounts)) if accounts else None,
+        "time": time_view(job_account(accounts)) if accounts else None,
         "skipped_data": {entry: data for entry, data in job.skipped_data.items() if entry in job.quarantined},
         "skipped_on_request": list(job.skipped_batches),
         "appended_twice": appended_twice(job),
@@ -377,6 +390,11 @@ def _copies(job: Job, nodes: Nodes) -> list[tuple[int, int] | None]:
 def _missing_mirrors(job: Job, nodes: Nodes) -> list[str]:
     members = job.current.nodes if job.current is not None else ()
     return [nodes[name].missing_mirror for name in members if name in nodes]
+
+
+def _mirrored_step(job: Job, nodes: Nodes) -> int:
+    members = job.current.nodes if job.current is not None else ()
+    return min((nodes[name].mirrored_step if name in nodes else 0 for name in members), default=0)
 
 
 def _nodes(job: Job, nodes: Nodes, limit_s: float) -> list[NodeStatus]:

@@ -10,7 +10,7 @@ from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
 from zrun.cli.output.console import format_duration, table
 from zrun.cli.output.progress import format_progress
-from zrun.cli.output.resume_notice import describe_resume_point
+from zrun.cli.output.resume_notice import describe_losses, describe_resume_point
 from zrun.cli.output.slowness import finding_lines, format_time, format_waits
 from zrun.cli.output.verdict import format_attempts, format_way_back, headline, risk_lines
 from zrun.client.disk_use import without_deleted
@@ -136,7 +136,8 @@ def _resume_point(found: StatusView) -> list[str]:
         subject = "the job would"
     elif not found["live"]:  # verdict.json knows nothing of snapshots
         subject = "if it lost its memory now, the job would"
-    return [console.one_line(describe_resume_point(point, subject), 2 * _LONGEST)]
+    texts = [describe_resume_point(point, subject), *describe_losses(point)]
+    return [console.one_line(text, 2 * _LONGEST) for text in texts]
 
 
 def _newest_checkpoint(found: StatusView) -> list[str]:

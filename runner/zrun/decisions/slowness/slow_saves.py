@@ -1,0 +1,65 @@
+"""Finds that saves block a job's training for much of its time."""
+
+from typing import Final
+
+from zrun.core.ipc.time_account import Account, Part
+from zrun.wire.findings import Finding
+from zrun.wire.report import Protection
+
+CODE: Final = "slow-saves"
+MIN_SHARE: Final = 0.05
+MIN_TOTAL_S: Final = 20.0
+_UNLIKE: Final = 3.0
+"""A save that takes this many times as long as another is of a different kind."""
+_WITHDRAWN: Final = Finding("slow", CODE, "", over=True)
+
+
+class SlowSaveDetector:
+    """Measures whole cycles, from the end of the first long save to the end of a later one.
+
+    A reading counts only once the training has gone on. So neither a single save nor the one at a job's end is
+    reported. The share must also hold for the whole attempt, because two saves may be close together by chance.
+    The finding is withdrawn once the attempt's share is below half the threshold.
+    """
+
+    def __init__(self) -> None:
+        self._last: Account | None = None
+        self._origin: Account | None = None
+        """The reading after the first long save, which took `_first_save_s`."""
+        self._first_save_s = 0.0
+
+    def look(self, account: Account, protection: Protection | None) -> list[Finding]:
+        """Take the account of the rank that saves longest, and return the finding or its withdrawal."""
+        self._last = self._last or account
+        latest = account.since(self._last)
+        if latest.steps < 1:
+            return []
+        self._last = account
+
+        if latest.parts_s[Part.SAVE] > _UNLIKE * self._first_save_s:
+            self._origin = account
+            self._first_save_s = latest.parts_s[Part.SAVE]
+        if account.share(Part.SAVE) < MIN_SHARE / 2:
+            return [_WITHDRAWN]
+        if self._origin is None or latest.share(Part.SAVE) < MIN_SHARE or account.total_s < MIN_TOTAL_S:
+            return []
+
+        cycles = account.since(self._origin)
+        share = min(cycles.share(Part.SAVE), account.share(Part.SAVE))
+        has_recurred = _UNLIKE * cycles.parts_s[Part.SAVE] >= self._first_save_s
+        if share < MIN_SHARE or not has_recurred:
+            return []
+
+        text = f"saves block the training {share:.0%} of the time"
+        evidence = {"share": round(share, 3), "step": round(account.steps)}
+        return [Finding("slow", CODE, text, hint=_hint(protection or Protection()), evidence=evidence)]
+
+
+def _hint(protection: Protection) -> str:
+    if protection.saver != "zrun":
+        return "save less often, to faster storage, or in the background (torch.distributed.checkpoint.async_save)"
+
+    remedy = "have the script save less often"
+    if protection.loop == "framework":
+        remedy += " (Trainer's save_steps, Lightning's ModelCheckpoint)"
+    return f"{remedy}, and leave the rest to zrun, which saves in the background (checkpoint.every=auto)"
