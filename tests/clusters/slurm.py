@@ -62,6 +62,7 @@ class Slurm:
     home: Path
     kill_wait_s: int = 60
     dead_after_s: int = 30
+    nodes: tuple[str, ...] = NODES
     daemons: dict[str, "subprocess.Popen[bytes]"] = field(default_factory=dict)
 
     @property
@@ -73,10 +74,10 @@ class Slurm:
         self.home.mkdir(parents=True, exist_ok=True)
         self.home.chmod(0o755)  # munged refuses a socket in a folder that others may not enter
         host = socket.gethostname().partition(".")[0]
-        ports = free_ports(len(NODES) + 1)
+        ports = free_ports(len(self.nodes) + 1)
         nodes = "\n".join(
             f"NodeName={name} NodeHostname={host} NodeAddr=127.0.0.1 Port={port} CPUs=4 RealMemory=2000 Gres=gpu:3"
-            for name, port in zip(NODES, ports[1:], strict=True)
+            for name, port in zip(self.nodes, ports[1:], strict=True)
         )
         text = CONF.format(
             host=host,
@@ -109,7 +110,7 @@ class Slurm:
         )
         self.until("munge", (self.home / "munge.socket").exists)
         self._run("slurmctld", "slurmctld", "-D", "-i")
-        for node in NODES:
+        for node in self.nodes:
             self.start_node(node)
         self.until("all nodes idle", lambda: set(self.command("sinfo", "-h", "-o", "%T").split()) == {"idle"})
 

@@ -1,0 +1,77 @@
+"""The job of scale_model.py: Trainer with FSDP2 in bf16 and sharded saves, whose steps mostly sleep.
+
+Each rank appends to marks.jsonl when a step begins (`begin`) and ends (`step`), and after a save of Trainer (`saved`).
+"""
+
+import argparse
+import json
+import os
+import time
+from pathlib import Path
+
+import torch
+from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments, set_seed
+
+MARKS = Path("marks.jsonl")
+OUTPUT = "storage/trainer"
+
+parser = argparse.ArgumentParser(description=__doc__)
+parser.add_argument("--steps", type=int, required=True)
+parser.add_argument("--step-seconds", type=float, required=True)
+parser.add_argument("--save-steps", type=int, required=True)
+parser.add_argument("--first-save", type=int, help="by default after --save-steps")
+parser.add_argument("--resume", action="store_true", help="continue from Trainer's newest complete save")
+options = parser.parse_args()
+
+
+def mark(name: str, step: int, **fields: float) -> None:
+    place = {"pid": os.getpid(), "rank": int(os.environ["RANK"]), "node": Path("node/name").read_text().strip()}
+    with MARKS.open("a") as file:
+        file.write(json.dumps({"mark": name, "step": step, "t": time.time(), **place, **fields}) + "\n")
+
+
+def newest_save() -> str | None:
+    """Trainer itself would also choose a folder whose write was interrupted."""
+    steps = [line["step"] for line in map(json.loads, MARKS.read_text().splitlines()) if line["mark"] == "saved"]
+    return f"{OUTPUT}/checkpoint-{max(steps)}" if steps else None
+
+
+class Pace(TrainerCallback):
+    """Sleeps away what the computation leaves of a step. Whatever happens between two steps adds to the time."""
+
+    def on_step_begin(self, _args, state, _control, **_):
+        self.deadline = time.monotonic() + options.step_seconds
+        mark("begin", state.global_step + 1)
+
+    def on_step_end(self, _args, state, control, model, **_):
+        checksum = sum(weight.detach().to_local().cpu().double().sum().item() for weight in model.parameters())
+        time.sleep(max(0.0, self.deadline - time.monotonic()))
+        mark("step", state.global_step, checksum=checksum)
+
+        if options.first_save:
+            control.should_save = (state.global_step - options.first_save) % options.save_steps == 0
+
+    def on_save(self, _args, state, _control, **_):
+        torch.distributed.barrier()
+        mark("saved", state.global_step)
+
+
+arguments = TrainingArguments(
+    OUTPUT,
+    max_steps=options.steps,
+    save_steps=options.save_steps,
+    bf16=True,
+    per_device_train_batch_size=1,
+    dataloader_num_workers=1,
+    disable_tqdm=True,
+    report_to="none",
+    fsdp=True,
+    fsdp_config={"version": 2, "state_dict_type": "SHARDED_STATE_DICT"},
+)
+set_seed(0)
+config = LlamaConfig(vocab_size=768, hidden_size=192, intermediate_size=768, num_hidden_layers=1, num_attention_heads=3)
+samples = [{"input_ids": tokens, "labels": tokens} for tokens in torch.randint(config.vocab_size, (10_000, 4)).tolist()]
+
+trainer = Trainer(LlamaForCausalLM(config), arguments, train_dataset=samples, callbacks=[Pace()])
+trainer.train(resume_from_checkpoint=newest_save() if options.resume else None)
+trainer.accelerator.end_training()
