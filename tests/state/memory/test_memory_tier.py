@@ -21,6 +21,7 @@ from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.disk import save
 from zrun.state.saves.saving import CheckpointManager
+from zrun.state.snapshot.files import Node
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import Slot
 from zrun.state.tensors.staging import StagingBuffers
@@ -220,6 +221,14 @@ def test_snapshots_never_overwrite_what_a_slow_save_is_reading(train, monkeypatc
     train(memory_every=every, save_every_steps=6, in_step=lambda step: step == 11 and released.set())
     assert [step for step in taken if 6 < step < 11] == snapshots
     assert saved_weight(tmp_path, 6) == 6
+
+
+@pytest.mark.parametrize(("nodes", "is_saved"), [(1, False), (2, True)])
+def test_with_mirrors_a_checkpoint_that_is_nearly_due_uses_the_snapshot(train, monkeypatch, tmp_path, nodes, is_saved):
+    monkeypatch.setattr("zrun.state.memory.memory_tier.this_node", lambda _: Node(0, nodes, range(1)))
+    monkeypatch.setattr("zrun.restart.saves.save_interval.SaveClock.left_s", lambda _: 50)
+    train(memory_every="auto", save_every_auto=True, save_every_steps=None, total=3, keep_last=9)
+    assert (tmp_path / "checkpoints" / "step-000001").exists() == is_saved
 
 
 def test_training_does_not_wait_for_a_large_initial_checkpoint(train, monkeypatch, tmp_path):

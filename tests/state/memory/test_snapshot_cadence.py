@@ -86,6 +86,17 @@ def test_only_a_checkpoint_copies_into_a_slot_that_is_being_pinned():
     assert [MemoryCadence("auto").allows(9, measured, occasion) for occasion in Occasion] == [False, False, True]
 
 
+def test_the_slow_copy_of_such_a_checkpoint_leaves_no_debt():
+    def slot_at(step):
+        return SlotState.PINNING if 1 < step < 120 else SlotState.READY
+
+    costs = chain([4.0, 4.0], repeat(0.3))
+    options = {"slot_at": slot_at, "occasions": {20: Occasion.NEEDED}, "node_bytes": 50e9}
+    taken = schedule(MemoryCadence("auto"), range(1000), costs, step_s=1, **options)
+    assert taken[:2] == [1, 20]
+    assert taken[2] <= 130
+
+
 @pytest.mark.parametrize(("steps_left", "pays"), [(10, False), (100, True), (0, True)])
 def test_a_training_that_ends_soon_pins_nothing(steps_left, pays):
     cadence = MemoryCadence("auto")

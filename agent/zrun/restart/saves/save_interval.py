@@ -10,6 +10,7 @@ LONGEST_S: Final = 1500.0
 RISK_LIMIT_S: Final = 1800.0
 _BACKGROUND_FACTOR: Final = 10
 _BLOCKING_FACTOR: Final = 100
+_LEAD_SHARE: Final = 0.2
 _SAMPLES: Final = 5
 
 
@@ -109,6 +110,10 @@ class SaveClock:
 
         inherited_s = self._inherited_steps * min(self._durations, default=0.0)
         return self._saved_at + interval_s - inherited_s - self._clock()
+
+    def is_due(self, lead_s: float) -> bool:
+        """Return whether an automatic checkpoint is due within `lead_s`, or a fifth of its interval if that is less."""
+        return self.left_s() <= min(lead_s, _LEAD_SHARE * self._auto_s)
 
     def warning(self, every_steps: int | None, total_steps: int | None) -> str | None:
         """Return a warning, once, if more than RISK_LIMIT_S of training is or will be unsaved."""

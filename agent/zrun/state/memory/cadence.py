@@ -98,6 +98,8 @@ class MemoryCadence:
        later ones. If it was expensive, the second comes a minute later, and measures the cost again.
     3. Any other waits until the balance covers it, so a cost that was higher than expected is made up for.
 
+    A checkpoint cannot wait for the pinning. Its slow copy is then treated as a first one.
+
     Each training has its own account. A script with many short ones would spend the opening balance again and again, so
     later ones begin without periodic snapshots.
 
@@ -116,17 +118,31 @@ class MemoryCadence:
         """The training time of the first try after a step."""
         self._taken_s = 0.0
         """The training time of the newest snapshot."""
+        self._taken_step: int | None = None
+        self._gap_s = math.inf
+        """The time between the newest two."""
         self._free_s: float | None = None
-        """What was spent until the first snapshot was complete. None until then."""
+        """What was spent outside the budget. None until the first snapshot is complete."""
+        self._free_from_s: float | None = 0.0
+        """While such a snapshot is under way, what was spent before it."""
         self._has_charged = False
         self._follows_costly_first = False
 
     def due(self, step: int, *, checkpoint: bool = False) -> bool:
         """`checkpoint`: the step is also saved to disk. The save is written from its snapshot, and so needs no copy.
 
-        That snapshot does not wait for the previous one to be mirrored: it uses the other slot, and the disk is newer.
+        That snapshot does not wait for the previous one to be mirrored; see `checkpoint_lead_s`.
         """
         return step >= (self._earliest if checkpoint and self._every == "auto" else self.next_at)
+
+    def checkpoint_lead_s(self, step: int) -> float:
+        """Return how much earlier than it is due a checkpoint should come, to be written from the snapshot of `step`.
+
+        A snapshot of its own could overwrite the only one that is mirrored, long before the checkpoint is on disk.
+        """
+        if self._nodes == 1 or self._every != "auto" or step != self._taken_step:
+            return 0.0
+        return self._gap_s
 
     def allows(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
         """Whether the mirrors, the slot and the account allow a snapshot of `step`. If not, schedule the next try."""
@@ -151,8 +167,9 @@ class MemoryCadence:
         """Note when the training began, and what its first snapshot cost. `allows` does this too."""
         if self._began_s is None and step > self._resumed:
             self._began_s = measured.trained_s
-        if self._free_s is None and measured.cost_s is not None:
-            self._free_s = measured.spent_s
+        if self._free_from_s is not None and measured.cost_s is not None:
+            self._free_s = (self._free_s or 0.0) + measured.spent_s - self._free_from_s
+            self._free_from_s = None
             self._follows_costly_first = measured.cost_s > _COSTLY_S and measured.node_bytes > _COSTLY_BYTES
 
     def is_first_late(self, step: int, measured: Measurements, limit_s: float) -> bool:
@@ -192,8 +209,14 @@ class MemoryCadence:
     def taken(self, step: int, measured: Measurements) -> None:
         """Schedule the snapshot that follows the one of `step`."""
         self._delay = 1
+        if self._taken_step is not None:
+            self._gap_s = measured.trained_s - self._taken_s
+        self._taken_step = step
         self._taken_s = measured.trained_s
         self._has_charged = self._free_s is not None
+        if self._has_charged and measured.slot is SlotState.PINNING:
+            self._free_from_s = measured.spent_s
+
         self.next_at = self._earliest = step + 1
         if self._every.isdigit():
             self.next_at = step + int(self._every) - step % int(self._every)

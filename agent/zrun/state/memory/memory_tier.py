@@ -89,6 +89,9 @@ class NoMemoryTier:
 
     needs_step = is_due
 
+    def checkpoint_lead_s(self, _step: int) -> float:
+        return 0.0
+
     def step_done(self, *_: object, **__: object) -> None: ...
 
     before_step = snapshot_now = supersede = leave = finish = step_done
@@ -168,6 +171,10 @@ class MemoryTier:
     def needs_step(self, step: int) -> bool:
         """Return whether `step_done` has anything to do. If not, the caller may skip it."""
         return self.is_due(step) or self._overlap.is_on
+
+    def checkpoint_lead_s(self, step: int) -> float:
+        """See MemoryCadence. Equal on all ranks."""
+        return self._cadence.checkpoint_lead_s(step)
 
     def snapshot_now(self, progress: Progress, *, accumulating: bool, last: bool) -> None:
         """Take a snapshot after a framework's save or `last` step, unless that cannot be afforded. Collective."""

@@ -323,8 +323,11 @@ class CheckpointManager:
             if self._from_other_run or max(self._consensus.numbers(self._checkpoints.staged_bytes)) <= _AWAITED_BYTES:
                 self._settle()
 
-    def due(self, step: int, find_other_save: Callable[[], OtherSave | None]) -> bool:
-        """Return whether a periodic save is due. Call once at the end of each step, on every rank."""
+    def due(self, step: int, find_other_save: Callable[[], OtherSave | None], lead_s: float) -> bool:
+        """Return whether a periodic save is due. Call once at the end of each step, on every rank.
+
+        An automatic one may come `lead_s` early, which must be equal on all ranks.
+        """
         if self._memory_only:
             return False
         settings = self._settings
@@ -333,17 +336,18 @@ class CheckpointManager:
         self._clock.step_done()
         if settings.save_every_auto:
             is_kept = not self._training.saves_for_framework and EverySteps(settings.keep_every_steps).due(step)
-            return (self._cadence.due(step) and self._is_still_due(find_other_save)) or is_kept
+            may_be_due = self._cadence.due(step) or lead_s > 0
+            return (may_be_due and self._is_still_due(find_other_save, lead_s)) or is_kept
         if warning := self._clock.warning(settings.save_every_steps, self._fingerprint.get("total_steps")):
             self._warn_on_rank_zero(warning)
         return self._cadence.due(step)
 
-    def _is_still_due(self, find_other_save: Callable[[], OtherSave | None]) -> bool:
+    def _is_still_due(self, find_other_save: Callable[[], OtherSave | None], lead_s: float) -> bool:
         """Look for another save only once the time is up, because that reads its files. Collective."""
         with in_phase(self._context, Phase.SAVE):
-            if self._rank == 0 and (other_save := find_other_save()) is not None:
+            if self._rank == 0 and self._clock.is_due(lead_s) and (other_save := find_other_save()) is not None:
                 self._clock.other_saved(other_save)
-            return bool(self._consensus.broadcast_from_rank_zero(self._clock.left_s() <= 0))
+            return bool(self._consensus.broadcast_from_rank_zero(self._clock.is_due(lead_s)))
 
     def skip(self) -> None:
         """The periodic save that is due will not be made."""

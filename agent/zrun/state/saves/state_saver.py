@@ -251,7 +251,8 @@ class StateSaver(Saver):
         """Advance both schedules, and return whether one of them has a save that the policy wants."""
         if self._asked_at == self._position.step:
             return False
-        by_step_or_time = self.checkpoints.due(self._position.step, self.policy.find_other_save)
+        lead_s = self._memory.checkpoint_lead_s(self._position.step)
+        by_step_or_time = self.checkpoints.due(self._position.step, self.policy.find_other_save, lead_s)
         by_epoch = self._every_epochs.due()
         if not (by_step_or_time or by_epoch):
             return False
