@@ -1,7 +1,11 @@
-"""Replays a production fault trace through the real job machine, and compares goodput with torchrun and a requeue.
+"""Simulates large jobs under faults through zrun's real schedules, and compares their goodput with torchrun's.
 
+    python -m benchmarks.fault_trace [--weeks 10] [--copy-ms-per-gb 47.5]
     python -m benchmarks.fault_trace fault_trace.json [--nodes 400 2048] [--spares 0.09] [--unknown lost|hang]
                                                       [--days N] [--set restart=30 ...]
+
+The first form runs the three jobs of week.py. The second replays a production fault trace through the real job
+machine. Both take their snapshots, mirrors and checkpoints from schedules.py.
 
 The trace is fault_trace.json of github.com/stepfun-ai/InfiniteHBD-Trace (Shou et al., SIGCOMM 2025, Apache-2.0):
 348 days of 400 GPU servers, with its authors' labels. A larger cluster consists of time-shifted copies of those
@@ -23,6 +27,9 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 
+from benchmarks import week
+from benchmarks.schedules import Attempt, Copies, Workload
+
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ids import JobId
 from zrun.decisions import events as e
@@ -38,6 +45,7 @@ from zrun.wire.report import Doing
 
 DAY_S = 86400.0
 TRACE_SERVERS = 400
+NODE_BYTES = 8 * 2.6e9
 JOB_DAYS = 14
 """The cluster runs jobs of this length back to back."""
 DURATIONS = {
@@ -49,8 +57,8 @@ DURATIONS = {
     "imports": (20.0, "assumed", "starting Python, where no standby is ready"),
     "all_reduce": (5.0, "assumed", "a healthy pair sets up NCCL and passes the node check"),
     "copy": (0.13, "assumed", "training blocks for a snapshot or an asynchronous checkpoint (2.6 GB at 20 GB/s)"),
-    "snapshot_every": (60.0, "assumed", "between mirrored snapshots, set with checkpoint.memory_every"),
-    "checkpoint_every": (600.0, "assumed", "between disk checkpoints, under both launchers"),
+    "write": (60.0, "assumed", "a checkpoint is written in the background"),
+    "checkpoint_every": (600.0, "assumed", "between torchrun's checkpoints"),
     "requeue": (120.0, "assumed", "the scheduler finds the bad node, without fail, and starts torchrun again"),
     "timeout": (600.0, "torch's default", "NCCL's collective timeout, which ends a hang under torchrun"),
 }
@@ -121,7 +129,10 @@ class ZrunJob:
     def __init__(self, fleet, nodes, seconds, now):
         self.fleet, self.seconds, self.now = fleet, seconds, now
         self.machine, self.numbers = JobMachine(JobId("trace-000000")), count(1)
-        self.job, self.useful_s = self.machine.job, 0.0
+        self.job = self.machine.job
+        self.workload = Workload(nodes, NODE_BYTES, seconds["step"], seconds["copy"], seconds["write"])
+        self.copies = Copies()
+        self.step = 0
         self.spares_checked_at = self.charged_until = now
         self.lost_s = Counter()
         spares = Placement(spares=len(fleet.names) - nodes)
@@ -167,9 +178,6 @@ class ZrunJob:
             elif name in self.job.nodes:
                 self.send(e.NodeSilent(name, self.job.nodes[name].boot))
 
-    def step_after(self, trained_s):
-        return int((self.useful_s + trained_s) / self.seconds["step"])
-
     def run_attempt(self, until):
         attempt, seconds = self.job.current, self.seconds
         self.spares_checked_at = max(self.spares_checked_at, self.now + node_check.ROUNDS * self.round_s)
@@ -180,7 +188,7 @@ class ZrunJob:
             starts = ready if attempt.started_at is None else math.inf
             self.wait_until(min(self.fleet.next_change, until, starts, self.spares_checked_at))
             if attempt.started_at is None and self.now >= ready:
-                self.send(e.AttemptStarted(attempt.number, self.step_after(0) + 1, self.step_after(0)))
+                self.send(e.AttemptStarted(attempt.number, self.step + 1, self.step))
             self.report_idle([name for name in self.fleet.advance(self.now) if not attempt.assignment_of(name)])
             if self.now >= self.spares_checked_at:
                 self.check_spares()
@@ -188,27 +196,29 @@ class ZrunJob:
         self.charge("imports without standbys", ready - seconds["restart"])
         self.charge("restart", ready)
         self.charged_until = self.now
+
+        resumed_step = self.step
+        training = Attempt(self.workload, self.copies)
+        training.train(trained_s)
+        self.step = training.step
+        self.lost_s.update({f"pauses for {cause}": paused_s for cause, paused_s in training.paused_s.items()})
         if not hit:
-            self.useful_s += trained_s
             return
+
         if trained_s:
-            self.send(e.ProgressVerified(attempt.number, self.step_after(trained_s)))
+            self.send(e.ProgressVerified(attempt.number, self.step))
         self.fail_attempt(hit, ready, trained_s)
         ranks = {
             assignment.node_rank for name in (*hit, *self.fleet.broken) if (assignment := attempt.assignment_of(name))
         }
         mirror_lost = any((rank + 1) % len(attempt.assignments) in ranks for rank in ranks)
-        self.useful_s += trained_s
-        self.repeat("repeated since the snapshot", trained_s % seconds["snapshot_every"])
-        if mirror_lost:
-            self.repeat("repeated since the checkpoint", self.useful_s % seconds["checkpoint_every"])
-
-    def repeat(self, cause, seconds):
-        self.useful_s -= seconds
-        self.lost_s[cause] += seconds
+        self.copies = Copies(self.copies.on_disk) if mirror_lost else self.copies.without_node()
+        self.step = self.copies.after_crash()
+        kept_s = (self.step - resumed_step) * seconds["step"]
+        self.lost_s["repeated steps"] += trained_s - training.paused_s.total() - kept_s
 
     def fail_attempt(self, hit, ready, trained_s):
-        attempt, seconds, step = self.job.current, self.seconds, self.step_after(trained_s) + 1
+        attempt, seconds, step = self.job.current, self.seconds, self.step + 1
         lease_over = self.now + self.spec.restart.lease_s
         if raising := [name for name, symptom in hit.items() if symptom == "error"]:
             self.wait_until(self.now + seconds["report"])
@@ -240,7 +250,7 @@ class ZrunJob:
                     timed_out=not trained_s,
                     blind_s=seconds["suspect"],
                     timeout_s=seconds["timeout"],
-                    snapshot_step=self.step_after(trained_s - trained_s % seconds["snapshot_every"]),
+                    snapshot_step=self.copies.after_crash(),
                 )
             )
         while self.job.stage is not Stage.ENDING:
@@ -288,17 +298,13 @@ class ZrunJob:
 
 def replay_zrun(fleet, nodes, seconds, total_s):
     result, now = Result(), 0.0
-    overheads = {
-        "pauses for snapshots": seconds["copy"] / seconds["snapshot_every"],
-        "pauses for checkpoints": seconds["copy"] / seconds["checkpoint_every"],
-    }
     while now < total_s:
         run = ZrunJob(fleet, nodes, seconds, now)
         run.run(min(total_s, now + JOB_DAYS * DAY_S))
         now = run.now
         result.jobs += 1
-        result.useful_s += run.useful_s * (1 - sum(overheads.values()))
-        result.lost_s.update(run.lost_s | Counter({cause: share * run.useful_s for cause, share in overheads.items()}))
+        result.useful_s += run.step * seconds["step"]
+        result.lost_s.update(run.lost_s)
         result.failed += [run.job.reason] if run.job.over else []
         result.incidents.update(incident.fault.value for incident in run.job.incidents)
     return result
@@ -332,13 +338,21 @@ def duration(text):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("trace", type=Path)
+    parser.add_argument("trace", type=Path, nargs="?")
+    parser.add_argument("--weeks", type=int, default=10, help="without a trace")
+    parser.add_argument("--copy-ms-per-gb", type=float, default=1000 * week.COPY_S_PER_GB, help="without a trace")
     parser.add_argument("--nodes", type=int, nargs="+", default=[400, 2048])
     parser.add_argument("--spares", type=float, default=0.09, help="per node; at worst, 35 of 400 servers were down")
     parser.add_argument("--unknown", choices=["lost", "hang"], default="lost", help="the symptom of unlabelled faults")
     parser.add_argument("--days", type=float)
     parser.add_argument("--set", type=duration, nargs="+", default=[], metavar="NAME=SECONDS")
     options = parser.parse_args()
+    if options.trace is None:
+        if options.weeks < 1 or options.copy_ms_per_gb <= 0:
+            parser.error("--weeks and --copy-ms-per-gb must be above 0")
+        week.print_weeks(options.weeks, options.copy_ms_per_gb / 1000)
+        return 0
+
     if min(options.nodes) < 3 or options.spares < 0:
         parser.error("use at least 3 nodes, and no negative number of spares")
     try:
@@ -348,7 +362,9 @@ def main():
     seconds = {name: value for name, (value, _, _) in DURATIONS.items()} | dict(options.set)
     for name, (default, source, meaning) in DURATIONS.items():
         print(f"{name:17}{seconds[name]:6g} s  {source if seconds[name] == default else 'given':17}{meaning}")
-    print("The lease, patience, backoff and node checks are zrun's defaults.")
+    print(
+        "The lease, patience, backoff, node checks and the schedules of snapshots and checkpoints are zrun's defaults."
+    )
     failed = False
     for nodes in options.nodes:
         size = nodes + math.ceil(nodes * options.spares)

@@ -5,6 +5,8 @@
 The state is a model with AdamW, so each layer has four tensors: its weight, two moments and a step count. Both sides
 copy into memory that they have used before. Training waits for the *pause*, in which zrun lists and copies the state.
 A thread then computes the checksums and seals the snapshot.
+
+The first snapshot is measured once, with the time that a thread needs to allocate its slot.
 """
 
 import argparse
@@ -22,6 +24,8 @@ from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
+from zrun.state.memory.cadence import SlotState
+from zrun.state.memory.preparation import SlotPreparation
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import CopyOrigin
 from zrun.watch.native import crc32
@@ -53,6 +57,26 @@ class Copier:
         slots = [f"/proc/{os.getpid()}/fd/{anonymous_file(name)}" for name in SNAPSHOT_SLOTS]
         self._snapshots = Snapshots({0: slots}, CopyOrigin("j", 1, 0, 1, {"seed": 0}), threads=1, resumed=0)
         self._saver = Checkpointer(folder, job="j", name="j", attempt=1, rank=0, world_size=1, seed=0, warn=print)
+
+    def measure_first(self) -> tuple[float, float]:
+        """Return the seconds of the first snapshot's two pauses, and of the allocation between them."""
+        preparation = SlotPreparation(1, print)
+        began = self._pause_clock()
+        slot = self._snapshots.prepare(self._saver.capture(self._state, Progress(0)), ())
+        allocation_began = self._total_clock()
+        preparation.start(slot)
+        preparation.wait_briefly()
+        pause_s = self._pause_clock() - began
+
+        while preparation.state is not SlotState.READY:
+            preparation.wait_briefly()
+        allocation_s = self._total_clock() - allocation_began
+
+        began = self._pause_clock()
+        self._snapshots.take(self._saver.capture(self._state, Progress(0)))
+        pause_s += self._pause_clock() - began
+        self._snapshots.wait()
+        return pause_s, allocation_s
 
     def measure(self, side: str, step: int) -> tuple[float, float]:
         """Return the seconds of the pause, and of all the work."""
@@ -87,9 +111,11 @@ def main() -> None:
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as folder:
         copier = Copier(build_state(options.gigabytes, options.tensors), Path(folder), cpu_time=options.cpu_time)
-        pairs.alternate(len(SNAPSHOT_SLOTS), SIDES, copier.measure)  # allocates the slots
+        first_pause_s, allocation_s = copier.measure_first()
+        pairs.alternate(len(SNAPSHOT_SLOTS), SIDES, copier.measure)  # allocates the other slot
         snapshots, copies = pairs.alternate(options.pairs, SIDES, copier.measure)
 
+    print(f"the first snapshot: pauses of {first_pause_s:.2f} s, and {allocation_s:.2f} s to allocate on a thread")
     pairs.print_heading(options.pairs, SIDES)
     for index, name in enumerate(("the pause, s", "with the checksums, s")):
         pairs.print_row(name, [times[index] for times in snapshots], [times[index] for times in copies])
