@@ -6,6 +6,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from tests import buckets
 from tests.restart.saves.test_save_requests import ask, begin
 from tests.restart.verify.test_verification import start
 from tests.worker.hooked import install
@@ -13,6 +14,7 @@ from tests.worker.hooked import install
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.run_dir import OWN_SAVE_REQUEST
+from zrun.core.storage import moves
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import parse_location
 from zrun.restart.saves.save_adapter import SaveAdapter, StagedSaves
@@ -440,3 +442,71 @@ def test_an_extra_save_in_an_object_store_goes_only_if_nothing_was_added(begin, 
         store.write(folder / "step-7/shards/mine", b"notes")
     train(Remote(), 10, 11)
     assert store.folders(folder) == (["step-10", "step-7"] if has_added else ["step-10"])
+
+
+@pytest.fixture(params=["gcsfuse", "mountpoint"])
+def bucket(request, begin, monkeypatch):
+    attempt = begin(save_every_steps=3)
+    buckets.mount(monkeypatch, OUT, request.param)
+    return attempt
+
+
+def interrupt_the_move(fault, last):
+    """Raise `fault` when one file of the extra save of step 12 has its name."""
+    try_rename = moves.try_rename
+
+    def rename(source, target):
+        if target.parent.name == "step-12" and any(target.parent.iterdir()):
+            raise fault
+        return try_rename(source, target)
+
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr(moves, "try_rename", rename)
+        train(Staged(), 1, last)
+
+
+def test_extra_saves_replace_each_other_in_a_bucket(bucket):
+    train(Staged(), 1, 29)
+    assert (left(), bucket.of(RankEventKind.WARNING, "message")) == ([10, 20, 27], [])
+
+
+def test_a_move_that_fails_in_a_bucket_leaves_no_part(bucket):
+    interrupt_the_move(OSError("the bucket is gone"), 13)
+    assert (left(), bucket.of(RankEventKind.SAVE_FAILED, "step")) == ([10], [12])
+
+
+@pytest.mark.parametrize(
+    ("written", "stays"),
+    [
+        ({}, False),
+        ({"optimizer.pt": "mom"}, False),
+        ({"optimizer.pt": "moments"}, True),
+        ({"optimizer.pt": "mine"}, True),
+        ({"notes.txt": "mine"}, True),
+    ],
+)
+def test_a_restart_removes_the_part_that_a_kill_left_in_a_bucket_and_nothing_else(bucket, begin, written, stays):
+    with pytest.raises(Killed):
+        interrupt_the_move(Killed(), 13)
+    for name, text in written.items():
+        (OUT / "step-12" / name).write_text(text)
+    begin(2)
+    assert (OUT / "step-12").exists() == stays
+    assert not list(OUT.glob(".zrun-unfinished-*"))
+
+
+def test_a_restart_finishes_a_deletion_in_a_bucket(bucket, begin):
+    remove_files = moves.remove_files
+
+    def remove(path):
+        if path == (OUT / "step-3").absolute():
+            (path / "model.pt").unlink()
+            raise Killed
+        remove_files(path)
+
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr(moves, "remove_files", remove)
+        with pytest.raises(Killed):
+            train(Staged(), 1, 7)
+    begin(2)
+    assert left() == [6]

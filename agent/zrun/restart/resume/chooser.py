@@ -15,7 +15,7 @@ from typing import Final
 
 from zrun.core.compat import StrEnum
 from zrun.core.errors import CheckpointError
-from zrun.core.storage import reads
+from zrun.core.storage import moves, reads
 from zrun.formats.checkpoint import seal
 from zrun.formats.checkpoint.seal import Seal
 
@@ -173,7 +173,7 @@ def rename_skipped(chosen: Selection) -> list[str]:
         target = path.with_name(f"unusable-{path.name}.{secrets.token_hex(3)}")
         try:
             beside = seal.seal_path(path)
-            path.rename(target)
+            moves.move(path, target)
             if not target.is_dir():
                 beside.unlink(missing_ok=True)
             messages.append(f"{path.name} was skipped ({item['reason']}) and renamed to {target.name}")

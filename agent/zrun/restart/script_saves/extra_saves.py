@@ -7,17 +7,19 @@ import shutil
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.run_dir import OWN_SAVE_REQUEST
-from zrun.core.storage import reads
+from zrun.core.storage import moves, reads
 from zrun.formats.checkpoint import deletion
 from zrun.formats.checkpoint.deletion import Occasion, SavedState, Successor
 from zrun.formats.script_saves.kept_files import files_of
 from zrun.formats.script_saves.ledger import Entry, Ledger
+from zrun.restart.script_saves import partial_saves
 from zrun.restart.script_saves.file_events import FileEvent
 from zrun.restart.script_saves.inventory import WHOLE, Inventory, describe_difference, take_inventory
 from zrun.watch.rank.context import RankContext
@@ -65,9 +67,18 @@ class ExtraSaves:
     def take_over(self, earlier: list[Entry]) -> None:
         """Learn the extra saves of the earlier attempts, and delete their hidden folders. Call before the script."""
         self._entries = [entry for entry in earlier if entry["event"] == _SAVED]
+        for scratch in {Path(entry["path"]) for entry in earlier if entry["event"] == _SCRATCH}:
+            try:
+                self._clear(scratch)
+            except OSError as error:
+                self.rank.warn(f"zrun could not clear up {scratch}, which an extra save may have left: {error}")
+
+    def _clear(self, scratch: Path) -> None:
+        """Every rank looks for a partial save, because its script may be the first to list the checkpoints."""
+        if path := reads.retry(partial(partial_saves.remove_partial, scratch)):
+            self.rank.say(f"removed {path}: it was saved at zrun's request, and an interruption left only a part of it")
         if leads_node():
-            for path in {entry["path"] for entry in earlier if entry["event"] == _SCRATCH}:
-                shutil.rmtree(path, ignore_errors=True)
+            shutil.rmtree(scratch, ignore_errors=True)
 
     def __contains__(self, path: str | Path) -> bool:
         if not self._entries:
@@ -172,10 +183,7 @@ class ExtraSaves:
         return found
 
     def delete(self, names: list[str], step: int, delete_remote: Callable[[str], object] | None = None) -> None:
-        """Delete those that a save of `step` replaces, and say which went and which stay. A failure is a warning.
-
-        Each vanishes at once, so that a kill leaves no part of it under its name.
-        """
+        """Delete those that a save of `step` replaces, and say which went and which stay. A failure is a warning."""
         for name in names:
             try:
                 with self.untracked():
@@ -215,14 +223,16 @@ class ExtraSaves:
             companion.unlink(missing_ok=True)
 
     def discard(self, path: Path) -> None:
-        """Delete a file or a directory in such a way that it vanishes at once. Raises OSError."""
+        """Delete a file or a directory so that, even after a kill, no attempt finds a part of it. Raises OSError."""
         if path.is_symlink() or not path.is_dir():
             path.unlink()
             return
         trash = self.scratch_in(path.parent, f"deleted-{self.rank.rank}")
         self.note_scratch(trash)
-        path.rename(trash)
-        shutil.rmtree(trash)
+        if not moves.try_rename(path, trash):
+            with partial_saves.changing(path, trash):
+                moves.remove_files(path)
+        moves.remove_files(trash)
 
     def _series_of(self, name: str) -> str:
         return self.training or name.rpartition("/")[0]

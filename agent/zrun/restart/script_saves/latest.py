@@ -10,6 +10,7 @@ from operator import or_
 from pathlib import Path
 from typing import Final
 
+from zrun.core.storage import moves
 from zrun.formats.script_saves import file_types, kept_files
 from zrun.formats.script_saves.file_types import Holds
 from zrun.formats.script_saves.saves import OCCASIONAL, Save, extra_files, missing, pattern
@@ -177,7 +178,7 @@ def set_aside(save: Save, preserved: Path) -> list[Path]:
         places = kept_files.places(preserved, name, path.parent)
         if path.exists() and not any(map(Path.exists, places)):
             with contextlib.suppress(OSError):
-                moved.append(kept_files.keep(path, places, kept_files.move))
+                moved.append(kept_files.keep(path, places, moves.move))
     return moved
 
 

@@ -9,7 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from zrun.core.host.atomic_files import fsync_folder
+from zrun.core.storage import moves
 from zrun.formats.script_saves.kept_files import files_of
+from zrun.restart.script_saves import partial_saves
 from zrun.restart.script_saves.extra_saves import ExtraSaves, leads_node, name_of
 
 
@@ -59,13 +61,19 @@ class Staging:
                 self._take_in_strays()
             _sync(self.path)
             self._extras.record(self.target, step, requested=requested, files=self.path, **facts)
-            self.path.rename(self.target)
+            if not moves.try_rename(self.path, self.target):
+                self._move_files()
             fsync_folder(self.target.parent)
+
+    def _move_files(self) -> None:
+        with partial_saves.changing(self._real_target, self.folder, source=self.path):
+            moves.move_files(self.path, self.target)
+        self._extras.record_follow_up(self.target)  # a bucket may have given the files new times
 
     def _take_in_strays(self) -> None:
         """A subclass of the program may have put files of its own at the checkpoint's usual place."""
         for stray in list(self.target.iterdir()):
-            stray.rename(self.path / stray.name)
+            moves.move(stray, self.path / stray.name)
 
     def publish_own(self, step: int, *, requested: bool) -> bool:
         """Return whether this rank had anything to rename. It only tries, because NFS may show outdated names."""
@@ -86,7 +94,8 @@ class Staging:
         """
         if self._extras.rank.rank == 0 and self.target.is_dir() and self.target not in self._extras:
             with suppress(OSError), self._extras.untracked():
-                aside = self.target.rename(self.target.with_name(f"unusable-{self.target.name}.{secrets.token_hex(3)}"))
+                aside = self.target.with_name(f"unusable-{self.target.name}.{secrets.token_hex(3)}")
+                moves.move(self.target, aside)
                 self._extras.rank.say(f"{self.target} appeared during a save that failed; renamed to {aside.name}")
         self.clean_up()
 

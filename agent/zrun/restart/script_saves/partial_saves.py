@@ -1,0 +1,72 @@
+"""Keeps a part of an extra save from passing for a checkpoint, where its folder cannot be renamed.
+
+Such a save gets its name, and loses it, file by file. For that time, a manifest of its files lies in a hidden folder
+that the ledger names. Whoever finds a manifest there removes the save, if it is a part of those files and nothing else.
+"""
+
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from zrun.core.host.atomic_files import write_json
+from zrun.core.storage import moves, reads
+from zrun.restart.script_saves.inventory import take_inventory
+
+_MANIFEST: Final = ".partial-save.json"
+_COMPARED_BYTES: Final = 1 << 20
+
+
+@contextmanager
+def changing(path: Path, scratch: Path, *, source: Path | None = None) -> Iterator[None]:
+    """Surround the move of a save from `source` to `path`, or without a source its deletion. Raises OSError."""
+    scratch.mkdir(exist_ok=True)
+    manifest = {"path": str(path), "source": str(source or ""), "sizes": _sizes_of(source or path)}
+    write_json(scratch / _MANIFEST, manifest)
+    try:
+        yield
+    except OSError:
+        with suppress(OSError):
+            remove_partial(scratch)
+        raise
+    with suppress(OSError):  # it goes with its folder too
+        (scratch / _MANIFEST).unlink()
+
+
+def remove_partial(scratch: Path) -> Path | None:
+    """Remove the save that an interruption has left incomplete, if any, and return its path. Raises OSError.
+
+    Several ranks may call this at once.
+    """
+    try:
+        manifest = json.loads((scratch / _MANIFEST).read_bytes())
+        path = Path(manifest["path"])
+        if not _is_part(path, manifest["sizes"], manifest["source"]):
+            return None
+    except ValueError:  # the manifest was cut off, so no file has been touched
+        return None
+    except reads.ABSENT:  # there is none, or another rank is removing the save
+        return None
+    moves.remove_files(path)
+    return path
+
+
+def _is_part(path: Path, sizes: dict[str, int], source: str) -> bool:
+    present = _sizes_of(path)
+    if present == sizes or not present.keys() <= sizes.keys():
+        return False
+    differing = [name for name, size in present.items() if size != sizes[name]]
+    return all(source and _is_cut_off_copy(path / name, Path(source, name)) for name in differing)
+
+
+def _is_cut_off_copy(copy: Path, original: Path) -> bool:
+    start = max(0, copy.stat().st_size - _COMPARED_BYTES)
+    with copy.open("rb") as copy_file, original.open("rb") as original_file:
+        copy_file.seek(start)
+        original_file.seek(start)
+        return original_file.read(_COMPARED_BYTES).startswith(copy_file.read())
+
+
+def _sizes_of(save: Path) -> dict[str, int]:
+    return {name: facts[0] for name, facts in take_inventory(save).items() if facts}
