@@ -125,11 +125,12 @@ def _is_over(processes):
 class Job:
     """Its run directory and its output are in `storage`. All else is on the node, where nothing fails."""
 
-    def __init__(self, prepared, folder, loop, ranks=1):
+    def __init__(self, prepared, folder, loop, ranks=1, bucket=""):
         self.server, self.variables = prepared
         self.folder = folder
         self.loop = loop
         self.ranks = ranks
+        self.bucket = bucket
         self.storage = folder / "storage"
         self.checkpoints = self.storage / "run" / "checkpoints"
         self.node = folder / "node"
@@ -178,6 +179,7 @@ class Job:
             "STORAGE_FUNCTION": fault.function,
             "STORAGE_PATH": fault.path,
             "STORAGE_CALL": fault.call,
+            "STORAGE_BUCKET": self.bucket,
             "STORAGE_ROOT": f"{self.storage}/",  # last, because it switches the library on
         }
         if self.ranks > 1:

@@ -3,7 +3,10 @@
    That one is call number STORAGE_CALL of the function STORAGE_FUNCTION on a path that matches STORAGE_PATH.
    STORAGE_FAULT is "eio" (once), "enospc" (also every later operation that takes space) or "kill". Each operation is
    a line of STORAGE_LOG: function, effect, outcome and path. The variables are read at each call, because the rank is
-   forked from a process that has none. */
+   forked from a process that has none.
+
+   STORAGE_BUCKET names a mounted bucket whose refusals apply to the output and the checkpoints: "gcsfuse" renames no
+   folder, and "mountpoint" no file of zrun's checkpoints either. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -121,12 +124,29 @@ WRAP(fopen, 0, *(char *)b == 'r' ? READS : TAKES_SPACE, AT_FDCWD, a)
 WRAP(fopen64, 0, *(char *)b == 'r' ? READS : TAKES_SPACE, AT_FDCWD, a)
 
 /* These are logged under their target. */
-WRAP(rename, -1, TAKES_SPACE, AT_FDCWD, b)
 WRAP(link, -1, TAKES_SPACE, AT_FDCWD, b)
 WRAP(symlink, -1, TAKES_SPACE, AT_FDCWD, b)
 WRAP(renameat, -1, TAKES_SPACE, c, d)
 WRAP(renameat2, -1, TAKES_SPACE, c, d)
 WRAP(linkat, -1, TAKES_SPACE, c, d)
+
+static int refusal_of(const char *source) {
+    const char *bucket = getenv("STORAGE_BUCKET");
+    int is_of_zrun = strstr(source, "/run/checkpoints/") != 0;
+    if (!bucket || !*bucket || !(is_of_zrun || strstr(source, "/out/"))) return 0;
+    if (is_of_zrun && !strcmp(bucket, "mountpoint")) return ENOSYS;
+
+    char inside[PATH_MAX];
+    snprintf(inside, sizeof inside, "%s/.", source);
+    return syscall(SYS_faccessat, AT_FDCWD, inside, F_OK) ? 0 : EMFILE;
+}
+
+int rename(const char *source, const char *target) {
+    int refusal = refusal_of(source);
+    if (refusal) errno = refusal;
+    if (refusal || fails("rename", TAKES_SPACE, AT_FDCWD, target)) return -1;
+    return syscall(SYS_renameat2, AT_FDCWD, source, AT_FDCWD, target, 0);
+}
 
 /* A kill loses nothing that was written, so waiting for the disk would only take time. */
 int fsync(int descriptor) { return fails("fsync", READS, descriptor, 0) ? -1 : 0; }

@@ -9,10 +9,12 @@ from itertools import groupby
 from tests.storage_faults.attempts import NO_FAULT, SAVE_EVERY, Job, Plan, Point
 
 from zrun.core.states import REQUESTED
+from zrun.integrations.hf.checkpoints import find_defect
 
 _LAST_STEP = 9
 _TRIES_IN_A_RACE = 60
 _COMMIT = re.compile(r"(?:run/checkpoints/step|out/checkpoint)-(\d+)")
+_MANIFEST_IN_PLACE = re.compile(r"run/checkpoints/step-(\d+)\.attempt-\d+/manifest\.json")
 _RANDOM_NAME = re.compile(r"(?<=\.)[0-9a-f]{6,}|(?<=/\.tmp)\w{6}|(?<=displaced-\d-)\w{6}")
 _VARYING = re.compile(
     rb"""
@@ -42,6 +44,7 @@ class Scenario:
     ranks: int = 1
     first_path: str = ""
     """The points begin at the first path with this prefix, because another scenario has those before it."""
+    bucket: str = ""
 
 
 _SESSION = Scenario("session", (Plan(dies_in=3),), Plan(preempted_after=5))
@@ -53,6 +56,8 @@ SCENARIOS = {
     "session-two-ranks": replace(_SESSION, ranks=2),
     "trainer": _TRAINER,
     "trainer-two-ranks": replace(_TRAINER, ranks=2),
+    "session-mountpoint": replace(_SESSION, bucket="mountpoint"),
+    "trainer-gcsfuse": replace(_TRAINER, bucket="gcsfuse", first_path="out/checkpoint-5"),
     # Trainer's own save, while zrun's checkpoint is the only one.
     "trainer-save": Scenario(
         "trainer", (Plan(dies_in=3),), Plan(saves_after=3, dies_in=4), first_path="out/checkpoint-3"
@@ -71,7 +76,17 @@ def committed_steps(attempt):
         match = _COMMIT.fullmatch(operation.path)
         if match and operation.function.startswith("rename") and operation.outcome == "ok":
             steps.add(int(match[1]))
-    return steps
+    return steps | _committed_in_place(attempt)
+
+
+def _committed_in_place(attempt):
+    """zrun withdraws a manifest that it could not make durable, and reports a failed save."""
+    steps = set()
+    for operation in attempt.operations[0]:
+        match = _MANIFEST_IN_PLACE.fullmatch(operation.path)
+        if match and operation.function in {"rename", "write"} and operation.outcome == "ok":
+            steps.add(int(match[1]))
+    return steps - {event["step"] for event in attempt.events_of("save-failed")}
 
 
 class Sweep:
@@ -83,7 +98,7 @@ class Sweep:
         self.reference = undisturbed.attempt(Plan(dies_in=_LAST_STEP + 1), under_zrun=scenario.loop == "session")
         assert len(self.reference.weights()) == _LAST_STEP, self.reference.output
 
-        self.job = Job(prepared, folder / "job", scenario.loop, scenario.ranks)
+        self.job = Job(prepared, folder / "job", scenario.loop, scenario.ranks, scenario.bucket)
         self.start = max(set().union(*(committed_steps(self.job.attempt(plan)) for plan in scenario.earlier)))
         self.cause = self.job.cause
         self.users_files = self._add_users_files()
@@ -207,6 +222,10 @@ class Sweep:
         said = _said_by_zrun(attempt)
         if last not in committed_steps(attempt) or _SAYS_UNPROTECTED.search(said) or _SAYS_DISABLED.search(said):
             yield "the resumed job is not protected"
+        if self.scenario.bucket:
+            for folder in self.job.storage.glob("out/checkpoint-*"):
+                if defect := find_defect(folder, self.scenario.ranks):
+                    yield f"a part of {folder.name} is left: {defect}"
         for path, content in self.users_files.items():
             if not path.exists() or path.read_bytes() != content:
                 yield f"the user's {path.name} is lost"
