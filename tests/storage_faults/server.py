@@ -1,5 +1,6 @@
 """The process from which the ranks are forked. Its arguments are the connection's descriptor and the loop."""
 
+import importlib
 import pkgutil
 import socket
 import sys
@@ -22,7 +23,7 @@ _MODULES = {
         "zrun.integrations.hf.hooks",
         "zrun.integrations.hf.train_call",
     ),
-    "session": ("zrun.state.session.session",),
+    "session": ("zrun.state.session.session", "zrun.state.snapshot.rank_files"),
 }
 
 
@@ -45,6 +46,7 @@ def main():
         modules += [module.name for module in pkgutil.walk_packages(layer.__path__, f"{layer.__name__}.")]
     fork_server.preload(modules)
     _shorten_search_for_hooks()
+    importlib.import_module("zrun.state.memory.cadence")._MIRROR_S = 0.0  # each step may get a snapshot
 
     # These two record the script's modules. They save no work, and write at times that differ from run to run.
     sources.watch = lambda *_: None

@@ -16,6 +16,7 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
+from zrun.formats.checkpoint import drafts
 from zrun.formats.checkpoint.frozen_store import store_in
 from zrun.formats.checkpoint.manifest import CONTROL, folder_name, scan
 from zrun.state import first_node
@@ -445,6 +446,7 @@ def _move_later_aside(directory: StoragePath, job: str, step: int) -> StoragePat
     In place, they would be pruned or overwritten, and a mistyped step would cost the run. Raises OSError, or
     CheckpointError without moving anything if the job has no complete checkpoint of `step`.
     """
+    drafts.commit_finished(directory, job)  # otherwise the restore would commit it, and resume from there
     own = [one for one in scan(directory, tensors=False) if one.manifest is None or one.manifest.job == job]
     if not any(one.step == step and one.state == "complete" for one in own):
         raise CheckpointError(

@@ -1,19 +1,21 @@
-"""One process turns the slots of all nodes into an ordinary checkpoint. Of three nodes, the middle one is lost."""
+"""A writer that is alone turns the slots of all nodes into an ordinary checkpoint. Of three nodes, the middle one is lost."""
 
 import errno
 import shutil
 
 import pytest
 from safetensors.torch import load_file
+from tests import buckets
 from tests.state.snapshot.test_across_nodes import ROWS, cluster, shards
 
 from zrun.core import env
 from zrun.core.errors import CheckpointError
-from zrun.core.ipc.peer_snapshots import Peers, PeerSnapshot
+from zrun.core.ipc.peer_snapshots import PeerListing, Peers, PeerSnapshot
 from zrun.core.ipc.snapshots import parse_label, read_sealed
+from zrun.core.storage.local import NewLocalFile
 from zrun.formats.checkpoint import manifest
 from zrun.formats.checkpoint.verify import verify
-from zrun.state.disk import commit, fencing
+from zrun.state.disk import fencing
 from zrun.state.snapshot import survey
 from zrun.state.snapshot.persist import persist_newest
 from zrun.state.tensors.reader import CheckpointReader
@@ -35,6 +37,9 @@ def persist(cluster, tmp_path, monkeypatch):
                 PeerSnapshot(name, parse_label(name)[0], one.header["attempt"], one.header["step"], one.bytes, one.seal)
                 for name, one in sealed.items()
             ]
+
+        def listing(self):
+            return PeerListing(self.copies())
 
         def close(self):
             pass
@@ -77,6 +82,14 @@ def test_the_safetensors_library_reads_it_and_replicas_are_stored_once(persist, 
     assert [file["replicated-1"].tolist() for file in files if "replicated-1" in file] == [(ROWS + 1).tolist()]
 
 
+@pytest.mark.parametrize("kind", buckets.KINDS)
+def test_a_mounted_bucket_gets_the_checkpoint_too(persist, tmp_path, monkeypatch, kind):
+    buckets.mount(monkeypatch, tmp_path / "checkpoints", kind)
+    assert persist()["step"] == 5
+    (checkpoint,) = manifest.scan(tmp_path / "checkpoints")
+    assert (left(tmp_path), verify(checkpoint.path).problems) == (["step-000005.attempt-1.0"], [])
+
+
 def test_nothing_is_written_if_a_checkpoint_is_as_new(persist):
     assert persist()["step"] == 5
     assert persist() == {}
@@ -114,7 +127,14 @@ def test_a_full_disk_is_left_as_it_was(persist, tmp_path, monkeypatch):
     def over_quota(*_, **__):
         raise OSError(errno.EDQUOT, "Disk quota exceeded")
 
-    monkeypatch.setattr(commit, "write_bytes", over_quota)
+    monkeypatch.setattr(NewLocalFile, "finish", over_quota)
     with pytest.raises(OSError, match="quota"):
+        persist()
+    assert left(tmp_path) == []
+
+
+def test_a_node_without_the_directory_leaves_the_write_to_the_first(persist, tmp_path, monkeypatch):
+    monkeypatch.setenv(env.UNSHARED_RUN_DIR, str(tmp_path))
+    with pytest.raises(CheckpointError, match="only the first node"):
         persist()
     assert left(tmp_path) == []

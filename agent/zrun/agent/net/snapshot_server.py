@@ -7,6 +7,7 @@ The files of the job's checkpoints are served in the same way, for nodes that do
 import asyncio
 import os
 import secrets
+import threading
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,6 +20,7 @@ from zrun.core.ipc.peer_snapshots import (
     MAGIC,
     MAX_MESSAGE_BYTES,
     MESSAGE_HEADER,
+    WRITER_STARTING,
     MessageCodec,
     PeerSnapshot,
     encode_snapshots,
@@ -38,7 +40,25 @@ class SnapshotCatalog:
     key: str
     folder: str
     checkpoints: Path | None = None
+    writer_status: Path | None = None
+    """The status file of the node's snapshot writer, while that is running."""
     _known: dict[str, SealedSlot] = field(default_factory=dict)
+    _listing_lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def listing(self) -> dict[str, Any]:
+        """Return the answer to a request for the list."""
+        with self._listing_lock:  # all nodes' writers ask at once, and each would parse the same headers
+            copies = self.copies()
+        return {"copies": encode_snapshots(copies), "writer": self._read_writer_status()}
+
+    def _read_writer_status(self) -> str:
+        path = self.writer_status
+        if path is None:
+            return ""
+        try:
+            return path.read_text() or WRITER_STARTING
+        except OSError:
+            return WRITER_STARTING
 
     def copies(self) -> list[PeerSnapshot]:
         """List the complete snapshots, both local and mirrored."""
@@ -83,8 +103,13 @@ class SnapshotServer:
         if self._server is not None:
             self._server.close()
 
-    def serve(self, folders: Mapping[str, str], checkpoints: Mapping[str, Path] | None = None) -> None:
-        """Serve exactly these snapshot and checkpoint directories, indexed by attempt key."""
+    def serve(
+        self,
+        folders: Mapping[str, str],
+        checkpoints: Mapping[str, Path] | None = None,
+        writers: Mapping[str, Path] | None = None,
+    ) -> None:
+        """Serve exactly these snapshot and checkpoint directories and writers' status files, by attempt key."""
         existing = {catalog.key: catalog for catalog in self._catalogs.values()}
         catalogs = [
             existing[key] if key in existing and existing[key].folder == folder else SnapshotCatalog(key, folder)
@@ -92,6 +117,7 @@ class SnapshotServer:
         ]
         for catalog in catalogs:
             catalog.checkpoints = (checkpoints or {}).get(catalog.key)
+            catalog.writer_status = (writers or {}).get(catalog.key)
         self._catalogs = {key_id(catalog.key): catalog for catalog in catalogs}
 
     async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -123,7 +149,7 @@ class SnapshotServer:
         if request is None:
             return False
         if request["do"] == "list":
-            writer.write(codec.encode({"copies": encode_snapshots(await asyncio.to_thread(catalog.copies))}))
+            writer.write(codec.encode(await asyncio.to_thread(catalog.listing)))
             await writer.drain()
             return True
         path = catalog.path(str(request["name"]))

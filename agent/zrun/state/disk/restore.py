@@ -19,6 +19,7 @@ from zrun.core.storage import reads
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.core.strings.formatting import format_list
+from zrun.formats.checkpoint import drafts
 from zrun.formats.checkpoint import manifest as manifests
 from zrun.formats.checkpoint.manifest import (
     MANIFEST,
@@ -162,6 +163,7 @@ class Restorer:
 
         def survey() -> list[Any]:
             commit.recover_replaced(directory)
+            drafts.commit_finished(directory, self._job)
             return [
                 _find_candidates(directory, given, self._job, others=others),
                 newest_resume_step(claims(directory)) == 0,

@@ -1,252 +1,244 @@
 """Writes a job's newest complete snapshot to disk as an ordinary checkpoint, after its ranks have gone.
 
-Usage: python -m zrun.state.snapshot.persist NODE_RANK
+Usage: python -m zrun.state.snapshot.persist NODE_RANK [STATUS_FILE]
 
-One process does this for the whole job. It runs in the ranks' environment, reads the other nodes' slots through their
-agents, and runs none of the script's code. A slot already has every digest, so the bytes are only verified and copied.
-Frozen tensors are omitted as in the job's other checkpoints (omission.py). No other checkpoint is deleted. The last
-line of the output is the result, as JSON.
+Each node's agent starts one such writer. It runs in the ranks' environment, and runs none of the script's code. The
+writers have no leader and no rendezvous, because any of them may be missing:
 
-Another attempt could write in parallel, but would have to run the set-up of the script that has just failed. One writer
-also needs no rendezvous and no shared directory.
+1. Each asks the agents what they hold (survey.py), and so arrives at the same snapshot and layout (rank_files.py).
+2. Each writes its own ranks' files into a common draft, and then those of nodes that have no writer (division.py).
+3. Whoever finds the draft finished commits it (zrun.formats.checkpoint.drafts). If none does, the next attempt will.
+
+The agent shows STATUS_FILE to the other nodes for as long as the writer lives. A writer that is alone writes all.
+No other checkpoint is deleted. The last line of the output is the result, as JSON.
 """
 
 import json
-import math
-import platform
+import secrets
 import sys
 import time
-from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import replace
-from typing import Any
-
-import torch
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.errors import CheckpointError, DamagedError
-from zrun.core.ipc.snapshots import SlotHeader
+from zrun.core.errors import CheckpointError, DamagedError, StoreError
+from zrun.core.storage import reads
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
-from zrun.core.storage.protocol import NewFile, read_blocks
-from zrun.core.strings.formatting import current_timestamp
-from zrun.formats.checkpoint import digest as digests
-from zrun.formats.checkpoint import frozen_store
-from zrun.formats.checkpoint.catalog import Catalog
-from zrun.formats.checkpoint.file_index import INDEX, encode_index
-from zrun.formats.checkpoint.manifest import (
-    OMITTED,
-    OMITTING_FORMAT,
-    Manifest,
-    Omitted,
-    ShardFile,
-    claims,
-    newest_complete,
-    overtaken_by,
-    per_rank_name,
-)
-from zrun.formats.checkpoint.safetensors import Entry, encode_header, sort_entries
-from zrun.restart.models.byte_view import dtype_of
+from zrun.formats.checkpoint import drafts, frozen_store
+from zrun.formats.checkpoint.drafts import Draft
+from zrun.formats.checkpoint.manifest import CheckpointInfo, claims, overtaken_by, scan
 from zrun.state.disk import commit, fencing
-from zrun.state.disk.write_errors import explain_error
-from zrun.state.snapshot.index import SnapshotKey, StoredShard
-from zrun.state.snapshot.merge import GatheredSnapshot, gather_snapshot
-from zrun.state.snapshot.omission import Omission
-from zrun.state.snapshot.open_files import SnapshotFiles
+from zrun.state.disk.write_errors import explain_error, is_full
+from zrun.state.snapshot.division import Division
+from zrun.state.snapshot.index import SnapshotKey
+from zrun.state.snapshot.merge import gather_snapshot
+from zrun.state.snapshot.rank_files import RankFiles
 from zrun.state.snapshot.survey import SnapshotSurvey
 from zrun.watch.rank.consensus import Consensus
 
-_Stored = list[tuple[str, StoredShard]]
-"""The shards of one file, each with the name that it has in the manifest.
+_FIRST_PEER_TIMEOUT_S: Final = 3.0
+"""A lost node takes the whole timeout, so it is short unless that node turns out to be needed."""
+_PEER_TIMEOUT_S: Final = 20.0
+_PAUSES: Final = (1, 4, 15)
+"""Before each further try after an error of the storage or the network, as multiples of the usual pause."""
+_FILES_AT_ONCE: Final = 4
+_PAUSE_PER_NODE_S: Final = 0.05
+"""Waiting writers ask every agent, and list the draft. The more there are, the less often each does."""
 
-An omitted one has its content id as its digest.
-"""
+
+class _PeerMissingError(CheckpointError):
+    """No snapshot is complete without a node that has not answered."""
 
 
-def persist_newest(directory: StoragePath, job: str, name: str, node_rank: int) -> dict[str, Any]:
-    """Write the newest snapshot that is complete and intact, unless a checkpoint is as new.
+class NodeWriter:
+    """One node's share of the write.
 
-    Returns the new checkpoint's attempt, step, batch, path and bytes, or {} if none was needed.
+    The draft holds all progress. So after an error, the writer begins again with a new survey, and keeps the files that
+    any node has finished. It stays until the commit, to take over from a writer that dies.
+    """
+
+    def __init__(self, directory: StoragePath, job: str, name: str, node_rank: int, status: Path | None) -> None:
+        self._directory = directory
+        self._job = job
+        self._name = name
+        self._node_rank = node_rank
+        self._status = status
+        self._tokens: set[str] = set()
+        self._begun: list[tuple[Draft, drafts.Layout]] = []
+
+    def run(self) -> None:
+        """Return once the disk is as new as the newest complete snapshot. Raises CheckpointError or OSError."""
+        try:
+            for pause in _PAUSES:
+                try:
+                    self._try_once()
+                except OSError as error:
+                    if is_full(error) or isinstance(error, PermissionError | StoreError):
+                        raise
+                    print(f"trying again after: {error}", flush=True)
+                    time.sleep(pause * reads.PAUSE_S)
+                else:
+                    return
+            self._try_once()
+        finally:
+            self._remove_lone_drafts()
+
+    def _try_once(self) -> None:
+        try:
+            self._write_newest(_FIRST_PEER_TIMEOUT_S)
+        except _PeerMissingError:
+            self._write_newest(_PEER_TIMEOUT_S)
+
+    def _write_newest(self, timeout_s: float) -> None:
+        _check_fence(self._directory, self._job)
+        drafts.commit_finished(self._directory, self._job)
+        survey = SnapshotSurvey(self._job, self._node_rank, timeout_s)
+
+        problems: list[str] = []
+        for key in filter(self._is_needed, survey.keys()):
+            snapshot = gather_snapshot(Consensus(0, 1), key, survey.index(key))
+            if isinstance(snapshot, str):
+                problems.append(f"step {key.step}: {snapshot}")
+                continue
+            try:
+                self._write(key, RankFiles(snapshot, self._directory, self._name), survey)
+            except DamagedError as error:
+                problems.append(f"step {key.step}: {error}")
+            else:
+                return
+
+        if problems and survey.unreachable:
+            raise _PeerMissingError(f"{problems[0]}; {survey.unreachable[0]}")
+        if problems:
+            raise CheckpointError(problems[0])
+
+    def _is_needed(self, key: SnapshotKey) -> bool:
+        """Whether a restart would prefer this snapshot to every checkpoint."""
+        newest = _find_newest(self._directory, self._job)
+        if newest is not None and newest.step >= key.step:
+            return False
+        return key.step > 0 and overtaken_by(key.attempt, key.step, claims(self._directory)) is None
+
+    def _write(self, key: SnapshotKey, files: RankFiles, survey: SnapshotSurvey) -> None:
+        layout = files.layout
+        if self._status is not None:
+            with suppress(OSError):  # the others then take this writer for one that is still starting
+                self._status.write_text(layout.id)
+
+        by_manifest = commit.commits_by_manifest(self._directory)
+        draft = Draft.of_snapshot(self._directory, key.attempt, key.step, by_manifest=by_manifest)
+        self._begun.append((draft, layout))
+        written: set[int] = set()
+
+        while True:
+            # In this order: a writer ends after its last receipt, and the receipts vanish only at the commit.
+            writers = survey.ask_writers(key, layout.id)
+            missing = draft.missing_ranks(layout)
+            if not self._is_needed(key):
+                return
+            _check_fence(self._directory, self._job)
+            if not missing:
+                draft.commit(layout)
+                return
+            if written.intersection(missing):
+                raise FileNotFoundError(f"{draft.folder} has lost files")
+
+            division = Division(survey.nodes, layout.manifest.world_size, writers)
+            ranks = division.next_ranks(self._node_rank, missing)[:_FILES_AT_ONCE]
+            if ranks:
+                draft.begin(layout)
+                with ThreadPoolExecutor(_FILES_AT_ONCE) as pool:
+                    written.update(pool.map(partial(self._write_rank, draft, files), ranks))
+            else:
+                time.sleep(_PAUSE_PER_NODE_S * survey.nodes)
+
+    def _write_rank(self, draft: Draft, files: RankFiles, rank: int) -> int:
+        token = secrets.token_hex(4)
+        self._tokens.add(token)
+        path = draft.path_for(rank, token)
+        try:
+            receipt = files.write(rank, path)
+        except BaseException:
+            with suppress(OSError):
+                get_storage(path).remove(path)
+            raise
+        draft.add(receipt)
+        print(f"wrote {path.name}\n", end="", flush=True)
+        return rank
+
+    def _remove_lone_drafts(self) -> None:
+        """Other writers' files may be in use, by nodes that this one cannot reach. The next attempt removes those."""
+        for draft, layout in self._begun:
+            with suppress(OSError):
+                if draft.missing_ranks(layout):
+                    draft.remove_if_only_of(self._tokens)
+
+
+def _check_fence(directory: StoragePath, job: str) -> None:
+    """Raise CheckpointError if the directory has passed to another run, or to an attempt without this node."""
+    owners = fencing.read_owners(directory)
+    if others := set(owners.values()) - {job, None}:
+        raise CheckpointError(f"another run, {others.pop()}, has claimed {directory}")
+
+    attempt = env.get(env.ATTEMPT)
+    if attempt and int(attempt) < max(owners, default=0):
+        raise CheckpointError(f"attempt {attempt} is not the newest: attempt {max(owners)} has claimed {directory}")
+
+
+def _find_newest(directory: StoragePath, job: str) -> CheckpointInfo | None:
+    """One that cannot be read now does not count: it is better to write a step twice than not at all."""
+    for checkpoint in scan(directory, tensors=False):
+        if checkpoint.state == "complete" and checkpoint.manifest is not None and checkpoint.manifest.job == job:
+            return checkpoint
+    return None
+
+
+def persist_newest(
+    directory: StoragePath, job: str, name: str, node_rank: int, status: Path | None = None
+) -> dict[str, Any]:
+    """Take part in writing the newest snapshot that is complete and intact, unless a checkpoint is as new.
+
+    Returns the new checkpoint's attempt, step, batch, path and bytes, whoever has committed it, or {} without one.
 
     Raises:
-        CheckpointError: If newer snapshots exist and none is usable, or another run has taken the directory.
+        CheckpointError: If newer snapshots exist and none is usable, or the directory has a new owner.
         OSError: If the checkpoint cannot be written.
 
     """
-    survey = SnapshotSurvey(job, node_rank)
-    problems: list[str] = []
-    for key in _newer_than_disk(survey.keys(), directory, job):
-        snapshot = gather_snapshot(Consensus(0, 1), key, survey.index(key))
-        if isinstance(snapshot, str):
-            problems.append(f"step {key.step}: {snapshot}")
-            continue
-        try:
-            path, size = _write(snapshot, directory, name)
-        except DamagedError as error:
-            problems.append(f"step {key.step}: {error}")
-            continue
-        with suppress(OSError):
-            frozen_store.remove_unused(directory)
-        batch = snapshot.manifest.batch or ""
-        return {"attempt": key.attempt, "step": key.step, "batch": batch, "path": str(path), "bytes": size}
-    if problems:
-        raise CheckpointError("; ".join([problems[0], *survey.unreachable[:1]]))
-    return {}
+    unshared = env.get(env.UNSHARED_RUN_DIR)
+    if unshared and str(directory).startswith(unshared):
+        raise CheckpointError("only the first node has the checkpoint directory")
 
+    find_newest = partial(_find_newest, directory, job)
+    before = reads.retry(find_newest)
+    NodeWriter(directory, job, name, node_rank, status).run()
+    newest = reads.retry(find_newest)
+    if newest is None or newest.manifest is None or (before is not None and newest.step <= before.step):
+        return {}
 
-def _newer_than_disk(keys: list[SnapshotKey], directory: StoragePath, job: str) -> list[SnapshotKey]:
-    """Keep those that a restart would prefer to every checkpoint."""
-    if others := set(fencing.read_owners(directory).values()) - {job, None}:
-        raise CheckpointError(f"another run, {others.pop()}, has claimed {directory}")
-    newest = newest_complete(directory, job) or 0
-    claimed = claims(directory)
-    return [key for key in keys if key.step > newest and overtaken_by(key.attempt, key.step, claimed) is None]
-
-
-def _write(snapshot: GatheredSnapshot, directory: StoragePath, name: str) -> tuple[StoragePath, int]:
-    """Commit the checkpoint, and return its path and size. After an error, nothing of it is left."""
-    key = snapshot.key
-    headers = [snapshot.part(rank).header for rank in range(snapshot.manifest.world_size)]
-    notes = [note for header in headers if (note := header.get("frozen"))]
-    omission = Omission(notes, frozen_store.store_in(directory))
-    by_rank = {rank: _mark_omitted(snapshot, stored, omission) for rank, stored in _stored_shards(snapshot).items()}
-    shards = [shard for stored in by_rank.values() for _, shard in stored]
-    needed = sum(shard.end - shard.start for shard in shards if not _is_omitted(shard))
-    omitted_bytes = sum(_whole_bytes(shard) for shard in shards if _is_omitted(shard))
-    unfinished = commit.begin(directory, key.step, key.attempt, needed, print)
-    store = get_storage(unfinished)
-    try:
-        files = [_write_file(snapshot, unfinished, rank, by_rank[rank]) for rank in sorted(by_rank)]
-        manifest = _manifest(snapshot, headers, name, files)
-        if omitted_bytes:
-            manifest = replace(manifest, format=OMITTING_FORMAT, omitted=Omitted(omitted_bytes, omission.files.paths))
-        return commit.publish(unfinished, manifest, print), manifest.bytes
-    except BaseException:
-        with suppress(OSError):
-            store.remove_all(unfinished)
-        raise
-
-
-def _stored_shards(snapshot: GatheredSnapshot) -> dict[int, _Stored]:
-    """Look up what the catalog expects in each rank's file."""
-    assert snapshot.manifest.catalog is not None
-    by_rank: dict[int, _Stored] = {}
-    for name, layout, is_own in _listings(snapshot.manifest.catalog):
-        for piece in snapshot.manifest.catalog.pieces(layout):
-            shard = snapshot.part(piece.rank).by_place[name, piece.offsets, piece.shape]
-            stored_name = per_rank_name(name, piece.rank) if is_own else name
-            by_rank.setdefault(piece.rank, []).append((stored_name, shard))
-    return by_rank
-
-
-def _mark_omitted(snapshot: GatheredSnapshot, stored: _Stored, omission: Omission) -> _Stored:
-    marked: _Stored = []
-    with SnapshotFiles(snapshot.files) as sources:
-        opened = {name: sources.open(name) for name in {one.file for _, one in stored if omission.applies_to(one)}}
-        for name, shard in stored:
-            content_id = omission.content_id(shard, opened[shard.file]) if omission.applies_to(shard) else None
-            marked.append((name, shard._replace(digest=content_id or shard.digest)))
-    return marked
-
-
-def _is_omitted(shard: StoredShard) -> bool:
-    return shard.digest.startswith(OMITTED)
-
-
-def _whole_bytes(shard: StoredShard) -> int:
-    """The size of a shard's content, also if the snapshot has omitted it."""
-    return math.prod(shard.local) * dtype_of(shard.dtype, shard.name).itemsize
-
-
-def _listings(catalog: Catalog) -> Iterator[tuple[str, int, bool]]:
-    """Yield each tensor's name and layout, and whether the layout is that of the ranks' own copies."""
-    for name, listing in catalog.shared.items():
-        yield name, listing.layout, False
-    for name, listings in catalog.per_rank.items():
-        for listing in listings:
-            yield name, listing.layout, True
-
-
-def _write_file(snapshot: GatheredSnapshot, folder: StoragePath, rank: int, stored: _Stored) -> ShardFile:
-    """Write one rank's file, in the form that the rank itself would have given it."""
-    by_key: dict[str, tuple[str, StoredShard]] = {}
-    omitted = [(name, shard) for name, shard in stored if _is_omitted(shard)]
-    for name, shard in (pair for pair in stored if not _is_omitted(pair[1])):
-        key = f"{name}@{shard.offsets}" if name in by_key else name  # a rank may store several parts of a tensor
-        by_key[key] = name, shard
-    entries = sort_entries(Entry(key, one.dtype, one.local, one.end - one.start) for key, (_, one) in by_key.items())
-    ordered = [by_key[entry.name] for entry in entries]
-
-    # The header states the size of the index, and the index states positions that follow the header.
-    data_bytes = sum(entry.bytes for entry in entries)
-    index_bytes = len(_index(ordered, omitted, start=10**18))
-    metadata = {"format": "pt", "step": str(snapshot.key.step)}
-    header = encode_header([*entries, Entry(INDEX, "U8", [index_bytes], index_bytes)], metadata)
-    index = _index(ordered, omitted, start=len(header)).ljust(index_bytes)
-    index_start = len(header) + data_bytes
-
-    path = folder / f"rank-{rank}.safetensors"
-    store = get_storage(folder)
-
-    def write() -> None:
-        with SnapshotFiles(snapshot.files) as sources, store.new_file(path, index_start + index_bytes) as file:
-            file.write(memoryview(header))
-            _copy([shard for _, shard in ordered], sources, file)
-            file.write(memoryview(index))
-            file.finish()
-
-    store.retry(write)
-    header_digest = digests.digest(memoryview(header))
-    index_digest = digests.digest(memoryview(index))
-    return ShardFile(path.name, index_start + index_bytes, header_digest, rank, index_start, index_digest)
-
-
-def _index(ordered: _Stored, omitted: _Stored, start: int) -> bytes:
-    listed = [(name, (0, 0, shard.offsets, shard.local, shard.digest)) for name, shard in omitted]
-    for name, shard in ordered:
-        end = start + shard.end - shard.start
-        listed.append((name, (start, end, shard.offsets, shard.local, shard.digest)))
-        start = end
-    return encode_index(listed)
-
-
-def _copy(shards: list[StoredShard], sources: SnapshotFiles, target: NewFile) -> None:
-    """Raises DamagedError if a shard does not match its digest."""
-    opened = {name: sources.open(name) for name in {shard.file for shard in shards}}
-    for shard in shards:
-        check = digests.Check(shard.digest)
-        for block in read_blocks(opened[shard.file], shard.start, shard.end):
-            check.update(block)
-            target.write(block)
-        if not check.passed():
-            raise DamagedError(f"{shard.name} is corrupt in memory")
-
-
-def _manifest(snapshot: GatheredSnapshot, headers: list[SlotHeader], name: str, files: list[ShardFile]) -> Manifest:
-    export: dict[str, Any] = {}
-    for header in reversed(headers):  # the lowest rank's prevails
-        export |= header.get("export", {})
-    return replace(
-        snapshot.manifest,
-        name=name,
-        saved_at=current_timestamp(),
-        files=files,
-        values=snapshot.manifest.values | export,
-        finite_loss=_is_finite(headers),
-        versions={"torch": torch.__version__, "python": platform.python_version()},
-    )
-
-
-def _is_finite(headers: list[SlotHeader]) -> bool | None:
-    known = [finite for header in headers if (finite := header.get("finite_loss")) is not None]
-    return all(known) if known else None
+    with suppress(OSError, CheckpointError):
+        _check_fence(directory, job)  # a later attempt may be filling the store
+        frozen_store.remove_unused(directory)
+    manifest = newest.manifest
+    return {
+        "attempt": manifest.attempt,
+        "step": manifest.step,
+        "batch": manifest.batch or "",
+        "path": str(newest.path),
+        "bytes": manifest.bytes,
+    }
 
 
 def main() -> None:
     began = time.monotonic()
     directory = parse_location(env.get(env.CHECKPOINT_DIR))
+    status = Path(sys.argv[2]) if sys.argv[2:] else None
     try:
-        result = persist_newest(directory, env.get(env.JOB), env.get(env.NAME), int(sys.argv[1]))
+        result = persist_newest(directory, env.get(env.JOB), env.get(env.NAME), int(sys.argv[1]), status)
     except OSError as error:
         result = {"error": str(explain_error(error, directory))}
     except CheckpointError as error:

@@ -15,7 +15,8 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, LoadError, UnreadableError, message_of
 from zrun.core.storage import reads
 from zrun.core.storage.path import StoragePath
-from zrun.formats.checkpoint.manifest import claims, newest_complete, overtaken_by
+from zrun.formats.checkpoint.drafts import is_written_snapshot
+from zrun.formats.checkpoint.manifest import claims, newest_complete, overtaken_by, scan
 from zrun.state.components.compatibility import find_differences
 from zrun.state.components.progress import Progress, RestoreResult
 from zrun.state.components.train_state import TrainState
@@ -122,7 +123,7 @@ class SnapshotRestorer:
         own = [offered, refused[:1], disk, self._scattered(memory)]
         reports = [report for report, _ in self._consensus.distinct(own)]
         if "error" in reports[0][2]:
-            if any(local or scattered for local, _, _, scattered in reports):
+            if any(local or remote for local, _, _, remote in reports):
                 raise UnreadableError(f"{directory} could not be read: {reports[0][2]['error']}")
             return []
         self._has_checkpoint = reports[0][2]["newest"] is not None
@@ -130,7 +131,9 @@ class SnapshotRestorer:
         claimed = {int(attempt): step for attempt, step in reports[0][2]["claims"]}
         whole = [key for key in offered if all(list(key) in keys for keys, _, _, _ in reports)]
         # A mirrored snapshot loses a tie with the disk: the script may have saved that step again after its loop.
-        newer = {key for *_, keys in reports for one in keys if (key := SnapshotKey(*one)).step > newest}
+        # It wins against its own copy, because memory is faster to read.
+        scattered = {SnapshotKey(*key) for *_, keys in reports for key in keys}
+        newer = {key for key in scattered if key.step > newest or list(key) == reports[0][2]["written"]}
         distributed = sorted(newer.difference(whole), key=lambda key: key.age)[:_MAX_ASSEMBLED]
         chosen = [
             (key, key in whole)
@@ -143,7 +146,11 @@ class SnapshotRestorer:
         return sorted(chosen, key=lambda choice: (-choice[0].step, not choice[1], choice[0].age))
 
     def _survey_disk(self, directory: StoragePath) -> dict[str, Any]:
-        return {"newest": newest_complete(directory, self._job), "claims": list(claims(directory).items())}
+        newest = newest_complete(directory, self._job)
+        written = None
+        if self._node.nodes > 1 and newest is not None:
+            written = _find_written_snapshot(directory, newest)
+        return {"newest": newest, "claims": list(claims(directory).items()), "written": written}
 
     def _assemble_across_nodes(self, memory: SnapshotIndex, key: SnapshotKey) -> Snapshot | str:
         """Assemble a snapshot from all nodes, or return why it is incomplete. All ranks must call this."""
@@ -199,6 +206,15 @@ class SnapshotRestorer:
     def _agree(self, failure: str | None) -> str | None:
         failed = self._consensus.problems(failure)
         return "; ".join(f"rank {rank}: {text}" for rank, text in failed.items()) or None
+
+
+def _find_written_snapshot(directory: StoragePath, step: int) -> list[int] | None:
+    """Return the key of the snapshot from which the checkpoint of `step` was written, if it was. Raises OSError."""
+    for checkpoint in scan(directory, tensors=False):
+        manifest = checkpoint.manifest
+        if checkpoint.step == step and checkpoint.state == "complete" and manifest is not None:
+            return [manifest.attempt, step] if is_written_snapshot(manifest) else None
+    return None
 
 
 def _defect(snapshot: Snapshot | str) -> str | None:

@@ -1,61 +1,87 @@
-"""Finds a job's snapshots on all its nodes from one process, when there are no ranks to exchange what they hold."""
+"""Finds a job's snapshots and their writers on all its nodes, when there are no ranks to exchange what they hold."""
 
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from typing import Final
 
 from zrun.core import env
 from zrun.core.errors import CheckpointError
-from zrun.core.ipc.peer_snapshots import PeerMemory, Peers, PeerSnapshot
+from zrun.core.ipc.peer_snapshots import WRITER_STARTING, PeerListing, PeerMemory, Peers
 from zrun.state.snapshot.files import find_local_files
 from zrun.state.snapshot.index import RankSnapshot, SnapshotIndex, SnapshotKey, build_index
 from zrun.state.snapshot.open_files import SnapshotFiles, read_header
 
+_ASKED_AT_ONCE: Final = 32
+
 
 class SnapshotSurvey:
-    """Asks every agent for its list of slots once. Headers are large, so they are read for one snapshot at a time.
+    """Asks every agent for its list of slots. Headers are large, so they are read for one snapshot at a time.
 
-    A node that does not answer is left out, because its neighbour may have mirrored what it held.
+    A node that does not answer within `timeout_s` is left out from then on, because its neighbour may have mirrored
+    what it held.
     """
 
-    def __init__(self, job: str, node_rank: int) -> None:
-        self._job = job
+    def __init__(self, job: str, node_rank: int, timeout_s: float) -> None:
+        self._node_rank = node_rank
+        self._timeout_s = timeout_s
         self._local = build_index(find_local_files(), job)
-        self._remote: dict[SnapshotKey, list[tuple[int, PeerSnapshot]]] = {}
+        self._peers = Peers.from_json(env.get(env.PEERS))
+        self.nodes = max(1, len(self._peers.nodes))
         self.unreachable: list[str] = []
         """The error of each node that did not answer."""
-        peers = Peers.from_json(env.get(env.PEERS))
-        for node, (address, port) in enumerate(peers.nodes):
-            if node != node_rank:
-                self._ask(node, address, port, peers.key)
+        self._listings = self._ask_all(node for node in range(self.nodes) if node != node_rank)
 
-    def _ask(self, node: int, address: str, port: int, key: str) -> None:
-        try:
-            with closing(PeerMemory(address, port, key)) as peer:
-                copies = peer.copies()
-        except OSError as error:
-            self.unreachable.append(f"the node at {address} did not answer: {error}")
-            return
-        for copy in copies:
-            self._remote.setdefault(SnapshotKey(copy.attempt, copy.step), []).append((node, copy))
+    def _ask_all(self, nodes: Iterable[int]) -> dict[int, PeerListing]:
+        with ThreadPoolExecutor(_ASKED_AT_ONCE) as pool:
+            answers = {node: pool.submit(self._ask, node) for node in nodes}
+
+        listings = {}
+        for node, answer in answers.items():
+            try:
+                listings[node] = answer.result()
+            except OSError as error:
+                self.unreachable.append(f"the node at {self._peers.nodes[node][0]} did not answer: {error}")
+        return listings
+
+    def _ask(self, node: int) -> PeerListing:
+        with closing(PeerMemory(*self._peers.nodes[node], self._peers.key, self._timeout_s)) as peer:
+            return peer.listing()
 
     def keys(self) -> list[SnapshotKey]:
         """Return the snapshots of which any node holds a part, newest first."""
-        return sorted({*self._local.by_rank, *self._remote}, key=lambda key: key.age)
+        keys = set(self._local.by_rank)
+        for listing in self._listings.values():
+            keys.update(SnapshotKey(copy.attempt, copy.step) for copy in listing.copies)
+        return sorted(keys, key=lambda key: key.age)
+
+    def ask_writers(self, key: SnapshotKey, layout_id: str) -> dict[int, set[int]]:
+        """Ask again. Return the nodes that write this layout or may be about to, each with the ranks that it holds."""
+        self._listings = self._ask_all(self._listings)
+        writers = {self._node_rank: set(self._local.by_rank.get(key, ()))}
+        for node, listing in self._listings.items():
+            if listing.writer in {layout_id, WRITER_STARTING}:
+                writers[node] = {copy.rank for copy in listing.copies if (copy.attempt, copy.step) == key}
+        return writers
 
     def index(self, key: SnapshotKey) -> SnapshotIndex:
         """Return an index of one snapshot. For each rank, a whole copy is preferred to a mirror, and a local one."""
         local = self._local
         slots = dict(local.by_rank.get(key, {}))
-        found = SnapshotIndex({key: slots}, local.files, dict(local.worlds), set(local.sparse))
+        index = SnapshotIndex({key: slots}, local.files, dict(local.worlds), set(local.sparse))
+        copies = [(node, copy) for node, listing in self._listings.items() for copy in listing.copies]
+
         with SnapshotFiles({}) as files:
-            for node, copy in self._remote.get(key, ()):
-                if copy.rank in slots and (key, copy.rank) not in found.sparse:
+            for node, copy in copies:
+                has_whole_copy = copy.rank in slots and (key, copy.rank) not in index.sparse
+                if (copy.attempt, copy.step) != key or has_whole_copy:
                     continue
                 name = f"{copy.name}@{node}"
                 with suppress(OSError, CheckpointError):  # the snapshot then turns out to be incomplete
                     header = read_header(files.open(name), name, copy.seal)
                     slots[copy.rank] = RankSnapshot.of(header, name, copy.seal)
-                    found.worlds[key] = header["world_size"]
-                    found.sparse.discard((key, copy.rank))
+                    index.worlds[key] = header["world_size"]
+                    index.sparse.discard((key, copy.rank))
                     if header.get("absent"):
-                        found.sparse.add((key, copy.rank))
-        return found
+                        index.sparse.add((key, copy.rank))
+        return index

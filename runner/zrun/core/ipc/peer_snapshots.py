@@ -25,6 +25,7 @@ MAGIC: Final = b"zrm1"
 MESSAGE_HEADER: Final = struct.Struct("!I16s")
 """The message header: text length, HMAC."""
 MAX_MESSAGE_BYTES: Final = 4 << 20
+WRITER_STARTING: Final = "starting"
 _TIMEOUT_S: Final = 20.0
 _BLOCK: Final = 16 << 20
 
@@ -43,6 +44,15 @@ class PeerSnapshot:
     step: int
     bytes: int
     seal: str
+
+
+@dataclass(frozen=True, slots=True)
+class PeerListing:
+    """What a peer holds, and whether it is writing a snapshot to disk."""
+
+    copies: list[PeerSnapshot]
+    writer: str = ""
+    """The id of the layout that its writer works on, or WRITER_STARTING. Empty if no writer is running."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,10 +109,10 @@ class MessageCodec:
 class PeerMemory:
     """One connection, on which threads take turns. Every method raises OSError."""
 
-    def __init__(self, address: str, port: int, key: str) -> None:
+    def __init__(self, address: str, port: int, key: str, timeout_s: float = _TIMEOUT_S) -> None:
         self._where = f"{address}:{port}"
         self._lock = threading.Lock()
-        self._socket = socket.create_connection((address, port), timeout=_TIMEOUT_S)
+        self._socket = socket.create_connection((address, port), timeout=timeout_s)
         try:
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._codec = self._greet(key)
@@ -124,8 +134,12 @@ class PeerMemory:
 
     def copies(self) -> list[PeerSnapshot]:
         """List the complete snapshots on the peer."""
+        return self.listing().copies
+
+    def listing(self) -> PeerListing:
         with self._turn():
-            return [PeerSnapshot(**copy) for copy in self._ask({"do": "list"})["copies"]]
+            answer = self._ask({"do": "list"})
+        return PeerListing([PeerSnapshot(**copy) for copy in answer["copies"]], answer.get("writer", ""))
 
     def size(self, name: str) -> int:
         with self._turn():

@@ -12,7 +12,8 @@ _WRITTEN_BY_ZRUN: Final = re.compile(
     r"""
     manifest\.json | \.manifest\.json\.[0-9a-f]+\.tmp
     | (rank|part)-\d+\.safetensors                      # a save or an import
-    | rank-\d+\.[0-9a-f]+\.(safetensors|tmp)            # the store of frozen weights
+    | rank-\d+\.[0-9a-f]+\.(safetensors|tmp)            # the store of frozen weights, or a written snapshot
+    | \.?(rank-\d+\.|layout-)[0-9a-f]+\.json(\.[0-9a-f]+\.tmp)?  # the records of a draft
     | \.nfs[0-9a-f]+                                    # a deleted file that is still open
     """,
     re.VERBOSE,

@@ -1,0 +1,203 @@
+"""Lays a snapshot out as a checkpoint with one file for each rank, and writes those files.
+
+A slot already has every digest, so the bytes are only verified and copied. Frozen tensors are omitted as in the job's
+other checkpoints (omission.py).
+"""
+
+import hashlib
+import math
+import platform
+import threading
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from zrun.core.errors import DamagedError
+from zrun.core.ipc.snapshots import SlotHeader
+from zrun.core.storage.factory import get_storage
+from zrun.core.storage.path import StoragePath
+from zrun.core.storage.protocol import NewFile, read_blocks
+from zrun.formats.checkpoint import digest as digests
+from zrun.formats.checkpoint import frozen_store
+from zrun.formats.checkpoint.catalog import Catalog
+from zrun.formats.checkpoint.drafts import Layout, Receipt
+from zrun.formats.checkpoint.file_index import INDEX, encode_index
+from zrun.formats.checkpoint.manifest import (
+    OMITTED,
+    Manifest,
+    Omitted,
+    ShardFile,
+    per_rank_name,
+)
+from zrun.formats.checkpoint.safetensors import Entry, encode_header, sort_entries
+from zrun.restart.models.byte_view import dtype_of
+from zrun.state.disk.write_errors import make_disk_full_error
+from zrun.state.snapshot.index import SnapshotKey, StoredShard
+from zrun.state.snapshot.merge import GatheredSnapshot
+from zrun.state.snapshot.omission import Omission
+from zrun.state.snapshot.open_files import SnapshotFiles
+
+_Stored = list[tuple[str, StoredShard]]
+"""The shards of one file, each with the name that it has in the manifest.
+
+An omitted one has its content id as its digest.
+"""
+
+
+class RankFiles:
+    """The layout follows from the slots' headers alone, so every node computes the same one.
+
+    What a file omits is decided only when it is written, by the node that reads its bytes anyway.
+    """
+
+    def __init__(self, snapshot: GatheredSnapshot, directory: StoragePath, name: str) -> None:
+        self._snapshot = snapshot
+        self._directory = directory
+        self._by_rank = _stored_shards(snapshot)
+
+        headers = [snapshot.part(rank).header for rank in range(snapshot.manifest.world_size)]
+        layout_id = _identify(snapshot.key, self._by_rank)
+        self.layout = Layout(layout_id, _manifest(snapshot, headers, name), sorted(self._by_rank))
+
+        notes = [note for header in headers if (note := header.get("frozen"))]
+        self._omission = Omission(notes, frozen_store.store_in(directory))
+        self._omission_lock = threading.Lock()
+
+    def write(self, rank: int, path: StoragePath) -> Receipt:
+        """Write one rank's file. Thread-safe. Raises OSError, DiskFullError or DamagedError."""
+        with self._omission_lock:
+            stored = _mark_omitted(self._snapshot, self._by_rank[rank], self._omission)
+
+        needed = sum(shard.end - shard.start for _, shard in stored if not _is_omitted(shard))
+        free = get_storage(path).free_bytes(self._directory)
+        if 0 <= free < needed:
+            raise make_disk_full_error(self._directory, needed, free)
+
+        file = _write_file(self._snapshot, path, rank, stored)
+        omitted_bytes = sum(_whole_bytes(shard) for _, shard in stored if _is_omitted(shard))
+        return Receipt(self.layout.id, file, Omitted(omitted_bytes, self._omission.files.paths))
+
+
+def _identify(key: SnapshotKey, by_rank: dict[int, _Stored]) -> str:
+    digest = hashlib.sha256(repr(tuple(key)).encode())
+    for rank in sorted(by_rank):
+        shards = sorted((name, shard.offsets, shard.local, shard.digest) for name, shard in by_rank[rank])
+        digest.update(repr((rank, shards)).encode())
+    return digest.hexdigest()[:16]
+
+
+def _stored_shards(snapshot: GatheredSnapshot) -> dict[int, _Stored]:
+    """Look up what the catalog expects in each rank's file."""
+    assert snapshot.manifest.catalog is not None
+    by_rank: dict[int, _Stored] = {}
+    for name, layout, is_own in _listings(snapshot.manifest.catalog):
+        for piece in snapshot.manifest.catalog.pieces(layout):
+            shard = snapshot.part(piece.rank).by_place[name, piece.offsets, piece.shape]
+            stored_name = per_rank_name(name, piece.rank) if is_own else name
+            by_rank.setdefault(piece.rank, []).append((stored_name, shard))
+    return by_rank
+
+
+def _mark_omitted(snapshot: GatheredSnapshot, stored: _Stored, omission: Omission) -> _Stored:
+    marked: _Stored = []
+    with SnapshotFiles(snapshot.files) as sources:
+        files = {shard.file for _, shard in stored if omission.applies_to(shard)}
+        opened = {name: sources.open(name) for name in files}
+        for name, shard in stored:
+            content_id = omission.content_id(shard, opened[shard.file]) if omission.applies_to(shard) else None
+            marked.append((name, shard._replace(digest=content_id or shard.digest)))
+    return marked
+
+
+def _is_omitted(shard: StoredShard) -> bool:
+    return shard.digest.startswith(OMITTED)
+
+
+def _whole_bytes(shard: StoredShard) -> int:
+    """The size of a shard's content, also if the snapshot has omitted it."""
+    return math.prod(shard.local) * dtype_of(shard.dtype, shard.name).itemsize
+
+
+def _listings(catalog: Catalog) -> Iterator[tuple[str, int, bool]]:
+    """Yield each tensor's name and layout, and whether the layout is that of the ranks' own copies."""
+    for name, listing in catalog.shared.items():
+        yield name, listing.layout, False
+    for name, listings in catalog.per_rank.items():
+        for listing in listings:
+            yield name, listing.layout, True
+
+
+def _write_file(snapshot: GatheredSnapshot, path: StoragePath, rank: int, stored: _Stored) -> ShardFile:
+    """Write one rank's file, in the form that the rank itself would have given it."""
+    by_key: dict[str, tuple[str, StoredShard]] = {}
+    omitted = [(name, shard) for name, shard in stored if _is_omitted(shard)]
+    for name, shard in (pair for pair in stored if not _is_omitted(pair[1])):
+        key = f"{name}@{shard.offsets}" if name in by_key else name  # a rank may store several parts of a tensor
+        by_key[key] = name, shard
+    entries = sort_entries(
+        Entry(key, shard.dtype, shard.local, shard.end - shard.start) for key, (_, shard) in by_key.items()
+    )
+    ordered = [by_key[entry.name] for entry in entries]
+
+    # The header states the size of the index, and the index states positions that follow the header.
+    data_bytes = sum(entry.bytes for entry in entries)
+    index_bytes = len(_index(ordered, omitted, start=10**18))
+    metadata = {"format": "pt", "step": str(snapshot.key.step)}
+    header = encode_header([*entries, Entry(INDEX, "U8", [index_bytes], index_bytes)], metadata)
+    index = _index(ordered, omitted, start=len(header)).ljust(index_bytes)
+    index_start = len(header) + data_bytes
+
+    store = get_storage(path)
+
+    def write() -> None:
+        with SnapshotFiles(snapshot.files) as sources, store.new_file(path, index_start + index_bytes) as file:
+            file.write(memoryview(header))
+            _copy([shard for _, shard in ordered], sources, file)
+            file.write(memoryview(index))
+            file.finish()
+
+    store.retry(write)
+    header_digest = digests.digest(memoryview(header))
+    index_digest = digests.digest(memoryview(index))
+    return ShardFile(path.name, index_start + index_bytes, header_digest, rank, index_start, index_digest)
+
+
+def _index(ordered: _Stored, omitted: _Stored, start: int) -> bytes:
+    listed = [(name, (0, 0, shard.offsets, shard.local, shard.digest)) for name, shard in omitted]
+    for name, shard in ordered:
+        end = start + shard.end - shard.start
+        listed.append((name, (start, end, shard.offsets, shard.local, shard.digest)))
+        start = end
+    return encode_index(listed)
+
+
+def _copy(shards: list[StoredShard], sources: SnapshotFiles, target: NewFile) -> None:
+    """Raises DamagedError if a shard does not match its digest."""
+    opened = {name: sources.open(name) for name in {shard.file for shard in shards}}
+    for shard in shards:
+        check = digests.Check(shard.digest)
+        for block in read_blocks(opened[shard.file], shard.start, shard.end):
+            check.update(block)
+            target.write(block)
+        if not check.passed():
+            raise DamagedError(f"{shard.name} is corrupt in memory")
+
+
+def _manifest(snapshot: GatheredSnapshot, headers: list[SlotHeader], name: str) -> Manifest:
+    export: dict[str, Any] = {}
+    for header in reversed(headers):  # the lowest rank's prevails
+        export |= header.get("export", {})
+    return replace(
+        snapshot.manifest,
+        name=name,
+        values=snapshot.manifest.values | export,
+        finite_loss=_is_finite(headers),
+        versions={"torch": torch.__version__, "python": platform.python_version()},
+    )
+
+
+def _is_finite(headers: list[SlotHeader]) -> bool | None:
+    known = [finite for header in headers if (finite := header.get("finite_loss")) is not None]
+    return all(known) if known else None
