@@ -23,8 +23,8 @@ from structlog.typing import FilteringBoundLogger
 
 from zrun.agent.decisions import events as e
 from zrun.agent.decisions.pace import POLL_S, STEADY_POLL_S, has_ample_lease
-from zrun.agent.decisions.partition import requires_lease
-from zrun.agent.decisions.snapshots import is_snapshot_needed
+from zrun.agent.decisions.partition import DECIDE, requires_lease
+from zrun.agent.decisions.snapshots import holds_requeue, is_snapshot_needed
 from zrun.agent.host import vitals
 from zrun.agent.host.hardware import HardwareMonitor
 from zrun.agent.host.health import HealthCheck
@@ -191,6 +191,8 @@ class Agent:
         self._leaving_at: float | None = None
         self._term_at = 0.0
         self._alone = False
+        self._is_first_node_replaced = False
+        self._link: asyncio.Task[None] | None = None
         self._exit_reason: str | None = None
         self._leaving_why = ""
         self._idle_since: float | None = None
@@ -201,7 +203,7 @@ class Agent:
         if self._watches_stdin:
             asyncio.get_running_loop().add_reader(0, self._on_stdin)
         self._log.info("agent started", gpus=self._gpus)
-        link = asyncio.create_task(self._client.run())
+        self._link = asyncio.create_task(self._client.run())
         hardware = asyncio.create_task(self._hardware.run())
         try:
             while not self._done():
@@ -212,7 +214,7 @@ class Agent:
                     await asyncio.sleep(POLL_S)
         finally:
             await asyncio.gather(*(job.close() for job in self._jobs.values()))
-            background = [link, hardware, *self._node_checks]
+            background = [self._link, hardware, *self._node_checks]
             for task in background:
                 task.cancel()
             await asyncio.gather(*background, *self._tasks, return_exceptions=True)
@@ -245,6 +247,7 @@ class Agent:
                 self._client.changed()  # an embedded coordinator waits for this before it exits
         self._refer_joining_nodes()
         self._check_partition()
+        self._protect_snapshots(now)
         self._cancel_obsolete_checks()
         self._share_leases()
         self._check_orphaned(now)
@@ -254,6 +257,8 @@ class Agent:
         self._idle_since = (self._idle_since or now) if idle else None
         if idle and self._exit_reason is None and now - self._heard_at > self._patience_s:
             self.end(f"the first node has not answered for {self._patience_s:g} s")
+        elif idle and self._exit_reason is None and self._is_first_node_replaced:
+            self.end("the first node was replaced")  # the node's command joins again
 
     def _refer_joining_nodes(self) -> None:
         """Hold the store's port only while no attempt is ordered or alive. Call before an order is applied."""
@@ -296,6 +301,28 @@ class Agent:
             self._exit = Exit.UNREACHABLE
             self.end("the coordinator and the other nodes were unreachable for too long")
 
+    def _protect_snapshots(self, now: float) -> None:
+        """Tell each job whether the node may lose its allocation, and have a requeue wait for its snapshot."""
+        quiet_s = self._reachability.reach.quiet_s
+        is_out_of_touch = quiet_s >= DECIDE * self._lease_s or self._is_first_node_replaced
+        outlook = e.OutlookChanged(is_leaving=self._leaving_at is not None, is_out_of_touch=is_out_of_touch)
+        for job in self._jobs.values():
+            state = job.machine.state
+            if outlook != state.outlook:
+                job.feed(outlook)
+            if env.get("SLURM_JOB_ID") and holds_requeue(state, quiet_s, self._lease_s):
+                job.storage.hold_requeue(now)
+            else:
+                job.storage.allow_requeue()
+
+    def _leave_for_new_first_node(self) -> None:
+        """End the ranks and write their snapshot, because a new agent will join the run without this one's memory."""
+        self._is_first_node_replaced = True
+        if self._link is not None:
+            self._link.cancel()  # the new coordinator must not count on this agent
+        for job in self._jobs.values():
+            job.feed(e.Partitioned("the first node was replaced", time.time()))
+
     def _share_leases(self) -> None:
         """Give each shim what it needs to renew the lease if this process stalls."""
         endpoint = Endpoint(url=self._client.url, token=self._client.token, node=self.node)
@@ -329,7 +356,9 @@ class Agent:
     def on_signal(self, number: signal.Signals) -> None:
         if number == signal.SIGTERM and self._leaving_at is not None and env.get("SLURM_JOB_ID"):
             return  # after its warning, Slurm signals again when KillWait begins, and a save may need that time
-        if number in (signal.SIGTERM, signal.SIGINT):
+        if number == signal.SIGINT and self._command is not None and self._command.is_replaced():
+            self._leave_for_new_first_node()
+        elif number in (signal.SIGTERM, signal.SIGINT):
             self._on_term()
         else:
             self._on_warning(number.name.removeprefix("SIG"))
@@ -355,6 +384,7 @@ class Agent:
         self._exit = Exit.PREEMPTED if self._requeue else self._exit
         self._log.warning("node shutting down", within_s=grace_s, why=self._leaving_why or "TERM")
         self._leaving_at = time.monotonic() + grace_s
+        self._reachability.reach.begin_leaving()
         self._idle_since = None
         for job in self._jobs.values():
             if not job.machine.state.has_peers:  # a multi-node job may continue without this node
@@ -454,7 +484,7 @@ class Agent:
                 task.cancel()
 
     def _apply_order(self, order: Order) -> None:
-        if order.boot != self.boot:
+        if order.boot != self.boot or self._is_first_node_replaced:
             return
         self._reachability.reach.tick(time.monotonic())
         self._reachability.reach.acked(order.acked)
@@ -473,7 +503,10 @@ class Agent:
 
     def _apply_job_config(self, config: JobConfig) -> None:
         if self._command is not None and not self._command.is_for(config):
-            self.end(f"the first node was replaced, and now runs {config.job}")  # the node's command joins again
+            if config.job in self._jobs:
+                self._leave_for_new_first_node()
+            else:
+                self.end(f"the first node was replaced, and now runs {config.job}")  # the node's command joins again
             return
         config = config.merge_binary() if self._command is None else self._command.apply(config.merge_binary())
         if self._own_env is not None:

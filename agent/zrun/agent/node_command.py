@@ -22,6 +22,7 @@ _OWN_FIELDS: Final = ("run", "workdir", "python", "active_python", "env", "numa_
 class NodeCommand:
     def __init__(self, folder: Path) -> None:
         self._command, self._exit_code = folder / "command.json", folder / "exit-code"
+        self._replaced = folder / "replaced"
         self._earlier_attempts: int | None = None
 
     @classmethod
@@ -53,6 +54,16 @@ class NodeCommand:
 
     def apply(self, config: JobConfig) -> JobConfig:
         return msgspec.structs.replace(config, spec=config.spec | self._own["spec"], run_dir=self._own["run_dir"])
+
+    def mark_replaced(self) -> None:
+        """Explain the next signal to the agent: a new first node continues this run, without its journal."""
+        with suppress(OSError):  # the agent then leaves as at any signal
+            self._replaced.touch()
+
+    def is_replaced(self) -> bool:
+        with suppress(OSError):
+            return self._replaced.exists()
+        return False
 
     def write_exit_code(self, code: int) -> None:
         with suppress(OSError):  # the command then reports that it does not know the outcome

@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from zrun.agent.decisions.memory_budget import Use
+from zrun.agent.decisions.snapshots import is_persisting
 from zrun.agent.decisions.state import NodeState
 from zrun.agent.job.runner import JobRunner
 from zrun.agent.net.snapshot_mirror import Mirror, find_source
@@ -29,6 +30,7 @@ class SnapshotReplicator:
         """Update what is served and mirrored. Called on every iteration of the agent's loop."""
         folders: dict[str, str] = {}
         checkpoints: dict[str, Path] = {}
+        writers: dict[str, Path] = {}
         for job in jobs:
             state, shim = job.machine.state, job.shim
             plan = state.record.plan
@@ -37,12 +39,14 @@ class SnapshotReplicator:
             if plan is None or plan.nnodes < 2 or shim is None:
                 continue
             folders[key_for(plan.key)] = f"/proc/{shim.pid}/fd"
+            if is_persisting(state):
+                writers[key_for(plan.key)] = job.writer.status_file
             place = parse_location(job.written_spec.checkpoint.dir, root := job.storage.folder.root)
             if plan.node_rank == 0 and isinstance(place, Path) and place.is_relative_to(root):
                 checkpoints[key_for(plan.key)] = place
             if state.doing is Doing.RUNNING and job.spec.checkpoint.memory_every != "off":
                 job.missing_mirror = self._poll_mirror(job, plan, shim)
-        self._port.serve(folders, checkpoints)
+        self._port.serve(folders, checkpoints, writers)
         for gone in self._mirrors.keys() - {job.machine.state.job for job in jobs}:
             self._mirrors.pop(gone).close()
 

@@ -45,7 +45,6 @@ def check_deadline(cluster: Cluster, job: JobRecord, rows: Collection[RankRow], 
         step_s=_step_s(state.current, rows, now),
         save_s=checkpoint.seconds if checkpoint else 0.0,
         write_s=checkpoint.seconds - checkpoint.blocked_s if checkpoint else 0.0,
-        nodes=len(state.current.nodes),
         further_steps=max(0, stop_step - step),
     )
     left_s = max(0.0, deadline - now)

@@ -5,6 +5,13 @@ from typing import Final
 
 WRITER_START_S: Final = 10.0
 """The time to kill the ranks, and for the snapshot's writer to import torch."""
+_WRITE_MARGIN_S: Final = 600.0
+_STALLED_BYTES_PER_S: Final = 20e6
+
+
+def write_limit_s(size: int) -> float:
+    """Return the time after which the write of a snapshot with `size` bytes counts as stalled."""
+    return _WRITE_MARGIN_S + size / _STALLED_BYTES_PER_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,7 +22,6 @@ class SaveTimes:
     save_s: float
     write_s: float = 0.0
     """The part of `save_s` in which the nodes only wrote, all at once."""
-    nodes: int = 1
     further_steps: int = 1
     """The steps between the current one and the save."""
 
@@ -28,9 +34,9 @@ class SaveTimes:
         return self.longest_s <= left_s
 
     def calls_for_snapshot(self, left_s: float) -> bool:
-        """Whether the save may not fit, and the snapshot has the better chance. One node writes that for all."""
+        """Whether the save may not fit, and the snapshot has the better chance."""
         if self.fits(left_s):
             return False
-        snapshot_s = WRITER_START_S + self.nodes * self.write_s
+        snapshot_s = WRITER_START_S + self.write_s
         shortest_s = self.longest_s - self.step_s
         return snapshot_s <= left_s or snapshot_s < shortest_s

@@ -33,6 +33,7 @@ class Policy(IntEnum):
     """zrun 0.5.0."""
     V7 = 7
     """zrun 0.6.0."""
+    V8 = 8
 
 
 CURRENT_POLICY: Final = max(Policy)

@@ -9,6 +9,7 @@ import pytest
 from zrun.agent.decisions import actions as a
 from zrun.agent.decisions import events as e
 from zrun.agent.decisions.node import NodeMachine
+from zrun.agent.decisions.snapshots import holds_requeue, is_persisting
 from zrun.agent.decisions.state import KILLED_SETTLE_S
 from zrun.agent.job.runner import limits_of
 from zrun.core.diagnosis.failure import Failure, FailureKind
@@ -16,7 +17,7 @@ from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.core.ipc.heartbeat_reader import HeartbeatState
 from zrun.spec.job import JobSpec
 from zrun.wire.order import End, Ending, JobOrder, LaunchPlan, Peer
-from zrun.wire.report import Doing
+from zrun.wire.report import Doing, Persisted
 
 
 def order(attempt: int, **more: Any) -> e.OrderReceived:
@@ -603,3 +604,63 @@ def test_a_draining_node_saves_by_itself_without_an_order() -> None:
     play = Play().running()
     play.say(e.GracefulShutdown(30.0, "no coordinator"), ending(1, End.KILL, 0.0))
     assert play.machine.state.record.killing, "one came back in time, and its word counts"
+
+
+WRITE_ORDER = e.OrderReceived(JobOrder(attempt=1, persist=1))
+WRITTEN = e.SnapshotPersisted(Persisted(0, attempt=1, step=2))
+OUT_OF_TOUCH = e.OutlookChanged(is_out_of_touch=True)
+
+
+def with_snapshot_on_two_nodes():
+    peers = [Peer("a"), Peer("b")]
+    plan = LaunchPlan(attempt=1, node_rank=0, nnodes=2, nproc=2, master_addr="m", master_port=0, peers=peers)
+    play = Play().running()
+    play.say(e.OrderReceived(JobOrder(run=plan, attempt=1)))
+    play.say(e.HeartbeatsRead({rank: heartbeat(rank, memory_step=2, memory_bytes=10**9) for rank in (0, 1)}))
+    return play
+
+
+def writing_unasked():
+    play = with_snapshot_on_two_nodes()
+    assert play.say(OUT_OF_TOUCH) == [], "ranks that still train are left alone"
+    actions = play.say(e.Partitioned("cut off", 1.0), e.CleanupFinished([]))
+    assert isinstance(actions[-1], a.PersistSnapshot)
+    return play
+
+
+def test_a_node_without_coordinator_writes_its_snapshot_once_and_holds_the_requeue_until_then():
+    assert holds_requeue(with_snapshot_on_two_nodes().machine.state, quiet_s=0, lease_s=60)
+    assert not holds_requeue(with_snapshot_on_two_nodes().machine.state, quiet_s=600, lease_s=60)
+    play = writing_unasked()
+    assert holds_requeue(play.machine.state, quiet_s=600, lease_s=60)
+    assert play.say(WRITTEN, e.TimeUp()) == []
+    assert not holds_requeue(play.machine.state, quiet_s=60, lease_s=60)
+
+
+@pytest.mark.parametrize("has_saved", [False, True])
+def test_a_leaving_node_writes_unless_its_ranks_have_saved(has_saved):
+    play = with_snapshot_on_two_nodes()
+    for worker in play.machine.state.record.workers.values():
+        worker.stopped_at = 3 if has_saved else None
+    play.say(ending(1, End.KILL), e.CleanupFinished([]))
+    assert not is_persisting(play.machine.state)
+    play.say(e.OutlookChanged(is_leaving=True))
+    assert is_persisting(play.machine.state) is not has_saved
+
+
+@pytest.mark.parametrize("events", [(WRITE_ORDER, WRITTEN), (WRITTEN, WRITE_ORDER)])
+def test_an_unasked_write_answers_a_later_order(events):
+    play = writing_unasked()
+    assert play.say(*events) == []
+    assert play.machine.state.persisted == Persisted(1, attempt=1, step=2)
+
+
+def test_a_new_attempt_does_not_wait_for_the_writer():
+    assert [type(action) for action in writing_unasked().say(order(2))] == [a.CancelPersist, a.StartTorchrun]
+
+
+def test_an_unasked_write_on_stalled_storage_ends():
+    play = writing_unasked()
+    assert play.machine.deadline() == pytest.approx(play.now + 800)
+    assert play.at(play.now + 801) == [a.CancelPersist("the time for it ran out")]
+    assert (is_persisting(play.machine.state), play.machine.deadline()) == (False, None)

@@ -1,5 +1,7 @@
 """Distinguishing a coordinator outage from a network partition."""
 
+import pytest
+
 from zrun.agent.decisions.partition import RETURN_S, Connectivity, PartitionDetector, requires_lease
 from zrun.wire.order import JobOrder, LaunchPlan, Lease, Order, Peer
 
@@ -130,3 +132,15 @@ def test_a_single_node_job_under_a_lease_has_no_peer_to_confirm_an_outage() -> N
     story.goes(10, heard=True)
     story.goes(2.7, heard=False)
     assert story.reach.assess("toy", [], LEASE_S).reading is Connectivity.CUT_OFF
+
+
+@pytest.mark.parametrize("sign_of_life", [None, "coordinator", "peer", "collective"])
+def test_a_leaving_node_gives_up_the_save_only_if_all_is_silent(sign_of_life):
+    story = Story()
+    story.goes(20, heard=False)
+    story.reach.begin_leaving()
+    assert not story.reach.describe_lost_save("toy", ["b"], joint_at=0.0)
+
+    story.goes(9, heard=sign_of_life == "coordinator", peer_age=0.0 if sign_of_life == "peer" else None)
+    joint_at = story.now if sign_of_life == "collective" else 0.0
+    assert bool(story.reach.describe_lost_save("toy", ["b"], joint_at)) is (sign_of_life is None)

@@ -22,7 +22,7 @@ TOO_SLOW = Command("save_too_slow", options={"why": "too slow"})
         pytest.param(SaveTimes(20, 0), True, id="never-saved"),
         pytest.param(SaveTimes(1, 40, 2), True, id="slow-capture"),
         pytest.param(SaveTimes(60, 25, 24), True, id="neither-fits"),
-        pytest.param(SaveTimes(10, 15, 14, nodes=8), False, id="one-writer-is-slower-still"),
+        pytest.param(SaveTimes(1, 40, 39), False, id="the-writers-start-makes-it-slower-still"),
     ],
 )
 def test_the_snapshot_is_chosen_if_it_has_the_better_chance_within_30_s(times, expected):

@@ -213,7 +213,7 @@ def waiting_on_two_nodes(**fields):
 def test_a_notice_on_all_nodes_during_the_wait_saves_the_snapshot_at_once():
     play = waiting_on_two_nodes()
     play.given(*(heard(node, "idle", 1, snapshot=HELD, leaving_in_s=30.0) for node in "ab"))
-    assert (play.done().stage, play.job.persisting.conclusion.stage) == (Stage.PERSISTING, Stage.PREEMPTED)
+    assert (play.done().stage, play.job.persisting.stage) == (Stage.PERSISTING, Stage.PREEMPTED)
 
 
 def test_a_restart_ends_the_delay():

@@ -19,7 +19,7 @@ from tests.decisions.playbook import (
 
 from zrun.cli.output.verdict import format_verdict
 from zrun.core.states import JobState
-from zrun.decisions.events import CoordinatorStarted, ProtectionReported, RiskReported
+from zrun.decisions.events import AttemptStarted, CoordinatorStarted, ProtectionReported, RiskReported
 from zrun.decisions.policy import CURRENT_POLICY
 from zrun.decisions.transitions import Stage
 from zrun.decisions.views.decoding import decode_status
@@ -183,3 +183,55 @@ def test_a_signal_that_reaches_the_agents_first_preempts_the_job_and_they_stay_f
 
     job = play.given(heard("a", "idle", 1, leaving_in_s=600.0, persisted=WRITTEN)).done()
     assert (job.state, job.nodes["b"].order.stay) == (JobState.PREEMPTED, False)
+
+
+def lacking_a_node():
+    play = running(spec_of(3), "abc").given(silent("c"), After(30))
+    return play.given(*(heard(node, "idle", 1, snapshot=HELD) for node in "ab"))
+
+
+def requests(play):
+    return [play.job.nodes[node].order.persist for node in "ab"]
+
+
+def test_all_survivors_write_as_soon_as_a_node_is_lost_without_a_replacement():
+    play = lacking_a_node()
+    assert (play.job.stage, requests(play)) == (Stage.RETRYING, [1, 1])
+    play.given(heard("b", "idle", 1, snapshot=HELD, persisted=WRITTEN))
+    assert (play.job.stage, play.job.newest_checkpoint.step) == (Stage.RETRYING, 60)
+    assert play.given(asks("preempt")).job.state is JobState.PREEMPTED
+
+
+def test_a_replacement_starts_the_next_attempt_during_the_write():
+    play = lacking_a_node().given(heard("d"))
+    assert (play.job.stage, play.job.attempt, requests(play)) == (Stage.STARTING, 2, [0, 0])
+
+
+def test_nothing_is_written_if_a_spare_is_there():
+    play = running(spec_of(2), "ab").given(heard("c"), silent("b"), After(30), heard("a", "idle", 1, snapshot=HELD))
+    assert (play.job.attempt, play.job.persist_requests) == (2, 0)
+
+
+def test_the_end_waits_for_the_write_under_way_while_any_writer_is_left():
+    play = lacking_a_node().given(asks("preempt"), heard("a", "idle", 1, persisted=Persisted(1, error="killed")))
+    assert (play.job.stage, requests(play)) == (Stage.PERSISTING, [1, 1])
+    assert "step 60 was written" in play.given(heard("b", "idle", 1, persisted=WRITTEN)).done().reason
+
+
+def test_a_write_that_has_failed_during_the_wait_is_tried_again_at_the_end():
+    failed = Persisted(1, error="the file system is gone")
+    play = lacking_a_node().given(*(heard(node, "idle", 1, snapshot=HELD, persisted=failed) for node in "ab"))
+    assert requests(play.given(asks("preempt"))) == [2, 2]
+
+
+def test_a_job_whose_nodes_all_leave_between_attempts_writes_first():
+    play = running(spec_of(2), "ab").given(heard("b", "running", 1, leaving_in_s=600.0))
+    play.given(*(heard(node, "idle", 1, leaving_in_s=600.0, snapshot=HELD) for node in "ab"))
+    assert (play.job.stage, requests(play)) == (Stage.PERSISTING, [1, 1])
+
+
+@pytest.mark.parametrize(("folder", "steps"), [("checkpoints/step-000060", [60]), ("out/checkpoint-60", [])])
+def test_a_checkpoint_written_without_the_coordinator_counts_once_the_job_has_resumed_from_it(folder, steps):
+    play = fails(running(), 1, killed(1), step=70).given(After(30), heard("a", "running", 2))
+    play.given(AttemptStarted(2, first_step=61, resumed_step=60, resumed_from=f"{play.job.run_dir}/{folder}"))
+    assert [checkpoint.step for checkpoint in play.job.checkpoints] == steps

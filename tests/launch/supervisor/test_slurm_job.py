@@ -12,6 +12,8 @@ from tests.cli.launcher.test_slurm import AWAY, GONE, scontrol
 from zrun.cli.launcher import allocation, slurm
 from zrun.client.slurm_commands import FORGOTTEN
 from zrun.core.errors import Exit, ZrunError
+from zrun.core.run_dir import RunFolder
+from zrun.formats import requeue_hold
 from zrun.launch.job_file import JobFile
 from zrun.launch.supervisor import batch_host, slurm_job
 from zrun.spec.job import JobSpec
@@ -118,7 +120,9 @@ def test_a_step_is_interactive_only_if_it_has_the_terminal(terminal, expected):
         ({"NodeList": "unreadable"}, []),
     ],
 )
-def test_a_node_requeues_only_a_job_from_which_slurm_has_removed_the_batch_host(monkeypatch, changes, requeued):
+def test_a_node_requeues_only_a_job_from_which_slurm_has_removed_the_batch_host(
+    monkeypatch, tmp_path, changes, requeued
+):
     commands = []
 
     def run(*command):
@@ -128,8 +132,34 @@ def test_a_node_requeues_only_a_job_from_which_slurm_has_removed_the_batch_host(
     facts = {"JobState": "RUNNING", "Restarts": "0", "BatchHost": "n1", "NodeList": "n[2-3]"}
     monkeypatch.setattr(batch_host, "describe", lambda _: facts | changes)
     monkeypatch.setattr(batch_host, "run", run)
-    batch_host.requeue_if_lost(slurm_job.SlurmJob("7", task="2"), was_signalled=True)
+    batch_host.requeue_if_lost(slurm_job.SlurmJob("7", task="2"), RunFolder(tmp_path), was_signalled=True)
     assert [command[2] for command in commands if command[1] == "requeue"] == requeued
+
+
+@pytest.mark.parametrize("end", ["released", "expired", "signalled"])
+def test_the_requeue_waits_until_no_surviving_node_holds_it(monkeypatch, tmp_path, end):
+    commands = []
+
+    def run(*command):
+        commands.append(command[1])
+        return SimpleNamespace(stdout="n2\nn3\n")
+
+    facts = {"JobState": "RUNNING", "Restarts": "0", "BatchHost": "n1", "NodeList": "n[2-3]"}
+    monkeypatch.setattr(batch_host, "describe", lambda _: facts)
+    monkeypatch.setattr(batch_host, "run", run)
+    folder = RunFolder(tmp_path)
+    for node in ("n1", "n3"):
+        folder.node(node).mkdir()
+        requeue_hold.renew(folder, node)
+    batch_host.requeue_if_lost(slurm_job.SlurmJob("7"), folder)
+    assert "requeue" not in commands
+
+    if end == "released":
+        requeue_hold.release(folder, "n3")
+    elif end == "expired":
+        os.utime(folder.node("n3") / "requeue-hold", (0, 0))
+    batch_host.requeue_if_lost(slurm_job.SlurmJob("7"), folder, was_signalled=end == "signalled")
+    assert commands[-1] == "requeue"
 
 
 @pytest.mark.parametrize(

@@ -136,7 +136,14 @@ class PersistSnapshot:
     """Write the job's newest snapshot to disk. `plan` is the last attempt's. Answered by SnapshotPersisted."""
 
     plan: LaunchPlan
-    request: int
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class CancelPersist:
+    """Kill the snapshot's writer. There is no answer."""
+
+    why: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,6 +192,7 @@ NodeAction = (
     | HurryStandbys
     | DropStandbys
     | PersistSnapshot
+    | CancelPersist
     | DeleteCheckpoints
     | Release
     | LogTransition

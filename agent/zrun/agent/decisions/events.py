@@ -279,6 +279,15 @@ class NoticeRead:
 
 
 @dataclass(frozen=True, slots=True)
+class OutlookChanged:
+    """The signs that this node may soon lose its allocation, and with it the snapshots in its memory."""
+
+    is_leaving: bool = False
+    is_out_of_touch: bool = False
+    """The coordinator has been silent for so long that the lease would end."""
+
+
+@dataclass(frozen=True, slots=True)
 class SnapshotPersisted:
     """The answer to PersistSnapshot."""
 
@@ -323,6 +332,7 @@ NodeEvent = (
     | NoticeRead
     | StandbyReady
     | StandbyLost
+    | OutlookChanged
     | SnapshotPersisted
     | TimeUp
 )

@@ -61,6 +61,7 @@ class NodeMachine:
             finish.cleanup_deadline(state, stop.wanted_ending(state)),
             fault_snapshot.snapshot_deadline(state),
             abort.abort_deadline(state),
+            record.write_until,
         )
         due += [at for at in waits if at is not None]
         return min(due) if due else None
@@ -87,6 +88,8 @@ class NodeMachine:
         exit_summary.drive_last_lines(state)
         background.drive_standbys(state)
         self._drive_begin()
+        if state.doing == Doing.IDLE:
+            snapshots.drive_persist(state)
 
     # -- events ----------------------------------------------------------------------------------------------------
 
@@ -168,7 +171,9 @@ class NodeMachine:
             case e.StandbyReady() | e.StandbyLost():
                 background.handle_standby_event(state, event)
             case e.SnapshotPersisted(result):
-                state.persisted = result
+                snapshots.end_write(state, result)
+            case e.OutlookChanged():
+                state.outlook = event
             case e.TimeUp():
                 pass
             case _:
@@ -313,10 +318,9 @@ class NodeMachine:
             elif order.run is not None:
                 if order.run.attempt > state.seen:
                     self._shim_deaths = 0
+                    snapshots.cancel_write(state, f"attempt {order.run.attempt} begins")
                     start.begin(state, order.run)
-            elif order.persist:
-                snapshots.drive_persist(state, order)
-            elif order.ending is None and self._shim_deaths < MAX_SHIM_DEATHS:
+            elif order.ending is None and not order.persist and self._shim_deaths < MAX_SHIM_DEATHS:
                 background.drive_spare(state, order)
         if state.doing in (Doing.SETUP, Doing.STARTING) and state.shim_ready:
             start.drive_start(state)

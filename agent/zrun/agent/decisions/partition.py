@@ -31,6 +31,8 @@ REPORT: Final = 0.2
 SLOW_REPORT: Final = 0.1
 """The report interval while acknowledgements are late, as a fraction of the lease."""
 REPORT_S: Final = 1.0
+LEAVING_S: Final = 8.0
+"""A node that is shutting down decides after this long. Slurm's default notice of 30 s is shorter than a lease."""
 
 
 class Connectivity(StrEnum):
@@ -80,6 +82,7 @@ class PartitionDetector:
         self._peers: dict[tuple[str, str], _Peer] = {}
         self._lease_s = 0.0
         """As of the peers' last reply."""
+        self._leaving_since = math.inf
 
     def tick(self, now: float) -> None:
         self.elapsed += min(max(now - self._last, 0.0), LONGEST_TICK_S)
@@ -145,6 +148,26 @@ class PartitionDetector:
         if outage.reading is Connectivity.CUT_OFF and peers and self._last - joint_at < DECIDE * lease_s:
             return Assessment(Connectivity.TRAINING, f"{outage.why}; the ranks still complete collectives together")
         return outage
+
+    def begin_leaving(self) -> None:
+        self._leaving_since = self.elapsed
+
+    @property
+    def is_leaving(self) -> bool:
+        return self._leaving_since < math.inf
+
+    def describe_lost_save(self, job: str, peers: Sequence[str], joint_at: float) -> str:
+        """Return why a node that is shutting down can expect no final save, or "".
+
+        It cannot if the coordinator, one of the peers and the collectives have all been silent since its notice.
+        """
+        if min(self.elapsed - self._leaving_since, self.quiet_s, self._last - joint_at) < LEAVING_S:
+            return ""
+        for name in peers:
+            peer = self._peers.get((job, name))
+            if peer is None or self.elapsed - peer.answered >= LEAVING_S:
+                return f"it is shutting down, and neither the coordinator nor node {name} answers"
+        return ""
 
     def _assess_outage(self, job: str, peers: Sequence[str], lease_s: float) -> Assessment:
         silence = f"the coordinator has not answered for {self.quiet_s:.1f} s"

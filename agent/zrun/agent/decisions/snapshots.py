@@ -1,13 +1,22 @@
 """Decides what becomes of the job's saved state on this node once its ranks have gone.
 
 The coordinator hears of the newest snapshot while the node is idle, and may then ask for it to be written to disk.
+A node that may lose its allocation does not wait to be asked. A new attempt ends the write, and does not wait for it.
 After a success, the checkpoints that the ranks have marked as disposable are deleted.
 """
 
-from zrun.agent.decisions.actions import DeleteCheckpoints, PersistSnapshot
+from typing import Final
+
+from msgspec.structs import replace
+
+from zrun.agent.decisions.actions import CancelPersist, DeleteCheckpoints, PersistSnapshot
 from zrun.agent.decisions.state import NodeState
+from zrun.decisions.final_save import write_limit_s
 from zrun.wire.order import JobOrder
 from zrun.wire.report import Doing, MemoryCopy, Persisted
+
+_HOLD_LEASES: Final = 2.0
+_HOLD_MARGIN_S: Final = 60.0
 
 
 def held_snapshot(state: NodeState) -> MemoryCopy | None:
@@ -27,22 +36,95 @@ def track_snapshots(state: NodeState) -> None:
         state.snapshot = MemoryCopy(max(steps), size)
 
 
-def drive_persist(state: NodeState, order: JobOrder) -> None:
-    """Start the writer, once for each request. Called while the node is idle."""
-    if order.persist <= state.persist_taken:
+def drive_persist(state: NodeState) -> None:
+    """Start the writer once for each request, and at most once after each attempt unasked. Called while idle."""
+    record = state.record
+    if record.write_until is not None and state.now >= record.write_until:
+        cancel_write(state, "the time for it ran out")
+    if state.leave or state.released or state.order is None:
         return
-    state.persist_taken = order.persist
-    if state.shim_ready and state.record.plan is not None:
-        state.out.append(PersistSnapshot(state.record.plan, order.persist))
+
+    if state.order.persist > state.persist_taken:
+        state.persist_taken = state.order.persist
+        record.write_until = None
+        if record.write_result is not None and record.write_result.step:
+            end_write(state, record.write_result)  # a second writer would find nothing to report
+        elif not record.is_writing:
+            _start_write(state, "the coordinator has asked for it")
+    elif state.snapshot is not None and _is_write_untried(state) and (risk := _describe_risk(state)):
+        # The node may have to write its neighbour's part too.
+        record.write_until = state.now + write_limit_s(2 * state.snapshot.bytes)
+        _start_write(state, risk)
+
+
+def _is_write_untried(state: NodeState) -> bool:
+    """Ranks that have stopped at a common step have also saved it."""
+    record = state.record
+    return not record.is_writing and record.write_result is None and record.stopped_at is None
+
+
+def _describe_risk(state: NodeState) -> str:
+    """Return why the node cannot wait for the coordinator's order, or ""."""
+    if state.outlook.is_out_of_touch:
+        return "the coordinator does not answer"
+
+    # The coordinator may wait a whole lease for another node, which is longer than a scheduler's notice.
+    plan = state.record.plan
+    if state.outlook.is_leaving and (state.alone is not None or (plan is not None and plan.nnodes > 1)):
+        return "the node is shutting down"
+    return ""
+
+
+def _start_write(state: NodeState, why: str) -> None:
+    record = state.record
+    if state.shim_ready and record.plan is not None:
+        record.is_writing = True
+        state.out.append(PersistSnapshot(record.plan, why))
     else:
-        state.persisted = Persisted(order.persist, error=f"the memory of {state.node} was lost")
+        end_write(state, Persisted(0, error=f"the memory of {state.node} was lost"))
+
+
+def end_write(state: NodeState, result: Persisted) -> None:
+    """Keep the result, and answer the coordinator's request if that is still open."""
+    record = state.record
+    record.is_writing = False
+    record.write_until = None
+    record.write_result = result
+
+    answered = state.persisted.request if state.persisted is not None else 0
+    if answered < state.persist_taken:
+        state.persisted = replace(result, request=state.persist_taken)
+
+
+def cancel_write(state: NodeState, why: str) -> None:
+    if state.record.is_writing:
+        state.out.append(CancelPersist(why))
+        end_write(state, Persisted(0, error=why))
 
 
 def is_persisting(state: NodeState) -> bool:
-    """Whether the writer is running, and the coordinator still waits for it."""
-    answered = state.persisted.request if state.persisted is not None else 0
-    is_wanted = state.order is not None and state.order.persist > 0 and not state.leave
-    return is_wanted and answered < state.persist_taken
+    """Whether the writer is running, and the agent stays for it."""
+    return state.record.is_writing and not state.leave and not state.released
+
+
+def holds_requeue(state: NodeState, quiet_s: float, lease_s: float) -> bool:
+    """Whether this node writes a snapshot, or would after the loss of the first node.
+
+    `quiet_s` is the time without the coordinator. Ranks that outlast it by far have not lost the first node's agent,
+    and so will not be stopped for a write.
+    """
+    record = state.record
+    if record.plan is None or record.plan.nnodes < 2 or state.leave or state.released:
+        return False
+    if record.is_writing:
+        return True
+    return has_snapshot(state) and _is_write_untried(state) and quiet_s < _HOLD_LEASES * lease_s + _HOLD_MARGIN_S
+
+
+def has_snapshot(state: NodeState) -> bool:
+    """Whether a local rank has taken one, in this attempt or an earlier one."""
+    heartbeats = (worker.heartbeat for worker in state.record.workers.values())
+    return state.snapshot is not None or any(heartbeat and heartbeat.memory_step for heartbeat in heartbeats)
 
 
 def is_snapshot_needed(state: NodeState) -> bool:
@@ -53,8 +135,7 @@ def is_snapshot_needed(state: NodeState) -> bool:
 def forget_snapshots(state: NodeState) -> None:
     """The shim is lost, with the snapshots and the writer."""
     state.snapshot = None
-    if is_persisting(state):
-        state.persisted = Persisted(state.persist_taken, error=f"the shim on {state.node} died")
+    cancel_write(state, f"the shim on {state.node} died")
 
 
 def drive_disposal(state: NodeState, order: JobOrder) -> None:

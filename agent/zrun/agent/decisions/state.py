@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, cast
 
 from zrun.agent.decisions.actions import KillAll, LogTransition, NodeAction
-from zrun.agent.decisions.events import HostMemoryChanged, MemberJoined, RankExited
+from zrun.agent.decisions.events import HostMemoryChanged, MemberJoined, OutlookChanged, RankExited
 from zrun.agent.decisions.rank import WorkerRecord, failure_of
 from zrun.agent.decisions.spawned import SpawnedGroup, choose_group, last_step
 from zrun.core.diagnosis.failure import Failure, FailureKind
@@ -109,6 +109,11 @@ class AttemptRecord:
     running_since: float | None = None
     snapshot_until: float | None = None
     """The deadline for ranks to finish their snapshots after a fault."""
+    is_writing: bool = False
+    """Whether the snapshot's writer is running, after this attempt's ranks have gone."""
+    write_until: float | None = None
+    """Its deadline, unless the coordinator has ordered the write and keeps the time."""
+    write_result: Persisted | None = None
     groups: list[SpawnedGroup] = field(default_factory=list)
     """The process groups that the script has started, until they expire."""
     group_count: int = 0
@@ -458,6 +463,7 @@ class NodeState:
         self.save_taken = 0
         self.snapshot: MemoryCopy | None = None
         """The newest one that a local rank has taken in any attempt."""
+        self.outlook = OutlookChanged()
         self.persist_taken = 0
         self.persisted: Persisted | None = None
         self.term_seen = False

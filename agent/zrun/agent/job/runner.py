@@ -78,8 +78,8 @@ class JobRunner(Job):
         """For the report. The agent's SnapshotReplicator sets it."""
         self._hardware, self._changed = hardware, changed
         self._launcher = Launcher(self, gpus, hardware)
-        self._writer = SnapshotWriter(self)
-        self._link = ShimLink(self, self._launcher, self._writer, beats, starter)
+        self.writer = SnapshotWriter(self)
+        self._link = ShimLink(self, self._launcher, self.writer, beats, starter)
         self.machine = NodeMachine(config.job, node, self._limits(), has_gpus=hardware.gpus is not None)
         self._events: deque[e.NodeEvent] = deque()
         self._feeding = False
@@ -310,9 +310,12 @@ class JobRunner(Job):
                 self.shim.drop_standbys()
             case a.PrepareStandbys() | a.PrepareSpare() | a.HurryStandbys() | a.DropStandbys():
                 pass  # the shim is lost
-            case a.PersistSnapshot(plan, request):
-                self.log.info("writing the newest snapshot to disk")
-                self._writer.start(request, plan.node_rank, launcher.environment(plan, self.paths))
+            case a.PersistSnapshot(plan, why):
+                self.log.info("writing the newest snapshot to disk", why=why)
+                self.writer.start(plan.node_rank, launcher.environment(plan, self.paths))
+            case a.CancelPersist(why):
+                self.log.info("cancelling the snapshot's write", why=why)
+                self.writer.cancel()
             case a.DeleteCheckpoints(steps):
                 self.log.info("deleting disposable checkpoints", steps=steps)
                 directory = parse_location(self.spec.checkpoint.dir, self.storage.folder.root)

@@ -117,6 +117,8 @@ class ShimLink:
                     added_ranks.report_ended(job, job.attempt, line)
             case "rank-exited":
                 self._rank_exited(line)
+            case "spawned" if line["name"] == snapshot_writer.NAME:
+                self._writer.spawned(line["id"], line["pid"])
             case "exited" | "not-spawned" if job.shim is None or line["id"] != job.shim.spawned:
                 pass  # refers to an earlier spawn
             case "exited" if line["name"] == "torchrun":

@@ -1,7 +1,9 @@
-"""Runs the process that writes the job's newest snapshot to disk, and reads its result."""
+"""Runs this node's writer of the job's newest snapshot (zrun.state.snapshot.persist), and reads its result."""
 
 import contextlib
 import json
+import os
+import signal
 from pathlib import Path
 from typing import Final
 
@@ -20,34 +22,75 @@ class SnapshotWriter:
     """The shim starts it with the ranks' interpreter and environment, which may hold the storage's credentials.
 
     Its output goes to node-local storage, because a full run directory is one of the errors that it has to report.
+    A cancelled writer is killed and forgotten, since on stalled storage it may take long to exit.
     """
 
     def __init__(self, job: Job) -> None:
         self._job = job
-        self._request = 0
+        self._number = 0
+        self._spawn_id: int | None = None
+        """The shim's id of the writer whose result is awaited."""
+        self._pid: int | None = None
 
-    def start(self, request: int, node_rank: int, environment: dict[str, str]) -> None:
+    @property
+    def status_file(self) -> Path:
+        """Where the newest writer says what it works on."""
+        return self._log.with_suffix(".status")
+
+    def start(self, node_rank: int, environment: dict[str, str]) -> None:
         job = self._job
         assert job.shim is not None
-        self._request = request
-        argv = [torchrun.python_of(job.spec), "-m", "zrun.state.snapshot.persist", str(node_rank)]
+        self._number += 1
+        arguments = [str(node_rank), str(self.status_file)]
+        argv = [torchrun.python_of(job.spec), "-m", "zrun.state.snapshot.persist", *arguments]
         # Not in the working directory, where a file such as queue.py would shadow a standard module.
         job.shim.spawn(NAME, argv, environment, str(self._log.parent), self._log, None)
+        self._spawn_id = job.shim.spawned
+        self._pid = None
+
+    def spawned(self, spawn_id: int, pid: int) -> None:
+        if spawn_id == self._spawn_id:
+            self._pid = pid
+        else:
+            _kill(pid)  # it was cancelled before it had a pid
+
+    def cancel(self) -> None:
+        if self._pid is not None:
+            _kill(self._pid)
+        self._spawn_id = None
+        self._pid = None
 
     def ended(self, exit_status: ProcessExit) -> None:
         lines = self._job.tail(self._log)
-        for line in reversed(lines if exit_status["exit_code"] == 0 else []):
-            with contextlib.suppress(ValueError, TypeError):  # a library may print a warning at exit
-                result = msgspec.convert(json.loads(line) | {"request": self._request}, Persisted)
-                self._job.feed(e.SnapshotPersisted(result))
-                return
+        if exit_status["exit_code"] == 0:
+            for line in reversed(lines):
+                with contextlib.suppress(ValueError, TypeError):  # a library may print a warning at exit
+                    self._report(msgspec.convert(json.loads(line) | {"request": 0}, Persisted))
+                    return
         how = exit_status["signal"] or f"code {exit_status['exit_code']}"
         self.failed(": ".join([f"the writer ended with {how}", *lines[-1:]]))
 
     def failed(self, why: str) -> None:
-        self._job.feed(e.SnapshotPersisted(Persisted(self._request, error=why)))
+        self._report(Persisted(0, error=why))
+
+    def _report(self, result: Persisted) -> None:
+        """The state machine knows which request, if any, the result answers."""
+        if self._spawn_id is None:
+            return
+        self._spawn_id = None
+        self._pid = None
+        if result.error:
+            self._job.log.error("cannot write the snapshot", error=result.error)
+        else:
+            self._job.log.info("snapshot writer ended", step=result.step, seconds=round(result.seconds, 2))
+        self._job.feed(e.SnapshotPersisted(result))
 
     @property
     def _log(self) -> Path:
         storage = self._job.storage
-        return (storage.local.path or storage.node_dir) / f"persist-{self._job.boot}-{self._request}.log"
+        return (storage.local.path or storage.node_dir) / f"persist-{self._job.boot}-{self._number}.log"
+
+
+def _kill(pid: int) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGKILL)

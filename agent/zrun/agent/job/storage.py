@@ -13,6 +13,7 @@ from zrun.core.host.deleted_files import DeletionWatch
 from zrun.core.host.private_files import make_folder, make_unversioned_folder, write_text
 from zrun.core.host.storage_thread import StorageStalledError
 from zrun.core.run_dir import RunFolder
+from zrun.formats import requeue_hold
 from zrun.formats.script_saves import output_folders
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.wire.order import JobConfig
@@ -30,6 +31,8 @@ class JobStorage(RunStorage):
         self.local = LocalFolder(config.job, self.node_dir)
         super().__init__(self.folder.root, self.local.path, warn)
         self.deletion = DeletionWatch(self.folder.root)
+        self._node = node
+        self._hold_renewed_at: float | None = None
         try:
             self.thread.call(partial(make_folder, self.node_dir))
             self.shim_was_here = self.thread.call(self.lock.exists)
@@ -61,7 +64,20 @@ class JobStorage(RunStorage):
         """Undo the rename of an output folder, once the ranks of `attempt` have gone. No other attempt may follow."""
         self.post(partial(output_folders.put_back_all, Ledger(self.node_dir, attempt, rank=0)))
 
+    def hold_requeue(self, now: float) -> None:
+        """Create or renew the node's hold, if that is due. This does not wait for the storage."""
+        if self._hold_renewed_at is None or now >= self._hold_renewed_at + requeue_hold.RENEW_S:
+            self._hold_renewed_at = now
+            with contextlib.suppress(StorageStalledError):
+                self.thread.start(partial(requeue_hold.renew, self.folder, self._node))
+
+    def allow_requeue(self) -> None:
+        if self._hold_renewed_at is not None:
+            self._hold_renewed_at = None
+            self.post(partial(requeue_hold.release, self.folder, self._node))
+
     async def close(self) -> None:
+        self.allow_requeue()
         self.post(partial(self.local.close, self.node_dir))
         await self.caught_up()
         self.thread.close()

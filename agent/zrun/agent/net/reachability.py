@@ -12,6 +12,7 @@ from structlog.typing import FilteringBoundLogger
 
 from zrun.agent.decisions.joint_progress import JointProgress
 from zrun.agent.decisions.partition import DOUBT, Connectivity, PartitionDetector, report_interval_s
+from zrun.agent.decisions.snapshots import has_snapshot
 from zrun.agent.decisions.state import NodeState
 from zrun.agent.net.peers import PeerGroup, PeerPort
 from zrun.agent.net.snapshot_server import SnapshotServer
@@ -22,6 +23,7 @@ PING_FRACTION: Final = 0.1
 """Ping interval while the coordinator is silent, as a fraction of the lease."""
 IDLE_PING_S: Final = 5.0
 """Ping interval in normal operation, to find a blocked port before it matters."""
+LEAVING_PING_S: Final = 1.0
 PEER_WARNING_S: Final = 15.0
 LEAVE_LEASES: Final = 10.0
 LEAVE_S: Final = 30.0
@@ -80,7 +82,7 @@ class Reachability:
         self._groups = [group for doing, group in leased if doing in ACTIVE_STATES]
         self.port.serve([group for doing, group in leased if doing in ACTIVE_STATES | {Doing.FINISHED}])
         self._ping_peers()
-        cut_off: dict[str, str] = {}
+        cut_off = self._find_lost_saves(states)
         away = ""
         for group in self._groups:
             asked = group.others if group.plan.lease is Lease.SHARED else []
@@ -94,6 +96,18 @@ class Reachability:
         self._away = bool(away)
         self._was_cut_off = bool(cut_off) or (self._was_cut_off and self.reach.quiet_s >= DOUBT * lease_s)
         return cut_off
+
+    def _find_lost_saves(self, states: Sequence[NodeState]) -> dict[str, str]:
+        """Return the jobs that should spend the rest of the node's notice on writing their snapshot, with reasons."""
+        if not self.reach.is_leaving:
+            return {}
+        with_snapshot = {state.job for state in states if has_snapshot(state)}
+        reasons = {}
+        for group in self._groups:
+            why = self.reach.describe_lost_save(group.job, group.others, self._joint_at(group.job, group.plan.attempt))
+            if why and group.job in with_snapshot:
+                reasons[group.job] = why
+        return reasons
 
     def lease_began(self, state: NodeState) -> float | None:
         """Return the monotonic start of the job's lease on this node, or None if it has none."""
@@ -124,6 +138,8 @@ class Reachability:
     def _ping_peers(self) -> None:
         reach, lease = self.reach, self._lease_s
         interval_s = PING_FRACTION * lease if reach.quiet_s >= DOUBT * lease else IDLE_PING_S
+        if reach.is_leaving:
+            interval_s = min(interval_s, LEAVING_PING_S)
         if reach.elapsed - self._pinged_at < interval_s:
             return
         self._pinged_at = reach.elapsed

@@ -168,7 +168,7 @@ def _serve(
         )
         if display.streams is not None:
             display.streams.outlive_until(agent.pid)
-        received = _follow(agent, job, folders, display, signals, passed, find_live_job)
+        received = _follow(agent, command, job, folders, display, signals, passed, find_live_job)
         code = command.read_exit_code()
         lost_output = display.streams is not None and display.streams.finish(Exit.DONE, signals) != Exit.DONE
     if (left := Exit.PREEMPTED if code is None and signal.SIGTERM in received else code) is not None:
@@ -198,6 +198,7 @@ def _note_state(folder: RunFolder, name: str, state: JobState, what: str) -> Non
 
 def _follow(
     agent: "subprocess.Popen[bytes]",
+    command: NodeCommand,
     job: _Job,
     folders: tuple[RunFolder, ...],
     display: Display,
@@ -229,6 +230,8 @@ def _follow(
                     job = found
                     console.say(f"zrun: the first node is back, at {job.address}")
             if found != job:
+                if found.id == job.id:
+                    command.mark_replaced()
                 agent.send_signal(signal.SIGINT)  # repeated until the agent stops waiting for a save
             checked_at = time.monotonic()
     while display.show_new_lines():

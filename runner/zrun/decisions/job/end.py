@@ -12,6 +12,7 @@ from zrun.decisions.job.membership.node_faults import request_node_check, strike
 from zrun.decisions.job.membership.nodes import RECONNECT, all_down, describe_active_nodes, members, unhealthy_members
 from zrun.decisions.job.membership.rank_move import check_failure_followed
 from zrun.decisions.job.persist import conclude
+from zrun.decisions.job.progress import record_progress
 from zrun.decisions.job.recovery.batch_quarantine import (
     failed_in_step,
     frame_of,
@@ -25,7 +26,7 @@ from zrun.decisions.job.recovery.restart_policy import Decision, charge, decide
 from zrun.decisions.job.recovery.resume_point import describe_saves, own_checkpoint_step
 from zrun.decisions.job.recovery.retry_save import step_to_save
 from zrun.decisions.job.relaunch import restart_for_launch
-from zrun.decisions.job.start import BACKOFF, record_progress
+from zrun.decisions.job.start import BACKOFF
 from zrun.decisions.job.state import AttemptRecord, Conclusion, Incident, Outcome
 from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import Stage

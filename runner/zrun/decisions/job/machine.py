@@ -83,7 +83,7 @@ from zrun.decisions.events import (
     TimerFired,
     Waits,
 )
-from zrun.decisions.job import commands, end, losses, persist, risks, start
+from zrun.decisions.job import commands, end, losses, persist, progress, risks, start
 from zrun.decisions.job.commands import restart_gracefully
 from zrun.decisions.job.common_step import negotiate_common_step
 from zrun.decisions.job.context import EventContext
@@ -182,9 +182,9 @@ def _dispatch(context: EventContext, event: Event) -> str:
             if why := losses.check_rollback(context.job, event):
                 commands.abort(context, why)
         case ProgressVerified():
-            start.handle_progress(context, event)
+            progress.handle_progress(context, event)
         case CheckpointCommitted():
-            start.handle_checkpoint(context, event)
+            progress.handle_checkpoint(context, event)
             if event.attempt == context.job.attempt:
                 grow(context, event.step)
         case ScriptSaved():
@@ -192,9 +192,9 @@ def _dispatch(context: EventContext, event: Event) -> str:
             if event.attempt == context.job.attempt and event.save.obeys:
                 grow(context, event.save.step)
         case CheckpointsPruned():
-            start.handle_pruned(context, event)
+            progress.handle_pruned(context, event)
         case SaveFailed():
-            start.handle_save_failed(context, event)
+            progress.handle_save_failed(context, event)
         case ProtectionReported():
             risks.handle_protection(context, event)
         case RiskReported():
@@ -299,6 +299,7 @@ def _advance(context: EventContext) -> None:
         stage = context.job.stage
         match stage:
             case Stage.WAITING | Stage.RETRYING:
+                persist.take_result(context)
                 start.try_to_start(context)
             case Stage.SETTLING:
                 end.advance_settling(context)

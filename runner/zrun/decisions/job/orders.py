@@ -13,6 +13,7 @@ from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.node_faults import nodes_under_start_check
 from zrun.decisions.job.membership.nodes import is_unacknowledged
 from zrun.decisions.job.membership.placement import count_ranks
+from zrun.decisions.job.persist import is_writer
 from zrun.decisions.job.state import AttemptRecord, Job, Member, NodeAssignment
 from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import ACTIVE_STAGES, TRAINING, Stage
@@ -65,6 +66,7 @@ def desired_state_key(job: Job) -> DesiredStateKey:
     )
     requests = (
         job.save,
+        job.persist_requests,
         job.spent.sync_steps,
         _incident_to_collect(job),
         _normalize_ending(_ending(job)),
@@ -97,7 +99,7 @@ def _derive_work(job: Job, node: Member) -> JobOrder | None:
         succeeded = job.stage is Stage.SUCCEEDED and bool(node.disposable)
         release = JobOrder(attempt=current.number, release=True, why=job.reason, succeeded=succeeded)
         return release if involved else None
-    if job.persisting is not None and job.persisting.node == node.name:
+    if is_writer(job, node):
         return JobOrder(attempt=current.number, persist=job.persist_requests, why=job.reason)
     assignment = current.assignment_of(node.name)
     if assignment is None or job.stage not in ACTIVE_STAGES:

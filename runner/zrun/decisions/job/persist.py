@@ -1,26 +1,28 @@
-"""Has the newest snapshot written to disk before a job ends without success, because the memory goes with the job.
+"""Has the newest snapshot written to disk when a job may lose its nodes, because the memory goes with them.
 
-Every such end passes through `conclude`. If a node holds a snapshot that is newer than every checkpoint, the job waits
-in PERSISTING while that node writes it, with the parts that the others hold. The job then ends as was decided, whatever
-the outcome. The wait ends early if the writer is lost, at `zrun stop --now`, and at the deadline of a preemption.
+All nodes that hold a snapshot newer than every checkpoint get the order, and divide the work among themselves. The
+first success is the result. The write has failed only once no node can succeed any more.
+
+- Every end but success passes through `conclude`. The job waits in PERSISTING, and then ends as was decided, whatever
+  the outcome. The wait ends early at `zrun stop --now`, and at the deadline of a preemption.
+- A job that lacks a node writes while it waits for one. Its next attempt does not wait for that write.
 """
 
+from dataclasses import replace
 from typing import Final
 
 from zrun.decisions.events import CheckpointCommitted
+from zrun.decisions.final_save import write_limit_s
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.nodes import RECONNECT_S, members
-from zrun.decisions.job.start import handle_checkpoint
-from zrun.decisions.job.state import Conclusion, Job, Member, Persisting
+from zrun.decisions.job.progress import handle_checkpoint
+from zrun.decisions.job.state import Conclusion, Job, Member, SnapshotWrite
 from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import Stage
 from zrun.wire.report import Persisted
 
 DEADLINE: Final = "persist"
 WRITER_ABSENT: Final = "persist-writer"
-_STARTUP_S: Final = 600.0
-_BYTES_PER_S: Final = 20e6
-"""Storage that is slower than this counts as stalled."""
 
 
 def conclude(context: EventContext, conclusion: Conclusion, *, at_once: bool = False) -> None:
@@ -29,22 +31,61 @@ def conclude(context: EventContext, conclusion: Conclusion, *, at_once: bool = F
     holders = _find_holders(job)
     is_late = job.gone_by is not None and context.now >= job.gone_by
     if at_once or is_late or not holders or (job.policy >= Policy.V6 and _is_state_refused(job)):
+        job.snapshot_write = None
         context.finish(conclusion.stage, conclusion.reason())
         return
-    job.persist_requests += 1
-    job.persisting = Persisting(conclusion, holders[0].name, holders[0].boot)
+
+    # A write from the wait for a node may be under way, or done. One that has failed gets another try.
+    write = _current_write(job)
+    if write is None or (write.result is not None and not write.result.step):
+        _order_write(job, holders)
+    job.persisting = conclusion
     job.pending_stop = None
     job.timers.clear()
     size = sum(node.snapshot.bytes for node in holders if node.snapshot is not None)
-    context.set_timer(DEADLINE, _STARTUP_S + size / _BYTES_PER_S)
+    context.set_timer(DEADLINE, write_limit_s(size))
     context.transition(Stage.PERSISTING, f"{conclusion.cause}; writing the newest snapshot to disk")
+
+
+def write_while_waiting(context: EventContext) -> None:
+    """Called while no attempt can start for lack of nodes."""
+    job = context.job
+    if job.policy < Policy.V8 or _current_write(job) is not None or _is_state_refused(job):
+        return
+    # After a resume, the memory may hold steps that the user wants to go back on.
+    if job.stage is Stage.RETRYING and job.rollback_step is None and (holders := _find_holders(job)):
+        _order_write(job, holders)
+
+
+def _order_write(job: Job, holders: list[Member]) -> None:
+    if job.policy < Policy.V8:
+        holders = holders[:1]
+    job.persist_requests += 1
+    job.snapshot_write = SnapshotWrite(job.attempt, {node.name: node.boot for node in holders})
+
+
+def _current_write(job: Job) -> SnapshotWrite | None:
+    write = job.snapshot_write
+    if write is None or write.attempt != job.attempt:
+        return None
+    return write
+
+
+def is_writer(job: Job, node: Member) -> bool:
+    """Return whether the node has the order to write."""
+    write = _current_write(job)
+    return write is not None and write.writers.get(node.name) == node.boot
+
+
+def _is_reachable(node: Member) -> bool:
+    return node.fresh and not node.silent and not node.gone
 
 
 def _find_holders(job: Job) -> list[Member]:
     """Return the reachable nodes with a snapshot that no checkpoint covers, in node rank order."""
     saved = job.newest_checkpoint
     newest = saved.step if saved is not None else 0
-    reachable = [node for node in members(job) if node.fresh and not node.silent and not node.gone]
+    reachable = filter(_is_reachable, members(job))
     return [node for node in reachable if node.snapshot is not None and node.snapshot.step > newest]
 
 
@@ -56,50 +97,88 @@ def _is_state_refused(job: Job) -> bool:
     return False
 
 
-def advance_persisting(context: EventContext) -> None:
-    """End the job once the writer has answered, or can no longer be waited for."""
+def _answer_of(job: Job, node: Member) -> Persisted | None:
+    """Return a writer's answer, or an error if it can no longer give one."""
+    if node.persisted is not None and node.persisted.request == job.persist_requests:
+        return node.persisted
+    has_left = bool(node.gone) and node.leaving_in_s is not None
+    if not is_writer(job, node) or node.fenced or has_left:
+        return Persisted(job.persist_requests, error=f"the memory of {node.name} was lost")
+    return None
+
+
+def _awaited_writers(job: Job) -> list[Member]:
+    assert job.snapshot_write is not None
+    writers = [job.nodes[name] for name in job.snapshot_write.writers]
+    return [node for node in writers if _answer_of(job, node) is None]
+
+
+def take_result(context: EventContext) -> Persisted | None:
+    """Return the result of the current write once there is one, and record it the first time."""
     job = context.job
-    assert job.persisting is not None
-    writer = job.nodes[job.persisting.node]
-    has_left = bool(writer.gone) and writer.leaving_in_s is not None
-    if writer.persisted is not None and writer.persisted.request == job.persist_requests:
-        _finish(context, writer.persisted)
-    elif writer.boot != job.persisting.boot or writer.fenced or has_left:
-        give_up(context, f"the memory of {writer.name} was lost")
-    elif writer.fresh and not writer.silent and not writer.gone:
-        context.cancel_timers(WRITER_ABSENT)
-    elif WRITER_ABSENT not in job.timers:
-        context.set_timer(WRITER_ABSENT, RECONNECT_S + context.spec.restart.lease_s)
-    if job.persisting is not None and job.gone_by is not None:
-        context.set_timer_at(DEADLINE, min(job.timers[DEADLINE], max(job.gone_by, context.now)))
+    write = _current_write(job)
+    if write is None:
+        return None
+    if write.result is not None:
+        return write.result
 
+    answers = [answer for name in write.writers if (answer := _answer_of(job, job.nodes[name])) is not None]
+    result = max(answers, key=lambda answer: (answer.step, not answer.error), default=None)
+    if result is None or (not result.step and len(answers) < len(write.writers)):
+        return None
 
-def handle_timer(context: EventContext, name: str) -> None:
-    assert context.job.persisting is not None
-    absent = f"{context.job.persisting.node} did not answer"
-    give_up(context, absent if name == WRITER_ABSENT else "the time for it ran out")
-
-
-def give_up(context: EventContext, why: str) -> None:
-    _finish(context, Persisted(context.job.persist_requests, error=why))
-
-
-def _finish(context: EventContext, result: Persisted) -> None:
-    job = context.job
-    assert job.persisting is not None
-    conclusion = job.persisting.conclusion
-    job.persisting = None
+    job.snapshot_write = replace(write, result=result)
     if result.step:
         saved = CheckpointCommitted(
             result.attempt, result.step, result.batch, result.path, result.bytes, result.seconds
         )
         handle_checkpoint(context, saved)
+    elif result.error:
+        context.record("persist-failed", error=result.error)
+    return result
+
+
+def advance_persisting(context: EventContext) -> None:
+    """End the job once the writers have answered, or can no longer be waited for."""
+    job = context.job
+    if (result := take_result(context)) is not None:
+        _finish(context, result)
+        return
+
+    if any(map(_is_reachable, _awaited_writers(job))):
+        context.cancel_timers(WRITER_ABSENT)
+    elif WRITER_ABSENT not in job.timers:
+        context.set_timer(WRITER_ABSENT, RECONNECT_S + context.spec.restart.lease_s)
+    if job.gone_by is not None:
+        context.set_timer_at(DEADLINE, min(job.timers[DEADLINE], max(job.gone_by, context.now)))
+
+
+def handle_timer(context: EventContext, name: str) -> None:
+    if name == DEADLINE:
+        give_up(context, "the time for it ran out")
+        return
+    absent = ", ".join(node.name for node in _awaited_writers(context.job))
+    give_up(context, f"{absent or 'a node'} did not answer")
+
+
+def give_up(context: EventContext, why: str) -> None:
+    context.record("persist-failed", error=why)
+    _finish(context, Persisted(context.job.persist_requests, error=why))
+
+
+def _finish(context: EventContext, result: Persisted) -> None:
+    job = context.job
+    conclusion = job.persisting
+    assert conclusion is not None
+    job.persisting = None
+    job.snapshot_write = None
+
+    if result.step:
         written = f"the snapshot of step {result.step} was written to disk"
         # A failure's reason is left as it is, because the verdict has a row for what was saved.
         saves = conclusion.saves and f"no final checkpoint was saved, but {written}"
         reason = conclusion.reason(saves)
     elif result.error:
-        context.record("persist-failed", error=result.error)
         reason = f"{conclusion.reason()}; the newest snapshot could not be written to disk: {result.error}"
     else:
         reason = conclusion.reason()

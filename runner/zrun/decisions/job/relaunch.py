@@ -37,6 +37,7 @@ def handle_relaunch(context: EventContext) -> None:
     for node in job.nodes.values():
         node.leaving_in_s = None  # a node that is still leaving says so in its next report
     job.gone_by = None
+    job.snapshot_write = None
     if job.stage in TRAINING:
         return
     attempt.superseded = True
@@ -48,7 +49,7 @@ def handle_relaunch(context: EventContext) -> None:
         job.pending_stop = replace(job.pending_stop, why=why)
         context.transition(Stage.RENEWING, why)
     elif job.stage is Stage.PERSISTING and job.persisting is not None:
-        if job.persisting.conclusion.stage is Stage.FAILED:
+        if job.persisting.stage is Stage.FAILED:
             job.attempt_after_fix = job.attempt + 1
         attempt.fatal_risk = None
         job.spent = BudgetUsage()

@@ -1,4 +1,4 @@
-"""Starts an attempt and tracks its setup, progress, checkpoints and successful completion.
+"""Starts an attempt and tracks its setup, first step and successful completion.
 
 Agents that start together join at different times, and an elastic job must restart to grow. The first attempt of a
 launch therefore waits briefly for more than the minimum number of nodes.
@@ -11,14 +11,11 @@ from zrun.core.diagnosis.risks import describe_checks
 from zrun.core.states import DIFFERENT_PATHS, REQUESTED, FaultClass, name_fault
 from zrun.decisions.events import (
     AttemptStarted,
-    CheckpointCommitted,
     CheckpointsPruned,
-    ProgressVerified,
-    SaveFailed,
     Suspended,
 )
+from zrun.decisions.job import persist
 from zrun.decisions.job.context import EventContext
-from zrun.decisions.job.losses import is_rolled_back
 from zrun.decisions.job.membership.addresses import choose_addresses, move_first_node
 from zrun.decisions.job.membership.exclusion import READMIT, schedule_readmission
 from zrun.decisions.job.membership.node_faults import NODE_CHECK, START_CHECK, request_start_check
@@ -31,12 +28,11 @@ from zrun.decisions.job.membership.nodes import (
     members,
 )
 from zrun.decisions.job.membership.placement import choose_nodes, count_ranks
-from zrun.decisions.job.membership.rank_move import check_failure_stayed
 from zrun.decisions.job.membership.size import describe_requirement, narrow_range
+from zrun.decisions.job.progress import adopt_checkpoint, handle_pruned, record_progress, record_step
 from zrun.decisions.job.recovery.resume_point import describe_saves
-from zrun.decisions.job.state import AttemptRecord, CheckpointRecord, Incident, Job, Member, NodeAssignment
+from zrun.decisions.job.state import AttemptRecord, Conclusion, Incident, Job, Member, NodeAssignment
 from zrun.decisions.policy import Policy
-from zrun.decisions.root_cause.classify import mentions_disk_full
 from zrun.decisions.transitions import TRAINING, Stage
 from zrun.wire.report import Doing
 
@@ -76,9 +72,11 @@ def try_to_start(context: EventContext) -> None:
     placement = choose_nodes(job.nodes.values(), narrow_range(job, context.spec), before, job.spares)
     if not placement.nodes and job.stage is Stage.RETRYING and all(m.leaving_in_s is not None for m in members(job)):
         leaving = f"all nodes of the job are leaving ({', '.join(before)})"
-        context.finish(Stage.PREEMPTED, f"{leaving}; {describe_saves(job)}")
+        conclusion = Conclusion(Stage.PREEMPTED, leaving, describe_saves(job))
+        persist.conclude(context, conclusion, at_once=job.policy < Policy.V8)
         return
     if not placement.nodes:
+        persist.write_while_waiting(context)
         schedule_readmission(context)
         wait_s = context.spec.placement.wait_s
         # Under srun the wait is shorter than an exclusion, whose node is not missing.
@@ -207,6 +205,7 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     current.skipped = list(event.skipped)
     _forget_skipped_checkpoints(context, current)
     _credit_previous_attempt(context, current)
+    adopt_checkpoint(context, current)
     _record_cost_of_stop(context, current)
     for skipped in event.skipped:
         context.record("checkpoint-passed-over", attempt=current.number, **skipped)
@@ -242,14 +241,9 @@ def _credit_previous_attempt(context: EventContext, current: AttemptRecord) -> N
         and current.rollback_step is None
         and step > max(a.completed for a in earlier)
     ):
-        _record_step(earlier[-1], step)
+        record_step(earlier[-1], step)
         record_progress(context, step)
         current.best_before = max(current.best_before, step)
-
-
-def _record_step(attempt: AttemptRecord, step: int) -> None:
-    attempt.completed = max(attempt.completed, step)
-    attempt.last_step = max(attempt.last_step or 0, step) or None
 
 
 def record_recovery(context: EventContext, origin: str) -> None:
@@ -297,74 +291,6 @@ def _correct_cost(context: EventContext, current: AttemptRecord, origin: str) ->
     if context.job.stage is Stage.RUNNING:
         context.set_reason(f"attempt {current.number} {origin}")
         context.attribute_time(Stage.STARTING)
-
-
-def handle_progress(context: EventContext, event: ProgressVerified) -> None:
-    job = context.job
-    attempt = job.find_attempt(event.attempt)
-    if attempt is None:
-        return
-    _record_step(attempt, event.step)
-    if not is_rolled_back(job, event.attempt, event.step):
-        record_progress(context, event.step)
-
-
-def record_progress(context: EventContext, step: int) -> None:
-    """Record progress, and refill the restart budgets if `step` is the furthest so far."""
-    job = context.job
-    if step <= job.best_step or is_rolled_back(job, job.attempt, step):
-        return
-    job.best_step = step
-    check_failure_stayed(context)
-    spent = job.spent
-    if spent.restarts or spent.by_class or spent.without_progress:
-        context.record("budgets-refilled", step=step)
-    spent.by_class.clear()
-    spent.restarts = spent.without_progress = 0
-
-
-def handle_checkpoint(context: EventContext, event: CheckpointCommitted) -> None:
-    """Record a checkpoint, even if its attempt has already ended."""
-    known = any(
-        c.attempt == event.attempt and c.step == event.step and c.tier == event.tier for c in context.job.checkpoints
-    )
-    if known or is_rolled_back(context.job, event.attempt, event.step):
-        return
-    if event.attempt > context.job.launched_after:
-        context.job.resume, context.job.fresh = "auto", False  # this launch now has a checkpoint to resume from
-        context.job.rollback_step = None
-    context.job.checkpoints.append(
-        CheckpointRecord(
-            event.attempt,
-            event.step,
-            event.batch,
-            event.path,
-            event.bytes,
-            event.seconds,
-            event.tier,
-            event.blocked_s,
-        )
-    )
-    for attempt in context.job.attempts:
-        if attempt.number == event.attempt:
-            _record_step(attempt, event.step)
-            record_progress(context, event.step)
-    context.record("checkpoint", attempt=event.attempt, step=event.step, bytes=event.bytes, seconds=event.seconds)
-
-
-def handle_pruned(context: EventContext, event: CheckpointsPruned) -> None:
-    job = context.job
-    gone = [c for c in job.checkpoints if c.step in event.steps and c.attempt <= event.attempt and c.tier == "disk"]
-    job.checkpoints = [c for c in job.checkpoints if c not in gone]
-    if gone:
-        context.record("checkpoints-pruned", attempt=event.attempt, steps=[c.step for c in gone])
-
-
-def handle_save_failed(context: EventContext, event: SaveFailed) -> None:
-    full = event.disk_full or mentions_disk_full(event.error)
-    fields = {"attempt": event.attempt, "step": event.step, "error": event.error, "disk_full": full}
-    context.job.save_failures.append(fields)
-    context.record("save-failed", fault=FaultClass.DISK if full else FaultClass.CRASH, **fields)
 
 
 def handle_suspension(context: EventContext, event: Suspended) -> None:

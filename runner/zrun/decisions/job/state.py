@@ -381,12 +381,13 @@ class Conclusion:
 
 
 @dataclass(frozen=True, slots=True)
-class Persisting:
-    """The agent incarnation `boot` on `node` writes the newest snapshot to disk; see persist.py."""
+class SnapshotWrite:
+    """The latest order to write the newest snapshot to disk, which followed `attempt`; see persist.py."""
 
-    conclusion: Conclusion
-    node: str
-    boot: str
+    attempt: int
+    writers: dict[str, str]
+    """The agent incarnation on each node that has the order, in node rank order."""
+    result: Persisted | None = None
 
 
 @dataclass(slots=True)
@@ -503,7 +504,9 @@ class Job:
     pending_stop: PendingStop | None = None
     gone_by: float | None = None
     """When the grace period of a preemption ends."""
-    persisting: Persisting | None = None
+    persisting: Conclusion | None = None
+    """How the job will end, once its snapshot has been written."""
+    snapshot_write: SnapshotWrite | None = None
     persist_requests: int = 0
     waits: str = ""
     """Why the scheduler gives the job no more nodes."""

@@ -2,6 +2,8 @@
 
 With `--no-kill`, Slurm only removes a failed node from the job, even the first one, and the other nodes would idle
 until the time limit. So each of them watches, beside its agent. A command that follows the job does so too.
+
+The requeue takes the nodes' memory, so it waits until their agents have written the newest snapshot to disk.
 """
 
 import socket
@@ -13,6 +15,7 @@ from urllib.parse import urlsplit
 from zrun.client.lookup import read_address
 from zrun.client.slurm_commands import describe, run
 from zrun.core.run_dir import RunFolder
+from zrun.formats import requeue_hold
 from zrun.launch.supervisor import slurm_job
 
 POLL_S: Final = 10.0
@@ -38,7 +41,7 @@ def look_now(folder: RunFolder, job: slurm_job.SlurmJob) -> None:
 
 def _look(folder: RunFolder, job: slurm_job.SlurmJob, *, was_signalled: bool = False) -> None:
     if not _coordinator_listens(folder):
-        requeue_if_lost(job, was_signalled=was_signalled)
+        requeue_if_lost(job, folder, was_signalled=was_signalled)
 
 
 def _coordinator_listens(folder: RunFolder) -> bool:
@@ -52,7 +55,7 @@ def _coordinator_listens(folder: RunFolder) -> bool:
     return True
 
 
-def requeue_if_lost(job: slurm_job.SlurmJob, *, was_signalled: bool = False) -> None:
+def requeue_if_lost(job: slurm_job.SlurmJob, folder: RunFolder | None = None, *, was_signalled: bool = False) -> None:
     """Only Slurm's word counts: nobody has ended the job, and its nodes no longer include the batch host."""
     facts = describe(job.id)
     is_unfinished = facts.get("JobState") == "RUNNING" or (was_signalled and _was_killed_with_a_node(facts))
@@ -62,8 +65,18 @@ def requeue_if_lost(job: slurm_job.SlurmJob, *, was_signalled: bool = False) -> 
         return
 
     nodes = run("scontrol", "show", "hostnames", facts["NodeList"]).stdout.split()
-    if nodes and facts["BatchHost"] not in nodes:
+    if not nodes or facts["BatchHost"] in nodes:
+        return
+    # After a signal, the allocation ends anyway, and nobody would be left to ask again.
+    if was_signalled or folder is None or not _is_held(folder, nodes):
         run("scontrol", "requeue", job.name_in(facts))  # if another node was faster, Slurm refuses this
+
+
+def _is_held(folder: RunFolder, nodes: list[str]) -> bool:
+    try:
+        return any(requeue_hold.is_held(folder, node) for node in nodes)
+    except OSError:
+        return True  # the next allocation could not read the run directory either
 
 
 def _was_killed_with_a_node(facts: dict[str, str]) -> bool:

@@ -1,0 +1,107 @@
+"""Records the steps that a job has completed, and its checkpoints."""
+
+from pathlib import Path
+
+from zrun.core.states import FaultClass
+from zrun.core.storage.path import parse_location
+from zrun.decisions.events import (
+    CheckpointCommitted,
+    CheckpointsPruned,
+    ProgressVerified,
+    SaveFailed,
+)
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.losses import is_rolled_back
+from zrun.decisions.job.membership.rank_move import check_failure_stayed
+from zrun.decisions.job.state import AttemptRecord, CheckpointRecord
+from zrun.decisions.policy import Policy
+from zrun.decisions.root_cause.classify import mentions_disk_full
+
+
+def record_step(attempt: AttemptRecord, step: int) -> None:
+    attempt.completed = max(attempt.completed, step)
+    attempt.last_step = max(attempt.last_step or 0, step) or None
+
+
+def handle_progress(context: EventContext, event: ProgressVerified) -> None:
+    job = context.job
+    attempt = job.find_attempt(event.attempt)
+    if attempt is None:
+        return
+    record_step(attempt, event.step)
+    if not is_rolled_back(job, event.attempt, event.step):
+        record_progress(context, event.step)
+
+
+def record_progress(context: EventContext, step: int) -> None:
+    """Record progress, and refill the restart budgets if `step` is the furthest so far."""
+    job = context.job
+    if step <= job.best_step or is_rolled_back(job, job.attempt, step):
+        return
+    job.best_step = step
+    check_failure_stayed(context)
+    spent = job.spent
+    if spent.restarts or spent.by_class or spent.without_progress:
+        context.record("budgets-refilled", step=step)
+    spent.by_class.clear()
+    spent.restarts = spent.without_progress = 0
+
+
+def handle_checkpoint(context: EventContext, event: CheckpointCommitted) -> None:
+    """Record a checkpoint, even if its attempt has already ended."""
+    known = any(
+        c.attempt == event.attempt and c.step == event.step and c.tier == event.tier for c in context.job.checkpoints
+    )
+    if known or is_rolled_back(context.job, event.attempt, event.step):
+        return
+    if event.attempt > context.job.launched_after:
+        context.job.resume, context.job.fresh = "auto", False  # this launch now has a checkpoint to resume from
+        context.job.rollback_step = None
+    context.job.checkpoints.append(
+        CheckpointRecord(
+            event.attempt,
+            event.step,
+            event.batch,
+            event.path,
+            event.bytes,
+            event.seconds,
+            event.tier,
+            event.blocked_s,
+        )
+    )
+    for attempt in context.job.attempts:
+        if attempt.number == event.attempt:
+            record_step(attempt, event.step)
+            record_progress(context, event.step)
+    context.record("checkpoint", attempt=event.attempt, step=event.step, bytes=event.bytes, seconds=event.seconds)
+
+
+def adopt_checkpoint(context: EventContext, attempt: AttemptRecord) -> None:
+    """Record the checkpoint from which an attempt has resumed, if the nodes wrote it while no coordinator ran."""
+    job = context.job
+    path = attempt.resumed_from
+    step = attempt.resumed_step
+    if job.policy < Policy.V8 or len(job.attempts) < 2 or attempt.resume != "auto" or not path or not step:
+        return
+
+    directory = parse_location(context.spec.checkpoint.dir, Path(job.run_dir))
+    is_own = path.startswith(str(directory / "step-"))
+    if is_own and all(checkpoint.step != step for checkpoint in job.checkpoints):
+        job.checkpoints.append(
+            CheckpointRecord(job.attempts[-2].number, step, batch="", path=path, bytes=0, seconds=0.0, tier="disk")
+        )
+
+
+def handle_pruned(context: EventContext, event: CheckpointsPruned) -> None:
+    job = context.job
+    gone = [c for c in job.checkpoints if c.step in event.steps and c.attempt <= event.attempt and c.tier == "disk"]
+    job.checkpoints = [c for c in job.checkpoints if c not in gone]
+    if gone:
+        context.record("checkpoints-pruned", attempt=event.attempt, steps=[c.step for c in gone])
+
+
+def handle_save_failed(context: EventContext, event: SaveFailed) -> None:
+    full = event.disk_full or mentions_disk_full(event.error)
+    fields = {"attempt": event.attempt, "step": event.step, "error": event.error, "disk_full": full}
+    context.job.save_failures.append(fields)
+    context.record("save-failed", fault=FaultClass.DISK if full else FaultClass.CRASH, **fields)
