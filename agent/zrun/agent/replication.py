@@ -13,6 +13,7 @@ from zrun.agent.net.snapshot_mirror import Mirror, find_source
 from zrun.agent.net.snapshot_server import SnapshotServer
 from zrun.agent.reporting import newest_snapshot
 from zrun.agent.shim.client import ShimClient
+from zrun.core import env
 from zrun.core.ipc.peer_snapshots import key_for
 from zrun.core.storage.path import parse_location
 from zrun.wire.order import LaunchPlan
@@ -35,6 +36,7 @@ class SnapshotReplicator:
             state, shim = job.machine.state, job.shim
             plan = state.record.plan
             job.missing_mirror = ""
+            job.mirrored_step = 0
             # An idle node goes on serving, because another one may write the job's last snapshot to disk.
             if plan is None or plan.nnodes < 2 or shim is None:
                 continue
@@ -70,6 +72,9 @@ class SnapshotReplicator:
         if job.attempt is not None:
             job.attempt.heartbeats.delay_snapshots(now + mirror.pace.wait_s(now))
 
+        if _shares_checkpoints(job):  # otherwise no mirror outlives the loss of the first node
+            job.mirrored_step = mirror.pace.usable_step
+
         reason = mirror.pace.missing(now)
         return f"node {source.node} has no mirror on node {state.node} ({reason})" if reason else ""
 
@@ -77,6 +82,14 @@ class SnapshotReplicator:
         for mirror in self._mirrors.values():
             mirror.close()
         self._port.close()
+
+
+def _shares_checkpoints(job: JobRunner) -> bool:
+    if not env.get(env.UNSHARED_RUN_DIR):
+        return True
+    root = job.storage.folder.root
+    place = parse_location(job.written_spec.checkpoint.dir, root)
+    return not (isinstance(place, Path) and place.is_relative_to(root))
 
 
 def _warn(state: NodeState, text: str) -> None:

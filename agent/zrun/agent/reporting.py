@@ -31,7 +31,7 @@ def build_job_report(
     standbys: list[int],
     held: HeldMemory,
     missing_mirror: str,
-    mirrored_step: int = 0,
+    mirrored_step: int,
 ) -> JobReport:
     """Build the report as of the monotonic time `now`. `standbys` has the size of each ready one."""
     record = state.record

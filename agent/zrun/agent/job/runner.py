@@ -75,6 +75,7 @@ class JobRunner(Job):
         super().__init__(config, node, boot, log)
         self.released = False
         self.missing_mirror = ""
+        self.mirrored_step = 0
         """For the report. The agent's SnapshotReplicator sets it."""
         self._hardware, self._changed = hardware, changed
         self._launcher = Launcher(self, gpus, hardware)
@@ -195,7 +196,13 @@ class JobRunner(Job):
         now = min(time.monotonic(), self._polled_at + _FRESH_S)
         standbys = self._launcher.ranks.standby_bytes()
         report = build_job_report(
-            self.machine.state, self._current_attempt(), now, standbys, self.memory.report(), self.missing_mirror
+            self.machine.state,
+            self._current_attempt(),
+            now,
+            standbys,
+            self.memory.report(),
+            self.missing_mirror,
+            self.mirrored_step,
         )
         if not self.redactor.active:
             return report
