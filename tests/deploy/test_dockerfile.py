@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from packaging.requirements import Requirement
+
 ROOT = Path(__file__).resolve().parents[2]
 DOCKERFILE = ROOT / "deploy" / "Dockerfile"
 
@@ -32,6 +34,14 @@ def test_the_image_can_keep_a_journal_in_postgresql() -> None:
     """The coordinator of deploy/kubernetes does where a Secret names one."""
     (extras,) = re.findall(r"'\.\[(.+)\]'", DOCKERFILE.read_text())
     assert "postgres" in extras.split(",")
+
+
+def test_only_the_requested_variant_of_torch_satisfies_the_build() -> None:
+    (command,) = re.findall(r"&& (.+) > torch.txt", DOCKERFILE.read_text())
+    pin = subprocess.check_output(["sh", "-c", f"TORCH=cu126; {command}"], cwd=ROOT, text=True).strip()
+    version = pin.removeprefix("torch==").partition("+")[0]
+    offered = [version, f"{version}+cu126", f"{version}+cu130"]
+    assert list(Requirement(pin).specifier.filter(offered)) == [f"{version}+cu126"]
 
 
 def test_the_image_has_the_tested_torch_version() -> None:

@@ -289,6 +289,17 @@ spec:
 """
 
 
+def test_a_job_with_gpus_on_several_nodes_is_pointed_to_the_template_for_rdma(rendered, tmp_path, capsys):
+    (made,) = rendered("job", f"--pod-template={ROOT}/deploy/rdma-pod.yaml")
+    check(made)
+    assert launched(made)["resources"]["limits"].keys() >= {"rdma/ib", "nvidia.com/gpu"}
+    assert {"name": "NCCL_NET", "value": "IB"} in launched(made)["env"]
+
+    for nodes in (1, 4):
+        assert main(["render", "--to", "job", f"{tmp_path}/job.yaml", "--set", f"nodes={nodes}"]) == 0
+        assert ("deploy/rdma-pod.yaml" in capsys.readouterr().err) == (nodes > 1)
+
+
 def test_pod_template_is_merged(rendered, tmp_path):
     (tmp_path / "pod.yaml").write_text(TEMPLATE)
     (made,) = rendered("job", f"--pod-template={tmp_path}/pod.yaml", job=JOB + "placement: {labels: {zone: a}}")

@@ -109,7 +109,8 @@ def _limits(fact: Facts, facts: Facts) -> _Judgements:
     locked = fact["locked_memory"][0]
     if locked not in _UNLIMITED and (facts.get("gpus") or {}).get("found"):
         text = f"only {locked >> 10} KiB of memory may be locked: RDMA (InfiniBand, RoCE) cannot register its buffers"
-        yield Severity.WARNING, text, "`ulimit -l unlimited`, or LimitMEMLOCK=infinity of the agent's unit"
+        hint = "`ulimit -l unlimited`, or LimitMEMLOCK=infinity of the agent's unit; in a pod, of containerd's unit"
+        yield Severity.WARNING, text, hint
 
 
 def _ports(fact: Facts, _: Facts) -> _Judgements:

@@ -163,6 +163,8 @@ def hints(request: RenderRequest, flags: dict[str, str], job: dict[str, Any]) ->
         yield f"no pod has a volume at {path}, {what}: mount one with --pod-template, or use /runs"
     if not spec.resources.gpus:
         yield "no GPUs requested: set `resources: {gpus: N}`"
+    elif spec.nodes_max > 1 and "--pod-template" not in flags:
+        yield "the pods get no RDMA device, so NCCL will use TCP: adapt deploy/rdma-pod.yaml for --pod-template"
     if spec.secret_names:
         values = " ".join(f"--from-literal={name}=…" for name in spec.secret_names)
         yield f"create the secrets with: kubectl create secret generic {secret_name(spec)} {values}"
