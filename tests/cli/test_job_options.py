@@ -1,6 +1,7 @@
 """`--env-file` in the commands that only read a job. `launch`, `check` and `resume` are tested with their commands."""
 
 import shlex
+import subprocess
 
 import pytest
 from ruamel.yaml import YAML
@@ -21,10 +22,25 @@ def project(tmp_path, monkeypatch):
     (tmp_path / "job.yaml").write_text("name: b\nrun: t.py $RATE\nsecrets: [KEY]\n")
 
 
-def test_a_batch_script_reads_the_file_again(tmp_path, capsys):
+def test_a_batch_script_reads_the_file_again_only_for_its_secrets(tmp_path, capsys):
     assert main(["render", "--to", "slurm", "job.yaml"]) == 2
     assert main(["render", "--to", "slurm", "--env-file", ".env", "job.yaml"]) == 0
-    assert shlex.join(["--env-file", str(tmp_path / ".env")]) in capsys.readouterr().out
+    script = capsys.readouterr().out
+    assert shlex.join(["--env-file", str(tmp_path / ".env")]) in script
+    assert "hunter22" not in script
+
+
+def test_a_batch_script_carries_the_job_whatever_its_files_contain(tmp_path, capsys):
+    (tmp_path / ".env").write_text(r'''TEXT="it's \\ `id` é\nEND\n#SBATCH"''' + "\nPLAIN='${HOME}\\\\'\n")
+    (tmp_path / "job.yaml").write_bytes(b"name: b\r\nrun: t.py\r\nsetup: |\r\n  echo $(id) {} \\\r\n  a\r\n")
+    assert main(["launch", "--dry-run", "--env-file", ".env", "job.yaml"]) == 0
+    expected = capsys.readouterr().out
+    assert main(["render", "--to", "slurm", "--env-file", ".env", "job.yaml"]) == 0
+    script = capsys.readouterr().out.replace("--on slurm", "--dry-run")
+
+    (tmp_path / ".env").unlink()
+    (tmp_path / "job.yaml").unlink()
+    assert subprocess.check_output(["bash", "-c", script], text=True) == expected
 
 
 def test_a_pod_gets_the_values_but_no_secret(capsys):

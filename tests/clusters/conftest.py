@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tests.clusters.login import Login
 from tests.clusters.slurm import Slurm
 from tests.clusters.sshd import Sshd
 from tests.e2e.conftest import make_job  # noqa: F401 - a fixture of these tests too
@@ -17,6 +18,13 @@ def slurm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Slurm]:
         yield made
     finally:
         made.stop()
+
+
+@pytest.fixture
+def login(slurm: Slurm, tmp_path: Path) -> Iterator[Login]:
+    made = Login(tmp_path, slurm)
+    yield made
+    made.close()
 
 
 @pytest.fixture(scope="module")

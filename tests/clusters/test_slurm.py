@@ -169,7 +169,7 @@ def test_the_client_submits_a_dict_and_follows_it_through_the_queue(slurm: Slurm
     Path("train.py").write_text("import sys; print(sys.argv[1])\n")
     fields = {"nodes": 2, "nproc_per_node": 1, "run": [Path("train.py"), "a $b 'c'"], "slurm": {"partition": "main"}}
     first, second = (submit({"name": name, **fields}, on="slurm") for name in ("first", "second"))
-    assert (second.status().state, second.run_dir, second.stop()) == ("PENDING", None, True)
+    assert (second.status().state, second.run_dir.is_dir(), second.stop()) == ("PENDING", True, True)
     assert [line.text for line in first.logs(follow=True, ranks=[1]) if line.raw["stream"] == "stdout"] == ["a $b 'c'"]
     assert (first.wait(600).exit_code, first.name, first.run_dir.parent) == (0, "first", tmp_path / "runs")
     assert (second.wait(600).state, slurm.state(second.slurm_id)) == ("STOPPED", "CANCELLED")

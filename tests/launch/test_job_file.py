@@ -3,8 +3,10 @@
 import json
 import shlex
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from tests.client.fake_slurm import fake_slurm
 
 from zrun.cli.commands.running import launch as launch_command
 from zrun.cli.main import main
@@ -12,6 +14,8 @@ from zrun.core import sources
 from zrun.core.errors import Exit
 from zrun.formats import other_runs
 from zrun.launch.start import embedded
+
+__all__ = ["fake_slurm"]
 
 
 class Project:
@@ -171,6 +175,24 @@ def test_a_requeued_job_resumes_despite_a_random_tag(project, monkeypatch):
     assert project.launch("-- --tag b") == run
 
 
+@pytest.mark.parametrize(("written_s_ago", "expected"), [(600, "first"), (5, "second")])
+def test_a_requeue_takes_an_edit_only_from_its_own_batch_script(
+    project, fake_slurm, monkeypatch, written_s_ago, expected
+):
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_CLUSTER_NAME", "here")
+    project.edit("train.py first")
+    run = project.launch()
+
+    project.edit("train.py second")
+    fake_slurm.jobs["7"] = {"JobId": "7", "RunTime": "00:00:30"}
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    now = Path("job.yaml").stat().st_ctime + written_s_ago
+    monkeypatch.setattr("zrun.launch.slurm_runs.time", SimpleNamespace(time=lambda: now))
+    assert project.launch() == run
+    assert json.loads(run.spec_json.read_text())["run"] == ["train.py", expected]
+
+
 def test_resume_continues_a_stopped_run_or_the_one_that_it_names(project):
     run = project.launch("-- --resume", state="STOPPED")
     assert main(["launch", "--resume", "job.yaml", "--", "--resume"]) == 0
@@ -200,11 +222,10 @@ def test_credentials_are_neither_printed_nor_recorded(project):
     assert "-private" not in project.said + (run.root / "job-file.json").read_text()
 
 
-def test_a_submission_to_slurm_prints_the_differences_at_once(project, monkeypatch):
-    monkeypatch.setattr("zrun.cli.launcher.slurm.submit", lambda *_, **__: 0)
+def test_a_submission_to_slurm_prints_the_differences_at_once(project, fake_slurm):
     run = project.launch()
-    project.launch("--on slurm -- --fold 2")
+    project.launch("--on slurm --detach -- --fold 2")
     assert f"with `--fold 2`; starting a new run (--resume={run.job}" in project.said
     project.edit("train.py --lr 2")
-    project.launch("--on slurm")
+    project.launch("--on slurm --detach")
     assert f"differs from the last one of {run.job}: with `--lr 2`" in project.said

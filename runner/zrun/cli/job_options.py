@@ -1,6 +1,7 @@
 """The options that change a job file's job, for the commands that load one: -e, --env-file and --set."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,9 @@ from zrun.cli.options import env_file_option
 from zrun.cli.output import console
 from zrun.core import env
 from zrun.core.strings.redact import looks_secret
+from zrun.core.strings.scrubber import find_secrets
 from zrun.launch.job_file_record import JobFileRecord
+from zrun.render.target import RenderRequest
 from zrun.spec.job import JobSpec
 from zrun.spec.load import load_job, read_source
 from zrun.spec.syntax.env_file import read_env_files
@@ -25,29 +28,67 @@ def job_options(function: Callable[..., Any]) -> Callable[..., Any]:
     return variables(files(overrides(function)))
 
 
+@dataclass(frozen=True, slots=True)
+class JobInput:
+    """A job file and the options that change it. Each file is read only once, because it may be a pipe."""
+
+    file: Path
+    text: str
+    env_files: Sequence[Path] = ()
+    from_files: Mapping[str, str] = field(default_factory=dict)
+    variables: Sequence[str] = ()
+    overrides: Sequence[str] = ()
+    arguments: Sequence[str] = ()
+
+    @classmethod
+    def read(cls, file: Path, env_files: Sequence[Path], text: str | None = None, **options: Any) -> "JobInput":
+        from_files = read_env_files(env_files, env.snapshot())
+        return cls(file, read_source(file).text if text is None else text, env_files, from_files, **options)
+
+    def load(self, **options: Any) -> JobSpec:
+        """Like `load_job`."""
+        return load_job(
+            self.file,
+            text=self.text,
+            env_file=self.from_files,
+            env=self.variables,
+            overrides=self.overrides,
+            args=self.arguments,
+            **options,
+        )
+
+    def additions(self, spec: JobSpec) -> JobFileRecord:
+        """Return what the command line and this shell have added to the job file."""
+        names = [variable.partition("=")[0] for variable in self.variables]
+        return JobFileRecord.of(spec, self.text, self.arguments, self.overrides, [*names, *self.from_files])
+
+    def for_batch_script(self, spec: JobSpec, zrun: str, flags: Sequence[str] = ()) -> RenderRequest:
+        """A batch script carries all of this but credentials. For those, it reads the .env files again."""
+        credentials = {
+            name
+            for name, value in self.from_files.items()
+            if name in spec.secret_names or looks_secret(name) or find_secrets((value,))
+        }
+        carried = {name: value for name, value in self.from_files.items() if name not in credentials}
+        again = forward_options(self.variables, self.env_files if credentials else (), self.overrides)
+        file = self.file.absolute()
+        return RenderRequest(spec, file, zrun, (*again, *flags), tuple(self.arguments), (), self.text, carried)
+
+
 def load_with_env_files(file: Path, env_files: Sequence[Path], **options: Any) -> JobSpec:
-    """Like `load_job`. The secrets in the files go to this process's environment, where a launch looks for them."""
+    """Like `load_job`, followed by `export_secrets`."""
     from_files = read_env_files(env_files, env.snapshot())
     spec = load_job(file, env_file=from_files, **options)
+    export_secrets(spec, from_files)
+    return spec
+
+
+def export_secrets(spec: JobSpec, from_files: Mapping[str, str]) -> None:
+    """Put the secrets from .env files into this process's environment, where a launch looks for them."""
     for name in from_files.keys() & set(spec.secret_names):
         env.put(name, from_files[name])
     if stored := [name for name in from_files if name in spec.env and looks_secret(name)]:
         console.say(f"zrun: warning: {', '.join(stored)} will be stored with the run; list secrets under `secrets`")
-    return spec
-
-
-def describe_additions(
-    file: Path,
-    spec: JobSpec,
-    arguments: Sequence[str],
-    overrides: Sequence[str],
-    variables: Sequence[str],
-    env_files: Sequence[Path],
-) -> JobFileRecord:
-    """Return what the command line and this shell have added to the job file."""
-    names = [variable.partition("=")[0] for variable in variables]
-    names += read_env_files([path for path in env_files if path.is_file()], env.snapshot())  # a pipe is empty by now
-    return JobFileRecord.of(spec, read_source(file).text, arguments, overrides, names)
 
 
 def forward_options(variables: Sequence[str], env_files: Sequence[Path], overrides: Sequence[str]) -> tuple[str, ...]:

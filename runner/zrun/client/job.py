@@ -2,10 +2,12 @@
 
 import time
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Literal, Self
 
+from zrun.client import slurm_queue, slurm_record
 from zrun.client.lookup import Target, find, is_supervised
 from zrun.core.errors import CheckpointError, Exit, UnreachableError, UsageError, ZrunError
 from zrun.core.states import FINAL, JobState, exit_code_of
@@ -19,7 +21,7 @@ _REPLACED_WITHIN_S: Final = 15.0
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A job at one moment. Without a `live` coordinator, it is the last recorded state."""
+    """A job at one moment. Unless it is `live`, at a coordinator or in Slurm, this is the last recorded state."""
 
     state: JobState
     reason: str
@@ -69,6 +71,12 @@ class Job:
         self.name: str = target.name
         self.run_dir: Path | None = target.folder.root if target.folder else None
 
+    @property
+    def slurm_id(self) -> str | None:
+        """The batch job that has the run, or had it last."""
+        record = slurm_record.read(self._target.folder)
+        return record["job"] if record else None
+
     def __repr__(self) -> str:
         return f"<Job {self.id}>"
 
@@ -79,6 +87,9 @@ class Job:
 
     def status(self) -> Status:
         raw = self._target.status_json()
+        if self._target.folder is not None and (successor := slurm_queue.find_successor(self._target.folder)):
+            self._bind(Target(successor.job, self.name, successor))
+            raw = self._target.status_json()
         view = decode_status(raw)
         state = JobState(view["state"] or JobState.PENDING)
         return Status(state, view["reason"], view["attempt"], view["step"], view["live"], raw)
@@ -89,10 +100,20 @@ class Job:
 
     def stop(self, *, now: bool = False) -> bool:
         """Request a stop, after a save unless `now` is set. Returns at once: False if the job had already finished."""
-        if self.status().finished:
+        status = self.status()
+        if status.finished:
             return False
+
+        folder = self._target.folder
+        if folder is not None and "slurm_job" in status.raw:
+            slurm_queue.stop(folder)
+            return True
+
         with self._target.live_client() as client:
             client.send_command(self.id, "stop", {"now": now})
+        if folder is not None:
+            with suppress(OSError):  # a full disk must not fail a stop that the coordinator has accepted
+                slurm_queue.prevent_requeue(folder)  # it may be saving for its time limit already
         return True
 
     def save(self, timeout: float | None = None) -> int:
@@ -100,6 +121,8 @@ class Job:
         before = self.status()
         if before.finished or not before.live:
             raise UsageError(f"{self.id} is not live ({before.state})", self._target.resume_hint())
+        if "slurm_job" in before.raw:
+            raise UsageError(f"{self.id} has no ranks to ask for a save", self._target.resume_hint())
         if before.state is not JobState.RUNNING:
             raise UsageError(f"{self.id} cannot save while it is {before.state}", "try again once it is RUNNING")
         if any(rank.get("can_save") is False for node in before.raw["nodes"] for rank in node["ranks"]):
@@ -117,7 +140,7 @@ class Job:
                 return int(own["step"])
             if failed := _added(before, status, "save_failures"):
                 raise CheckpointError(f"the save of step {failed[-1]['step']} failed: {failed[-1]['error']}")
-            if status.finished or status.attempt > before.attempt:
+            if status.finished or status.attempt > before.attempt or _is_queued(status):
                 break
         raise CheckpointError(f"attempt {before.attempt} ended before it saved", f"see `zrun status {self.id}`")
 
@@ -160,6 +183,10 @@ class Job:
                 error.status = status
                 raise error
             time.sleep(POLL_S)
+
+
+def _is_queued(status: Status) -> bool:
+    return "slurm_job" in status.raw and not status.raw["condition"]
 
 
 def _added(before: Status, after: Status, key: str) -> list[dict[str, Any]]:

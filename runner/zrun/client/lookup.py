@@ -1,6 +1,7 @@
 """Resolves a JOB argument to its run directory, coordinator and status.
 
-Reads the registry and the run directory, and uses HTTP only if a coordinator should be running.
+Reads the registry and the run directory, and uses HTTP only if a coordinator should be running. Slurm is asked only
+about a run of a batch job for which no coordinator answers.
 """
 
 import fcntl
@@ -10,17 +11,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from zrun.client import registry
+from zrun.client import registry, slurm_queue, slurm_record
+from zrun.client.slurm_standing import Phase
 from zrun.client.stored import read_coordinator, read_launches, read_spec, read_state, read_supervisor
 from zrun.core import env
-from zrun.core.errors import NotFoundError, UnreachableError, UsageError, ZrunError
+from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.host import locks
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.lenient_json import read_json as read_json  # noqa: PLC0414 - the commands import it from here
 from zrun.core.resume_advice import OBSERVED, repeat_command, same_command
 from zrun.core.resume_point import ResumeKind
 from zrun.core.run_dir import RunFolder
-from zrun.core.states import FINAL
+from zrun.core.states import FINAL, JobState
 from zrun.decisions.views.decoding import StatusView, decode_status
 
 if TYPE_CHECKING:
@@ -90,7 +92,13 @@ class Target:
         """Suggest what to do with a job that does not answer."""
         if elsewhere := self._elsewhere():
             return elsewhere
+        standing = slurm_queue.look_up(self.folder)
+        if standing is not None and standing.is_held:
+            return f"{standing.describe()}; follow it with `zrun logs -f {self.job}`, or give `zrun stop {self.job}`"
+
         verdict = self.read_verdict()
+        if standing is not None:
+            verdict["state"] = standing.state
         spec = read_spec(self.folder)
         if verdict["state"] == "SUCCEEDED":
             return f"it has SUCCEEDED; see `zrun describe {self.job}`"
@@ -103,6 +111,8 @@ class Target:
             if by_itself and point is not None and point["source"] == ResumeKind.START:
                 return f"{same_command(nodes)}; the job will {point['text']}"
             return repeat_command(None, nodes) if by_itself else f"to resume it, {repeat_command(self.job, nodes)}"
+        if standing is not None and standing.record["submission"] is None:
+            return f"to resume it, {repeat_batch_script(self.job)}"
         return f"resume it with `zrun resume {self.job}`"
 
     def read_verdict(self) -> StatusView:
@@ -126,6 +136,28 @@ class Target:
 
     def status_json(self) -> dict[str, Any]:
         """Return the status as it was written, for `--json` and the Python client."""
+        if self.coordinator or slurm_record.read(self.folder) is None:
+            return self._own_status()
+
+        try:
+            status = self._own_status()
+        except NotAllowedError:  # another job has the node by now, and its coordinator the port
+            status = self._stored_status()
+        if status["live"] and status["state"] not in {JobState.PREEMPTED, JobState.FAILED}:
+            return status
+
+        standing = slurm_queue.look_up(self.folder)
+        if standing is None:
+            return status
+        stored = self._stored_status()  # the run may have moved on while Slurm was asked
+        status = standing.apply(stored)
+        if not standing.is_held and status["state"] != stored["state"]:
+            status["hint"] = self.resume_hint()
+        elif standing.phase is Phase.ACTIVE:
+            status["hint"] = self.crash_loop() or self._elsewhere()
+        return status
+
+    def _own_status(self) -> dict[str, Any]:
         written = self.verdict_json()
         if written.get("state") in FINAL:
             return {**written, "live": False}
@@ -135,6 +167,12 @@ class Target:
         except UnreachableError:
             if self.coordinator and not written:
                 raise
+        return self._stored_status()
+
+    def _stored_status(self) -> dict[str, Any]:
+        written = self.verdict_json()
+        if written.get("state") in FINAL:
+            return {**written, "live": False}
         pending = {"job": self.job, "name": self.name, "state": "PENDING", "attempts": [], "incidents": []}
         return {**(written or pending), **self._explain_silence(written), "live": False}
 
@@ -147,6 +185,11 @@ class Target:
             found, why = {"condition": INTERRUPTED, "hint": self.resume_hint()}, "interrupted: no coordinator is alive"
         last = f"{why}; last known: {written.get('reason') or written.get('state')}" if written else ""
         return found | {"reason": "; ".join(filter(None, [self.crash_loop(), last])) or "no status reported yet"}
+
+
+def repeat_batch_script(job: str) -> str:
+    """Say how to resume a run of the user's own batch script. zrun knows neither its options nor its other work."""
+    return f"add --resume={job} to zrun's options in your batch script, and submit that again"
 
 
 def as_shown(status: StatusView) -> StatusView:
@@ -226,7 +269,7 @@ def coordinator_responds(folder: RunFolder) -> bool:
 
 
 def find(job: str | None, coordinator: str | None = None) -> Target:
-    """Find a job by id, unique id prefix or name (its newest run). None selects the newest job.
+    """Find a job by id, unique id prefix, name or Slurm job (its newest run). None selects the newest job.
 
     Raises NotFoundError if nothing matches, and UsageError if the prefix is ambiguous.
     """
@@ -239,8 +282,24 @@ def find(job: str | None, coordinator: str | None = None) -> Target:
         if (launch := _find_last_launch(job, entries)) is not None:
             raise EndedCommandError(launch)
         runs = [(entry.job, entry.name, entry.dir, entry.coordinator) for entry in entries]
+        job = _find_by_slurm_job(job, entries) or job
     chosen = choose(job, [run[:2] for run in runs])
     return locate(*next(run for run in runs if run[0] == chosen))
+
+
+def _find_by_slurm_job(job: str | None, entries: list[registry.RunEntry]) -> str | None:
+    """Return the newest run of a Slurm job. Raises UsageError for an array with several runs."""
+    if not job or not job.replace("_", "").isdecimal() or any(entry.name == job for entry in entries):
+        return None
+
+    tasks: dict[str, str] = {}
+    for entry in entries:
+        record = slurm_record.read(RunFolder(entry.folder))
+        if record is not None and job in {record["job"], record["job"].partition("_")[0]}:
+            tasks.setdefault(record["job"], entry.job)
+    if len(tasks) > 1:
+        raise UsageError(f"Slurm job {job} is an array of {len(tasks)} runs", f"name a task, such as {min(tasks)}")
+    return next(iter(tasks.values()), None)
 
 
 def _find_last_launch(job: str | None, entries: list[registry.RunEntry]) -> registry.RunEntry | None:

@@ -4,7 +4,10 @@ squeue is not used, because variables such as SQUEUE_PARTITION hide jobs from it
 """
 
 import re
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
+
+from zrun.core import env
 
 if TYPE_CHECKING:
     from subprocess import CompletedProcess
@@ -18,13 +21,28 @@ ENDED: Final = frozenset(
 )
 
 
-def run(*command: str, text: str | None = None, timeout_s: float = TIMEOUT_S) -> "CompletedProcess[str]":
+def run(
+    *command: str, text: str | None = None, timeout_s: float = TIMEOUT_S, workdir: str | None = None
+) -> "CompletedProcess[str]":
     """Run a command with `text` as its input. One that is missing or does not answer fails like any other."""
     import subprocess  # imported lazily, because every command imports this package
 
+    # Times are then seconds since 1970, in any time zone. sbatch would pass the variable on to the job.
+    variables = env.snapshot() | ({"SLURM_TIME_FORMAT": "%s"} if command[0] == "scontrol" else {})
+    # With a variable such as SCANCEL_PARTITION, scancel would pass over the job in silence.
+    if command[0] == "scancel":
+        variables = {name: value for name, value in variables.items() if not name.startswith("SCANCEL_")}
+
     try:
         return subprocess.run(
-            command, input=text, capture_output=True, errors="replace", timeout=timeout_s, check=False
+            command,
+            input=text,
+            capture_output=True,
+            errors="replace",
+            timeout=timeout_s,
+            cwd=workdir,
+            env=variables,
+            check=False,
         )
     except OSError as error:
         why = "was not found on this machine" if isinstance(error, FileNotFoundError) else f"cannot be run: {error}"
@@ -33,12 +51,49 @@ def run(*command: str, text: str | None = None, timeout_s: float = TIMEOUT_S) ->
     return subprocess.CompletedProcess(command, 127, "", f"{command[0]} {why}")
 
 
+def is_installed() -> bool:
+    import shutil
+
+    return shutil.which("scontrol") is not None
+
+
+def enclosing_job() -> str:
+    """Return the name of the job around this process. In a job array, SLURM_JOB_ID may mean the whole array."""
+    array = env.get("SLURM_ARRAY_JOB_ID")
+    return f"{array}_{env.get('SLURM_ARRAY_TASK_ID')}" if array else env.get("SLURM_JOB_ID")
+
+
+def cluster_name(timeout_s: float) -> str:
+    config = run("scontrol", "show", "config", timeout_s=timeout_s).stdout
+    name = re.search(r"^ClusterName\s*=\s*(\S+)", config, re.MULTILINE)
+    return name[1] if name else ""
+
+
 def describe(job: str, cluster: str = "", timeout_s: float = TIMEOUT_S) -> dict[str, str]:
-    """Return the job's fields, or none if Slurm does not answer."""
+    """Return the fields of a job, or of the task ARRAY_TASK. There are none if Slurm does not answer."""
     where = [f"--clusters={cluster}"] if cluster else []
     done = run("scontrol", *where, "--oneliner", "show", "job", job, timeout_s=timeout_s)
-    if FORGOTTEN in done.stderr:
+    if FORGOTTEN in done.stderr or f"Job {job} not found" in (done.stdout + done.stderr).splitlines():
         return {"JobState": FORGOTTEN}
+
     # The id of one array task also lists the other tasks. A later duplicate of a field is text from a comment.
-    line = next((line for line in done.stdout.splitlines() if line.startswith(f"JobId={job} ")), "")
-    return dict(reversed(re.findall(r"(\w+)=(\S*)", line)))
+    beginning = "JobId=" if "_" in job else f"JobId={job} "
+    line = next((line for line in done.stdout.splitlines() if line.startswith(beginning)), "")
+    facts = dict(reversed(re.findall(r"(\w+)=(\S*)", line)))
+    if log := re.search(r" StdOut=(.*?)\s*(?: \w+=|$)", line):  # a path may have spaces
+        facts["StdOut"] = log[1]
+    return facts
+
+
+def origin_of(facts: Mapping[str, str]) -> str:
+    """Return the session that has submitted a job. Unlike SubmitTime, it stays the same at a requeue."""
+    return facts.get("Sid", "").rpartition(":")[2]
+
+
+def cancel(job: str, cluster: str = "") -> str:
+    """Cancel a job. Return an error message, or "" on success."""
+    where = [f"--clusters={cluster}"] if cluster else []
+    done = run("scancel", *where, job)
+    if not done.returncode or FORGOTTEN in done.stderr:
+        return ""
+    return done.stderr.strip() or f"scancel exited with {done.returncode}"

@@ -11,10 +11,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Literal
 
+from zrun.client import slurm_record
 from zrun.client.job import Job
 from zrun.client.lookup import Target, read_json
 from zrun.client.runs_folder import default_runs_folder
-from zrun.client.slurm import SlurmJob
 from zrun.core import env as environment
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.host.private_files import make_unversioned_folder, write_text
@@ -65,6 +65,7 @@ def submit(
         *(f"--set={k}={str(v).lower() if isinstance(v, bool) else v}" for k, v in (overrides or {}).items()),
         *(["--fresh"] if fresh else []),
         *([f"--on={on}"] if on else []),
+        *(["--json"] if on == "slurm" else []),  # otherwise it prints the id of the Slurm job
         *([f"--coordinator={coordinator}"] if coordinator else []),
     ]
     command = [*own_command("zrun.cli.main"), "launch", "--detach", *options, str(path)]
@@ -72,17 +73,16 @@ def submit(
         [*command, "--", *args], stdin=subprocess.DEVNULL, capture_output=True, errors="replace", check=False
     )
     job = result.stdout.strip()
-    queued = on == "slurm" and job.isdigit()
-    if isinstance(file, Mapping) and not queued:  # a batch script reads it at each start
+    if isinstance(file, Mapping):
         path.unlink()
     if result.returncode or not job:
         raise _ERRORS.get(result.returncode, ZrunError)(result.stderr.strip().removeprefix("zrun: "))
     for line in result.stderr.splitlines():
         if line.startswith("zrun: warning:"):
             print(line, file=sys.stderr)
-    if queued:
-        return SlurmJob(job, runs)
-    if coordinator:
+    if on == "slurm":
+        job = json.loads(job)["job"]
+    if coordinator and not slurm_record.read(RunFolder(runs / job)):
         return Job.find(job, coordinator=coordinator)
     folder = RunFolder(runs / job)  # the registry may not be writable
     return Job(Target(job, read_json(folder.spec_json)["name"], folder))

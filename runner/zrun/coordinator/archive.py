@@ -20,13 +20,17 @@ from zrun.coordinator.api.job_queries import job_queries_router
 from zrun.coordinator.api.responses import DashboardState
 from zrun.coordinator.api.stream import ChangeFeed
 from zrun.coordinator.cluster.cluster import Cluster
+from zrun.coordinator.embedded import read_spec
 from zrun.coordinator.jobs.clock import MachineClock, SilenceClock
 from zrun.coordinator.jobs.series import Series
 from zrun.coordinator.jobs.writer import FileWriter
-from zrun.coordinator.journal.log import Journal, JournalError
+from zrun.coordinator.journal.log import Entry, Journal, JournalError
 from zrun.coordinator.recovery import rebuild
 from zrun.core.errors import NotFoundError
 from zrun.core.run_dir import RunFolder
+from zrun.core.strings.formatting import format_timestamp
+from zrun.decisions.events import Submitted
+from zrun.decisions.policy import CURRENT_POLICY
 
 
 class ArchivedRun:
@@ -74,6 +78,9 @@ def _replay(job: str, folder: RunFolder, log: FilteringBoundLogger) -> Cluster:
                 cluster = Cluster(journal, writer, frozen, SilenceClock(), log)
                 rebuild(cluster, journal)
                 frozen.restart(journal.last_at)
+                if not cluster.jobs and folder.slurm_job.exists():  # the run waits for its first allocation
+                    submitted = Submitted(job, read_spec(folder)[1], str(folder.root), policy=CURRENT_POLICY)
+                    cluster.replay(Entry(1, job, 0.0, format_timestamp(folder.spec_json.stat().st_mtime), submitted))
         except (JournalError, OSError) as error:
             message = str(error).replace(temporary, str(folder.root))
             raise JournalError(message, f"`zrun describe {job}` and `zrun logs {job}` do not need it") from error

@@ -14,7 +14,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -41,6 +41,7 @@ from zrun.coordinator.nodes.orders import PeerKeys
 from zrun.coordinator.notifier import run_notifier
 from zrun.coordinator.recovery import rebuild
 from zrun.coordinator.server.http import Listener, Server, fingerprint_token
+from zrun.core import env
 from zrun.core.errors import LaunchError, UsageError
 from zrun.core.garbage import long_lived_objects
 from zrun.core.host import deleted_files
@@ -175,12 +176,22 @@ async def _serve_guest(host: "Coordinator", routers: RouterFactories, guest: Gue
     config = CoordinatorConfig(
         embedded=guest.folder.root, port=guest.port, open_paths=host.config.open_paths, is_guest=True
     )
+    if env.get("SLURMD_NODENAME"):  # a login node must reach the launch, as it reaches the command
+        config = replace(config, host=host.config.host, plain_http=host.config.plain_http, aliases=host.config.aliases)
     opened = contextlib.ExitStack()
 
     def open_coordinator() -> Coordinator:
         output = opened.enter_context(contextlib.closing(BackgroundLogger(guest.log)))
         log = _wrap_logger(output)
-        listener = Listener(config.host, config.port, guest.folder.token, None, log, plain_http=False)
+        listener = Listener(
+            config.host,
+            config.port,
+            guest.folder.token,
+            None,
+            log,
+            plain_http=config.plain_http,
+            aliases=config.aliases,
+        )
         opened.callback(listener.close)
         return Coordinator(config, listener, None, log, opened)
 

@@ -14,7 +14,8 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final, Protocol
 
-from zrun.core.errors import UsageError
+from zrun.client.slurm_standing import Phase, Standing
+from zrun.core.errors import UnreachableError, UsageError
 from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
@@ -39,7 +40,7 @@ class LaunchRequest:
     Attributes:
         place: The runs' parent directory or their coordinator, for messages.
         resume: The id given with `--resume`; empty without one, and None without the option.
-        slurm: The enclosing Slurm job.
+        slurm: The enclosing Slurm job. At a submission, it has no id yet.
         on_cluster: The job goes to a standalone coordinator.
         attach: Follow a run that is live there.
         once: With this key, a run that has finished there is not repeated.
@@ -60,6 +61,10 @@ class LaunchRequest:
     once: str = ""
     goes_back: bool = False
     is_launch: bool = False
+
+    @property
+    def submits(self) -> bool:
+        return self.slurm is not None and not self.slurm.id
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,6 +133,10 @@ class PastRun(Protocol):
         """The Slurm job that launched it last."""
 
     @property
+    def standing(self) -> Standing | None:
+        """Set if another Slurm job holds the run, so that this launch cannot have it."""
+
+    @property
     def was_killed_by_slurm(self) -> bool: ...
     @property
     def saved_work(self) -> SavedWork: ...
@@ -167,11 +176,12 @@ class RunChoice:
     Attributes:
         folder: The run to resume, or None to start a new one.
         message: Explains the choice to the user.
-        done: The run is not to be started: it has succeeded, or on a cluster is only followed.
+        done: The run is not to be started: it has succeeded, or a cluster has it, and it is only followed.
         requeued: Slurm has killed every process of the previous launch.
         unasked: The run continues only because the command is the same.
         earlier_attempts: How many attempts the run made before it had this directory.
         warning: Says how the launch differs from the run that it continues.
+        is_submitted: This Slurm job was submitted for the run.
 
     """
 
@@ -182,6 +192,7 @@ class RunChoice:
     unasked: bool = False
     earlier_attempts: int = 0
     warning: str = ""
+    is_submitted: bool = False
 
 
 _NEW: Final = RunChoice(None, "")
@@ -200,6 +211,13 @@ def choose_run(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
     if run is None or choice.done or is_recognized or not run.differences:
         return choice
     return replace(choice, warning=describe_changes(run))
+
+
+def choose_submitted(run: PastRun, slurm: SlurmJob, *, has_begun: bool) -> RunChoice:
+    """Take the run that the submission has chosen. With `has_begun`, an earlier allocation of this job has had it."""
+    if has_begun:
+        return replace(_resume_requeued(run, slurm), is_submitted=True)
+    return RunChoice(run.folder, "", requeued=bool(run.state) and run.was_killed_by_slurm, is_submitted=True)
 
 
 def _choose(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
@@ -269,6 +287,8 @@ def _choose_by_name(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoic
         return _explain_other_trainings(runs)
     if request.on_cluster:
         return _choose_on_cluster(request, newest)
+    if newest.standing is not None:
+        return _choose_held(request, newest, newest.standing)
 
     job = newest.job
     if newest.state in _ENDED_FOR_GOOD:
@@ -281,6 +301,25 @@ def _choose_by_name(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoic
             f"follow it with `zrun logs -f {job}`, stop it with `zrun stop {job}`, or pass --fresh",
         )
     return _resume_unfinished(newest)
+
+
+def _choose_held(request: LaunchRequest, run: PastRun, standing: Standing) -> RunChoice:
+    """A Slurm job keeps its run, as it was submitted. Only the same submission may follow it."""
+    job = run.job
+    if standing.phase is Phase.UNKNOWN:
+        why = f"nothing was submitted, because {job} may still be live ({standing.describe()})"
+        raise UnreachableError(why, f"try again once Slurm answers; if you know that it has ended, pass --resume={job}")
+
+    live = f"{job} is live ({standing.describe()})"
+    if run.differences:
+        raise UsageError(
+            f"{live}, and this launch differs from it: {run.differences}",
+            f"to change it, give `zrun stop {job}`, and launch with --resume={job}; "
+            "for a second job, name another output folder, or pass --fresh",
+        )
+    if not request.submits:
+        raise UsageError(live, f"follow it with `zrun logs -f {job}`, stop it with `zrun stop {job}`, or pass --fresh")
+    return RunChoice(run.folder, f"{live}; following it (--fresh submits another)", done=True)
 
 
 def _find_requeued_by_name(slurm: SlurmJob, of_allocation: Sequence[PastRun]) -> PastRun | None:
@@ -296,6 +335,9 @@ def _find_requeued_by_name(slurm: SlurmJob, of_allocation: Sequence[PastRun]) ->
 def _explain_other_trainings(runs: Sequence[PastRun]) -> RunChoice:
     run = next((run for run in runs if is_unfinished(run) and not run.is_live), None)
     if run is None:
+        if held := next((run for run in runs if run.standing is not None), None):
+            why = f"{held.job} is live, but this launch differs from it: {held.differences}"
+            return RunChoice(None, f"{why}; starting another run")
         return _NEW
     why = f"{run.job} did not finish, but this launch differs from it: {run.differences}"
     return RunChoice(None, f"{why}; starting a new run (--resume={run.job} would continue that one)")
@@ -424,12 +466,15 @@ def _choose_by_id(request: LaunchRequest, runs: Sequence[PastRun], job: str) -> 
 
 def _resume_on_request(request: LaunchRequest, run: PastRun) -> RunChoice:
     job = run.job
+    if run.standing is not None:
+        return _choose_held(request, run, run.standing)
     if run.state == JobState.SUCCEEDED and not request.goes_back:
         raise UsageError(f"{job} has SUCCEEDED; there is nothing to resume", "leave out --resume to start over")
     if run.is_live:
         raise UsageError(f"{job} is live", f"follow it with `zrun logs -f {job}`, or stop it with `zrun stop {job}`")
     if run.state in _ENDED_FOR_GOOD:
-        return RunChoice(run.folder, f"{job} is {run.state}; {describe_resume(run.saved_work)}")
+        message = f"{job} is {run.state}; {describe_resume(run.saved_work)}"
+        return RunChoice(run.folder, message, requeued=run.was_killed_by_slurm)
     return _resume_unfinished(run)
 
 

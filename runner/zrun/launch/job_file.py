@@ -15,17 +15,24 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
-from zrun.client.stored import read_launches, read_spec, read_verdict
+from zrun.client import slurm_queue, slurm_record
+from zrun.client.slurm_record import Submission
+from zrun.client.slurm_standing import Phase, Standing
+from zrun.client.stored import StoredSpec, read_launches, read_spec, read_state, read_verdict
 from zrun.core import sources
 from zrun.core.host.trust import why_foreign
 from zrun.core.run_dir import RunFolder
+from zrun.core.states import FINAL, JobState
+from zrun.core.storage.path import parse_location
+from zrun.decisions.views.decoding import decode
 from zrun.formats import other_runs
-from zrun.launch import finished_launches, job_file_record, runs
+from zrun.launch import finished_launches, job_file_record, runs, slurm_runs
 from zrun.launch.choice import (
     LaunchRequest,
     Relation,
     RunChoice,
     choose_run,
+    choose_submitted,
     is_unfinished,
     last_of_training,
     runs_of_task,
@@ -43,8 +50,11 @@ class JobFile:
     """A job file about to be launched.
 
     Attributes:
+        slurm: The enclosing Slurm job. At a submission, it has no id yet.
         resume: The id given with `--resume`; empty without one, and None without the option.
         additions: What the command line and the shell add to the file.
+        source: The file and its text, if a later allocation would otherwise read it again.
+        submission: That of the run which has given way to the one that is launched now.
 
     """
 
@@ -54,27 +64,40 @@ class JobFile:
     fresh: bool = False
     resume: str | None = None
     additions: JobFileRecord = field(default_factory=JobFileRecord)
+    source: tuple[Path, str] | None = None
+    submission: Submission | None = None
 
     def request(self) -> LaunchRequest:
         return LaunchRequest(self.spec.name, str(self.runs_dir), fresh=self.fresh, resume=self.resume, slurm=self.slurm)
 
     def choose(self) -> RunChoice:
         """Raises UsageError if `--resume` cannot be honoured, or if the training's run is live."""
+        if self.slurm is not None and (folder := slurm_runs.find_submitted(self.runs_dir)):
+            record = slurm_record.read(folder)
+            has_begun = record is not None and record["restarts"] is not None
+            return choose_submitted(StoredRun(folder), self.slurm, has_begun=has_begun)
         return choose_run(self.request(), self.past_runs())
 
     def past_runs(self) -> list["JobFileRun"]:
-        """Return the runs of the job's name, newest first, without those that have given way to another."""
+        """Return the runs of the job's name, newest first.
+
+        Those that have given way to another are left out, and so are those that will never begin.
+        """
         folders = runs.find_runs(self.runs_dir, self.spec.name)
-        return [JobFileRun(folder, self) for folder in folders if not other_runs.read_match(folder)]
+        past = [JobFileRun(folder, self) for folder in folders if not other_runs.read_match(folder)]
+        return [run for run in past if run.job == self.resume or not run.is_void]
 
     def find_resumable(self) -> str | None:
         """Return the id of the run that the launch would resume or find live, or None if it would start a new one."""
         run = last_of_training(self.past_runs())
         return run.job if run is not None and is_unfinished(run) else None
 
-    def record(self, folder: RunFolder, *, is_new: bool) -> None:
+    def record(self, folder: RunFolder, *, is_new: bool, is_submitted: bool = False) -> None:
         """Record this launch, and tell a new run's ranks which unfinished trainings they may turn out to be."""
-        self.additions.write(folder)
+        if not is_submitted:  # otherwise the next submission compares itself with the record of the last
+            self.additions.write(folder)
+        if self.source is not None:
+            slurm_runs.keep_job_file(folder, *self.source)
         if not is_new or self.fresh or self.spec.observe:
             return
 
@@ -100,9 +123,40 @@ class JobFileRun(StoredRun):
     job_file: JobFile
 
     @cached_property
+    def standing(self) -> Standing | None:
+        standing = slurm_queue.look_up(self.folder)
+        if standing is None:
+            return None
+        if standing.phase is Phase.UNKNOWN and self.job_file.resume == self.job:
+            return None  # the only way to move a run from a cluster that cannot be asked from here
+        is_taken = standing.is_held if self.job_file.request().submits else standing.is_reserved
+        return standing if is_taken else None
+
+    @property
+    def state(self) -> str:
+        state = super().state
+        return JobState.PENDING if state in FINAL and self.standing is not None else state
+
+    @property
+    def is_live(self) -> bool:
+        return self.standing is not None or super().is_live
+
+    @property
+    def is_void(self) -> bool:
+        """Whether no allocation has begun the run, and none will for this launch's array task."""
+        record = slurm_record.read(self.folder)
+        if record is None or record["restarts"] is not None or read_state(self.folder):
+            return False
+        own_task = self.job_file.slurm.task if self.job_file.slurm else ""
+        is_of_other_task = record["job"].partition("_")[2] != own_task  # Slurm need not be asked about a whole array
+        return is_of_other_task or self.standing is None
+
+    @cached_property
     def relation(self) -> Relation:
         if not self.differences:
             return Relation.SAME
+        if self.standing is not None and self.job_file.request().submits and not self._has_shared_output():
+            return Relation.OTHER  # Slurm runs it as it was submitted, so an edit makes a second job
         if not (read_verdict(self.folder)["attempts"] or self.is_live):
             return Relation.CHANGED  # it has never started, so it has nothing to lose
         if set(self.job_file.spec.allow_changed) - set(read_spec(self.folder)["allow_changed"]):
@@ -113,7 +167,7 @@ class JobFileRun(StoredRun):
 
     @cached_property
     def differences(self) -> str:
-        changes = list_changes(read_spec(self.folder), self.job_file.spec)
+        changes = list_changes(self._spec, self.job_file.spec)
         changes += [f"another value of {name}" for name in sorted(self._changed_in_shell)]
         return ", ".join(changes)
 
@@ -145,6 +199,21 @@ class JobFileRun(StoredRun):
         return bool(self.output_folder and self._changed_in_shell)
 
     @cached_property
+    def _spec(self) -> StoredSpec:
+        """A submission is compared with the last one, because an allocation's variables may have gone into the job."""
+        submission = slurm_record.read_submission(self.folder)
+        if submission is not None and self.job_file.request().submits:
+            return decode(StoredSpec, submission["spec"])
+        return read_spec(self.folder)
+
+    def _has_shared_output(self) -> bool:
+        """Whether the run is known to save outside its own directory, where a second job might save too."""
+        own = parse_location(self._spec["checkpoint"]["dir"], self.folder.root)
+        other = parse_location(self.job_file.spec.checkpoint.dir, self.job_file.runs_dir / "another")
+        _, saves = self._used_files()
+        return str(own) == str(other) or any(not file.is_relative_to(str(own)) for file in saves)
+
+    @cached_property
     def _record(self) -> JobFileRecord | None:
         return job_file_record.read(self.folder)
 
@@ -170,7 +239,7 @@ class JobFileRun(StoredRun):
 
     def _has_replaced_file(self) -> bool:
         """Whether an edit has taken away the name of the run's script, of a settings file or of its output."""
-        before = read_spec(self.folder)
+        before = self._spec
         spec = self.job_file.spec
         inserted = self._record.inserted if self._record else frozenset()
         written = [word for position, word in enumerate(before["run"]) if position not in inserted]

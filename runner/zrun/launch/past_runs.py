@@ -2,12 +2,14 @@
 
 from dataclasses import dataclass
 
+from zrun.client import slurm_record
 from zrun.client.lookup import coordinator_responds, is_supervised, read_address
+from zrun.client.slurm_standing import Standing
 from zrun.client.stored import read_state, read_verdict
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
-from zrun.core.states import FINAL
+from zrun.core.states import FINAL, JobState
 from zrun.launch import runs
 from zrun.launch.choice import Match, Relation
 from zrun.launch.supervisor.slurm_job import SlurmJob
@@ -25,7 +27,15 @@ class StoredRun:
 
     @property
     def state(self) -> str:
-        return read_state(self.folder)
+        state = read_state(self.folder)
+        was_stopped_in_queue = slurm_record.is_stop_requested(self.folder) and not is_supervised(self.folder)
+        if was_stopped_in_queue and state not in {JobState.SUCCEEDED, JobState.FAILED}:
+            return JobState.STOPPED
+        return state
+
+    @property
+    def standing(self) -> Standing | None:
+        return None
 
     @property
     def address(self) -> str:

@@ -24,7 +24,7 @@ from zrun.core.resume_point import Obstacle, ResumeKind, SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.core.storage.path import ObjectPath, parse_location
-from zrun.formats.checkpoint import manifest
+from zrun.formats.checkpoint import drafts, manifest
 from zrun.formats.checkpoint.probe import parse_result
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.slurm_job import SlurmJob
@@ -80,7 +80,7 @@ def _has_checkpoint(folder: RunFolder) -> bool:
     if isinstance(directory, ObjectPath):
         return True
     try:
-        return manifest.newest_complete(directory) is not None
+        return manifest.newest_complete(directory) is not None or bool(drafts.find_finished(directory, folder.job))
     except OSError:
         return True
 

@@ -3,8 +3,8 @@
 A target is a module whose `render` function turns a request into text for a scheduler. It starts nothing.
 """
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -31,6 +31,10 @@ class RenderRequest:
     """More arguments for the script."""
     options: tuple[str, ...] = ()
     """Scheduler options, given after `--`."""
+    text: str = ""
+    """The job file's content, which a batch script carries."""
+    variables: Mapping[str, str] = field(default_factory=dict)
+    """The values from `--env-file` that a batch script carries."""
 
     def without_secrets(self, words: Sequence[str]) -> list[str]:
         """Return options of `zrun launch` with references in place of the secrets' values."""

@@ -36,6 +36,7 @@ _ASKS_FOR_RESTARTS: Final = ("max_restarts", "budgets", "rules", "args")
 def load_job(
     path: Path,
     *,
+    text: str | None = None,
     overrides: Sequence[str] = (),
     env: Sequence[str] = (),
     env_file: Mapping[str, str] | None = None,
@@ -49,6 +50,7 @@ def load_job(
 
     Args:
         path: The job file.
+        text: Its content, if that has been read already.
         overrides: `--set` values, as `a.b=c`.
         env: `-e` values, as `NAME` or `NAME=VALUE`.
         env_file: The variables of `--env-file`. They act like `-e`, except for the job's secrets.
@@ -67,7 +69,7 @@ def load_job(
     """
     caller = environment.snapshot() if caller_env is None else caller_env
     caller = {**caller, **(env_file or {})}
-    source = read_source(path)
+    source = read_source(path) if text is None else Source(shorten(str(path)), text)
     problems = Problems(paths())
     root = _root(source, problems)
     given = variables(env, caller, problems)

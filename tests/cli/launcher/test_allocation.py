@@ -63,15 +63,23 @@ def test_a_run_of_slurm_is_resumed_in_an_allocation_only(
     monkeypatch.delenv("SLURM_JOB_ID", raising=False)
     with pytest.raises(UsageError, match="inside an allocation") as refused:
         allocation.restore_backend(folder)
-    assert "zrun resume gpt2-0000aa" in refused.value.hint
+    assert "zrun launch --on slurm --resume=gpt2-0000aa" in refused.value.hint
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     monkeypatch.setattr(slurm_job, "other_nodes", list)
     assert allocation.restore_backend(folder) == Backend("127.0.0.1", ("srun",), term_stops=True)
 
 
-def test_in_an_allocation_of_one_node_nothing_listens_beyond_it(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("on", ["slurm", "local"])
+def test_only_on_a_node_of_slurm_does_a_job_with_one_node_listen_for_the_login_node(monkeypatch, on):
+    spec = JobSpec(name="a", run=["x.py"])
     monkeypatch.setattr(slurm_job, "other_nodes", list)
-    assert allocation.select_backend("slurm", None, JobSpec(name="a", run=["x.py"])).host == "127.0.0.1"
+    monkeypatch.setattr(allocation, "find_local_address", {"login": "10.0.0.5"}.get)
+    monkeypatch.setenv("SLURM_SUBMIT_HOST", "login")
+    monkeypatch.delenv("SLURMD_NODENAME", raising=False)
+    assert allocation.select_backend(on, None, spec).host == "127.0.0.1"
+
+    monkeypatch.setenv("SLURMD_NODENAME", "n1")
+    assert allocation.select_backend(on, None, spec).host == "10.0.0.5"
 
 
 def test_a_command_that_no_shell_would_read_is_refused() -> None:

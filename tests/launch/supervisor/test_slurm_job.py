@@ -7,11 +7,10 @@ import sys
 from types import SimpleNamespace
 
 import pytest
-from tests.cli.launcher.test_slurm import AWAY, GONE, scontrol
+from tests.launch.supervisor.fake_scontrol import AWAY, GONE, scontrol
 
-from zrun.cli.launcher import allocation, slurm
-from zrun.client.slurm_commands import FORGOTTEN
-from zrun.core.errors import Exit, ZrunError
+from zrun.cli.launcher import allocation
+from zrun.core.errors import Exit
 from zrun.core.run_dir import RunFolder
 from zrun.formats import requeue_hold
 from zrun.launch.job_file import JobFile
@@ -66,16 +65,6 @@ def test_hardware_requeues_need_progress(monkeypatch, make_run, fault, steps, ex
     incidents = [{"attempt": n, "class": fault, "node": f"n{n}"} for n, _ in enumerate(steps, 1)]
     allocation.code_for_slurm(Exit.FAILED, make_run("a-0000aa", state="FAILED", attempts=attempts, incidents=incidents))
     assert asked == excluded
-
-
-def test_polling_backs_off_while_the_job_is_queued(tmp_path, monkeypatch):
-    pauses = []
-    answers = iter([{"JobState": "PENDING"}] * 40)
-    monkeypatch.setattr(slurm, "describe", lambda *_: next(answers, {"JobState": FORGOTTEN}))
-    monkeypatch.setattr(slurm, "time", SimpleNamespace(sleep=pauses.append, strftime=str))
-    with pytest.raises(ZrunError, match="gone"):
-        slurm.SlurmFollower("7", "gpt2", tmp_path, as_json=False).follow()
-    assert (pauses[0], pauses[-1]) == (2, 60)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from structlog.typing import FilteringBoundLogger
 
-from zrun.client import registry
+from zrun.client import registry, slurm_record
 from zrun.client.disk_use import add_disk_use, without_deleted
 from zrun.client.lookup import Target, as_shown, choose, read_json
 from zrun.client.stored import StoredSpec
@@ -64,7 +64,7 @@ class RunCatalog:
             except (UnreachableError, NotAllowedError):  # another job's coordinator may have the port by now
                 if target.coordinator:
                     raise
-        if target.folder is None or not target.folder.journal.exists():
+        if target.folder is None or not (target.folder.journal.exists() or slurm_record.read(target.folder)):
             raise UnreachableError(
                 f"{target.job} has no journal in its run directory", f"see `zrun describe {target.job}`"
             )
@@ -75,7 +75,7 @@ class RunCatalog:
         source = self.query(target, "/page", {})
         page: dict[str, Any] = dict(source.page()) if isinstance(source, ArchivedRun) else source
         if isinstance(source, ArchivedRun):
-            if page["now"]["state"] not in FINAL:
+            if page["now"]["state"] not in FINAL or slurm_record.read(target.folder):
                 status = _status(target)
                 page["now"] |= {"state": status["state"], "reason": status["reason"]}
             page["story"] = without_deleted(page["story"], target.folder)

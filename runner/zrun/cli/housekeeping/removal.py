@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from zrun.client import slurm_queue
 from zrun.client.lookup import coordinator_responds, is_supervised
 from zrun.client.stored import read_spec, read_state
 from zrun.core.host.procfs import read_proc
@@ -54,7 +55,11 @@ def find_obstacle(folder: RunFolder, others: Sequence[RunFolder], *, unfinished:
     final = read_state(folder) in FINAL
     if is_supervised(folder) or (not final and coordinator_responds(folder)):
         return "it is still running"
-    if not final and not unfinished:
+
+    standing = slurm_queue.look_up(folder)
+    if standing is not None and (standing.is_reserved or (standing.is_held and not unfinished)):
+        return f"it is live ({standing.describe()})"
+    if slurm_queue.state_of(folder) not in FINAL and not unfinished:
         return "it has not finished"
     for other in others:
         if other != folder and _reads_from(other, folder) and read_state(other) != "SUCCEEDED":

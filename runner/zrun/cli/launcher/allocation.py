@@ -1,7 +1,9 @@
 """Selects the supervisor's backend for a launch: this machine, a Slurm allocation or ssh hosts."""
 
 import shlex
+import socket
 from dataclasses import replace
+from ipaddress import ip_address
 from typing import Final
 
 import msgspec
@@ -117,12 +119,14 @@ def select_backend(on: str, agents: str | None, spec: JobSpec) -> Backend:
         return Backend(host, hosts=tuple(hosts))
     if agents:
         return Backend(find_local_address(ANYWHERE), command(agents))
-    return Backend()
+    return Backend(_only_node())
 
 
 def restore_backend(folder: RunFolder) -> Backend:
     """Return the backend for a resumed run. Raises UsageError for a Slurm run outside an allocation."""
     before = read(folder)
+    if before == Backend(before.host):
+        return Backend(_only_node())
     if not before.term_stops:
         return before
     if before.port:
@@ -130,12 +134,25 @@ def restore_backend(folder: RunFolder) -> Backend:
     if slurm_job.from_env() is None:
         raise UsageError(
             f"{folder.job} ran on Slurm and must be resumed inside an allocation",
-            f"sbatch --nodes=N --ntasks-per-node=1 --exclusive --wrap 'zrun resume {folder.job}'",
+            f"`zrun launch --on slurm --resume={folder.job} FILE` submits it",
         )
     return replace(before, host=_first_node())
 
 
 def _first_node() -> str:
-    """Return the address at which the allocation's other nodes reach this one, or loopback if there are none."""
+    """Return the address at which the allocation's other nodes reach this one."""
     others = slurm_job.other_nodes()
-    return find_local_address(others[0]) if others else LOOPBACK
+    return find_local_address(others[0]) if others else _only_node()
+
+
+def _only_node() -> str:
+    """On a node of Slurm, return the address at which the login node reaches it. Anywhere else, return loopback."""
+    if not env.get("SLURMD_NODENAME"):
+        return LOOPBACK
+    peers = filter(None, (env.get("SLURM_SUBMIT_HOST"), socket.gethostname()))
+    return next((address for address in map(find_local_address, peers) if _is_routable(address)), LOOPBACK)
+
+
+def _is_routable(address: str) -> bool:
+    parsed = ip_address(address)
+    return not (parsed.is_loopback or parsed.is_link_local)

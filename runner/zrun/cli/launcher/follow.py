@@ -23,6 +23,7 @@ from zrun.cli.output.resume_notice import ResumeNotice
 from zrun.cli.output.slowness import finding_lines
 from zrun.cli.output.tunnel import tunnel_advice
 from zrun.cli.output.verdict import describe_lost_work, format_ending, own_status, risk_lines
+from zrun.client import slurm_record
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, is_supervised, running_launch
 from zrun.client.stored import read_launches, read_spec, read_supervisor
@@ -52,6 +53,7 @@ GONE_AFTER_S: Final = 3.0
 """Give up after the coordinator has been unreachable for this long and there is no supervisor to restart it."""
 REPLACED_WITHIN_S: Final = 60.0
 """The same while the agent lives, which starts another supervisor."""
+STOP_FILE_S: Final = 5.0
 DRAIN_S: Final = 2.0
 RESTORE_S: Final = 3.0
 QUIET_S: Final = 2.0
@@ -115,6 +117,7 @@ class Viewer:
     _requested_by: str = "zrun"
     _last_request: stop_requests.Request | None = None
     _quiet_until: float = 0.0
+    _stop_file_due: float = 0.0
     _display: Display = field(default_factory=Display)
     _resume_notice: ResumeNotice = field(default_factory=ResumeNotice)
     _debugger: DebugConsole | None = None
@@ -214,6 +217,7 @@ class Viewer:
             status = decode_status(answer)
             self._save_times = stop_requests.read_save_times(status)
             self._show(status, now)
+            self._look_for_stop(status, now)
             watch = self.join_watch if status["state"] == JobState.PENDING else None
             if watch and (why := watch.reason_to_stop(self._get_client(), now)):
                 self._print_message(f"stopping: {why}")
@@ -222,6 +226,16 @@ class Viewer:
                 self.join_watch = None
             if status["state"] in FINAL:
                 return self._end(answer, signals)
+
+    def _look_for_stop(self, status: StatusView, now: float) -> None:
+        """Under Slurm, pass on a `zrun stop` that came before the coordinator listened, or could not reach it."""
+        folder = self.target.folder
+        if not self.owner or folder is None or now < self._stop_file_due or slurm_job.from_env() is None:
+            return
+        self._stop_file_due = now + STOP_FILE_S
+        if status["state"] != JobState.STOPPING and slurm_record.is_stop_requested(folder):
+            self._requested_by = "`zrun stop`"
+            self._pending_request = self._pending_request or ("stop", {})
 
     # --- signals
 

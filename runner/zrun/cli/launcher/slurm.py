@@ -1,161 +1,143 @@
-"""`zrun launch --on slurm` outside an allocation: submits a batch script and follows the job.
-
-Exiting does not cancel the Slurm job. Its run is found by the Slurm job id stored in the run directory.
-"""
+"""Follows a run from outside its Slurm job, through the queue and across requeues. Exiting does not affect the job."""
 
 import time
-from dataclasses import dataclass, field, replace
+from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.output import console
-from zrun.client import registry
+from zrun.client import slurm_queue, slurm_record
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, coordinator_responds
-from zrun.client.slurm_commands import ENDED, FORGOTTEN, describe, run
-from zrun.client.stored import read_verdict
-from zrun.core import env
-from zrun.core.errors import Exit, UnreachableError, UsageError, ZrunError
+from zrun.client.slurm_standing import Phase, Standing
+from zrun.client.stored import read_spec, read_verdict
+from zrun.core.errors import Exit, UnreachableError, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.formats import other_runs
 from zrun.launch import runs
 from zrun.launch.supervisor import batch_host
 from zrun.launch.supervisor.start import last_lines
-from zrun.render import slurm
-from zrun.render.target import RenderRequest
 
-POLL_S: Final = 2.0
-LONGEST_POLL_S: Final = 60.0
-"""Polling slows down while nothing changes, because every query loads slurmctld."""
-REQUEUE_WAIT_S: Final = 20.0
-"""How long to wait for Slurm to end or requeue the job after its run finishes."""
-ALLOCATED_STATES: Final = frozenset({"RUNNING", "COMPLETING", "RESIZING", "SIGNALING", "STAGE_OUT"})
-SILENT: Final = "UNKNOWN"
-"""Pseudo-state for an unreachable slurmctld, such as during its restart. Jobs keep running without it."""
+POLL_S: Final = 1.0
+"""For the run's files. Slurm is asked less often."""
 
 
-def submit(asked: RenderRequest, folder: Path, *, detach: bool, as_json: bool) -> int:
-    """Submit the job and return its final exit code across requeues. With `detach`, return immediately."""
-    in_job_file = slurm.job_options(asked.spec)
-    inherited = ((option, env.get(name)) for name, option in slurm.VARIABLES.items() if option not in in_job_file)
-    made = slurm.render(replace(asked, options=tuple(f"{option}={value}" for option, value in inherited if value)))
-    for hint in made.hints:
-        console.say(f"zrun: {hint}", "yellow")
-    done = run("sbatch", "--parsable", *slurm.sbatch_arguments(asked.spec), text=made.text)
-    if done.returncode:
-        hint = "use `--on slurm` on a machine where sbatch and `scontrol ping` work" * (done.returncode == 127)
-        raise UsageError(done.stderr.strip() or f"sbatch exited with {done.returncode}", hint)
-    job, _, cluster = done.stdout.strip().partition(";")
-    where = f"-M {cluster} " if cluster else ""
-    console.say(f"zrun: Slurm job {job}; `scancel {where}{job}` stops it, with only Slurm's KillWait for a save")
+def follow(folders: Sequence[RunFolder], *, detach: bool, as_json: bool) -> int:
+    """Follow the runs of one Slurm job in turn. Return the first exit code other than 0."""
+    record = slurm_record.read(folders[0])
+    job = record["job"].partition("_")[0] if record else ""
     if detach:
-        console.put_json({"slurm_job": job}) if as_json else console.put(job)
+        console.put_json({"slurm_job": job, "job": folders[0].job}) if as_json else console.put(job)
         return Exit.DONE
+
     try:
-        return SlurmFollower(job, asked.spec.name, folder, as_json, cluster).follow()
+        codes = [SlurmFollower(folder, as_json).follow() for folder in folders]
     except KeyboardInterrupt:
         console.say(f"zrun: detached; Slurm job {job} keeps running")
         return Exit.INTERRUPTED
+    return next(filter(None, codes), Exit.DONE)
 
 
 @dataclass(slots=True)
 class SlurmFollower:
-    """Follows one Slurm job from outside its allocation, across requeues."""
+    """Prints each change of the Slurm job, and has a viewer show the run whenever its coordinator answers."""
 
-    job: str
-    name: str
-    runs: Path
+    folder: RunFolder
     as_json: bool
-    cluster: str = ""
     _last_message: str = ""
-    _unchanged_s: float = 0.0
-    _seen: set[str] = field(default_factory=set)
+    _has_history: bool = False
+    _shown_code: int | None = None
+    """The exit code of the verdict that the last viewer has printed."""
+    _first_node_due: float = 0.0
 
     def follow(self) -> int:
-        """Follow the job until Slurm reports a final state, and return the run's exit code."""
-        code: int | None = None
+        """Return the run's exit code once its Slurm job will not continue it."""
+        self._has_history = bool(read_verdict(self.folder)["attempts"])
         while True:
-            facts = self._poll()
-            state = facts.get("JobState", "")
-            ended = not state or state in ENDED
-            folder = self._folder() if ended or state == "RUNNING" else None
-            begun = runs.read_slurm_job(folder) if folder is not None else None
-            if folder is not None and begun is not None and state == "RUNNING":
-                if str(begun.restarts) == facts.get("Restarts") and coordinator_responds(folder):
-                    code = self._view(folder)
-                    continue
-                if not self.cluster:  # on another cluster, the id means another job
-                    batch_host.requeue_if_lost(begun)
-            elif ended:
-                return self._finish(state, folder, code)
-            pause_s = min(LONGEST_POLL_S, max(POLL_S, self._unchanged_s / 5))
-            self._unchanged_s += pause_s
-            time.sleep(pause_s)
+            self.folder = slurm_queue.find_successor(self.folder) or self.folder
+            standing = slurm_queue.look_up(self.folder)
+            if standing is None:
+                raise ZrunError(f"{self.folder.job} was deleted, or continues outside Slurm")
+            if not standing.is_held:
+                return self._finish(standing)
 
-    def _poll(self) -> dict[str, str]:
-        """Query the job. Print each state change, with the reason while the job is waiting."""
-        facts = describe(self.job, self.cluster) or {"JobState": SILENT}
-        if facts.get("JobState") == FORGOTTEN:
-            return {}
-        state = facts.get("JobState", "")
-        text = state if state in ALLOCATED_STATES | ENDED else f"{state} ({facts.get('Reason')})"
-        if state == SILENT:
-            text = "slurmctld does not answer; running jobs are not affected, retrying"
-        if text != self._last_message:
-            self._last_message, self._unchanged_s = text, 0.0
-            console.say(f"zrun: {time.strftime('%H:%M:%S')} Slurm job {self.job}: {text}")
-        return facts
+            self._print_change(standing)
+            may_train = standing.has_begun and standing.run_state not in FINAL
+            if may_train and standing.phase in {Phase.ACTIVE, Phase.UNKNOWN} and coordinator_responds(self.folder):
+                self._view()
+            elif standing.phase is Phase.ACTIVE:
+                self._check_first_node(standing)
+            time.sleep(POLL_S)
 
-    def _folder(self) -> RunFolder | None:
-        found = runs.find_runs(self.runs, self.name)
-        return next((run for run in found if (of := runs.read_slurm_job(run)) and of.id == self.job), None)
+    @property
+    def _target(self) -> Target:
+        return Target(self.folder.job, read_spec(self.folder)["name"], self.folder)
 
-    def _view(self, folder: RunFolder) -> int | None:
-        """Follow the run. Return None if the coordinator vanishes without a verdict, as when the first node fails."""
-        if not (again := folder.job in self._seen):
-            registry.register(folder.job, self.name, folder.root)
-        self._seen.add(folder.job)
+    def _print_change(self, standing: Standing) -> None:
+        message = standing.describe()
+        if message != self._last_message:
+            self._last_message = message
+            console.say(f"zrun: {time.strftime('%H:%M:%S')} {message}")
+
+    def _check_first_node(self, standing: Standing) -> None:
+        if time.monotonic() < self._first_node_due:
+            return
+        self._first_node_due = time.monotonic() + batch_host.POLL_S
+
+        allocation = runs.read_slurm_job(self.folder)
+        is_remote = slurm_queue.QUEUE.remote_cluster(standing.record)  # there, the id means another job
+        if allocation is not None and not is_remote:
+            batch_host.requeue_if_lost(allocation, self.folder)
+
+    def _view(self) -> None:
+        """Show the run until its verdict, or until the coordinator vanishes, as when the first node fails."""
         viewer = Viewer(
-            Target(folder.job, self.name, folder),
+            self._target,
             owner=False,
             outside_allocation=True,
             as_json=self.as_json,
-            continued=again,
-            gives_way=partial(_gives_way, folder),
+            continued=self._has_history,
+            gives_way=partial(_gives_way, self.folder),
         )
+        self._has_history = True
+        self._shown_code = None
         try:
-            code = viewer.run()
+            self._shown_code = viewer.run()
         except UnreachableError:
-            time.sleep(POLL_S)
-            return None
+            return
         except ZrunError as error:
             console.say(f"zrun: {error}")
-            return None
-        if code == Exit.INTERRUPTED:
+        if self._shown_code == Exit.INTERRUPTED:
             raise KeyboardInterrupt
-        self._wait_for_slurm()
+
+    def _finish(self, standing: Standing) -> int:
+        target = self._target
+        has_verdict = standing.has_begun and standing.run_state in FINAL
+        was_cancelled = standing.is_stopped or (standing.was_cancelled and not standing.has_begun)
+        if was_cancelled and not (has_verdict and standing.state == standing.run_state):
+            console.say(f"zrun: {target.job} was stopped while Slurm job {standing.job} was waiting")
+            if self.as_json:
+                console.put_json(target.status_json())
+            return Exit.STOPPED
+        if not has_verdict:
+            raise ZrunError(f"{standing.describe()}, but its run did not finish{_log_tail(standing)}")
+
+        code = final_code(read_verdict(self.folder))
+        if self._shown_code != code:  # it finished before a viewer attached
+            code = Viewer(target, owner=False, as_json=self.as_json, continued=self._has_history).run()
+        if standing.state == JobState.PREEMPTED:
+            tail = _log_tail(standing) if standing.slurm_state == "FAILED" else ""
+            console.say(f"zrun: {standing.describe()}, so the run does not continue; {target.resume_hint()}{tail}")
         return code
 
-    def _wait_for_slurm(self) -> None:
-        """Wait for Slurm to end or requeue the job after its run has finished."""
-        until = time.monotonic() + REQUEUE_WAIT_S
-        while time.monotonic() < until and self._poll().get("JobState") == "RUNNING":
-            time.sleep(POLL_S)
 
-    def _finish(self, state: str, folder: RunFolder | None, code: int | None) -> int:
-        """Return the final exit code. `code` is the result of the last viewer, if any."""
-        if folder is not None and (verdict := read_verdict(folder))["state"] in FINAL:
-            if code != final_code(verdict):  # it finished before a viewer attached
-                code = Viewer(Target(folder.job, self.name, folder), owner=False, as_json=self.as_json).run()
-            if verdict["state"] == JobState.PREEMPTED:
-                console.say("zrun: Slurm did not requeue the job; run `zrun launch` with the same file to resume")
-            return code
-        log = describe(self.job, self.cluster).get("StdOut")
-        tail = "".join(f"\n    {line}" for line in last_lines(Path(log), 12)) if log else ""
-        raise ZrunError(f"Slurm job {self.job} is {state or 'gone'}, but its run did not finish{tail}")
+def _log_tail(standing: Standing) -> str:
+    log = standing.record["log"]
+    return "".join(f"\n    {line}" for line in last_lines(Path(log), 12)) if log else ""
 
 
 def _gives_way(folder: RunFolder) -> bool:

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from zrun.client import registry
+from zrun.client import registry, slurm_record
 from zrun.client.lookup import Target, is_supervised, read_json
 from zrun.client.stored import check_own, read_state
 from zrun.core import env
@@ -20,7 +20,7 @@ from zrun.core.states import FINAL
 from zrun.core.stdio import say
 from zrun.core.strings.secret_references import reveal_variables
 from zrun.formats import other_runs
-from zrun.launch import runs, same_command
+from zrun.launch import runs, same_command, slurm_runs
 from zrun.launch.choice import RunChoice
 from zrun.launch.job_file import JobFile
 from zrun.launch.observer import RunObserver, has_unfinished_launch
@@ -31,6 +31,7 @@ from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import Backend
 from zrun.launch.supervisor.backend import write as write_backend
 from zrun.launch.supervisor.start import StartedSupervisor, request_resume, start_supervisor, wait_for_end
+from zrun.launch.supervisor.supervision import resume_path
 from zrun.spec.job import JobSpec, keep_seeding, spec_to_dict
 from zrun.spec.write import to_yaml
 
@@ -68,23 +69,29 @@ def prepare_run(
     with ExitStack() as lock:
         lock.enter_context(runs.launch_lock(origin.runs_dir))
 
-        choice = _choose_run(origin)
+        choice = unless_foreign(origin.choose(), is_asked=origin.resume is not None)
+        if choice.folder is not None and not choice.done:
+            slurm_runs.check_not_stopped(choice.folder)
+        announce_choice(choice)
         if choice.done:
             return None
         _check_checkpoint_dir(spec, origin, choice)
 
-        if choice.folder is None:
-            folder = _create_run(spec, origin)
-        else:
-            folder = choice.folder
+        folder = choice.folder or create_run(spec, origin)
+        if choice.is_submitted and not (folder.journal.exists() or folder.verdict.exists()):
+            choice = replace(choice, folder=None)  # the submission has created it
+        if choice.folder is not None:
             spec = _continue_run(spec, origin, folder, choice)
 
+        is_same_slurm_job = slurm_runs.is_left_to_us(folder)
         _store_job(spec, folder, backend, token)
         if isinstance(origin, Command):
             origin.record(folder, unasked=choice.unasked)
+            slurm_runs.begin(folder)
         else:
-            origin.record(folder, is_new=choice.folder is None)
-        _register(spec, folder, observer)
+            origin.record(folder, is_new=choice.folder is None, is_submitted=choice.is_submitted)
+            slurm_runs.begin(folder, origin.submission)
+        _register(spec, folder, observer, keeps_place=is_same_slurm_job)
 
         _print_notices(spec, folder, backend)
         check_plan(spec, folder, here=is_local)
@@ -98,16 +105,14 @@ def prepare_run(
         return PreparedRun(spec, folder, choice, heading, start)
 
 
-def _choose_run(origin: Origin) -> RunChoice:
-    choice = _unless_foreign(origin.choose(), is_asked=origin.resume is not None)
+def announce_choice(choice: RunChoice) -> None:
     if choice.message:
         say(f"zrun: {choice.message}")
     if choice.warning:
         say(f"zrun: warning: {choice.warning}")
-    return choice
 
 
-def _unless_foreign(choice: RunChoice, *, is_asked: bool) -> RunChoice:
+def unless_foreign(choice: RunChoice, *, is_asked: bool) -> RunChoice:
     """Start a new run in place of one that another user may have prepared. Raises UsageError if it was asked for."""
     if choice.folder is None or not (why := why_foreign(choice.folder.root)):
         return choice
@@ -117,17 +122,19 @@ def _unless_foreign(choice: RunChoice, *, is_asked: bool) -> RunChoice:
 
 
 def _check_checkpoint_dir(spec: JobSpec, origin: Origin, choice: RunChoice) -> None:
+    submission = slurm_record.read_submission(choice.folder) if choice.folder and choice.is_submitted else None
+    is_resume = submission is not None and bool(submission["resumed_spec"])
     runs.check_checkpoints(
         spec.checkpoint,
         spec.name,
         choice.folder.job if choice.folder else None,
-        fresh=origin.fresh,
+        fresh=origin.fresh or is_resume,  # the run may have begun beside another's checkpoints
         variables=reveal_variables(env.select(spec.secrets) | spec.env),
         advise=origin.resume_advice if isinstance(origin, Command) else None,
     )
 
 
-def _create_run(spec: JobSpec, origin: Origin) -> RunFolder:
+def create_run(spec: JobSpec, origin: Origin) -> RunFolder:
     folder = runs.make_folder(origin.runs_dir, spec.name)
     if origin.fresh:
         request_resume(folder, {"fresh": True})  # a new run's first coordinator also reads this
@@ -139,11 +146,22 @@ def _continue_run(spec: JobSpec, origin: Origin, folder: RunFolder, choice: RunC
     rollback = {}
     if isinstance(origin, Command):
         rollback = rollback_options(Target(folder.job, spec.name, folder), origin.step, origin.skip_batches)
+    elif choice.is_submitted:
+        rollback = _submitted_rollback(folder)
 
     spec = keep_seeding(spec, read_json(folder.spec_json))
     spec = same_command.continue_attempts(spec, folder, choice)
     prepare_resume(folder, spec_to_dict(spec), rollback, fenced="Slurm" if choice.requeued else "")
     return spec
+
+
+def _submitted_rollback(folder: RunFolder) -> dict[str, Any]:
+    """Return the options of `zrun resume --step`, until a coordinator has taken them. A requeue must not go back."""
+    record = slurm_record.read(folder)
+    if record is None or record["submission"] is None:
+        return {}
+    is_due = record["restarts"] is None or "step" in read_json(resume_path(folder))
+    return record["submission"]["rollback"] if is_due else {}
 
 
 def _store_job(spec: JobSpec, folder: RunFolder, backend: Backend, token: str) -> None:
@@ -153,17 +171,21 @@ def _store_job(spec: JobSpec, folder: RunFolder, backend: Backend, token: str) -
     write_backend(folder, backend)
 
 
-def _register(spec: JobSpec, folder: RunFolder, observer: RunObserver) -> None:
-    """Let zrun's other commands find the run, and the command above this launch too."""
+def _register(spec: JobSpec, folder: RunFolder, observer: RunObserver, *, keeps_place: bool) -> None:
+    """Let zrun's other commands find the run, and the command above this launch too.
+
+    With `keeps_place`, the run does not become the newest, which is the one that a plain `zrun stop` means.
+    """
     host = observer.host.job if observer.host else ""
-    registry.register(folder.job, spec.name, folder.root, host=host)
+    if not keeps_place or not any((entry.job, entry.host) == (folder.job, host) for entry in registry.known()):
+        registry.register(folder.job, spec.name, folder.root, host=host)
     observer.uses(folder)
 
 
 def _print_notices(spec: JobSpec, folder: RunFolder, backend: Backend) -> None:
     if spec.observe:
         say("zrun: observing only: crashes and hangs are reported, and no rank is killed or restarted")
-    if spec.nodes_min > 1 and backend == Backend():
+    if spec.nodes_min > 1 and backend == Backend(backend.host):
         say(
             f"zrun: the job needs {spec.nodes_min} nodes and one was started. Add local nodes with `zrun agent "
             f"--embedded {folder.root} --node NAME`; to use other machines, run `zrun coordinator` and `zrun "
@@ -191,7 +213,7 @@ def hand_over(job_file: JobFile, folder: RunFolder) -> JobFile | None:
     may_be_followed = job_file.slurm is not None  # by the command that has submitted the batch script
     if not (has_users_files or may_be_followed):
         shutil.rmtree(folder.root, ignore_errors=True)
-    return replace(job_file, resume=job)
+    return replace(job_file, resume=job, submission=slurm_record.read_submission(folder))
 
 
 def prepare_resume(folder: RunFolder, spec: dict[str, Any], rollback: dict[str, Any], *, fenced: str = "") -> None:

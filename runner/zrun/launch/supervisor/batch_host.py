@@ -55,7 +55,7 @@ def _coordinator_listens(folder: RunFolder) -> bool:
     return True
 
 
-def requeue_if_lost(job: slurm_job.SlurmJob, folder: RunFolder | None = None, *, was_signalled: bool = False) -> None:
+def requeue_if_lost(job: slurm_job.SlurmJob, folder: RunFolder, *, was_signalled: bool = False) -> None:
     """Only Slurm's word counts: nobody has ended the job, and its nodes no longer include the batch host."""
     facts = describe(job.id)
     is_unfinished = facts.get("JobState") == "RUNNING" or (was_signalled and _was_killed_with_a_node(facts))
@@ -68,7 +68,7 @@ def requeue_if_lost(job: slurm_job.SlurmJob, folder: RunFolder | None = None, *,
     if not nodes or facts["BatchHost"] in nodes:
         return
     # After a signal, the allocation ends anyway, and nobody would be left to ask again.
-    if was_signalled or folder is None or not _is_held(folder, nodes):
+    if was_signalled or not _is_held(folder, nodes):
         run("scontrol", "requeue", job.name_in(facts))  # if another node was faster, Slurm refuses this
 
 

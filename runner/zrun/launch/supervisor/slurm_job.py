@@ -143,10 +143,20 @@ def seconds_left() -> float | None:
     return _seconds_to_limit(describe(env.get("SLURM_JOB_ID"), timeout_s=URGENT_S))
 
 
+def seconds_used() -> float | None:
+    """Return the age of the enclosing allocation, or None if Slurm does not say."""
+    try:
+        return duration_s(describe(env.get("SLURM_JOB_ID"))["RunTime"])
+    except (KeyError, Wrong):
+        return None
+
+
 def _seconds_to_limit(facts: dict[str, str]) -> float | None:
+    if facts.get("PreemptTime", "None") != "None" and facts.get("EndTime", "").isdecimal():
+        return max(0.0, int(facts["EndTime"]) - time.time())  # GraceTime moves the end, and leaves the limit
     if facts.get("TimeLimit") == "UNLIMITED":
         return math.inf
-    try:  # unlike EndTime, these depend on no time zone, time format or clock
+    try:  # unlike EndTime, these do not depend on this node's clock
         return duration_s(facts["TimeLimit"]) - duration_s(facts["RunTime"])
     except (KeyError, Wrong):
         return None

@@ -62,7 +62,7 @@ def start_supervisor(folder: RunFolder, host: RunFolder | None = None) -> Starte
     port = urlsplit(old).port or 0 if old else 0
     folder.coordinator.unlink(missing_ok=True)
     offer = Offer.from_env()
-    may_be_guest = way == backend.Backend() and offer is None
+    may_be_guest = way == backend.Backend(way.host) and offer is None
     if host is not None and may_be_guest and (guest := GuestSupervisor.start(folder, host, port)):
         return guest
     with open_log(folder.supervisor_log) as log:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final, Generic, TypeVar
 from urllib.parse import urlsplit
 
+from zrun.client import slurm_record
 from zrun.client.stored import read_coordinator, read_state, read_supervisor
 from zrun.core.host import atomic_files, deleted_files, locks, private_files
 from zrun.core.host.procfs import ProcessStat, read_start_time, read_stat
@@ -43,7 +44,7 @@ class LaunchFiles:
         self._folder = folder
         self._contents: dict[Path, bytes] = {}
         paths = (folder.gitignore, folder.job_yaml, folder.spec_json, folder.plan, folder.slurm_job)
-        for path in (*paths, backend.backend_path(folder), folder.token):
+        for path in (*paths, slurm_record.locate(folder), backend.backend_path(folder), folder.token):
             with contextlib.suppress(OSError):  # not every launch writes them all
                 self._contents[path] = path.read_bytes()
 

@@ -1,4 +1,4 @@
-"""Reads the files of `--env-file`, in the format of python-dotenv."""
+"""Reads and writes the files of `--env-file`, in the format of python-dotenv."""
 
 import io
 import re
@@ -14,6 +14,12 @@ def read_env_files(paths: Sequence[Path], caller: Mapping[str, str]) -> dict[str
     for path in paths:
         values |= _read(path, {**caller, **values})
     return values
+
+
+def format_env_file(values: Mapping[str, str]) -> str:
+    """Return the text of a file that has exactly these values."""
+    escaped = {name: re.sub(r"['\\]", r"\\\g<0>", value) for name, value in values.items()}
+    return "".join(f"{name}='{value}'\n" for name, value in escaped.items())
 
 
 def _read(path: Path, known: Mapping[str, str]) -> dict[str, str]:

@@ -134,6 +134,8 @@ def _resume_point(found: StatusView) -> list[str]:
     subject = "a fault now would make the job"
     if found["state"] in FINAL or found["condition"] == INTERRUPTED:
         subject = "the job would"
+    elif "slurm_job" in found:
+        subject = "in its next allocation, the job would"
     elif not found["live"]:  # verdict.json knows nothing of snapshots
         subject = "if it lost its memory now, the job would"
     texts = [describe_resume_point(point, subject), *describe_losses(point)]

@@ -24,8 +24,8 @@ def top(target: Target, as_json: bool) -> int:
 
     If stdout is not a terminal, prints one screen and exits.
     """
-    if target.final():
-        found = target.status_json()
+    found = target.status_json()
+    if target.final() or "slurm_job" in found:
         if as_json:
             output_console.put_json(found)
         else:

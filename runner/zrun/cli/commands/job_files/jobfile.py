@@ -24,7 +24,7 @@ from zrun.launch import runs
 @json_option
 def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], as_json: bool) -> int:
     """Validate FILE (default: job.yaml) as launch would, and summarize the job."""
-    from zrun.cli.job_options import describe_additions
+    from zrun.cli.job_options import JobInput
     from zrun.decisions.hang.timeout_conflicts import check_job_timeouts
     from zrun.launch.job_file import JobFile
     from zrun.launch.start.unused_fields import Way, find_unused
@@ -36,7 +36,8 @@ def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], a
     try:
         from_files = read_env_files(env_files, env.snapshot())
         spec = load_job(file, overrides=overrides, env_file=from_files, on_this_machine=True, notify=_notify)
-        additions = describe_additions(file, spec, arguments=(), overrides=overrides, variables=(), env_files=env_files)
+        readable = [path for path in env_files if path.is_file()]  # a pipe is empty by now
+        additions = JobInput.read(file, readable, overrides=overrides).additions(spec)
         resumed_job = JobFile(default_runs_folder(file.parent), spec, additions=additions).find_resumable()
         runs.check_checkpoints(
             spec.checkpoint,

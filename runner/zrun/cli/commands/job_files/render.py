@@ -2,18 +2,17 @@
 
 import shutil
 import sys
+from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 
 import click
 
-from zrun.cli.job_options import forward_options, job_options, load_with_env_files
+from zrun.cli.job_options import JobInput, export_secrets, forward_options, job_options
 from zrun.cli.options import FILE, json_option
 from zrun.cli.output import console
-from zrun.core import env
 from zrun.core.errors import Exit
 from zrun.render.target import TARGETS, RenderRequest, RenderResult
-from zrun.spec.syntax.env_file import read_env_files
 
 
 @click.command()
@@ -57,12 +56,15 @@ def render_job(
     env_files: tuple[Path, ...] = (),
 ) -> RenderResult:
     """Render a job file. Raises SpecError if it is invalid, or UsageError if the target cannot express it."""
-    spec = load_with_env_files(file, env_files, overrides=overrides, env=variables)
-    if target != "slurm":  # a pod cannot read the files. It gets their secrets from a Secret.
-        names = [name for name in read_env_files(env_files, env.snapshot()) if name not in spec.secret_names]
-        variables, env_files = (*names, *variables), ()
-    again = forward_options(variables, env_files, overrides)
-    asked = RenderRequest(spec, file.absolute(), find_executable(), again, options=options)
+    given = JobInput.read(file, env_files, overrides=overrides, variables=variables)
+    spec = given.load()
+    export_secrets(spec, given.from_files)
+    if target == "slurm":
+        asked = replace(given.for_batch_script(spec, find_executable()), options=options)
+    else:  # a pod cannot read the files. It gets their secrets from a Secret.
+        names = [name for name in given.from_files if name not in spec.secret_names]
+        again = forward_options((*names, *variables), (), overrides)
+        asked = RenderRequest(spec, file.absolute(), find_executable(), again, options=options)
     made: RenderResult = import_module(f"zrun.render.{target}").render(asked)
     return made
 

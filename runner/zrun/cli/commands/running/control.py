@@ -17,14 +17,19 @@ from zrun.launch.stop_requests import can_save
 def stop(target: Target, now: bool, as_json: bool) -> int:
     """Save a checkpoint at the next safe point of all ranks, then stop JOB.
 
-    Returns immediately. Use `zrun wait` to wait until the job has stopped.
+    Returns immediately. Use `zrun wait` to wait until the job has stopped. A job in Slurm's queue is cancelled.
     """
     found = Job(target)
-    how = " immediately" if now else " after a save" if can_save(target.status()) else ", without a save by zrun"
-    if found.stop(now=now):
-        console.say(f"zrun: stopping {found.id}{how}")
-    else:
+    before = target.status()
+    how = " immediately" if now else " after a save" if can_save(before) else ", without a save by zrun"
+    if not found.stop(now=now):
         console.say(f"zrun: {found.id} is already {found.status().state}")
+    elif "slurm_job" not in before:
+        console.say(f"zrun: stopping {found.id}{how}")
+    elif found.status().finished:
+        console.say(f"zrun: stopped {found.id}; Slurm job {found.slurm_id} does not continue it")
+    else:
+        console.say(f"zrun: stopping {found.id} through its run directory, because its coordinator does not answer")
     if as_json:
         console.put_json(found.status().raw)
     return 0
@@ -47,6 +52,8 @@ def restart(target: Target, as_json: bool) -> int:
     found = target.status()
     if found["state"] in FINAL or not found["live"]:
         raise UsageError(f"{target.job} is not live ({as_shown(found)['state']})", target.resume_hint())
+    if "slurm_job" in found:
+        raise UsageError(f"{target.job} has no ranks to restart", target.resume_hint())
     with target.live_client() as client:
         client.send_command(target.job, "restart")
     console.say(f"zrun: restarting {target.job}")

@@ -2,7 +2,7 @@
 
 `launch` loads the job, warns about what will have no effect, and then takes one of four ways:
 
-    --on slurm, outside an allocation   submit a batch script, which runs this command again inside one
+    --on slurm, outside an allocation   create the run, and submit a batch script that runs this command again
     --on kubernetes                     run as one pod of a rendered job
     --coordinator                       submit the job to a standing coordinator, and follow it
     otherwise                           `launch_embedded`: start a coordinator and agents for this job, and follow it
@@ -11,15 +11,17 @@ The launch itself is in launch/start/, and the terminal output is in cli/launche
 """
 
 import signal
+import sys
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
 import click
+import msgspec
 
 from zrun.cli.commands.job_files.render import find_executable
-from zrun.cli.job_options import describe_additions, forward_options, job_options, load_with_env_files
+from zrun.cli.job_options import JobInput, export_secrets, job_options
 from zrun.cli.launcher import inherited
 from zrun.cli.launcher.allocation import code_for_slurm, default_target, fit_to_allocation, select_backend
 from zrun.cli.launcher.follow import Viewer
@@ -27,15 +29,17 @@ from zrun.cli.launcher.passthrough import Passthrough
 from zrun.cli.options import FILE, FOLDER, allow_changed_option, json_option
 from zrun.cli.output import console
 from zrun.cli.output.rank_output import LocalRanks
+from zrun.client import slurm_record
 from zrun.client.lookup import Target
 from zrun.client.runs_folder import default_runs_folder, sharing_notice
 from zrun.client.stored import read_state
 from zrun.core import env, support
-from zrun.core.errors import Exit, UsageError
+from zrun.core.errors import Exit, SpecError, UsageError
 from zrun.core.states import JobState
+from zrun.core.strings.secret_references import hide, reveal
 from zrun.decisions.hang.timeout_conflicts import check_job_timeouts
 from zrun.formats import other_runs
-from zrun.launch import command_record
+from zrun.launch import command_record, runs, slurm_runs
 from zrun.launch.job_file import JobFile
 from zrun.launch.node_access import JoinWatch
 from zrun.launch.observer import RunObserver, has_only_launched
@@ -46,9 +50,9 @@ from zrun.launch.stop_requests import to_numbers
 from zrun.launch.streams.layout import Layout
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import Backend
-from zrun.render.target import RenderRequest
 from zrun.spec.host_check import with_active_python
-from zrun.spec.job import JobSpec, spec_to_dict
+from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
+from zrun.spec.load import read_source
 from zrun.spec.write import to_yaml
 
 
@@ -120,6 +124,7 @@ class _WithOptionalResume(click.Command):
         "repeat a command."
     ),
 )
+@click.option("--stdin", is_flag=True, help="Read the text of FILE from standard input, as a rendered script does.")
 @click.option("--dry-run", is_flag=True, help="Print the resolved job file and exit.")
 @json_option
 def launch(
@@ -141,6 +146,7 @@ def launch(
     coordinator: str | None,
     attach: bool,
     once: str,
+    stdin: bool,
     dry_run: bool,
     as_json: bool,
 ) -> int:
@@ -151,17 +157,18 @@ def launch(
     if fresh and resume is not None:
         raise UsageError("--fresh contradicts --resume", "keep one of the two")
 
+    allocation = slurm_job.from_env()
+    if allocation and resume and run_dir and (resumed := _find_resumed_job(run_dir)):
+        options = LaunchOptions(on="slurm", agents=agents, agent_zrun=agent_zrun)
+        return launch_embedded(resumed, JobFile(run_dir, resumed, allocation, resume=resume), options)
+
     overrides = (*overrides, *_flag_overrides(observe=observe, capture_loop=capture_loop))
-    spec = load_with_env_files(
-        file,
-        env_files,
-        overrides=overrides,
-        env=variables,
-        args=arguments,
-        allow_changed=allow_changed,
-        on_this_machine=True,
-        notify=lambda text: console.say(f"zrun: {text}"),
+    text = sys.stdin.read() if stdin else _find_earlier_text(file, run_dir)
+    given = JobInput.read(file, env_files, text, variables=variables, overrides=overrides, arguments=arguments)
+    spec = given.load(
+        allow_changed=allow_changed, on_this_machine=True, notify=lambda note: console.say(f"zrun: {note}")
     )
+    export_secrets(spec, given.from_files)
     if dry_run:
         _print_spec(spec, as_json=as_json)
         return Exit.DONE
@@ -176,21 +183,18 @@ def launch(
     if not agents_have_own_zrun:
         spec = with_active_python(spec, env.snapshot())
     runs_dir = choose_runs_folder(file.absolute().parent, run_dir)
-    additions = describe_additions(file, spec, arguments, overrides, variables, env_files)
-    allocation = slurm_job.from_env()
+    additions = given.additions(spec)
 
     if on == "slurm" and allocation is None:
-        job_file = JobFile(runs_dir, spec, fresh=fresh, resume=resume, additions=additions)
-        flags = (
-            *forward_options(variables, env_files, overrides),
-            *_forward_launch_flags(job_file, options, allow_changed, run_dir),
+        return _submit_to_slurm(
+            given, JobFile(runs_dir, spec, fresh=fresh, resume=resume, additions=additions), options
         )
-        request = RenderRequest(spec, file.absolute(), find_executable(), flags, arguments)
-        return _submit_to_slurm(request, job_file, options)
 
     spec = inherited.inherit_non_utf8(spec)
     _warn_of_settings(spec)
     job_file = JobFile(runs_dir, spec, allocation, fresh=fresh, resume=resume, additions=additions)
+    if allocation is not None and not stdin:
+        job_file = replace(job_file, source=(file.absolute(), hide(given.text, env.select(spec.secrets))))
 
     if on == "kubernetes":
         from zrun.cli.launcher.kubernetes import run_pod
@@ -231,40 +235,77 @@ def _warn_of_settings(spec: JobSpec) -> None:
         console.say(f"zrun: warning: {text}")
 
 
-def _forward_launch_flags(
-    job_file: JobFile, options: LaunchOptions, allow_changed: tuple[str, ...], run_dir: Path | None
-) -> list[str]:
+def _find_resumed_job(runs_dir: Path) -> JobSpec | None:
+    """Return the run's own job, if `zrun resume` has submitted the enclosing Slurm job."""
+    with runs.launch_lock(runs_dir):
+        folder = slurm_runs.find_submitted(runs_dir)
+    submission = slurm_record.read_submission(folder) if folder else None
+    if submission is None or not submission["resumed_spec"]:
+        return None
+
+    spec = spec_from_dict(submission["resumed_spec"])
+    runs.check_secrets(spec.secret_names)
+    return spec
+
+
+def _find_earlier_text(file: Path, run_dir: Path | None) -> str | None:
+    """Return the text that the job file had in this Slurm job's earlier allocations, if it differs from today's."""
+    allocation = slurm_job.from_env()
+    if allocation is None or not allocation.restarts:
+        return None
+
+    text = slurm_runs.find_job_file(run_dir or default_runs_folder(file.absolute().parent), file.absolute())
+    with suppress(SpecError):  # the file may be gone
+        if text is not None and reveal(text, env.snapshot()) == read_source(file).text:
+            return None
+    if text is not None:
+        console.say(f"zrun: {file} has changed since Slurm job {allocation.id} began, which runs it as it was then")
+    return text
+
+
+def _submit_to_slurm(given: JobInput, job_file: JobFile, options: LaunchOptions) -> int:
+    from zrun.cli.launcher.slurm import follow
+    from zrun.launch.start import slurm
+
+    spec = job_file.spec
+    tasks = slurm.list_tasks(spec)
+    if job_file.resume and len(tasks) > 1:
+        hint = f"`zrun resume {job_file.resume}` submits its task alone"
+        raise UsageError("--resume=JOB names one run, but each task of the array needs its own", hint)
+
+    launches = []
+    for task in tasks:
+        of_task = spec
+        if task:
+            variables = env.snapshot() | {"SLURM_ARRAY_TASK_ID": task}
+            of_task = given.load(allow_changed=spec.allow_changed, caller_env=variables)
+            of_task = msgspec.structs.replace(of_task, active_python=spec.active_python)
+        of_task = inherited.inherit_non_utf8(of_task)
+        launches.append(replace(job_file, spec=of_task, slurm=slurm_job.SlurmJob("", task=task)))
+
+    agent_flags = _forward_agent_flags(options)
+    request = given.for_batch_script(spec, find_executable(), [*_forward_launch_flags(job_file), *agent_flags])
+    inherited.print_python(spec_to_dict(spec))  # the batch script inherits this PATH
+    return follow(slurm.submit(request, launches, agent_flags), detach=options.detach, as_json=options.as_json)
+
+
+def _forward_launch_flags(job_file: JobFile) -> list[str]:
     """Return the flags with which the batch script repeats this launch."""
-    flags = [f"--allow-changed={key}" for key in allow_changed]
+    flags = [f"--allow-changed={key}" for key in job_file.spec.allow_changed]
     if job_file.fresh:
         flags.append("--fresh")
     if job_file.resume is not None:
         flags.append(f"--resume={job_file.resume}")
+    return [*flags, "--run-dir", str(job_file.runs_dir)]
+
+
+def _forward_agent_flags(options: LaunchOptions) -> list[str]:
+    flags = []
     if options.agents:
         flags += ["--agents", options.agents]
     if options.agent_zrun:
         flags += ["--agent-zrun", options.agent_zrun]
-    if run_dir:
-        flags += ["--run-dir", str(run_dir.absolute())]
     return flags
-
-
-def _submit_to_slurm(request: RenderRequest, job_file: JobFile, options: LaunchOptions) -> int:
-    from zrun.cli.launcher.slurm import submit
-
-    inherited.print_python(spec_to_dict(request.spec))  # the batch script inherits this PATH
-    _print_differences(job_file)
-    return submit(request, job_file.runs_dir, detach=options.detach, as_json=options.as_json)
-
-
-def _print_differences(job_file: JobFile) -> None:
-    """The batch script chooses the run, but says so only in Slurm's log, and perhaps hours from now."""
-    with suppress(UsageError):  # a run that is live now may have ended by then
-        choice = job_file.choose()
-        if choice.warning:
-            console.say(f"zrun: warning: {choice.warning}")
-        elif choice.folder is None and choice.message:
-            console.say(f"zrun: {choice.message}")
 
 
 def _find_way(on: str, agents: str | None, coordinator: str) -> Way:
@@ -310,6 +351,8 @@ def launch_embedded(spec: JobSpec, origin: Origin, options: LaunchOptions) -> in
         command_record.withdraw(run.folder)
     if join_watch:
         join_watch.raise_if_locked_out()
+    if slurm_record.is_stop_requested(run.folder):  # the batch script must not requeue the job
+        return Exit.STOPPED if code == Exit.PREEMPTED else code
     return code_for_slurm(code, run.folder) if options.on == "slurm" else code
 
 

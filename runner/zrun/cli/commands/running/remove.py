@@ -1,5 +1,6 @@
 """`zrun rm` and `zrun clean`: delete the run directories of finished jobs."""
 
+import math
 import sys
 import time
 from collections.abc import Sequence
@@ -12,9 +13,8 @@ from zrun.cli.housekeeping.only_copies import find_only_copies
 from zrun.cli.housekeeping.removal import Removal, find_obstacle, plan_removal
 from zrun.cli.options import complete_job, json_option, parse_duration
 from zrun.cli.output import console
-from zrun.client import registry
+from zrun.client import registry, slurm_queue, slurm_record
 from zrun.client.lookup import find
-from zrun.client.stored import read_state
 from zrun.core.errors import Exit, UsageError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
@@ -40,7 +40,9 @@ def rm(jobs: tuple[str, ...], unfinished: bool, dry_run: bool, yes: bool, as_jso
     others = [folder for folder in _known_runs() if folder not in folders]
     for folder in folders:
         if why := find_obstacle(folder, others, unfinished=unfinished):
-            hint = f"stop it with `zrun stop {folder.job}`, or pass --unfinished if it was interrupted"
+            hint = f"stop it with `zrun stop {folder.job}`"
+            if not find_obstacle(folder, [], unfinished=True):
+                hint += ", or pass --unfinished if it was interrupted"
             raise UsageError(f"{folder.job} cannot be deleted: {why}", hint if why.startswith("it ") else "")
     ask = not yes and sys.stdin.isatty()
     return _remove([*folders], others, unfinished=unfinished, dry_run=dry_run, ask=ask, as_json=as_json)
@@ -60,7 +62,7 @@ def clean(older_than: str, preempted: bool, dry_run: bool, yes: bool, as_json: b
     latest = time.time() - parse_duration(older_than)
     states = FINAL if preempted else FINAL - {JobState.PREEMPTED}
     known = _known_runs()
-    old = [run for run in known if _state(run) in states and run.verdict.stat().st_mtime <= latest]
+    old = [run for run in known if _ended_at(run) <= latest and _state(run) in states]
     while obstacles := {run: why for run in old if (why := find_obstacle(run, [r for r in known if r not in old]))}:
         for run, why in obstacles.items():
             console.say(f"zrun: keeping {run.job}: {why}")
@@ -74,7 +76,13 @@ def _known_runs() -> list[RunFolder]:
 
 
 def _state(folder: RunFolder) -> str:
-    return read_state(folder) or "UNKNOWN"
+    return slurm_queue.state_of(folder) or "UNKNOWN"
+
+
+def _ended_at(folder: RunFolder) -> float:
+    """A run that was cancelled in Slurm's queue may have no verdict, or an old one."""
+    files = (folder.verdict, slurm_record.locate(folder))
+    return max((file.stat().st_mtime for file in files if file.exists()), default=math.inf)
 
 
 def _remove(

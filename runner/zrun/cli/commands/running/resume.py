@@ -8,15 +8,16 @@ from typing import Any, Final
 import click
 
 from zrun.cli.commands.job_command import whole_job_command
+from zrun.cli.commands.job_files.render import find_executable
 from zrun.cli.commands.running.launch import resolve_signals
 from zrun.cli.launcher import inherited
 from zrun.cli.launcher.allocation import restore_backend
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.options import allow_changed_option, env_file_option
 from zrun.cli.output import console
-from zrun.client import registry
-from zrun.client.lookup import Target, coordinator_responds, is_supervised, read_json
-from zrun.client.stored import StoredSpec, check_own, read_state
+from zrun.client import registry, slurm_commands, slurm_queue, slurm_record
+from zrun.client.lookup import Target, coordinator_responds, is_supervised, read_json, repeat_batch_script
+from zrun.client.stored import StoredSpec, check_own, read_spec, read_state
 from zrun.core import env
 from zrun.core.errors import NotFoundError, UsageError, ZrunError
 from zrun.core.host import atomic_files
@@ -27,12 +28,13 @@ from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_list
 from zrun.decisions.views.decoding import decode, decode_status
 from zrun.formats.checkpoint.manifest import scan
-from zrun.launch import command_record, launch_environment, runs
+from zrun.launch import command_record, launch_environment, runs, slurm_runs
 from zrun.launch.choice import describe_resume
 from zrun.launch.launch_environment import NotRepeatableError
 from zrun.launch.rollback import rollback_options
 from zrun.launch.start.embedded import make_starter, prepare_resume
 from zrun.launch.stop_requests import to_numbers
+from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import write as write_backend
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.spec.syntax.env_file import read_env_files
@@ -58,7 +60,9 @@ def resume(
     """Resume an interrupted, preempted, stopped or failed JOB and follow its output.
 
     With --step, a job that has succeeded can be resumed too. The later checkpoints are moved aside.
+    A job of `zrun launch --on slurm` is submitted again.
     """
+    target = _find_submitted_job(target, step)
     from_files = read_env_files(env_files, env.snapshot())
     for name in from_files.keys() & set(_secrets_in(target)) if from_files else ():
         env.put(name, from_files[name])
@@ -72,6 +76,19 @@ def resume(
     given = [*(("step", step), ("skip-batches", skip_batches)), *(("allow-changed", key) for key in allow_changed)]
     repeating = "".join(f" --{name} {shlex.quote(str(value))}" for name, value in given if value is not None)
     return _resume_embedded(target, allow_changed, rollback, repeating, detach=detach, as_json=as_json)
+
+
+def _find_submitted_job(target: Target, step: int | None) -> Target:
+    """Outside an allocation, a launch stands for the job above it, if that is what zrun has submitted to Slurm."""
+    if target.folder is None or slurm_job.from_env() is not None:
+        return target
+    whole = slurm_queue.find_whole_job(target.folder)
+    if whole == target.folder or slurm_record.read_submission(whole) is None:
+        return target
+    if step is not None:
+        why = f"{target.job} is a launch of {whole.job}, and --step cannot submit it alone"
+        raise UsageError(why, "give this command inside an allocation")
+    return Target(whole.job, read_spec(whole)["name"], whole)
 
 
 def _secrets_in(target: Target) -> list[str]:
@@ -119,6 +136,30 @@ def _restore_environment(folder: RunFolder, spec: JobSpec, repeating: str) -> No
         console.say(f"zrun: warning: {folder.job} was started with other values of {names}; it now gets this shell's")
 
 
+def _check_not_held(target: Target) -> None:
+    """Raise UsageError if a Slurm job may still continue the run. An allocation may succeed one that is ending."""
+    standing = slurm_queue.look_up(target.folder)
+    if standing is not None and (standing.is_reserved if slurm_job.from_env() else standing.is_held):
+        raise UsageError(f"{target.job} is live", target.resume_hint())
+
+
+def _submit_again(target: Target, spec: JobSpec, rollback: dict[str, Any]) -> None:
+    from zrun.launch.start.slurm import resubmit
+
+    folder = target.local_folder()
+    submission = slurm_record.read_submission(folder)
+    if submission is None:
+        why = f"{target.job} ran in a batch script that zrun has not submitted"
+        raise UsageError(why, repeat_batch_script(target.job))
+
+    runs.check_secrets(spec.secret_names)
+    with runs.launch_lock(folder.root.parent):
+        _check_not_held(target)  # another command may have been faster
+        if read_state(folder):
+            console.say(f"zrun: {target.job}: {describe_resume(runs.find_saved_work(folder))}")
+        resubmit(folder, submission, spec, rollback, find_executable())
+
+
 def _resume_embedded(
     target: Target,
     allow_changed: tuple[str, ...],
@@ -134,6 +175,8 @@ def _resume_embedded(
     assert folder is not None
     check_own(folder)
     state = read_state(folder)
+    if target.final() or not coordinator_responds(folder):
+        _check_not_held(target)
     if state == JobState.SUCCEEDED and not rollback:
         raise UsageError(f"{target.job} has SUCCEEDED; there is nothing to resume", _more_steps_hint(folder, stored))
     if not target.final() and (is_supervised(folder) or coordinator_responds(folder)):
@@ -143,12 +186,20 @@ def _resume_embedded(
             if rollback
             else f"follow it with `zrun logs -f {target.job}`, or `zrun restart {target.job}`",
         )
+    if slurm_job.from_env() is None and slurm_record.read(folder) and slurm_commands.is_installed():
+        from zrun.cli.launcher.slurm import follow
+
+        _submit_again(target, spec_from_dict(spec), rollback)
+        return follow([folder], detach=detach, as_json=as_json)
+
+    slurm_runs.check_not_stopped(folder)
     backend = restore_backend(folder)
     runs.check_secrets(spec_from_dict(spec).secret_names)
     _restore_environment(folder, spec_from_dict(spec), repeating)
     inherited.print_warnings(spec)
     prepare_resume(folder, spec, rollback, fenced="Slurm" if runs.was_killed_by_slurm(folder) else "")
     runs.move_to_slurm_job(folder)
+    slurm_runs.begin(folder)
     write_backend(folder, backend)
     atomic_files.write_json(folder.spec_json, spec)  # always rewritten: its mtime determines the newest run
     registry.register(target.job, target.name, folder.root)

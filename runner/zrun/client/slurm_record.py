@@ -1,0 +1,115 @@
+"""The files that tie a run to its Slurm job.
+
+A launch writes slurm.json, under the launch lock. Other commands hold no lock, so each of their notes is a file of its
+own, which names the Slurm job that it is about.
+"""
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from typing_extensions import TypedDict
+
+from zrun.core.host import atomic_files
+from zrun.core.host.procfs import read_or_empty
+from zrun.core.lenient_json import read_json
+from zrun.core.run_dir import RunFolder
+from zrun.decisions.views.decoding import decode
+
+_STOP: Final = "slurm-stop"
+_END: Final = "slurm-end.json"
+
+
+class Submission(TypedDict):
+    """How zrun has submitted a run. Such a Slurm job holds nothing but that run.
+
+    Attributes:
+        spec: The job at the submission. Unlike spec.json, it has no value that only an allocation gives.
+        file: The job file.
+        folder: The working directory of sbatch, which gets Slurm's log.
+        variables: The SBATCH_* variables.
+        agent_flags: `--agents` and `--agent-zrun`, if the user has given them.
+        resumed_spec: After `zrun resume`, the job that the allocations run in place of the file.
+        rollback: What `zrun resume --step` asks of the first allocation.
+
+    """
+
+    spec: dict[str, Any]
+    file: str
+    folder: str
+    variables: dict[str, str]
+    agent_flags: list[str]
+    resumed_spec: dict[str, Any]
+    rollback: dict[str, Any]
+
+
+class SlurmRecord(TypedDict):
+    """The batch job that has the run, or had it last.
+
+    Attributes:
+        job: Its name for scontrol, such as `12`, or `12_3` in an array.
+        cluster: Clusters may share a file system, and each numbers its own jobs.
+        origin: Tells the job from a later one that gets its id; "" if Slurm could not be asked.
+        restarts: Slurm's count at the allocation that last began the run; None until one has.
+        log: The batch script's output, if it is known.
+
+    """
+
+    job: str
+    cluster: str
+    origin: str
+    restarts: int | None
+    log: str
+    submission: Submission | None
+
+
+class SlurmEnd(TypedDict):
+    """What Slurm has said of the job's end. It forgets a job within minutes, and need not be asked after that."""
+
+    job: str
+    state: str
+    is_forgotten: bool
+
+
+def locate(folder: RunFolder) -> Path:
+    return folder.root / "slurm.json"
+
+
+def read(folder: RunFolder | None) -> SlurmRecord | None:
+    record = decode(SlurmRecord, read_json(locate(folder)) if folder else {})
+    return record if record["job"] else None
+
+
+def write(folder: RunFolder, record: SlurmRecord) -> None:
+    (folder.root / _END).unlink(missing_ok=True)
+    atomic_files.write_json(locate(folder), record)
+
+
+def read_submission(folder: RunFolder) -> Submission | None:
+    record = read(folder)
+    return record["submission"] if record else None
+
+
+def request_stop(folder: RunFolder, job: str) -> None:
+    """Have the Slurm job stop the run, and begin it in no later allocation."""
+    atomic_files.write_bytes(folder.root / _STOP, job.encode())
+
+
+def is_stop_requested(folder: RunFolder) -> bool:
+    job = read_or_empty(folder.root / _STOP)
+    record = read(folder) if job else None
+    return record is not None and record["job"] == job
+
+
+def withdraw_stop(folder: RunFolder) -> None:
+    (folder.root / _STOP).unlink(missing_ok=True)
+
+
+def read_end(folder: RunFolder, job: str) -> SlurmEnd:
+    stored = read_json(folder.root / _END)
+    return decode(SlurmEnd, stored if stored.get("job") == job else {"job": job})
+
+
+def write_end(folder: RunFolder, end: SlurmEnd) -> None:
+    with suppress(OSError):  # Slurm is then asked again
+        atomic_files.write_json(folder.root / _END, end)

@@ -1,0 +1,174 @@
+"""Decides what a run is while no coordinator speaks for it, from its files and from Slurm's word on its job. Pure.
+
+A run is live for as long as its Slurm job may continue it. A slurmctld that does not answer has ended nothing.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any, Final
+
+from zrun.client.slurm_commands import ENDED, FORGOTTEN
+from zrun.client.slurm_record import SlurmRecord
+from zrun.core.resume_point import ResumeKind
+from zrun.core.states import FINAL, JobState, exit_code_of
+from zrun.decisions.views.decoding import StatusView, decode_status
+
+_IN_QUEUE: Final = frozenset({"PENDING", "REQUEUED", "REQUEUE_FED", "REQUEUE_HOLD", "RESV_DEL_HOLD", "SPECIAL_EXIT"})
+
+
+class Phase(Enum):
+    WAITING = auto()
+    """The job is in the queue."""
+    STARTING = auto()
+    """The job has an allocation, which has not begun the run yet."""
+    ACTIVE = auto()
+    """The allocation has begun the run, which has no verdict yet."""
+    ENDING = auto()
+    """The run has ended in a way for which the batch script may requeue the job."""
+    UNKNOWN = auto()
+    """Slurm does not answer."""
+    RELEASED = auto()
+    """The job will not continue the run."""
+
+
+@dataclass(frozen=True, slots=True)
+class Standing:
+    """A run and its Slurm job at one moment.
+
+    Attributes:
+        run_state: That in verdict.json, which may be from before this Slurm job.
+        facts: The job's fields from scontrol. They are empty without an answer, and None if Slurm has no say.
+        is_stopped: `zrun stop` was given for this Slurm job.
+        outlives_failure: zrun's batch script carries on after the run's failure, as after a hardware fault.
+
+    """
+
+    record: SlurmRecord
+    run_state: str
+    facts: Mapping[str, str] | None = None
+    is_stopped: bool = False
+    outlives_failure: bool = False
+
+    @property
+    def job(self) -> str:
+        return self.record["job"]
+
+    @property
+    def slurm_state(self) -> str:
+        return (self.facts or {}).get("JobState", "")
+
+    @property
+    def has_begun(self) -> bool:
+        return self.record["restarts"] is not None
+
+    @property
+    def is_held(self) -> bool:
+        return self.phase is not Phase.RELEASED
+
+    @property
+    def is_reserved(self) -> bool:
+        """Whether no other launch may take the run. A user's batch script may submit its successor before it ends."""
+        if self.phase in {Phase.ACTIVE, Phase.ENDING}:
+            return self.record["submission"] is not None
+        return self.phase in {Phase.WAITING, Phase.STARTING}
+
+    @property
+    def phase(self) -> Phase:
+        phase = self._phase_of_job()
+        may_be_saving = phase in {Phase.ACTIVE, Phase.UNKNOWN} and self.has_begun and self.run_state not in FINAL
+        if self.is_stopped and not may_be_saving:
+            return Phase.RELEASED
+        return phase
+
+    def _phase_of_job(self) -> Phase:
+        if self.facts is None or self.slurm_state in ENDED or self.facts.get("BatchFlag") == "0":
+            return Phase.RELEASED
+        if self.has_begun and self.run_state == JobState.SUCCEEDED:
+            return Phase.RELEASED
+
+        has_given_up = self.run_state in {JobState.STOPPED, JobState.FAILED} and not self.outlives_failure
+        if not self.facts:
+            return Phase.RELEASED if self.has_begun and has_given_up else Phase.UNKNOWN
+        if self.slurm_state in _IN_QUEUE:
+            return Phase.WAITING
+        if self.facts.get("Restarts") != str(self.record["restarts"]):
+            # A requeued job shows as COMPLETING until its old nodes are free.
+            return Phase.WAITING if self.slurm_state == "COMPLETING" else Phase.STARTING
+        if has_given_up:
+            return Phase.RELEASED
+        return Phase.ENDING if self.run_state in FINAL else Phase.ACTIVE
+
+    @property
+    def state(self) -> str:
+        """The state that commands go by. The run's files keep theirs, which must agree with its journal."""
+        if self.is_held:
+            return JobState.PENDING
+        if self.is_stopped and self.run_state not in {JobState.SUCCEEDED, JobState.FAILED}:
+            return JobState.STOPPED
+        if not self.has_begun and not self.run_state and self.facts:
+            return JobState.STOPPED if self.was_cancelled else JobState.FAILED
+        return self.run_state
+
+    @property
+    def was_cancelled(self) -> bool:
+        """Slurm keeps no record of an array's task that is cancelled in the queue."""
+        return self.slurm_state == "CANCELLED" or (self.slurm_state == FORGOTTEN and "_" in self.job)
+
+    def describe(self) -> str:
+        """Say what the Slurm job does."""
+        if not self.facts:
+            return f"Slurm job {self.job}: no answer from the slurmctld of {self.record['cluster'] or 'its cluster'}"
+        if self.slurm_state == FORGOTTEN:
+            return f"Slurm job {self.job}: ended"
+
+        text = f"Slurm job {self.job}: {self.slurm_state}"
+        reason = self.facts.get("Reason", "None")
+        if self.slurm_state in _IN_QUEUE and reason != "None":
+            text += f" ({reason})"
+        return text
+
+    def apply(self, status: dict[str, Any]) -> dict[str, Any]:
+        """Return the run's last known status, with what follows from its Slurm job."""
+        if self.is_held:
+            return status | self._while_held(decode_status(status))
+
+        changes: dict[str, Any] = {}
+        if self.state != self.run_state:
+            changes = {
+                "state": self.state,
+                "reason": f"stop requested; Slurm job {self.job} does not continue the run",
+                "condition": None,
+                "nodes": [],
+                "exit_code": int(exit_code_of(JobState(self.state), timed_out=False)),
+            }
+        if self.facts and not (self.has_begun or self.is_stopped):
+            changes["reason"] = f"{self.describe()} before it began the run"
+            if self.slurm_state != "CANCELLED":
+                changes["reason"] += f"; see {self.record['log'] or 'its log'}"
+        return status | changes
+
+    def _while_held(self, last: StatusView) -> dict[str, Any]:
+        is_silent = self.phase is Phase.ACTIVE and self.run_state not in {"", JobState.PENDING}
+        parts = [self.describe()]
+        if is_silent:
+            parts.append("no coordinator can be reached from here")
+        elif self.phase in {Phase.STARTING, Phase.ACTIVE}:
+            parts.append("the run is starting")
+        elif self.phase is Phase.ENDING:
+            parts.append(f"the run is {self.run_state}, and may be requeued")
+
+        point = last["resume_point"]
+        if point is not None and point["source"] != ResumeKind.START and point["step"]:
+            parts.append(f"step {point['step']} is saved")
+
+        return {
+            "state": JobState.PENDING,
+            "condition": "UNKNOWN" if is_silent or self.phase is Phase.UNKNOWN else None,
+            "reason": "; ".join(parts),
+            "live": True,
+            "nodes": [],
+            "exit_code": None,
+            "hint": "",
+            "slurm_job": self.job,
+        }

@@ -1,0 +1,114 @@
+"""Ties a run to the Slurm job around this launch, and finds what that job's submission or last allocation has left."""
+
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zrun.client import slurm_commands, slurm_queue, slurm_record
+from zrun.client.slurm_record import SlurmRecord, Submission
+from zrun.core import env
+from zrun.core.errors import Exit, UsageError
+from zrun.core.host import atomic_files
+from zrun.core.host.trust import why_foreign
+from zrun.core.lenient_json import read_json
+from zrun.core.run_dir import RunFolder
+from zrun.formats import other_runs
+from zrun.launch import runs
+from zrun.launch.supervisor import slurm_job
+
+_JOB_FILE: Final = "slurm-job-file.json"
+_CLOCK_SLACK_S: Final = 2.0
+
+
+class StoppedError(UsageError):
+    """The user has stopped the run that this allocation was to continue."""
+
+    exit_code = Exit.STOPPED
+
+
+def is_left_to_us(folder: RunFolder) -> bool:
+    """Whether the run belongs to the enclosing Slurm job, and this allocation has yet to begin it."""
+    job = slurm_job.from_env()
+    record = slurm_record.read(folder)
+    if job is None or record is None or not slurm_queue.is_inside(record):
+        return False
+    return record["restarts"] is None or record["restarts"] < job.restarts
+
+
+def find_submitted(runs_dir: Path) -> RunFolder | None:
+    """Return the run for which zrun has submitted the enclosing Slurm job."""
+    newest = next(filter(is_left_to_us, _own_runs(runs_dir)), None)
+    return newest if newest is not None and slurm_record.read_submission(newest) else None
+
+
+def _own_runs(runs_dir: Path) -> list[RunFolder]:
+    """Return the runs of the enclosing Slurm job, newest first."""
+    if slurm_job.from_env() is None:
+        return []
+
+    folders = []
+    for folder in runs.find_runs_where(runs_dir, lambda _: True):
+        record = slurm_record.read(folder)
+        if record and slurm_queue.is_inside(record) and not (other_runs.read_match(folder) or why_foreign(folder.root)):
+            folders.append(folder)
+    return folders
+
+
+def check_not_stopped(folder: RunFolder) -> None:
+    if is_left_to_us(folder) and slurm_record.is_stop_requested(folder):
+        raise StoppedError(f"{folder.job} was stopped, so this Slurm job does not continue it")
+
+
+def begin(folder: RunFolder, submission: Submission | None = None) -> None:
+    """Record that the enclosing batch job has begun the run, or that the run has none any more."""
+    job = slurm_job.from_env()
+    record = slurm_record.read(folder)
+    if job is not None and record is not None and is_left_to_us(folder):
+        record["restarts"] = job.restarts
+        slurm_record.write(folder, record)
+        return
+
+    slurm_record.withdraw_stop(folder)
+    cluster = env.get("SLURM_CLUSTER_NAME")
+    facts = slurm_commands.describe(job.id, timeout_s=slurm_job.URGENT_S) if job and cluster else {}
+    if job is None or not cluster or facts.get("BatchFlag") == "0":  # Slurm requeues only batch jobs
+        slurm_record.locate(folder).unlink(missing_ok=True)
+        return
+
+    record = SlurmRecord(
+        job=slurm_commands.enclosing_job(),
+        cluster=cluster,
+        origin=slurm_commands.origin_of(facts),
+        restarts=job.restarts,
+        log=facts.get("StdOut", ""),
+        submission=submission,
+    )
+    slurm_record.write(folder, record)
+
+
+def keep_job_file(folder: RunFolder, file: Path, text: str) -> None:
+    """Keep the text for the next allocation, because a user's own batch script has only the file's path."""
+    kept = {"job": slurm_commands.enclosing_job(), "file": str(file), "text": text}
+    atomic_files.write_json(folder.root / _JOB_FILE, kept)
+
+
+def find_job_file(runs_dir: Path, file: Path) -> str | None:
+    """After a requeue, return the job file as this Slurm job has first read it, unless its batch script writes it."""
+    texts = set()
+    for folder in _own_runs(runs_dir):
+        kept = read_json(folder.root / _JOB_FILE)
+        if kept.get("job") == slurm_commands.enclosing_job() and kept.get("file") == str(file):
+            texts.add(str(kept.get("text")))
+    if len(texts) != 1 or _may_be_generated(file):
+        return None
+    return texts.pop()
+
+
+def _may_be_generated(file: Path) -> bool:
+    """Whether the file may have been written in this allocation."""
+    with suppress(FileNotFoundError):
+        age_s = time.time() - max(file.stat().st_ctime, file.lstat().st_ctime)
+        run_time_s = slurm_job.seconds_used()
+        return run_time_s is None or age_s <= run_time_s + _CLOCK_SLACK_S
+    return False

@@ -1,0 +1,165 @@
+"""Submits a batch script, and gives each of its tasks a run that waits for the allocation.
+
+The launch lock is held until the runs name their Slurm job. The allocation takes that lock too, and so finds its run
+(launch/slurm_runs.py). A run that continues keeps its spec.json and its verdict until then.
+"""
+
+import shutil
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from zrun.client import registry, slurm_commands, slurm_queue, slurm_record
+from zrun.client.slurm_record import SlurmRecord, Submission
+from zrun.core import env
+from zrun.core.errors import UsageError
+from zrun.core.run_dir import RunFolder
+from zrun.core.stdio import say
+from zrun.core.strings.formatting import format_list
+from zrun.launch import runs
+from zrun.launch.choice import RunChoice
+from zrun.launch.job_file import JobFile
+from zrun.launch.start.embedded import announce_choice, create_run, unless_foreign
+from zrun.launch.supervisor.slurm_job import SlurmJob
+from zrun.render import slurm
+from zrun.render.target import RenderRequest
+from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
+from zrun.spec.write import to_yaml
+
+
+@dataclass(frozen=True, slots=True)
+class _Accepted:
+    """A job that sbatch has accepted."""
+
+    id: str
+    cluster: str
+    facts: dict[str, str]
+
+    def take(self, folder: RunFolder, task: str, submission: Submission) -> None:
+        record = SlurmRecord(
+            job=f"{self.id}_{task}" if task else self.id,
+            cluster=self.cluster,
+            origin=slurm_commands.origin_of(self.facts),
+            restarts=None,
+            log="" if task else self.facts.get("StdOut", ""),
+            submission=submission,
+        )
+        slurm_record.withdraw_stop(folder)
+        slurm_record.write(folder, record)
+        folder.spec_json.touch()  # its mtime determines the newest run
+        registry.register(folder.job, submission["spec"]["name"], folder.root)
+        say(f"zrun: Slurm job {record['job']}; `zrun stop {folder.job}` stops it, in the queue or after a save")
+
+
+def list_tasks(spec: JobSpec) -> list[str]:
+    """Return the tasks of the job's array. Any other job has the one task ""."""
+    array = slurm.job_options(spec).get("--array") or env.get("SBATCH_ARRAY_INX")
+    return slurm.array_tasks(array) if array else [""]
+
+
+def submit(request: RenderRequest, launches: Sequence[JobFile], agent_flags: list[str]) -> list[RunFolder]:
+    """Submit the job, unless Slurm has it already, and return its runs. `launches` has one entry for each task."""
+    with runs.launch_lock(launches[0].runs_dir):
+        choices = [unless_foreign(launch.choose(), is_asked=launch.resume is not None) for launch in launches]
+        planned = list(zip(launches, choices, strict=True))
+        if any(choice.done for choice in choices):
+            return [_follow(launch, choice) for launch, choice in planned if choice.done]
+
+        for launch, choice in planned:
+            announce_choice(choice)
+            continued = choice.folder.job if choice.folder else None
+            runs.check_checkpoints(launch.spec.checkpoint, launch.spec.name, continued, fresh=launch.fresh)
+
+        script = _render(request)
+        folders = [choice.folder or create_run(launch.spec, launch) for launch, choice in planned]
+        try:
+            accepted = _sbatch(script, slurm.sbatch_arguments(request.spec))
+        except (UsageError, KeyboardInterrupt):
+            for folder in set(folders) - {choice.folder for choice in choices}:
+                shutil.rmtree(folder.root, ignore_errors=True)
+            raise
+
+        for (launch, choice), folder in zip(planned, folders, strict=True):
+            task = launch.slurm.task if launch.slurm else ""
+            if choice.folder is None:
+                runs.write_job(folder, spec_to_dict(launch.spec), to_yaml(launch.spec), SlurmJob(accepted.id, 0, task))
+            launch.additions.write(folder)
+            accepted.take(folder, task, _describe_submission(launch.spec, request.file, agent_flags))
+        return folders
+
+
+def resubmit(folder: RunFolder, before: Submission, spec: JobSpec, rollback: dict[str, Any], zrun: str) -> None:
+    """Submit a run again, with its own job and options of sbatch. The caller holds the launch lock."""
+    env.change(dict.fromkeys(_sbatch_variables()) | before["variables"])
+    flags = (*before["agent_flags"], "--run-dir", str(folder.root.parent), f"--resume={folder.job}")
+    script = _render(RenderRequest(spec, Path(before["file"]), zrun, flags))
+
+    last = runs.read_slurm_job(folder)
+    task = last.task if last else ""
+    arguments = slurm.sbatch_arguments(spec)
+    if task:
+        arguments.append(f"--array={task}")
+    accepted = _sbatch(script, arguments, before["folder"] if Path(before["folder"]).is_dir() else None)
+
+    submission = before.copy()
+    submission["resumed_spec"] = spec_to_dict(spec)
+    submission["rollback"] = rollback
+    accepted.take(folder, task, submission)
+
+
+def _follow(launch: JobFile, choice: RunChoice) -> RunFolder:
+    """Say that Slurm has the run already, and what of this launch therefore has no effect."""
+    folder = choice.folder
+    assert folder is not None
+    announce_choice(choice)
+
+    submission = slurm_record.read_submission(folder)
+    now = spec_to_dict(launch.spec)
+    before = spec_to_dict(spec_from_dict(submission["spec"])) if submission else now
+    if changed := [field for field in now if now[field] != before.get(field)]:
+        say(
+            f"zrun: warning: {folder.job} keeps the {format_list(changed, 5)} of its submission; "
+            f"to change it, give `zrun stop {folder.job}`, and launch with --resume={folder.job}"
+        )
+    return folder
+
+
+def _describe_submission(spec: JobSpec, file: Path, agent_flags: list[str]) -> Submission:
+    return Submission(
+        spec=spec_to_dict(spec),
+        file=str(file),
+        folder=str(Path.cwd()),
+        variables=_sbatch_variables(),
+        agent_flags=agent_flags,
+        resumed_spec={},
+        rollback={},
+    )
+
+
+def _sbatch_variables() -> dict[str, str]:
+    variables = {name: value for name, value in env.snapshot().items() if name.startswith("SBATCH_")}
+    variables.pop("SBATCH_EXPORT", None)  # it may hold the values of secrets
+    return variables
+
+
+def _render(request: RenderRequest) -> str:
+    in_job_file = slurm.job_options(request.spec)
+    inherited = {option: env.get(name) for name, option in slurm.VARIABLES.items() if option not in in_job_file}
+    options = tuple(f"{option}={value}" for option, value in inherited.items() if value)
+    script = slurm.render(replace(request, options=options))
+    for hint in script.hints:
+        say(f"zrun: {hint}")
+    return script.text
+
+
+def _sbatch(script: str, arguments: Sequence[str], workdir: str | None = None) -> _Accepted:
+    result = slurm_commands.run("sbatch", "--parsable", *arguments, text=script, workdir=workdir)
+    if result.returncode:
+        hint = "use `--on slurm` on a machine where sbatch and `scontrol ping` work" if result.returncode == 127 else ""
+        raise UsageError(result.stderr.strip() or f"sbatch exited with {result.returncode}", hint)
+
+    # A site's wrapper of sbatch may print more before it.
+    job, _, cluster = result.stdout.strip().rpartition("\n")[2].partition(";")
+    facts = slurm_commands.describe(job, cluster, slurm_queue.ANSWER_S)
+    return _Accepted(job, cluster or slurm_queue.QUEUE.local_cluster(), facts)

@@ -1,0 +1,195 @@
+"""A submitted run in each state of its Slurm job, with a fake Slurm. tests/clusters has the real one."""
+
+import json
+from itertools import pairwise
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from tests.client.fake_slurm import fake_slurm
+
+from zrun.cli.launcher import slurm as follower
+from zrun.cli.main import main
+from zrun.client import Job, slurm_queue, slurm_record
+from zrun.client.slurm_queue import QUERY_S
+from zrun.core.errors import Exit, ZrunError
+from zrun.core.run_dir import RunFolder
+
+__all__ = ["fake_slurm"]
+SUBMIT = ["launch", "--on", "slurm", "--detach", "job.yaml"]
+
+
+@pytest.fixture
+def run(fake_slurm, tmp_path, monkeypatch):
+    """The run of Slurm job 7."""
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").touch()
+    Path("job.yaml").write_text("name: gpt2\nrun: train.py\n")
+    assert main(SUBMIT) == 0
+    return RunFolder(Job.find("7").run_dir)
+
+
+def begin(run, state, *, fault="crash", **changes):
+    slurm_record.write(run, slurm_record.read(run) | {"restarts": 0} | changes)
+    run.verdict.write_text(json.dumps({"state": state, "attempts": [{"attempt": 1}], "incidents": [{"class": fault}]}))
+
+
+def shown_state():
+    status = Job.find().status().raw
+    return status.get("condition") or status["state"]
+
+
+@pytest.mark.parametrize(
+    ("run_state", "slurm_state", "restarts", "expected"),
+    [
+        ("PREEMPTED", "RUNNING", 0, "PENDING"),
+        ("PREEMPTED", "COMPLETING", 1, "PENDING"),
+        ("PREEMPTED", "REQUEUE_HOLD", 1, "PENDING"),
+        ("PREEMPTED", "CONFIGURING", 1, "PENDING"),
+        ("PREEMPTED", "TIMEOUT", 0, "PREEMPTED"),
+        ("PREEMPTED", None, 0, "UNKNOWN"),
+        ("RUNNING", "SUSPENDED", 0, "UNKNOWN"),
+        ("RUNNING", "PENDING", 1, "PENDING"),
+        ("RUNNING", "NODE_FAIL", 0, "INTERRUPTED"),
+        ("RUNNING", None, 0, "UNKNOWN"),
+        ("FAILED", "RUNNING", 0, "FAILED"),
+        ("FAILED", "PENDING", 1, "PENDING"),
+        ("STOPPED", None, 0, "STOPPED"),
+        ("SUCCEEDED", "PENDING", 1, "SUCCEEDED"),
+    ],
+)
+def test_a_run_is_live_while_its_slurm_job_may_continue_it(run, fake_slurm, run_state, slurm_state, restarts, expected):
+    begin(run, run_state)
+    fake_slurm.jobs["7"] |= {"JobState": slurm_state, "Restarts": restarts}
+    fake_slurm.answers = slurm_state is not None
+    assert shown_state() == expected
+    assert Job.find().status().live == (expected in {"PENDING", "UNKNOWN"})
+
+
+def test_a_hardware_fault_is_no_end_while_the_job_may_be_requeued(run, fake_slurm):
+    begin(run, "FAILED", fault="hardware")
+    fake_slurm.jobs["7"]["JobState"] = "RUNNING"
+    assert shown_state() == "PENDING"
+
+
+def test_the_batch_script_itself_sees_the_runs_own_state(run, fake_slurm, monkeypatch):
+    begin(run, "PREEMPTED")
+    fake_slurm.jobs["7"]["JobState"] = "RUNNING"
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_CLUSTER_NAME", "here")
+    assert main(["wait", "--timeout", "1s"]) == Exit.PREEMPTED
+
+
+def test_a_later_job_with_the_same_id_is_left_alone(run, fake_slurm):
+    begin(run, "PREEMPTED")
+    fake_slurm.jobs["7"]["AllocNode:Sid"] = "login:200"
+    assert not Job.find().stop()
+    assert fake_slurm.jobs["7"]["JobState"] == "PENDING"
+
+
+def test_a_run_of_another_cluster_moves_here_only_by_its_id(run, fake_slurm):
+    begin(run, "PREEMPTED", cluster="elsewhere")
+    assert (main(["stop"]), main(SUBMIT)) == (Exit.UNREACHABLE, Exit.UNREACHABLE)
+    assert fake_slurm.jobs["7"]["JobState"] == "PENDING"
+
+    assert main([*SUBMIT, f"--resume={run.job}"]) == 0
+    assert Job.find(run.job).slurm_id == "8"
+
+
+@pytest.mark.parametrize(("changes", "expected"), [({}, "CANCELLED"), ({"submission": None}, "RUNNING")])
+def test_a_stop_cancels_no_allocation_that_may_hold_other_work(run, fake_slurm, changes, expected):
+    begin(run, "PREEMPTED", **changes)
+    fake_slurm.jobs["7"] |= {"JobState": "RUNNING", "Restarts": "1"}
+    assert Job.find().stop()
+    assert (shown_state(), fake_slurm.jobs["7"]["JobState"]) == ("STOPPED", expected)
+
+
+@pytest.mark.parametrize(("has_log", "expected"), [(False, "STOPPED"), (True, "FAILED")])
+def test_a_forgotten_job_is_judged_by_its_log_and_asked_for_no_more(run, fake_slurm, tmp_path, has_log, expected):
+    log = tmp_path / "gpt2-7.log"
+    slurm_record.write(run, slurm_record.read(run) | {"log": str(log)})
+    if has_log:
+        log.touch()
+    fake_slurm.jobs.clear()
+    assert shown_state() == expected
+
+    fake_slurm.queries = 0
+    assert (shown_state(), fake_slurm.queries) == (expected, 0)
+
+
+def test_a_cancelled_submission_does_not_hide_the_run_before_it(run, fake_slurm):
+    begin(run, "PREEMPTED")
+    fake_slurm.jobs.clear()
+    assert (main([*SUBMIT, "--fresh"]), main(["stop"]), main(SUBMIT)) == (0, 0, 0)
+    assert Job.find("9").id == run.job
+
+
+def test_no_other_launch_takes_a_queued_run(run, fake_slurm, capsys):
+    begin(run, "PREEMPTED")
+    assert main(["launch", "job.yaml"]) == Exit.WRONG_USE
+    assert main([*SUBMIT, f"--resume={run.job}", "--", "--lr=2"]) == Exit.WRONG_USE
+    assert main(["rm", "--unfinished", run.job]) == Exit.WRONG_USE
+    assert main([*SUBMIT, "--set", "slurm.time=8h"]) == 0
+    assert "keeps the slurm of its submission" in capsys.readouterr().err
+    assert len(fake_slurm.scripts) == 1
+
+
+def test_an_edit_makes_no_second_job_that_would_save_into_the_same_folder(run, fake_slurm, tmp_path):
+    job = f"name: shared\ncheckpoint: {{dir: {tmp_path}/saves}}\nrun: train.py"
+    Path("job.yaml").write_text(job)
+    assert main(SUBMIT) == 0
+    Path("job.yaml").write_text(f"{job} --lr=2")
+    assert main(SUBMIT) == Exit.WRONG_USE
+
+
+def test_resume_submits_no_batch_script_of_the_users(run, fake_slurm, capsys):
+    begin(run, "STOPPED", submission=None)
+    fake_slurm.jobs.clear()
+    assert main(["resume"]) == Exit.WRONG_USE
+    assert f"add --resume={run.job}" in capsys.readouterr().err
+
+
+def test_polling_backs_off_while_the_job_is_queued(run, fake_slurm, monkeypatch):
+    clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(slurm_queue, "time", clock)
+    monkeypatch.setattr(slurm_queue, "QUERY_S", QUERY_S)
+    asked_at = {}
+    for second in range(900):
+        clock.now = second
+        slurm_queue.look_up(run)
+        asked_at.setdefault(fake_slurm.queries, second)
+    pauses = [later - earlier for earlier, later in pairwise(asked_at.values())]
+    assert (pauses[0], pauses[-1]) == (2, 60)
+
+
+@pytest.mark.parametrize("passing", [None, "SUSPENDED", "SIGNALING"])
+def test_a_job_is_followed_while_it_is_suspended_or_slurm_does_not_answer(run, fake_slurm, monkeypatch, passing):
+    states = iter([passing, "TIMEOUT"])
+
+    def move_on(_seconds):
+        fake_slurm.jobs["7"]["JobState"] = state = next(states)
+        fake_slurm.answers = state is not None
+
+    monkeypatch.setattr(follower, "time", SimpleNamespace(sleep=move_on, strftime=str))
+    with pytest.raises(ZrunError, match="job 7: TIMEOUT"):
+        follower.follow([run], detach=False, as_json=False)
+
+
+def test_a_job_that_slurm_has_forgotten_is_followed_no_more(run, fake_slurm):
+    fake_slurm.jobs.clear()
+    with pytest.raises(ZrunError, match="job 7: ended"):
+        follower.follow([run], detach=False, as_json=False)
+
+
+def test_sbatchs_variables_count_as_its_options_do(run, fake_slurm, monkeypatch, capsys):
+    monkeypatch.setenv("SBATCH_TIMELIMIT", "2:00:00")
+    monkeypatch.setenv("SBATCH_MEM_PER_GPU", "64G")
+    monkeypatch.setenv("SBATCH_GPUS", "8")
+    capsys.readouterr()
+    assert main([*SUBMIT, "--fresh"]) == 0
+    assert "--mem=" not in fake_slurm.scripts[-1], "sbatch takes one of the two"
+    assert "requested" not in capsys.readouterr().err
+
+    monkeypatch.setenv("SBATCH_TIMELIMIT", "15")
+    assert main([*SUBMIT, "--fresh"]) == Exit.WRONG_USE
+    assert "no time for training" in capsys.readouterr().err
