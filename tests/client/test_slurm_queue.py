@@ -142,6 +142,13 @@ def test_an_edit_makes_no_second_job_that_would_save_into_the_same_folder(run, f
     assert main(SUBMIT) == Exit.WRONG_USE
 
 
+def test_resume_keeps_a_change_that_was_stopped_in_the_queue(run, fake_slurm):
+    begin(run, "PREEMPTED")
+    fake_slurm.jobs.clear()
+    assert (main([*SUBMIT, "--set", "slurm.time=8h"]), main(["stop"]), main(["resume", "--detach"])) == (0, 0, 0)
+    assert "--time=0-08:00:00" in fake_slurm.scripts[2]
+
+
 def test_resume_submits_no_batch_script_of_the_users(run, fake_slurm, capsys):
     begin(run, "STOPPED", submission=None)
     fake_slurm.jobs.clear()

@@ -243,6 +243,7 @@ def test_a_shell_script_is_stopped_and_resumed_with_its_launch(login, is_queued)
 def test_a_held_job_is_followed_through_two_allocations_and_then_releases_its_dependent(login):
     job = login.submit()
     logs = login.start("logs -f")
+    assert f"Slurm job {job}: PENDING" in logs.stderr.readline()
     login.sbatch(f"#!/bin/bash\n#SBATCH --dependency=afterok:{job}\necho evaluation >> starts\n")
     login.slurm.command("scontrol", "uhold", job)
     login.slurm.command("scontrol", "update", f"JobId={job}", "TimeLimit=2:00:00", "JobName=other")

@@ -10,6 +10,7 @@ import click
 from zrun.cli.commands.job_command import whole_job_command
 from zrun.cli.options import parse_numbers, parse_since
 from zrun.cli.output import console
+from zrun.client import slurm_record
 from zrun.client.logs import read_logs
 from zrun.client.lookup import Target
 from zrun.core.errors import UsageError
@@ -62,6 +63,8 @@ def logs(
     )
     if attempt is not None and attempt != "all" and not attempt.isdecimal():
         raise UsageError(f"invalid attempt {attempt!r}", "use a number starting at 1, or `all`")
+    if follow and slurm_record.read(target.folder) and "slurm_job" in (status := target.status()):
+        console.say(f"zrun: {status['reason']}")
     show = console.put_json_line if as_json else show_line
     for line in read_logs(target, wanted, attempt, tail, follow=follow, first_error=first_error):
         show(line)

@@ -100,6 +100,9 @@ def _secrets_in(target: Target) -> list[str]:
 def _read_spec(target: Target, allow_changed: tuple[str, ...]) -> dict[str, Any]:
     """Read the stored spec. Keeps its `allow_changed` unless new keys are given."""
     spec = read_json(target.folder.spec_json) if target.folder else {}
+    record = slurm_record.read(target.folder)
+    if record is not None and record["submission"] is not None and record["restarts"] is None:
+        spec = record["submission"]["resumed_spec"] or record["submission"]["spec"]  # no allocation has stored it
     if not spec:
         raise NotFoundError(f"the run directory of {target.job} was deleted or is not on this machine")
     return {**spec, "allow_changed": list(allow_changed)} if allow_changed else spec
