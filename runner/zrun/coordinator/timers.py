@@ -144,7 +144,7 @@ class Sweep:
                 for seen in review_leases(self.cluster, job, quiet):
                     if seen.node not in job.journaled.silent:
                         self.cluster.record_progress(job)
-                        self.cluster.emit(job.id, NodeSilent(seen.node, seen.boot))
+                        self.cluster.emit(job.id, NodeSilent(seen.node, seen.boot, is_closed=seen.closed is not None))
 
     def _check_node(self, seen: NodeEntry, silence: float) -> None:
         cluster = self.cluster
@@ -160,7 +160,8 @@ class Sweep:
                 meant = self._classify_silence(job, seen, silence)
                 if meant is not Silence.UNCLEAR:
                     cluster.record_progress(job)
-                    cluster.emit(job.id, NodeSilent(seen.node, seen.boot, together=meant is Silence.TOGETHER))
+                    together = meant is Silence.TOGETHER
+                    cluster.emit(job.id, NodeSilent(seen.node, seen.boot, together, is_closed=seen.closed is not None))
 
     def _forget(self, seen: NodeEntry) -> None:
         """Drop a node that no job refers to. Short-lived pods would otherwise grow the table without bound."""

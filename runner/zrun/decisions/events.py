@@ -80,6 +80,8 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     """These three are as in JobReport."""
     restored: tuple[int, str] | None = None
     """The step and tier from which the ranks of `attempt` have resumed. A change of this alone is not journaled."""
+    near_memory_limit: int = 0
+    """As in Vitals."""
 
 
 class NodeGone(_Event, frozen=True, tag="NodeGone"):
@@ -97,6 +99,8 @@ class NodeSilent(_Event, frozen=True, tag="NodeSilent"):
     boot: str
     together: bool = False
     """All other nodes of the attempt are silent too; see job/membership/nodes.py."""
+    is_closed: bool = False
+    """Its connection has been closed, which a machine without power does not do."""
 
 
 class LeasesExtended(_Event, frozen=True, tag="LeasesExtended"):

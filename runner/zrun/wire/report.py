@@ -303,6 +303,8 @@ class Vitals(msgspec.Struct, frozen=True):
     hardware_problem: str = ""
     """What the GPUs or the site's health command report. It also appears in `unfit`."""
     gpu_readings: tuple[GpuReading, ...] = ()
+    near_memory_limit: int = 0
+    """The container's limit in bytes, if it is near that, and an OOM kill would take the agent too."""
     throttled_gpus: dict[str, str] = {}
     """GPU index -> why the driver has lowered its clock."""
 

@@ -260,6 +260,7 @@ def _node_heard_event(job: str, seen: NodeEntry, report: JobReport, devices: tup
         networks=seen.report.networks if seen.report else {},
         common=report.common,
         hardware_problem=seen.vitals.hardware_problem[:300],
+        near_memory_limit=seen.vitals.near_memory_limit,
         unwatched=report.unwatched,
         appended=tuple(path[:1000] for path in report.appended[:MAX_FILES]),
         snapshot=report.snapshot,

@@ -33,6 +33,14 @@ def free_memory(proc: Path = PROC, cgroups: Path = _CGROUPS) -> int:
     return read_memory(proc, cgroups).free
 
 
+def read_group_memory(proc: Path = PROC, cgroups: Path = _CGROUPS) -> Memory | None:
+    """Return the tightest cgroup's memory, if an OOM kill takes all of this process's cgroup. Otherwise return None."""
+    folders = (folder for folder, _ in _own_cgroups("memory", proc, cgroups))
+    if not any(read_or_empty(folder / "memory.oom.group").strip() == "1" for folder in folders):
+        return None
+    return min(_read_cgroups(proc, cgroups, "self"), default=None)
+
+
 def slurm_allocation() -> int:
     """Return the bytes that Slurm has allocated on this node. 0 means no Slurm job, or all of the node's memory."""
 

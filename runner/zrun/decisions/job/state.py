@@ -221,6 +221,8 @@ class AttemptRecord(_AssignmentCache):
     """zrun has refused its captured loop, so no state that zrun has saved so far is restored."""
     missing_since_launch: tuple[str, ...] = ()
     """Nodes whose agent has not reported since a new launch took over the unfinished job."""
+    near_memory_limit: dict[str, int] = field(default_factory=dict)
+    """The limits of the containers whose loss would count as an OOM kill; see recovery/container_oom.py."""
     superseded: bool = False
     """It was already ending when that launch came, so it cannot end the job; see relaunch.py."""
     has_newer_save: bool = False

@@ -63,6 +63,9 @@ def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
         current.ranks[event.node] = event.ranks
     if current is not None and (own := current.assignment_of(event.node)) is not None and own.boot == event.boot:
         current.missing_since_launch = tuple(name for name in current.missing_since_launch if name != event.node)
+        current.near_memory_limit.pop(event.node, None)
+        if event.near_memory_limit and event.leaving_in_s is None:
+            current.near_memory_limit[event.node] = event.near_memory_limit
     if current is not None and event.attempt == current.number and event.unwatched:
         current.delegated = True
     if current is not None and event.attempt == current.number and event.restored:
@@ -136,6 +139,8 @@ def mark_silent(context: EventContext, event: NodeSilent) -> bool:
     if RECONNECT in context.job.timers:
         node.fresh = False  # decided when the reconnect grace period ends
         return False
+    if context.job.current is not None and not event.is_closed:  # an OOM kill would have closed its connection
+        context.job.current.near_memory_limit.pop(node.name, None)
     node.excused = event.together and not any(is_lost(context.job, other) for other in members(context.job))
     node.silent = True
     return True

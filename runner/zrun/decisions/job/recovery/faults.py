@@ -16,6 +16,8 @@ from zrun.decisions.events import LeasesExtended, RankEnded, RollCalled, Suspect
 from zrun.decisions.hang.patience import full_patience_s, idle_patience_s, is_adaptive, stalled_here_before
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.nodes import is_down, is_extended, is_lost, is_member, unhealthy_members
+from zrun.decisions.job.membership.placement import WORKLOAD
+from zrun.decisions.job.recovery.container_oom import attribute_to_container_oom
 from zrun.decisions.job.recovery.outages import attribute_to_outage
 from zrun.decisions.job.recovery.restart_rules import first_match
 from zrun.decisions.job.state import AttemptRecord, Incident, Job, Member
@@ -327,7 +329,9 @@ def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) 
     }
     again = [node for node in lost_nodes if node in earlier]
     alone = job.current is None or len(job.current.assignments) == 1
-    if verdict.fault is not FaultClass.NODE or alone or not again:
+    # A pod may be killed for a sudden need of memory, at the same point of each attempt.
+    is_pod = job.policy >= Policy.V8 and job.spec is not None and WORKLOAD in job.spec.placement.labels
+    if verdict.fault is not FaultClass.NODE or (alone and not is_pod) or not again:
         return verdict
     because = f"{', '.join(again)} was already lost and rejoined earlier in this launch"
     return replace(verdict, fault=FaultClass.MEMBERSHIP, because=(*verdict.because, because))
@@ -341,6 +345,7 @@ def _reclassify(job: Job, verdict: Verdict, lost_nodes: Sequence[str], failures:
         if rule is None or rule.do != "restart":  # the user may declare a status to be a fault
             verdict = attribute_to_exit(verdict, job.spec)
         verdict = attribute_to_outage(job, verdict, has_lost_node=bool(lost_nodes))
+    verdict = attribute_to_container_oom(job, verdict, lost_nodes)
     verdict = attribute_to_growth(_reclassify_flapping(job, verdict, lost_nodes))
     return attribute_to_hardware(verdict, failures, unhealthy_members(job)) if job.policy >= Policy.V2 else verdict
 
@@ -365,7 +370,8 @@ def _confirm_incident(context: EventContext, failures: Sequence[Failure], lost_n
     verdict = find_root_cause(failures, suspicion, lost_nodes, ran_before=_ran_before(context.job))
     verdict = _reclassify(context.job, verdict, lost_nodes, failures)
     verdict = attribute_to_paths(verdict, failures, suspicion, None)
-    headline = summary if summary and verdict.failure is None else _headline(context.job, verdict)
+    has_cause = verdict.failure is not None or verdict.fault is FaultClass.OOM
+    headline = summary if summary and not has_cause else _headline(context.job, verdict)
     if incident is None:
         incident = context.open_incident(verdict.fault, headline)
     incident.suspicion, incident.fault, incident.headline, incident.verdict = False, verdict.fault, headline, verdict

@@ -286,8 +286,8 @@ def charge(job: Job, attempt: AttemptRecord, verdict: Verdict, decision: Decisio
     spent = job.spent
     spent.same_as = verdict.same_as
     spent.sync_steps = decision.sync_steps or spent.sync_steps
-    if job.policy >= Policy.V3 and verdict.fault is FaultClass.OOM and verdict.failure is not None:
-        spent.host_oom |= verdict.failure.code != ErrorCode.DEVICE_OOM
+    if job.policy >= Policy.V3 and verdict.fault is FaultClass.OOM:
+        spent.host_oom |= verdict.failure is None or verdict.failure.code != ErrorCode.DEVICE_OOM
     spent.move = decision.move or spent.move
     if verdict.fault not in INFRASTRUCTURE_FAULTS and decision.move is None:
         advanced = made_progress(attempt) or bool(decision.quarantine)
