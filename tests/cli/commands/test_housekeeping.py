@@ -38,14 +38,15 @@ def test_rm_frees_what_du_counts_and_touches_nothing_outside(make_run, tmp_path,
     assert (run.root.exists(), outside.exists()) == (False, True)
 
 
-def test_a_pinned_checkpoint_stays_until_it_is_unpinned(make_run, capsys):
+@pytest.mark.parametrize("suffix", ["", ".attempt-1"])
+def test_a_pinned_checkpoint_stays_until_it_is_unpinned(make_run, capsys, suffix):
     run = make_run("a-0000aa", state="SUCCEEDED")
-    pinned, other = (write(run.checkpoints / f"step-0000{step}" / "weights") for step in (10, 20))
+    pinned, other = (write(run.checkpoints / f"step-0000{step}{suffix}" / "weights") for step in (10, 20))
     write(run.checkpoints / ".zrun/pins/step-000010.json", "{}")
     aside = write(run.checkpoints / ".zrun/after-step-000010.0000aa/step-000030/weights")
     frozen = write(run.checkpoints / ".zrun/frozen/rank-0.0000aa.safetensors")
     assert main(["rm", "a", "--yes"]) == 0
-    assert "step-000010: pinned" in capsys.readouterr().err
+    assert f"step-000010{suffix}: pinned" in capsys.readouterr().err
     assert frozen.exists(), "the pinned checkpoint may omit these weights"
     assert (pinned.exists(), other.parent.exists(), aside.exists(), run.token.exists()) == (True, False, False, False)
     assert main(["ckpt", "unpin", "10", "a"]) == main(["rm", "a", "--yes"]) == 0
@@ -222,3 +223,9 @@ def test_check_and_resume_take_the_env_file_of_the_launch(make_run, tmp_path, mo
         "hunter22",
         False,
     )
+
+
+def test_a_checkpoint_that_was_written_in_place_is_named_as_the_only_copy(make_run, capsys):
+    newest = with_training(make_run("a-0000aa", state="FAILED"))
+    in_place = newest.rename(newest.with_suffix(".attempt-1"))
+    assert [copy["path"] for copy in only_copies(capsys)] == [str(in_place)]

@@ -19,7 +19,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.formats.checkpoint import frozen_store
 from zrun.formats.checkpoint.added_files import describe_added, find_added
-from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST
+from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST, folder_name, parse_step
 
 _NEEDED_BY_PINNED: Final = ("pins", frozen_store.FOLDER)
 """The folders in the control folder that stay with a checkpoint that is pinned, or has added files."""
@@ -94,7 +94,7 @@ def _walk(directory: Path, spared: dict[Path, str], pinned: frozenset[str] = fro
     if (pins := directory / CONTROL / "pins").is_dir():
         pinned = frozenset(pin.stem for pin in pins.iterdir())
     for entry in sorted(directory.iterdir()):
-        if entry.name in pinned:
+        if _is_pinned(entry, pinned):
             spared[entry] = "pinned"
         elif directory.name == CONTROL and entry.name in _NEEDED_BY_PINNED and _has_spared(directory.parent, pinned):
             spared[entry] = ""
@@ -109,12 +109,17 @@ def _walk(directory: Path, spared: dict[Path, str], pinned: frozenset[str] = fro
             yield entry
 
 
+def _is_pinned(folder: Path, pinned: frozenset[str]) -> bool:
+    step = parse_step(folder.name)
+    return step is not None and folder_name(step) in pinned
+
+
 def _added_to_checkpoint(folder: Path) -> list[str]:
     return find_added(folder) if folder.name.startswith("step-") and (folder / MANIFEST).is_file() else []
 
 
 def _has_spared(directory: Path, pinned: frozenset[str]) -> bool:
-    return any(path.name in pinned or _added_to_checkpoint(path) for path in directory.rglob("step-*"))
+    return any(_is_pinned(path, pinned) or _added_to_checkpoint(path) for path in directory.rglob("step-*"))
 
 
 def _is_mount_point(path: Path) -> bool:
