@@ -153,7 +153,7 @@ def test_other_settings_end_a_run_that_continues_unasked(restart, monkeypatch, t
     monkeypatch.setattr(
         framework_checkpoints,
         "time",
-        SimpleNamespace(time=time.time, sleep=lambda _: reported.extend(capsys.readouterr())),
+        SimpleNamespace(monotonic=float, time=time.time, sleep=lambda _: reported.extend(capsys.readouterr())),
     )
     train(saves=["5"], **(before := {"lr": 0.1, "adam": {"betas": (0.9, 0.9)}}))
     restart(2)

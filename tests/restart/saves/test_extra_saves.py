@@ -3,7 +3,9 @@
 import json
 import os
 import shutil
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from tests import buckets
@@ -17,6 +19,7 @@ from zrun.core.run_dir import OWN_SAVE_REQUEST
 from zrun.core.storage import moves
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import parse_location
+from zrun.restart.saves import program_saver
 from zrun.restart.saves.save_adapter import SaveAdapter, StagedSaves
 from zrun.restart.saves.save_requests import SaveRequests
 from zrun.restart.script_saves import shield, staging
@@ -510,3 +513,23 @@ def test_a_restart_finishes_a_deletion_in_a_bucket(bucket, begin):
             train(Staged(), 1, 7)
     begin(2)
     assert left() == [6]
+
+
+def test_the_automatic_interval_follows_the_duration_of_the_programs_save(begin, monkeypatch):
+    clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(program_saver, "time", clock)
+    monkeypatch.setattr(program_saver, "EverySeconds", partial(program_saver.EverySeconds, clock=clock.monotonic))
+    saved_steps = []
+
+    class Timed(Staged):
+        def save(self, step, *, force):
+            clock.now += 100  # the step
+
+        def write(self, step, path):
+            super().write(step, path)
+            saved_steps.append(step)
+            clock.now += 8
+
+    begin(save_every_auto=True, save_every_steps=None)
+    train(Timed(), 1, 20)
+    assert saved_steps == [3, 11, 19]
