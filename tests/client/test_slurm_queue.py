@@ -182,6 +182,17 @@ def test_a_job_is_followed_while_it_is_suspended_or_slurm_does_not_answer(run, f
         follower.follow([run], detach=False, as_json=False)
 
 
+def test_a_follower_returns_only_when_the_batch_script_has_ended(run, fake_slurm, monkeypatch):
+    begin(run, "SUCCEEDED")
+    job = fake_slurm.jobs["7"]
+    job["JobState"] = "RUNNING"
+    states = iter(["COMPLETING", "COMPLETED"])
+    clock = SimpleNamespace(sleep=lambda _: job.update(JobState=next(states)), strftime=str)
+    monkeypatch.setattr(follower, "time", clock)
+    monkeypatch.setattr(follower, "Viewer", lambda *_, **__: SimpleNamespace(run=lambda: 0))
+    assert (follower.follow([run], detach=False, as_json=False), job["JobState"]) == (0, "COMPLETED")
+
+
 def test_a_job_that_slurm_has_forgotten_is_followed_no_more(run, fake_slurm):
     fake_slurm.jobs.clear()
     with pytest.raises(ZrunError, match="job 7: ended"):

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -63,7 +63,9 @@ class SlurmFollower:
             if standing is None:
                 raise ZrunError(f"{self.folder.job} was deleted, or continues outside Slurm")
             if not standing.is_held:
-                return self._finish(standing)
+                code = self._finish(standing)
+                self._wait_for_slurm(standing)
+                return code
 
             self._print_change(standing)
             may_train = standing.has_begun and standing.run_state not in FINAL
@@ -113,6 +115,15 @@ class SlurmFollower:
             console.say(f"zrun: {error}")
         if self._shown_code == Exit.INTERRUPTED:
             raise KeyboardInterrupt
+
+    def _wait_for_slurm(self, standing: Standing) -> None:
+        """Return once zrun's batch script has ended too, so that the caller's next command finds no process left."""
+        while standing.record["submission"] is not None:
+            facts = slurm_queue.QUEUE.describe(standing.record, standing.run_state)
+            if facts.get("JobState") not in {"RUNNING", "COMPLETING"}:
+                return
+            self._print_change(replace(standing, facts=facts))
+            time.sleep(POLL_S)
 
     def _finish(self, standing: Standing) -> int:
         target = self._target
