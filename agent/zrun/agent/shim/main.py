@@ -417,8 +417,10 @@ def main() -> int:
     os.set_inheritable(given.beats, False)
     control = socket.socket(fileno=given.control)
     shim = Shim(control, given.beats, given.job, given.boot, Path(given.lock), Path(given.shm))
+    # Under cgroup v1, Slurm's last SIGKILL would miss the processes of a cgroup below its own.
+    is_in_slurm_job = bool(env.get("SLURM_JOB_ID"))
     try:
-        return shim.run(grouped=not given.no_cgroup)
+        return shim.run(grouped=not (given.no_cgroup or is_in_slurm_job))
     except NoLocksError as error:
         sys.exit(f"{error}: {error.hint}")
 
