@@ -28,7 +28,7 @@ SAVE_STEPS = 25
 
 
 class ShardedJob:
-    """A copy of the example in Slurm. Each fault first waits until the current attempt has trained, and then ends it."""
+    """A copy of the example in Slurm. Each fault ends the current attempt, once that has trained."""
 
     def __init__(self, folder, slurm, env):
         folder.mkdir()
@@ -67,15 +67,31 @@ class ShardedJob:
         self.slurm.command(*update, "TimeLimit=4:00:00")
         self.attempt += 1
 
-    def lose_first_node(self):
-        """Cut its power soon after Trainer's next save, and return that save's step."""
+    def pass_next_save(self):
+        """Train a little beyond Trainer's next save, and return that save's step."""
         saved_step = (self._train_for(1) // SAVE_STEPS + 1) * SAVE_STEPS
         self._wait_for_step(saved_step + 2)
+        return saved_step
+
+    def wait_for_snapshot(self, after):
+        """Return the step of the first snapshot beyond the step `after` that the status promises."""
+
+        def promised_step():
+            assert self.job.launches[0].poll() is None, "the job has ended"
+            point = self.job.status().get("resume_point") or {}
+            if point.get("tier") == "memory" and point["step"] > after:
+                return point["step"]
+            return None
+
+        self._wait_for_step(after)
+        return self.job.until(f"a snapshot after step {after}", promised_step, 200, every_s=0.2)
+
+    def lose_first_node(self):
+        """Cut its power at once."""
         node = self.slurm.command("squeue", "-h", "-o", "%B")
         self.slurm.lose_node(node)
         self.lost_nodes.append(node)
         self.attempt += 1
-        return saved_step
 
     def finish(self):
         """Return the verdict of the job, which must succeed as one run, without a warning."""
@@ -185,12 +201,13 @@ def test_a_kill_and_a_preemption(example, env):
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("sharding", ["fsdp2", "zero3"])
 def test_a_kill_a_hang_the_time_limit_and_the_loss_of_the_first_node(example, env, sharding):
-    arguments = ("--sharding", sharding)
+    arguments = ("--sharding", sharding, "--save-steps", str(SAVE_STEPS))
     example.submit(*arguments)
     example.signal_rank(1, signal.SIGKILL)
     example.signal_rank(0, signal.SIGSTOP)
     example.reach_time_limit()
-    saved_step = example.lose_first_node()
+    saved_step = example.pass_next_save()
+    example.lose_first_node()
     verdict = example.finish()
 
     faults = [incident for incident in verdict["incidents"] if not incident["suspicion"]]
@@ -199,5 +216,25 @@ def test_a_kill_a_hang_the_time_limit_and_the_loss_of_the_first_node(example, en
     assert out_of_time["outcome"] == "preempted"
     assert without_first_node["resumed_from"]["step"] == out_of_time["last_step"]
     assert finished["resumed_from"]["step"] >= saved_step
+    assert len(set(finished["nodes"]) - set(example.lost_nodes)) == 2
+    assert (example.job.folder / WEIGHTS).read_bytes() == undisturbed_weights(env, *arguments)
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("sharding", ["fsdp2", "zero3"])
+def test_the_snapshot_outlives_the_first_node(example, env, sharding):
+    """Trainer saves after steps 100 and 200, and the node fails in between."""
+    arguments = ("--sharding", sharding)
+    example.submit(*arguments)
+    mirrored_step = example.wait_for_snapshot(after=100)
+    example.wait_for_snapshot(after=mirrored_step)  # a snapshot waits until the previous one has its mirror
+    example.lose_first_node()
+    steps_on_disk = [int(path.name[-6:]) for path in example.job.run_dir.glob("checkpoints/step-??????")]
+    verdict = example.finish()
+
+    _without_first_node, finished = verdict["attempts"]
+    assert mirrored_step <= finished["resumed_from"]["step"] < 200
+    assert finished["resumed_from"]["step"] not in steps_on_disk
+    assert finished["resume_verified"]
     assert len(set(finished["nodes"]) - set(example.lost_nodes)) == 2
     assert (example.job.folder / WEIGHTS).read_bytes() == undisturbed_weights(env, *arguments)
