@@ -33,7 +33,7 @@ from typing import Final
 
 from benchmarks import pairs
 from benchmarks.kills import Mark
-from benchmarks.scale_model_cluster import CHECKPOINT_S, NOTICE_S, SNAPSHOT_STEPS, STEP_S, WRITE_S, ModelJob, model_job
+from benchmarks.scale_model_cluster import NOTICE_S, SNAPSHOT_STEPS, STEP_S, WRITE_S, ModelJob, model_job
 from benchmarks.trainer_kills import LAUNCHERS
 
 COMMON_FAULTS: Final = ("crash", "node", "first-node", "notice", "power-loss")
@@ -51,7 +51,7 @@ def wait_for_old_snapshot(job: ModelJob, start: Mark) -> None:
 
 
 def wait_for_second_checkpoint(job: ModelJob) -> None:
-    """Return when its write begins. The first one's clock has started with the attempt, and not with a save."""
+    """Return when its write begins. The first one comes sooner, because no write has been measured yet."""
     seen = set(job.checkpoints.glob("*.tmp"))
     for _ in range(2):
         seen.update(job.until("a timed checkpoint", lambda: set(job.checkpoints.glob("*.tmp")) - seen))
@@ -180,7 +180,7 @@ def measure_torchrun(folder: Path, options: argparse.Namespace) -> None:
 
 def compare_healthy(folder: Path, options: argparse.Namespace) -> None:
     """Both jobs have two periodic saves, and Trainer's save of the last step."""
-    interval = round(CHECKPOINT_S / STEP_S)
+    interval = round(10 * WRITE_S / STEP_S)  # as with `every: auto`
     steps = 3 * interval - 1
 
     def run(launcher: str, pair: int) -> dict[str, float]:

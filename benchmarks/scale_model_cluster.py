@@ -29,8 +29,6 @@ WRITE_S: Final = 7.6
 NOTICE_S: Final = 3
 SNAPSHOT_STEPS: Final = 10
 """A mirror copies 47 GB at 1 GB/s, and then rests for as long."""
-CHECKPOINT_S: Final = 10 * WRITE_S
-"""The rule of `every: auto`, whose lower limit of five minutes does not scale."""
 TIMEOUT_S: Final = 900.0
 
 # bindfs gets the node's name in its environment, so that it loses its power with the node.
@@ -76,7 +74,7 @@ class ModelJob:
         self.slurm_id = ""
         self.marks = MarkedJob(folder, victim=0).marks
 
-    def submit_to_zrun(self, program: str, steps: int, *, spares: int = 0, every: str = f"{CHECKPOINT_S:.0f}s") -> None:
+    def submit_to_zrun(self, program: str, steps: int, *, spares: int = 0, every: str = "auto") -> None:
         """Trainer saves only at the end. The shortened waits change no lost step, because the job then stands still."""
         fields = {
             "name": "model",

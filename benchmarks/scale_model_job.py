@@ -14,6 +14,7 @@ from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback
 
 MARKS = Path("marks.jsonl")
 OUTPUT = "storage/trainer"
+LARGE_STEP_S = 10.0
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--steps", type=int, required=True)
@@ -22,6 +23,13 @@ parser.add_argument("--save-steps", type=int, required=True)
 parser.add_argument("--first-save", type=int, help="by default after --save-steps")
 parser.add_argument("--resume", action="store_true", help="continue from Trainer's newest complete save")
 options = parser.parse_args()
+
+if "ZRUN_RUN_DIR" in os.environ:
+    from zrun.restart.saves import save_interval
+
+    # The limits of `every: auto` are minutes, and must shrink with the model's time.
+    save_interval.SHORTEST_S *= options.step_seconds / LARGE_STEP_S
+    save_interval.LONGEST_S *= options.step_seconds / LARGE_STEP_S
 
 
 def mark(name: str, step: int, **fields: float) -> None:
