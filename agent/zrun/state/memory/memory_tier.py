@@ -211,6 +211,7 @@ class MemoryTier:
     def leave(self) -> None:
         """The script is raising an exception."""
         self._preparation.cancel()
+        self._preparation.wait_briefly()  # not for a pinning, which may be stuck in the driver
         self._snapshots.wait()
         self._captured = None
         self._close()
