@@ -20,6 +20,7 @@ from zrun.decisions.hang import timeouts
 from zrun.decisions.hang.patience import NCCL_TIMEOUT_S, idle_patience_s
 from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.policy import CURRENT_POLICY
+from zrun.launch.supervisor import lost_nodes
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.wire.report import Doing
 
@@ -131,7 +132,9 @@ class Days:
         if workload.nodes == 1:
             return SLURMD_TIMEOUT_S
         write_s = workload.write_s * (1 - 1 / workload.nodes) + workload.node_bytes / WRITER_BYTES_PER_S
-        return _SPEC.restart.lease_s + max(NODE_WAIT_S, WRITER_START_S + write_s)
+        lease_s = _SPEC.restart.lease_s
+        given_up_s = min(lease_s + NODE_WAIT_S, SLURMD_TIMEOUT_S + lost_nodes.POLL_S / 2)
+        return max(given_up_s, lease_s + WRITER_START_S + write_s)
 
     def _step_after_notice(self, attempt: Attempt) -> int:
         workload = self._workload

@@ -112,10 +112,11 @@ def test_container_options_reach_srun_and_ranks_get_the_containers_environment(j
     assert [one["MINE"] for one in environments(job)] == ["registry#image/zrun"] * 2
 
 
-def test_lost_node_without_a_spare_requeues_the_job(job, slurm):
-    job.start("--on", "slurm", "--set", "placement.wait=2s", "--set", "checkpoint.initial=true")
+def test_lost_node_without_a_spare_requeues_the_job_once_its_snapshot_is_written(job, slurm):
+    job.start("--on", "slurm", "--set", "checkpoint.initial=true")
     number = slurm_id(job)
     job.wait_for_step(3)
+    job.until("a mirrored snapshot", lambda: job.status()["resume_point"]["after_node_loss"]["step"])
     (lost,) = set(job.verdict["attempts"][0]["nodes"]) - {slurm.command("squeue", "-h", "-j", number, "-o", "%B")}
     slurm.lose_node(lost)
     slurm.command("scontrol", "update", f"NodeName={lost}", "State=DOWN", "Reason=power")
@@ -127,7 +128,8 @@ def test_lost_node_without_a_spare_requeues_the_job(job, slurm):
         slurm.command("scontrol", "update", f"NodeName={lost}", "State=RESUME")
         memory_of_a_lost_node(job)
     assert [lost in attempt["nodes"] for attempt in job.verdict["attempts"]] == [True, False]
-    assert "placement.wait expired" in (job.run_dir / "events.jsonl").read_text()
+    assert "Slurm has left the job 1 of 2 nodes" in (job.run_dir / "events.jsonl").read_text()
+    assert job.verdict["attempts"][1]["resumed_step"] > 0
     assert "Restarts=1" in slurm.command("scontrol", "-o", "show", "job", number)
 
 

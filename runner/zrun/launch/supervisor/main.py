@@ -15,7 +15,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from zrun.client.lookup import Target
-from zrun.client.stored import read_coordinator
+from zrun.client.stored import read_coordinator, read_spec
 from zrun.core.errors import UsageError, ZrunError
 from zrun.core.host import locks
 from zrun.core.host.procfs import Proc
@@ -25,6 +25,7 @@ from zrun.core.ipc import descriptors
 from zrun.core.run_dir import RunFolder
 from zrun.formats.logs.process_log import BestEffortLogger, log_line
 from zrun.launch.supervisor import backend, slurm_job
+from zrun.launch.supervisor.lost_nodes import LostNodeWatch
 from zrun.launch.supervisor.process import Child, become_subreaper, children_of, kill_session, reap
 from zrun.launch.supervisor.supervision import AGENT_LEAVES_S, Supervision, hold_lock, living_children, log_path
 from zrun.launch.supervisor.waking import Waker
@@ -49,6 +50,7 @@ class Supervisor(Supervision[Child]):
         *,
         term_stops: bool = False,
         replaces: bool = False,
+        lost_nodes: LostNodeWatch | None = None,
     ) -> None:
         coordinator = Child("coordinator", log_path(folder, "coordinator"))
         super().__init__(folder, coordinator, Child("agent", log_path(folder, "agent")), port)
@@ -59,6 +61,7 @@ class Supervisor(Supervision[Child]):
         self.agent_command = agent_command
         self.preempt_due: float | None = None
         self._waker = Waker()
+        self._lost_nodes = lost_nodes
 
     def run(self) -> int:
         """Return 0 when the job is final, or 1 if a program cannot be kept running."""
@@ -141,6 +144,11 @@ class Supervisor(Supervision[Child]):
 
     def wait(self, until: float) -> None:
         self._request_preempt(time.monotonic())
+        if self._lost_nodes is not None:
+            if time.monotonic() >= self._lost_nodes.due:
+                self._lost_nodes.look()
+            until = min(until, self._lost_nodes.due)
+
         now = time.monotonic()
         self._wake_children(now)
         due = [until, self._waker.due]
@@ -191,6 +199,14 @@ def zrun(*arguments: str) -> list[str]:
     return [*own_command("zrun.cli.main"), *arguments]
 
 
+def _watch_lost_nodes(folder: RunFolder) -> LostNodeWatch | None:
+    job = slurm_job.from_env()
+    nodes_min = read_spec(folder)["nodes_min"]
+    if job is None or nodes_min == 1:
+        return None
+    return LostNodeWatch(folder, job, nodes_min, log)
+
+
 def main() -> int:
     folder = RunFolder(Path(sys.argv[1]))
     port = int(sys.argv[2]) if len(sys.argv) > 2 else 0
@@ -218,6 +234,7 @@ def main() -> int:
         port,
         term_stops=way.term_stops,
         replaces=replaces,
+        lost_nodes=_watch_lost_nodes(folder) if way.is_slurm_job_file else None,
     ).run()
 
 
