@@ -10,6 +10,7 @@ from tests.state.cursor.loops import Rows, attempt, count_load, loads
 from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.state.loaders.first_batches import OTHER_ORDER
+from zrun.state.loaders.outcome import Quality, SeekOutcome
 from zrun.watch.rank.context import current_rank
 
 REPORT = (OTHER_ORDER.risk, OTHER_ORDER.what)
@@ -74,6 +75,16 @@ def test_a_rank_gives_up_with_another(said):
     steps, _ = train(int, saved, gather=gather)
     assert steps[0][0] == "tensor([16, 17])"
     assert said.risks == [REPORT]
+
+
+def test_no_rank_waits_for_one_that_has_no_stream():
+    def gather(value):
+        assert isinstance(value, SeekOutcome)
+        return [value, SeekOutcome(Quality.FAILED, is_followed=False)]
+
+    _, saved = train(resampled, stop=100)
+    train(resampled, saved, gather=gather)
+    assert loads.value >= 220
 
 
 @pytest.mark.parametrize("reason", ["strict", "other ranks", "an earlier release"])

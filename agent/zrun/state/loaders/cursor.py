@@ -153,7 +153,7 @@ class Cursor:
         self.close()
 
         outcomes = [cursor.seek(saved, unread, reading) for cursor, saved in pairs if unread]
-        self.outcome = combine(outcomes or [SeekOutcome(Quality.FAILED)])
+        self.outcome = combine(outcomes or [SeekOutcome(Quality.FAILED, is_followed=self.is_used)])
         if self._gather is not None:
             of_ranks = self._gather(self.outcome) or [SeekOutcome(Quality.FAILED)]
             self.outcome = combine([SeekOutcome(*values) for values in of_ranks])
@@ -200,7 +200,8 @@ class Cursor:
 
         With `gather`, this is collective: all ranks give up if one does, so that their streams still end together.
         """
-        if not first_batches.is_used or position != COMPARED_BATCHES or position >= target:
+        # A rank without a stream skips by index, and would not come to the exchange.
+        if not self.outcome.is_followed or position != COMPARED_BATCHES or position >= target:
             return False
         # After a doubtful seek, the read is short, and it leaves a position to which later resumes can seek.
         if self.outcome.quality != Quality.FAILED or self._rank.settings.strict:

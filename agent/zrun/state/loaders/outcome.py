@@ -28,12 +28,17 @@ class SeekOutcome(NamedTuple):
     reason: str = ""
     read_s: float = 0.0
     """How long it would take to read the epoch again instead."""
+    is_followed: bool = True
+    """The cursor is in use, so that a resume without a seek reads every batch."""
 
 
 def combine(outcomes: Sequence[SeekOutcome]) -> SeekOutcome:
     """Return the worst outcome, with the time of the slowest."""
     worst = max(outcomes, key=lambda outcome: (outcome.quality, bool(outcome.reason)))
-    return worst._replace(read_s=max(outcome.read_s for outcome in outcomes))
+    return worst._replace(
+        read_s=max(outcome.read_s for outcome in outcomes),
+        is_followed=all(outcome.is_followed for outcome in outcomes),
+    )
 
 
 def keeps_seek(outcome: SeekOutcome, *, strict: bool) -> bool:
