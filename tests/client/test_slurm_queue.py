@@ -12,6 +12,7 @@ from zrun.cli.launcher import slurm as follower
 from zrun.cli.main import main
 from zrun.client import Job, slurm_queue, slurm_record
 from zrun.client.slurm_queue import QUERY_S
+from zrun.client.stored import read_spec
 from zrun.core.errors import Exit, ZrunError
 from zrun.core.run_dir import RunFolder
 
@@ -147,6 +148,15 @@ def test_resume_keeps_a_change_that_was_stopped_in_the_queue(run, fake_slurm):
     fake_slurm.jobs.clear()
     assert (main([*SUBMIT, "--set", "slurm.time=8h"]), main(["stop"]), main(["resume", "--detach"])) == (0, 0, 0)
     assert "--time=0-08:00:00" in fake_slurm.scripts[2]
+
+
+def test_the_launch_of_an_array_reads_each_earlier_run_once(run, monkeypatch):
+    array = [*SUBMIT, "--set", "slurm.options=--array=1-9:2,20%2"]
+    assert main(array) == 0
+    read = []
+    monkeypatch.setattr("zrun.launch.runs.read_spec", lambda folder: read.append(folder) or read_spec(folder))
+    assert main(array) == 0
+    assert len(read) == len(set(read)) == 7
 
 
 def test_resume_submits_no_batch_script_of_the_users(run, fake_slurm, capsys):

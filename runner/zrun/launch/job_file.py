@@ -55,6 +55,7 @@ class JobFile:
         additions: What the command line and the shell add to the file.
         source: The file and its text, if a later allocation would otherwise read it again.
         submission: That of the run which has given way to the one that is launched now.
+        candidates: The runs to choose among, newest first, if they have been listed already.
 
     """
 
@@ -66,6 +67,12 @@ class JobFile:
     additions: JobFileRecord = field(default_factory=JobFileRecord)
     source: tuple[Path, str] | None = None
     submission: Submission | None = None
+    candidates: Sequence[RunFolder] | None = None
+
+    @property
+    def task(self) -> str:
+        """The task of a Slurm array, if this launch is one."""
+        return self.slurm.task if self.slurm else ""
 
     def request(self) -> LaunchRequest:
         return LaunchRequest(self.spec.name, str(self.runs_dir), fresh=self.fresh, resume=self.resume, slurm=self.slurm)
@@ -83,7 +90,7 @@ class JobFile:
 
         Those that have given way to another are left out, and so are those that will never begin.
         """
-        folders = runs.find_runs(self.runs_dir, self.spec.name)
+        folders = runs.find_runs(self.runs_dir, self.spec.name) if self.candidates is None else self.candidates
         past = [JobFileRun(folder, self) for folder in folders if not other_runs.read_match(folder)]
         return [run for run in past if run.job == self.resume or not run.is_void]
 
@@ -147,8 +154,8 @@ class JobFileRun(StoredRun):
         record = slurm_record.read(self.folder)
         if record is None or record["restarts"] is not None or read_state(self.folder):
             return False
-        own_task = self.job_file.slurm.task if self.job_file.slurm else ""
-        is_of_other_task = record["job"].partition("_")[2] != own_task  # Slurm need not be asked about a whole array
+        # Slurm need not be asked about a whole array.
+        is_of_other_task = record["job"].partition("_")[2] != self.job_file.task
         return is_of_other_task or self.standing is None
 
     @cached_property

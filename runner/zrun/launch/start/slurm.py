@@ -5,6 +5,7 @@ The launch lock is held until the runs name their Slurm job. The allocation take
 """
 
 import shutil
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Any
 
 from zrun.client import registry, slurm_commands, slurm_queue, slurm_record
 from zrun.client.slurm_record import SlurmRecord, Submission
+from zrun.client.stored import read_spec
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.run_dir import RunFolder
@@ -61,6 +63,8 @@ def list_tasks(spec: JobSpec) -> list[str]:
 def submit(request: RenderRequest, launches: Sequence[JobFile], agent_flags: list[str]) -> list[RunFolder]:
     """Submit the job, unless Slurm has it already, and return its runs. `launches` has one entry for each task."""
     with runs.launch_lock(launches[0].runs_dir):
+        if len(launches) > 1:
+            launches = _deal_runs(launches)
         choices = [unless_foreign(launch.choose(), is_asked=launch.resume is not None) for launch in launches]
         planned = list(zip(launches, choices, strict=True))
         if any(choice.done for choice in choices):
@@ -81,7 +85,7 @@ def submit(request: RenderRequest, launches: Sequence[JobFile], agent_flags: lis
             raise
 
         for (launch, choice), folder in zip(planned, folders, strict=True):
-            task = launch.slurm.task if launch.slurm else ""
+            task = launch.task
             if choice.folder is None:
                 runs.write_job(folder, spec_to_dict(launch.spec), to_yaml(launch.spec), SlurmJob(accepted.id, 0, task))
             launch.additions.write(folder)
@@ -106,6 +110,15 @@ def resubmit(folder: RunFolder, before: Submission, spec: JobSpec, rollback: dic
     submission["resumed_spec"] = spec_to_dict(spec)
     submission["rollback"] = rollback
     accepted.take(folder, task, submission)
+
+
+def _deal_runs(launches: Sequence[JobFile]) -> list[JobFile]:
+    """Give each task of an array its earlier runs. Otherwise each would read the directories of all."""
+    by_task: dict[tuple[str, str], list[RunFolder]] = defaultdict(list)
+    for folder in runs.find_runs_where(launches[0].runs_dir, lambda _: True):
+        if job := runs.read_slurm_job(folder):
+            by_task[read_spec(folder)["name"], job.task].append(folder)
+    return [replace(launch, candidates=by_task[launch.spec.name, launch.task]) for launch in launches]
 
 
 def _follow(launch: JobFile, choice: RunChoice) -> RunFolder:
