@@ -5,8 +5,9 @@ from tests.decisions.playbook import After, Playbook, heard, started, submitted,
 from tests.simulation.shared import SimulatedCluster
 
 from zrun.agent.host.container_memory import ContainerMemory
+from zrun.agent.host.hardware import HardwareMonitor
 from zrun.cli.output.verdict import format_ending
-from zrun.core.host.memory import read_group_memory
+from zrun.core.host.memory import Memory, read_group_memory
 from zrun.decisions.events import NodeCleared
 from zrun.decisions.job.membership.placement import WORKLOAD
 from zrun.decisions.views.decoding import decode_status
@@ -42,7 +43,9 @@ def submit(sim):
 
 def replace_pod(sim, *, near_limit, is_closed=True, after_s=10.0):
     pod = sim.nodes["n1"]
-    pod.vitals = Vitals(near_memory_limit=near_limit)
+    monitor = HardwareMonitor(lambda: None)
+    monitor.container = ContainerMemory(lambda: Memory(free=0 if near_limit else LIMIT // 2, limit=LIMIT))
+    pod.vitals = monitor.add_to(Vitals())
     sim.passes(1.0)
     pod.dies(noticed=is_closed)
     sim.passes(after_s)
@@ -58,10 +61,10 @@ def replace_pod(sim, *, near_limit, is_closed=True, after_s=10.0):
 def test_a_pod_that_vanishes_near_its_limit_has_run_out_of_memory(tmp_path, pods, after_s):
     with SimulatedCluster(tmp_path, pods) as sim:
         job = submit(sim)
-        replace_pod(sim, near_limit=LIMIT, after_s=after_s)
+        replace_pod(sim, near_limit=True, after_s=after_s)
         assert sim.nodes["n1"].plans[job.id].after_oom
 
-        replace_pod(sim, near_limit=LIMIT, after_s=after_s)
+        replace_pod(sim, near_limit=True, after_s=after_s)
         assert (job.state.state, [incident.fault for incident in job.state.incidents]) == ("FAILED", ["oom", "oom"])
         ending = "\n".join(format_ending(decode_status(job.views.status()), "runs/toy", ""))
         assert "n1 has probably run out of memory" in ending
@@ -69,7 +72,7 @@ def test_a_pod_that_vanishes_near_its_limit_has_run_out_of_memory(tmp_path, pods
 
 
 @pytest.mark.parametrize("pods", [1, 2])
-@pytest.mark.parametrize(("near_limit", "is_closed"), [(0, True), (LIMIT, False)], ids=["room left", "dead machine"])
+@pytest.mark.parametrize(("near_limit", "is_closed"), [(False, True), (True, False)], ids=["room left", "dead machine"])
 def test_any_other_loss_is_one_of_the_node(tmp_path, pods, near_limit, is_closed):
     with SimulatedCluster(tmp_path, pods) as sim:
         job = submit(sim)

@@ -1,11 +1,13 @@
-"""Combines the GPU monitor and the site's health command into the node's hardware status."""
+"""Combines the GPU monitor, the site's health command and the container's memory into the node's health."""
 
 import asyncio
 import shutil
+import time
 from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from zrun.agent.host.container_memory import ContainerMemory
 from zrun.agent.host.gpu_monitor import GpuMonitor, GpuSample
 from zrun.agent.host.health_command import HealthCommand
 from zrun.core import env
@@ -18,6 +20,7 @@ class HardwareMonitor:
     def __init__(self, changed: Callable[[], None]) -> None:
         self.gpus = GpuMonitor(changed) if shutil.which("nvidia-smi") else None
         self.command = HealthCommand(env.get(env.HEALTH_COMMAND), changed)
+        self.container = ContainerMemory()
 
     async def run(self) -> None:
         await asyncio.gather(*(part.run() for part in (self.gpus, self.command) if part), return_exceptions=True)
@@ -31,4 +34,5 @@ class HardwareMonitor:
             hardware_problem=problem,
             gpu_readings=sample.gpus,
             throttled_gpus=sample.throttled,
+            near_memory_limit=self.container.near_limit(time.monotonic()),
         )

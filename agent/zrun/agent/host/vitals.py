@@ -25,7 +25,7 @@ def cores() -> int:
     return len(os.sched_getaffinity(0))
 
 
-def read(gpus: int, unfit: str = "", near_memory_limit: int = 0) -> Vitals:
+def read(gpus: int, unfit: str = "") -> Vitals:
     memory = psutil.virtual_memory()
     return Vitals(
         cores=cores(),
@@ -38,7 +38,6 @@ def read(gpus: int, unfit: str = "", near_memory_limit: int = 0) -> Vitals:
         agent_pid=os.getpid(),
         agent_rss_bytes=resident_bytes(None),
         unfit=unfit,
-        near_memory_limit=near_memory_limit,
     )
 
 
