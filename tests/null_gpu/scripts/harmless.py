@@ -44,13 +44,13 @@ class Probe(Dataset):
         return inherited_mib(), len(pinned)
 
 
-def remember_pinned(data, device, register=devices._register):
-    pinned.append(data.data_ptr())
-    return register(data, device)
+def remember_pinned(buffer, pin_piece=devices.HostBuffer.pin_piece):
+    pinned.add(buffer.data.data_ptr())
+    return pin_piece(buffer)
 
 
-pinned = []
-devices._register = remember_pinned
+pinned = set()
+devices.HostBuffer.pin_piece = remember_pinned
 rank = int(os.environ["RANK"])
 device = torch.device("cuda", rank)
 dist.init_process_group("nccl")
