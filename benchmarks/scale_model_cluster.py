@@ -34,8 +34,6 @@ TIMEOUT_S: Final = 900.0
 # bindfs gets the node's name in its environment, so that it loses its power with the node.
 NODE_START: Final = """
 set -e
-mount -t tmpfs node "$1/node"
-echo "$2" > "$1/node/name"
 SLURMD_NODENAME=$2 bindfs --write-rate="$3" --multithreaded --enable-lock-forwarding \
     -o attr_timeout=0,entry_timeout=0 "$1/storage" "$1/storage"
 exec slurmd -D -N "$2"
@@ -146,7 +144,6 @@ class ModelJob:
 @contextmanager
 def model_job(folder: Path) -> Iterator[ModelJob]:
     (folder / "storage").mkdir(parents=True)
-    (folder / "node").mkdir()
     (folder / "marks.jsonl").touch()
     shutil.copy(Path(__file__).with_name("scale_model_job.py"), folder / "train.py")
 

@@ -33,7 +33,7 @@ if "ZRUN_RUN_DIR" in os.environ:
 
 
 def mark(name: str, step: int, **fields: float) -> None:
-    place = {"pid": os.getpid(), "rank": int(os.environ["RANK"]), "node": Path("node/name").read_text().strip()}
+    place = {"pid": os.getpid(), "rank": int(os.environ["RANK"]), "node": os.environ["SLURMD_NODENAME"]}
     with MARKS.open("a") as file:
         file.write(json.dumps({"mark": name, "step": step, "t": time.time(), **place, **fields}) + "\n")
 
