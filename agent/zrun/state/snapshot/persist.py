@@ -38,6 +38,7 @@ from zrun.state.snapshot.index import SnapshotKey
 from zrun.state.snapshot.merge import gather_snapshot
 from zrun.state.snapshot.rank_files import RankFiles
 from zrun.state.snapshot.survey import SnapshotSurvey
+from zrun.state.tensors.collector import collector_paused
 from zrun.watch.rank.consensus import Consensus
 
 _FIRST_PEER_TIMEOUT_S: Final = 3.0
@@ -100,7 +101,8 @@ class NodeWriter:
 
         problems: list[str] = []
         for key in filter(self._is_needed, survey.keys()):
-            snapshot = gather_snapshot(Consensus(0, 1), key, survey.index(key))
+            with collector_paused():  # there are several objects for each shard of each rank
+                snapshot = gather_snapshot(Consensus(0, 1), key, survey.index(key))
             if isinstance(snapshot, str):
                 problems.append(f"step {key.step}: {snapshot}")
                 continue
@@ -190,8 +192,13 @@ def _check_fence(directory: StoragePath, job: str) -> None:
 
 
 def _find_newest(directory: StoragePath, job: str) -> CheckpointInfo | None:
-    """One that cannot be read now does not count: it is better to write a step twice than not at all."""
-    for checkpoint in scan(directory, tensors=False):
+    """One that stays unreadable does not count: it is better to write a step twice than not at all."""
+    checkpoints = scan(directory, tensors=False)
+    if any(checkpoint.trouble for checkpoint in checkpoints):
+        time.sleep(reads.PAUSE_S)
+        checkpoints = scan(directory, tensors=False)
+
+    for checkpoint in checkpoints:
         if checkpoint.state == "complete" and checkpoint.manifest is not None and checkpoint.manifest.job == job:
             return checkpoint
     return None
