@@ -49,6 +49,7 @@ from zrun.core.ipc.shim_start import start_shim
 from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.redact import Redactor
+from zrun.formats import requeue_hold
 from zrun.formats.logs.process_log import BackgroundLogger, Renderer
 from zrun.wire.frames import PROTOCOL
 from zrun.wire.order import (
@@ -77,6 +78,8 @@ COORDINATOR_WAIT_S: Final = 10.0
 """How long a shutdown waits for an unreachable coordinator, capped at a quarter of the remaining grace period."""
 DUPLICATE_SIGNAL_S: Final = 5.0
 """A second SIGTERM within this time is a duplicate: a scheduler signals every process, and parents forward it."""
+_QUIET_S: Final = 3.0
+"""After this long without the coordinator, the agent looks this often for an announced requeue."""
 _LIVENESS_S: Final = 2.0
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP)
 
@@ -186,6 +189,7 @@ class Agent:
         self._patience_s = self._command.patience_s if self._command else math.inf
         self._heard_at = time.monotonic()
         self._requeue = config.requeue
+        self._shares_allocation = env.get("SLURM_JOB_NUM_NODES", "1") != "1"
         self._own_env = env.without_own(env.snapshot()) if config.own_env else None
         self._referral = Referral(*config.refer) if config.refer else None
         self._leaving_at: float | None = None
@@ -304,14 +308,19 @@ class Agent:
     def _protect_snapshots(self, now: float) -> None:
         """Tell each job whether the node may lose its allocation, and have a requeue wait for its snapshot."""
         quiet_s = self._reachability.reach.quiet_s
-        is_out_of_touch = quiet_s >= DECIDE * self._lease_s or self._is_first_node_replaced
-        outlook = e.OutlookChanged(is_leaving=self._leaving_at is not None, is_out_of_touch=is_out_of_touch)
+        is_first_node_gone = quiet_s >= DECIDE * self._lease_s or self._is_first_node_replaced
+        is_quiet = quiet_s >= _QUIET_S
         for job in self._jobs.values():
             state = job.machine.state
+            is_requeue_due = is_quiet and job.storage.is_requeue_announced
+            outlook = e.OutlookChanged(self._leaving_at is not None, is_first_node_gone or is_requeue_due)
             if outlook != state.outlook:
                 job.feed(outlook)
-            if env.get("SLURM_JOB_ID") and holds_requeue(state, quiet_s, self._lease_s):
-                job.storage.hold_requeue(now)
+            if is_requeue_due and not job.idle:
+                _stop_for_requeue(job)
+
+            if self._shares_allocation and holds_requeue(state):
+                job.storage.hold_requeue(now, _QUIET_S if is_quiet else requeue_hold.RENEW_S)
             else:
                 job.storage.allow_requeue()
 
@@ -572,6 +581,15 @@ class Agent:
         charts = [data for job in self._jobs.values() if (data := job.take_chart_data()) is not None]
         # The report comes last, because it may end the job.
         return [*asked, Lines(lines, dropped, charts), report] if lines or dropped or charts else [*asked, report]
+
+
+def _stop_for_requeue(job: JobRunner) -> None:
+    """Ranks on one node can still save. On several, they would need the coordinator to agree on a step."""
+    why = "Slurm has removed the first node from the job"
+    if job.machine.state.has_peers:
+        job.feed(e.Partitioned(why, time.time()))
+    else:
+        job.feed(e.GracefulShutdown(job.spec.preempt.grace_s, why))
 
 
 class LogRedactor:

@@ -629,12 +629,12 @@ def writing_unasked():
 
 
 def test_a_node_without_coordinator_writes_its_snapshot_once_and_holds_the_requeue_until_then():
-    assert holds_requeue(with_snapshot_on_two_nodes().machine.state, quiet_s=0, lease_s=60)
-    assert not holds_requeue(with_snapshot_on_two_nodes().machine.state, quiet_s=600, lease_s=60)
+    assert holds_requeue(with_snapshot_on_two_nodes().machine.state)
+    assert not holds_requeue(Play().running().machine.state)
     play = writing_unasked()
-    assert holds_requeue(play.machine.state, quiet_s=600, lease_s=60)
+    assert holds_requeue(play.machine.state)
     assert play.say(WRITTEN, e.TimeUp()) == []
-    assert not holds_requeue(play.machine.state, quiet_s=60, lease_s=60)
+    assert not holds_requeue(play.machine.state)
 
 
 @pytest.mark.parametrize("has_saved", [False, True])

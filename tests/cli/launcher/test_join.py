@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from zrun.agent.node_command import NodeCommand
 from zrun.cli.launcher import join
 from zrun.cli.main import main
 from zrun.client import registry
@@ -34,7 +35,9 @@ def test_the_agent_is_kept_only_if_it_can_reach_the_same_journal(folder, monkeyp
     agent = SimpleNamespace(poll=iter([None, None, 0]).__next__, send_signal=ended.append)
     display, signals = SimpleNamespace(show_new_lines=bool), SimpleNamespace(wait=lambda _: [])
     old.publish(folder)
-    join._follow(agent, old, (RunFolder(folder.root / place),), display, signals, frozenset(), lambda: new)
+    command = NodeCommand(folder.root)
+    join._follow(agent, command, old, (RunFolder(folder.root / place),), display, signals, frozenset(), lambda: new)
+    assert command.is_replaced() is not kept
     known = new if kept else old
     assert (read_address(folder), read_token(folder), not ended) == (known.address, known.token, kept)
 

@@ -14,6 +14,9 @@ from tests.e2e.conftest import ZRUN, until
 from tests.e2e.hosts.conftest import Hosts
 from tests.e2e.two_agents.conftest import HEAD, LONG_S
 
+from zrun.formats.checkpoint.manifest import newest_complete, scan
+from zrun.formats.checkpoint.verify import verify
+
 pytestmark = [pytest.mark.e2e, pytest.mark.system("root", "ip", "nsenter"), pytest.mark.timeout(1200)]
 
 TRAIN = """
@@ -162,6 +165,34 @@ def test_a_replaced_first_pod_resumes_from_the_checkpoint_directory_with_the_sur
     first, survivor = results(outputs)
     assert int(first[0]) > 5
     assert first[-1] == survivor[-1] == "12"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fate", ["replaced", "cut off"])
+def test_the_second_node_writes_its_snapshot_when_the_first_is_gone(hosts, fate):
+    hosts.env |= {"ZRUN_TOKEN": "0123456789abcdef"}
+    # Snapshots are 5 s apart on several nodes. The steps are slow until the gate, so that the first has its mirror.
+    (hosts.folder / "gated.py").write_text(GATED.replace("optimizer.step()", "optimizer.step(); time.sleep(step < 8)"))
+    volume = hosts.folder / "volume"
+    command = f"{STATIC} --set checkpoint.dir={volume} --set restart.lease=20s gated.py"
+    first, second = (start_on(hosts, name, command, unshared=True) for name in (HEAD, "b"))
+    until("step 8", lambda: "result 8" in (hosts.folder / "b.log").read_text(), LONG_S)
+
+    if fate == "replaced":
+        hosts.signal_all(HEAD, signal.SIGSTOP)
+        hosts.signal_all(HEAD, signal.SIGKILL)
+        first = start_on(hosts, HEAD, command, unshared=True)
+    else:
+        hosts.unplug(HEAD)
+    step = until("the written snapshot", lambda: newest_complete(volume), 120)
+    hosts.plug(HEAD)
+    (hosts.folder / "open").touch()
+
+    codes = [first.wait(LONG_S), second.wait(LONG_S)]
+    output = (hosts.folder / f"{HEAD}.log").read_text()
+    assert codes == [0, 0], output
+    assert int(re.search(r"resumed at step (\d+)", output)[1]) >= step
+    assert not any(verify(checkpoint.path).problems for checkpoint in scan(volume))
 
 
 @pytest.mark.long

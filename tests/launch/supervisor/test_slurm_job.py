@@ -142,6 +142,7 @@ def test_the_requeue_waits_until_no_surviving_node_holds_it(monkeypatch, tmp_pat
         requeue_hold.renew(folder, node)
     batch_host.requeue_if_lost(slurm_job.SlurmJob("7"), folder)
     assert "requeue" not in commands
+    assert requeue_hold.renew(folder, "n3"), "the agent learns of the requeue"
 
     if end == "released":
         requeue_hold.release(folder, "n3")

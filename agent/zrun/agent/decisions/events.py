@@ -284,7 +284,7 @@ class OutlookChanged:
 
     is_leaving: bool = False
     is_out_of_touch: bool = False
-    """The coordinator has been silent for so long that the lease would end."""
+    """The coordinator is known to be gone, or has been silent for so long that the lease would end."""
 
 
 @dataclass(frozen=True, slots=True)

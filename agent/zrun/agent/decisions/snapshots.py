@@ -5,8 +5,6 @@ A node that may lose its allocation does not wait to be asked. A new attempt end
 After a success, the checkpoints that the ranks have marked as disposable are deleted.
 """
 
-from typing import Final
-
 from msgspec.structs import replace
 
 from zrun.agent.decisions.actions import CancelPersist, DeleteCheckpoints, PersistSnapshot
@@ -14,9 +12,6 @@ from zrun.agent.decisions.state import NodeState
 from zrun.decisions.final_save import write_limit_s
 from zrun.wire.order import JobOrder
 from zrun.wire.report import Doing, MemoryCopy, Persisted
-
-_HOLD_LEASES: Final = 2.0
-_HOLD_MARGIN_S: Final = 60.0
 
 
 def held_snapshot(state: NodeState) -> MemoryCopy | None:
@@ -107,18 +102,11 @@ def is_persisting(state: NodeState) -> bool:
     return state.record.is_writing and not state.leave and not state.released
 
 
-def holds_requeue(state: NodeState, quiet_s: float, lease_s: float) -> bool:
-    """Whether this node writes a snapshot, or would after the loss of the first node.
-
-    `quiet_s` is the time without the coordinator. Ranks that outlast it by far have not lost the first node's agent,
-    and so will not be stopped for a write.
-    """
-    record = state.record
-    if record.plan is None or record.plan.nnodes < 2 or state.leave or state.released:
+def holds_requeue(state: NodeState) -> bool:
+    """Whether this node writes a snapshot, or would after the loss of the first node."""
+    if state.leave or state.released or state.doing is Doing.FINISHED or not has_snapshot(state):
         return False
-    if record.is_writing:
-        return True
-    return has_snapshot(state) and _is_write_untried(state) and quiet_s < _HOLD_LEASES * lease_s + _HOLD_MARGIN_S
+    return state.doing is not Doing.IDLE or state.record.is_writing or _is_write_untried(state)
 
 
 def has_snapshot(state: NodeState) -> bool:

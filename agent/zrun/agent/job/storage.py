@@ -33,6 +33,7 @@ class JobStorage(RunStorage):
         self.deletion = DeletionWatch(self.folder.root)
         self._node = node
         self._hold_renewed_at: float | None = None
+        self.is_requeue_announced = False
         try:
             self.thread.call(partial(make_folder, self.node_dir))
             self.shim_was_here = self.thread.call(self.lock.exists)
@@ -64,12 +65,20 @@ class JobStorage(RunStorage):
         """Undo the rename of an output folder, once the ranks of `attempt` have gone. No other attempt may follow."""
         self.post(partial(output_folders.put_back_all, Ledger(self.node_dir, attempt, rank=0)))
 
-    def hold_requeue(self, now: float) -> None:
-        """Create or renew the node's hold, if that is due. This does not wait for the storage."""
-        if self._hold_renewed_at is None or now >= self._hold_renewed_at + requeue_hold.RENEW_S:
-            self._hold_renewed_at = now
-            with contextlib.suppress(StorageStalledError):
-                self.thread.start(partial(requeue_hold.renew, self.folder, self._node))
+    def hold_requeue(self, now: float, interval_s: float) -> None:
+        """Create the node's hold, or renew it after `interval_s`. This does not wait for the storage."""
+        renewed_at = self._hold_renewed_at
+        if renewed_at is not None and now < renewed_at + interval_s:
+            return
+
+        def renew() -> None:
+            if renewed_at is None:
+                requeue_hold.release(self.folder, self._node)  # one of an earlier allocation has its announcement
+            self.is_requeue_announced |= requeue_hold.renew(self.folder, self._node)
+
+        self._hold_renewed_at = now
+        with contextlib.suppress(StorageStalledError):
+            self.thread.start(renew)
 
     def allow_requeue(self) -> None:
         if self._hold_renewed_at is not None:

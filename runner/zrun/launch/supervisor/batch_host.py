@@ -68,15 +68,17 @@ def requeue_if_lost(job: slurm_job.SlurmJob, folder: RunFolder, *, was_signalled
     if not nodes or facts["BatchHost"] in nodes:
         return
     # After a signal, the allocation ends anyway, and nobody would be left to ask again.
-    if was_signalled or not _is_held(folder, nodes):
+    if was_signalled or not _must_wait(folder, nodes):
         run("scontrol", "requeue", job.name_in(facts))  # if another node was faster, Slurm refuses this
 
 
-def _is_held(folder: RunFolder, nodes: list[str]) -> bool:
+def _must_wait(folder: RunFolder, nodes: list[str]) -> bool:
+    """Tell all nodes of the requeue. Their ranks may still be training, if the first node had none."""
     try:
-        return any(requeue_hold.is_held(folder, node) for node in nodes)
+        holders = [node for node in nodes if requeue_hold.announce_requeue(folder, node)]
     except OSError:
-        return True  # the next allocation could not read the run directory either
+        return True  # the next allocation could not use the run directory either
+    return bool(holders)
 
 
 def _was_killed_with_a_node(facts: dict[str, str]) -> bool:
