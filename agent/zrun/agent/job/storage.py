@@ -33,6 +33,7 @@ class JobStorage(RunStorage):
         self.deletion = DeletionWatch(self.folder.root)
         self._node = node
         self._hold_renewed_at: float | None = None
+        self._is_hold_own = False
         self.is_requeue_announced = False
         try:
             self.thread.call(partial(make_folder, self.node_dir))
@@ -72,8 +73,9 @@ class JobStorage(RunStorage):
             return
 
         def renew() -> None:
-            if renewed_at is None:
+            if not self._is_hold_own:
                 requeue_hold.release(self.folder, self._node)  # one of an earlier allocation has its announcement
+                self._is_hold_own = True
             self.is_requeue_announced |= requeue_hold.renew(self.folder, self._node)
 
         self._hold_renewed_at = now
