@@ -21,7 +21,12 @@ def stop(target: Target, now: bool, as_json: bool) -> int:
     """
     found = Job(target)
     before = target.status()
-    how = " immediately" if now else " after a save" if can_save(before) else ", without a save by zrun"
+    if now:
+        how = " immediately"
+    elif can_save(before):
+        how = " after a save"
+    else:
+        how = ", without a save by zrun"
     if not found.stop(now=now):
         console.say(f"zrun: {found.id} is already {found.status().state}")
     elif "slurm_job" not in before:
