@@ -125,7 +125,7 @@ def list_points(allocation):
     """Each kind of call on each file that a lone writer makes: its first, and its last."""
     counts = {}
     for operation in allocation.write(ONE_WRITER)[1].operations:
-        pattern = re.sub(r"(?<=\.)[0-9a-f]{8}(?=\.)", "?" * 8, operation.path)
+        pattern = re.sub(r"(?<=\.)[0-9a-f]{8}\b", "?" * 8, operation.path)
         counts.setdefault((operation.function, pattern), []).append(operation.effect)
 
     points = set()

@@ -13,6 +13,7 @@ from zrun.core.errors import CheckpointError
 from zrun.core.ipc.peer_snapshots import PeerListing, Peers, PeerSnapshot
 from zrun.core.ipc.snapshots import parse_label, read_sealed
 from zrun.core.storage.local import NewLocalFile
+from zrun.core.storage.path import parse_location
 from zrun.formats.checkpoint import manifest
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.disk import fencing
@@ -88,6 +89,15 @@ def test_a_mounted_bucket_gets_the_checkpoint_too(persist, tmp_path, monkeypatch
     assert persist()["step"] == 5
     (checkpoint,) = manifest.scan(tmp_path / "checkpoints")
     assert (left(tmp_path), verify(checkpoint.path).problems) == (["step-000005.attempt-1.0"], [])
+
+
+@pytest.mark.usefixtures("persist", "s3")
+def test_an_object_store_gets_the_checkpoint_too():
+    directory = parse_location("s3://runs/written")
+    fencing.claim(directory, "j", 1, 0)
+    assert persist_newest(directory, "j", "toy", 0)["step"] == 5
+    (checkpoint,) = manifest.scan(directory)
+    assert (checkpoint.state, verify(checkpoint.path).problems) == ("complete", [])
 
 
 def test_nothing_is_written_if_a_checkpoint_is_as_new(persist):
