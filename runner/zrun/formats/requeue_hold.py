@@ -7,6 +7,7 @@ gives it a size, which tells the agent to end its ranks and write.
 
 import os
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -32,17 +33,24 @@ def release(folder: RunFolder, node: str) -> None:
     _path(folder, node).unlink(missing_ok=True)
 
 
-def announce_requeue(folder: RunFolder, node: str) -> bool:
-    """Return whether the requeue must wait for this node. Raises OSError, which does not show that it need not."""
+def is_held(folder: RunFolder, node: str) -> bool:
+    """Whether a requeue must wait for this node. Raises OSError, which does not show that it need not."""
     try:
-        with _path(folder, node).open("r+b") as file:  # NFS refreshes a file's times when it is opened
-            status = os.fstat(file.fileno())
-            is_held = time.time() < status.st_mtime + VALID_S
-            if is_held and not status.st_size:
-                file.truncate(1)  # unlike a write, this needs no space
+        with _path(folder, node).open("rb") as file:  # NFS refreshes a file's times when it is opened
+            return time.time() < os.fstat(file.fileno()).st_mtime + VALID_S
     except FileNotFoundError:
         return False
-    return is_held
+
+
+def announce_requeue(folder: RunFolder, node: str) -> bool:
+    """Like `is_held`, and tell the node's agent that a requeue waits for it."""
+    if not is_held(folder, node):
+        return False
+    path = _path(folder, node)
+    with suppress(FileNotFoundError):  # it has just been released
+        if not path.stat().st_size:  # only once, because this also renews the hold
+            os.truncate(path, 1)  # unlike a write, it needs no space
+    return True
 
 
 def _path(folder: RunFolder, node: str) -> Path:
