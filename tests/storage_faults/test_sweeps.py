@@ -47,6 +47,16 @@ def test_every_point(prepared, tmp_path, name):
     assert_harmless(sweep, sweep.points())
 
 
+@pytest.mark.long
+def test_a_read_error_in_a_pruned_checkpoint_leaves_the_scripts_saves_tracked(prepared, tmp_path):
+    sweep = Sweep(prepared("trainer"), tmp_path, SCENARIOS["trainer"])
+    call = ("eio", "stat64", "run/checkpoints/step-000004/manifest.json")
+    points = [point for point in sweep.points() if point[:3] == call]
+    assert points
+    for point in points:
+        assert "was disabled" not in sweep._run(point).output, point
+
+
 @pytest.fixture
 def failed_restore(prepared, tmp_path):
     """Trainer has saved step 1 and zrun step 6, and the step after zrun's restore has raised."""

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.run_dir import RunFolder
+from zrun.formats.checkpoint.manifest import CONTROL
 from zrun.formats.script_saves import file_types, history, kept_files
 from zrun.formats.script_saves.file_types import Holds, Kind
 from zrun.formats.script_saves.history import SavedFile, SaveId
@@ -149,10 +150,15 @@ class Tracker:
             self._write(path, event.kind or file_types.kind_of_name(path), event.holds)
         elif event.operation is Operation.MAKE_FOLDER:
             self._make_folder(staging.final_name(event.path))
+        elif (event.is_removal or event.target) and self._is_housekeeping(event.target or event.path):
+            pass  # a read error in a checkpoint that zrun prunes must not end the tracking
         elif event.target is not None:
             self._move(event.path, event.target)
         elif event.changes():
             self._remove(event.path)
+
+    def _is_housekeeping(self, path: Path) -> bool:
+        return any(path.is_relative_to(directory / CONTROL) for directory in self.ignored)
 
     def _make_folder(self, path: Path) -> None:
         """A save may be cut off before its first file, and a script may take its empty directory for a checkpoint."""
