@@ -1,11 +1,15 @@
 """Committing a draft that others may be committing too."""
 
+import os
 import shutil
 from pathlib import Path
 
 import pytest
 import torch
 
+from zrun.cli.housekeeping.only_copies import find_only_copies
+from zrun.cli.main import main
+from zrun.core.run_dir import RunFolder
 from zrun.core.storage.local import LocalDisk
 from zrun.formats.checkpoint import drafts, pruning
 from zrun.formats.checkpoint.added_files import find_added
@@ -46,6 +50,26 @@ def test_half_a_file_prevents_the_commit(folder, pattern):
     (path,) = folder.glob(pattern)
     path.write_bytes(path.read_bytes()[:20])
     assert commit(folder) == []
+
+
+@pytest.mark.parametrize("is_finished", [True, False])
+def test_pruning_keeps_a_finished_draft_and_its_frozen_weights(folder, is_finished):
+    store = folder.parent / ".zrun" / "frozen"
+    store.mkdir(parents=True)
+    (receipt,) = folder.glob("rank-1.*.json")
+    receipt.write_text(receipt.read_text().replace('"omitted": {"bytes": 0', '"omitted": {"bytes": 8'))
+    if not is_finished:
+        receipt.unlink()
+    for path in folder.parent.rglob("*"):
+        os.utime(path, (1, 1))
+
+    assert main(["ckpt", "prune", str(folder.parent), "--last", "1"]) == 0
+    assert (folder.exists(), store.exists()) == (is_finished, is_finished)
+
+
+def test_a_finished_draft_is_named_as_an_only_copy(folder, tmp_path):
+    copies = find_only_copies(RunFolder(tmp_path), list(tmp_path.rglob("*")))
+    assert [(copy.path, copy.step) for copy in copies] == [(folder, 7)]
 
 
 def test_half_a_manifest_is_replaced(folder):

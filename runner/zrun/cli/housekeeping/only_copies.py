@@ -9,6 +9,7 @@ from typing import Final, Literal
 from zrun.client.stored import read_state
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
+from zrun.formats.checkpoint import drafts
 from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST, newest_complete, scan
 
 _PRESERVED: Final = "preserved"
@@ -34,14 +35,17 @@ def find_only_copies(folder: RunFolder, deleted: Collection[Path]) -> list[OnlyC
             if step:  # step 0 holds no training
                 names = [saved.path.name for saved in scan(directory, tensors=False) if saved.step == step]
                 found += [_measure("checkpoint", directory / name, step, deleted) for name in names]
+            for draft, layout in drafts.find_finished(directory):
+                found.append(_measure("checkpoint", directory / draft.folder.name, layout.manifest.step, deleted))
     found.append(_measure("preserved", folder.root / _PRESERVED, None, deleted))
     return [one for one in found if one.files]
 
 
 def _checkpoint_directories(folder: RunFolder, deleted: Collection[Path]) -> list[Path]:
     """There are several if `checkpoint.dir` was changed at a resume."""
-    manifests = (path.relative_to(folder.root) for path in deleted if path.name == MANIFEST)
-    in_use = (path for path in manifests if {CONTROL, _PRESERVED}.isdisjoint(path.parts))
+    files = (path for path in deleted if path.name == MANIFEST or drafts.has_draft_name(path.parent))
+    relative = (path.relative_to(folder.root) for path in files)
+    in_use = (path for path in relative if {CONTROL, _PRESERVED}.isdisjoint(path.parts))
     return sorted({folder.root / path.parent.parent for path in in_use})
 
 

@@ -230,12 +230,16 @@ def _remove_unlisted(checkpoint: StoragePath, manifest: Manifest, *, duplicates_
             store.remove(checkpoint / name)
 
 
+def has_draft_name(folder: StoragePath) -> bool:
+    return _FOLDER.fullmatch(folder.name) is not None
+
+
 def is_written_snapshot(manifest: Manifest) -> bool:
     """Whether the checkpoint comes from a draft. The ranks' own saves have no token in their files' names."""
     return any(_PART.fullmatch(file.path) for file in manifest.files)
 
 
-def find_finished(directory: StoragePath, job: str) -> list[tuple[Draft, Layout]]:
+def find_finished(directory: StoragePath, job: str | None = None) -> list[tuple[Draft, Layout]]:
     """Return the drafts that lack only their commit, and would be the job's newest valid checkpoint. Raises OSError."""
     matches = [match for name in get_storage(directory).folders(directory) if (match := _FOLDER.fullmatch(name))]
     if not matches:
@@ -249,7 +253,7 @@ def find_finished(directory: StoragePath, job: str) -> list[tuple[Draft, Layout]
         if step <= saved_step or overtaken_by(int(match[2]), step, claimed) is not None:
             continue
         draft = Draft(directory / match[0])
-        layouts = [layout for layout in draft.layouts() if layout.manifest.job == job]
+        layouts = [layout for layout in draft.layouts() if job in {None, layout.manifest.job}]
         finished += [(draft, layout) for layout in layouts if not draft.missing_ranks(layout)]
     return finished
 

@@ -6,6 +6,7 @@ from typing import Final
 
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint.deletion import Occasion, SavedState, find_reason_to_keep
+from zrun.formats.checkpoint.drafts import find_finished
 from zrun.formats.checkpoint.manifest import CONTROL, scan
 
 FOLDER: Final = "frozen"
@@ -33,9 +34,11 @@ def find_unused(directory: StoragePath) -> Path | None:
     moved_aside = [folder for folder in store.parent.iterdir() if folder.name != "trash"]
     checkpoints = [checkpoint for place in (directory, *moved_aside) for checkpoint in scan(place, tensors=False)]
     manifests = [checkpoint.manifest for checkpoint in checkpoints if checkpoint.manifest is not None]
+    receipts = [receipt for draft, layout in find_finished(directory) for receipt in draft.receipts(layout).values()]
+    is_needed_by_draft = any(receipt.omitted.bytes for receipt in receipts)
     state = SavedState(
         is_readable=all(checkpoint.trouble is None for checkpoint in checkpoints),
-        is_referred_to=any(manifest.omitted is not None for manifest in manifests),
+        is_referred_to=is_needed_by_draft or any(manifest.omitted is not None for manifest in manifests),
     )
     if find_reason_to_keep(state, Occasion.SHARED_PART):
         return None

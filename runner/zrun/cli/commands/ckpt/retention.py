@@ -14,7 +14,7 @@ from zrun.cli.output import console
 from zrun.core.errors import Exit, UsageError
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.core.strings.formatting import current_timestamp
-from zrun.formats.checkpoint import manifest, pins, pruning
+from zrun.formats.checkpoint import drafts, manifest, pins, pruning
 from zrun.formats.checkpoint.added_files import find_added
 from zrun.formats.checkpoint.pruning import Leftover
 from zrun.formats.checkpoint.retention import RetentionDecision, RetentionPolicy
@@ -85,7 +85,9 @@ def prune(
     decided = pruning.plan_pruning(
         directory, manifest.scan(directory, tensors=False), _resolve_policy(where, last, every), damaged_too=damaged
     )
-    left = pruning.leftovers(directory, time.time())
+    # A draft that has all its parts is the job's newest state. Its next attempt commits it.
+    finished = {draft.folder for draft, _ in drafts.find_finished(directory)}
+    left = [leftover for leftover in pruning.leftovers(directory, time.time()) if leftover.path not in finished]
     old = [one for one in left if one.age_s >= age_s and not find_added(one.path)]
     gone = {fate.found.path for fate in decided if not fate.keep} | {one.path for one in old}
     failed: list[str] = []
