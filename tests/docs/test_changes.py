@@ -15,7 +15,7 @@ from zrun.spec import fields
 from zrun.spec.job import JobSpec, Logs, Placement
 from zrun.wire.order import LaunchPlan, Peer
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs/concepts/changes.md").read_text()
+PAGE = (Path(__file__).resolve().parents[2] / "docs/reference/changes.md").read_text()
 NAMED = {word for code in re.findall(r"`([^`\n]+)`", PAGE) for word in re.split("[=,]", code)}
 
 ONLY_OBSERVE = """

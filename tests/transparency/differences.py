@@ -1,4 +1,4 @@
-"""Every way in which a comparison lets a command differ behind zrun. docs/concepts/changes.md must state each.
+"""Every way in which a comparison lets a command differ behind zrun. docs/reference/changes.md must state each.
 
 A fault of zrun gets a fix and not a row. Keep a row's rules as narrow as that page's text.
 """

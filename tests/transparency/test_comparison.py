@@ -9,7 +9,7 @@ from tests.transparency.comparison import Fact, collect, compare
 from tests.transparency.differences import DIFFERENCES, Difference, Form
 from tests.transparency.sides import Side
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/concepts/changes.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/reference/changes.md"
 
 
 def test_the_manual_states_every_row():

@@ -23,7 +23,7 @@ zrun --set disable_hooks=state train.py                           # a layer, and
 zrun --set disable_hooks=gpu train.py                             # all that call into the GPU's driver
 ```
 
-`disable_hooks` also applies to the processes that [look for a launcher](../concepts/changes.md#finding-the-launcher)
+`disable_hooks` also applies to the processes that [look for a launcher](changes.md#finding-the-launcher)
 below a command. If the command is a launcher or a shell script that names one, `all` and `watch` leave those processes
 their hooks, so that zrun can still restart the launches. Any other command runs as a rank, and with `all` or `watch`
 zrun does not take over its launches.

@@ -544,7 +544,7 @@ JOB: Final = Block(
             "observe",
             BOOLEAN,
             "Only report faults. zrun then kills, restarts, seeds and saves nothing, whatever the other fields say "
-            "(docs/reference/observe.md).",
+            "(docs/reference/your-command.md#only-observing).",
         ),
         Field(
             "disable_hooks",
