@@ -1,0 +1,40 @@
+"""Ends a job whose ranks have provably taken different paths, if a retry would train from step 1 again.
+
+Such a retry would repeat all the work, most likely to reach the same disagreement. A retry that may resume is cheap.
+"""
+
+from typing import Final
+
+from zrun.core.resume_point import Obstacle
+from zrun.decisions.job.recovery.resume_point import find_resume_point
+from zrun.decisions.job.state import Incident, Job
+from zrun.decisions.policy import Policy
+from zrun.decisions.root_cause.disagreement import ranks_disagree
+
+_NO_RESUME: Final = frozenset({Obstacle.NO_CHECKPOINT, Obstacle.IGNORED, Obstacle.NOT_ACCEPTED})
+"""With any other obstacle, there may be a snapshot, or a save that the script loads by itself."""
+
+
+def reason_not_to_start_over(job: Job, incident: Incident) -> str:
+    """Return why this incident is not retried, or "" if the rule does not apply or the user has asked for restarts."""
+    if job.policy < Policy.V8 or job.spec is None or job.spec.restart.policy != "auto":
+        return ""
+    if _is_proved_disagreement(incident) and _would_start_over(job):
+        return "not retried: a restart would train from step 1, and the ranks would probably disagree again"
+    return ""
+
+
+def _is_proved_disagreement(incident: Incident) -> bool:
+    stall = incident.suspected
+    if incident.verdict is None or not ranks_disagree(incident.verdict, stall, incident.roll):
+        return False
+    has_mismatch = incident.roll is not None and bool(incident.roll.because)
+    return has_mismatch or (stall is not None and stall.provable)
+
+
+def _would_start_over(job: Job) -> bool:
+    point = find_resume_point(job)
+    if point is None or point.obstacle not in _NO_RESUME:
+        return False
+    # A script that has resumed before may save where zrun cannot see it.
+    return not (point.origin or (job.current is not None and job.current.resumed_step))
