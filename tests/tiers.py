@@ -32,7 +32,7 @@ pytest_plugins = [
     "tests.scheduling",
 ]
 pytest.register_assert_rewrite("tests.stories.checker", "tests.stories.events", "tests.stories.promises")
-pytest.register_assert_rewrite("tests.combinations.checks", "tests.combinations.starts")
+pytest.register_assert_rewrite("tests.combinations.checks", "tests.combinations.starts", "tests.errors.checks")
 
 _skipped = []
 

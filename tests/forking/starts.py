@@ -19,6 +19,7 @@ FOLDER = Path(__file__).resolve().parent
 FORKING = (
     "tests/device/",
     "tests/e2e/",
+    "tests/errors/",
     "tests/examples/",
     "tests/forking/",
     "tests/golden/",
