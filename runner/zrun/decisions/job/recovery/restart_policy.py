@@ -18,6 +18,7 @@ from zrun.decisions.job.membership.node_faults import find_broken_nodes, is_unex
 from zrun.decisions.job.membership.rank_move import propose_move
 from zrun.decisions.job.recovery.appends import reason_not_to_repeat
 from zrun.decisions.job.recovery.batch_quarantine import QuarantineDecision, decide_quarantine, steps_to_synchronize
+from zrun.decisions.job.recovery.different_paths import reason_not_to_start_over
 from zrun.decisions.job.recovery.outages import advise_on_outage, decide_wait, describe_end_of_wait
 from zrun.decisions.job.recovery.restart_rules import Match, first_match
 from zrun.decisions.job.recovery.retry_save import ended_in_retry_save
@@ -337,6 +338,8 @@ def _reason_not_to_retry(job: Job, attempt: AttemptRecord, incident: Incident, v
             return f"not retried: {_exception_name(failure)} before the first step indicates an error in the script"
         if failure is not None and _raised_by_all(job, attempt, incident, failure):
             return "not retried: every rank failed in the same way before the first step"
+    if reason := reason_not_to_start_over(job, incident):
+        return reason
     if made_progress(attempt) or verdict.fault in INFRASTRUCTURE_FAULTS:
         return ""
     # Unexplained hangs all look alike, so a second one proves no bug.
