@@ -15,7 +15,7 @@ from zrun.agent.job.runner import limits_of
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.core.ipc.heartbeat_reader import HeartbeatState
-from zrun.spec.job import JobSpec
+from zrun.spec.job import JobSpec, Watchdog
 from zrun.wire.order import End, Ending, JobOrder, LaunchPlan, Peer
 from zrun.wire.report import Doing, Persisted
 
@@ -371,9 +371,11 @@ def test_ending_an_idle_process_after_its_script_is_a_failure_only_during_a_save
     assert (play.doing, play.kinds()) == (Doing.FAILED if kinds else Doing.FINISHED, kinds)
 
 
-def test_by_default_an_idle_process_is_announced_after_a_minute_and_ended_after_ten() -> None:
+@pytest.mark.parametrize("patience_s", [None, 5.0, 3600.0])
+def test_by_default_an_idle_process_is_announced_after_a_minute_and_ended_after_ten(patience_s: float | None) -> None:
     play = Play()
-    play.machine = NodeMachine("toy", "a", limits_of(JobSpec("toy", ["train.py"]), setup=False))
+    spec = JobSpec("toy", ["train.py"], watchdog=Watchdog(patience_s=patience_s))
+    play.machine = NodeMachine("toy", "a", limits_of(spec, setup=False))
     play.running().say(e.HeartbeatsRead({rank: heartbeat(rank, flags=Flag.FINISHED) for rank in (0, 1)}))
     began = play.now
     play.at(began + 59.0)

@@ -109,7 +109,7 @@ def test_recurring_pauses_widen_the_step_limit() -> None:
 
 def test_the_exit_limit_says_when_a_process_is_killed() -> None:
     assert f"killed after {NCCL_TIMEOUT_S / 60:g} min" in Limits(Watchdog()).of(Phase.EXIT).source
-    assert "killed after watchdog.patience more" in Limits(Watchdog(patience_s=5.0)).of(Phase.EXIT).source
+    assert "killed after 10 min without work" in Limits(Watchdog(patience_s=5.0)).of(Phase.EXIT).source
 
 
 def test_the_table_says_where_each_limit_comes_from() -> None:

@@ -41,7 +41,6 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.shim_start import start_shim
 from zrun.core.storage.path import parse_location
 from zrun.decisions.hang.patience import NCCL_TIMEOUT_S
-from zrun.decisions.hang.timeouts import EXIT_S
 from zrun.formats.checkpoint import pruning
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.final_report import write_final_report
@@ -380,10 +379,10 @@ class JobRunner(Job):
 
 def limits_of(spec: JobSpec, *, setup: bool) -> SpecChanged:
     limits = spec.watchdog
-    exit_s = NCCL_TIMEOUT_S if limits.patience_s is None else EXIT_S + limits.patience_s
+    exit_s = NCCL_TIMEOUT_S if limits.exit_s is None else limits.exit_s
     return SpecChanged(
         setup=setup,
         setup_s=limits.setup_s if limits.enabled and not spec.observe else None,
-        exit_s=math.inf if spec.observe else exit_s if limits.exit_s is None else limits.exit_s,
+        exit_s=math.inf if spec.observe else exit_s,
         standby_bytes=spec.standby.max_memory_bytes if spec.wants_standbys else 0,
     )

@@ -101,8 +101,8 @@ class Limits:
                 name, seconds = ("save", given.save_s) if phase is Phase.SAVE else ("eval", given.eval_s)
                 return self._other(phase, name) if seconds is None else _configured_limit(name, seconds)
             case Phase.EXIT | Phase.DONE:
-                then = "after 10 min without work" if given.patience_s is None else "after watchdog.patience more"
-                return _configured_limit("exit", given.exit_s, EXIT_S, f"then a suspect, which is killed {then}")
+                why = "then a suspect, which is killed after 10 min without work"
+                return _configured_limit("exit", given.exit_s, EXIT_S, why)
             case Phase.OWN:
                 if own in given.phases_s:
                     return Limit(own, given.phases_s[own], "watchdog.phases")
