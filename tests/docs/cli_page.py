@@ -12,18 +12,13 @@ HEAD = """\
 
 <!-- Generated from the commands' help by `python -m tests.docs.cli_page`. -->
 
-To run a training, put `zrun` [in front of your command](your-command.md), or use it [in place of torchrun](torchrun.md).
-Both forms take the options of [`zrun run`](#zrun-run). This page lists every subcommand, as `zrun SUBCOMMAND --help` describes it.
+[`zrun launch`](#zrun-launch) runs a job file. [In front of your command](your-command.md) and [in place of torchrun](torchrun.md), zrun takes the options of [`zrun run`](#zrun-run).
 
-The subcommands share these arguments and options:
+Unless its section shows a usage, a subcommand takes one optional `JOB`. That is a job's id, a unique prefix of an id, or a name, which stands for the newest job of that name. The default is your newest job.
+`DIR` is a checkpoint directory or its URL.
 
-| Argument | Meaning |
-|---|---|
-| `JOB` | A job's id, a unique prefix of an id, or a name, which stands for the newest job of that name. The default is your newest job. |
-| `DIR` | For `zrun ckpt`, a checkpoint directory or its URL |
-| `--json` | Print machine-readable output. |
-| `--coordinator URL` | Address a [cluster](cluster.md), with the token from the [environment](environment.md#commands-and-services). |
-| `--set a.b=c` | Set a field of [job.yaml](job-yaml.md). |
+| Shared option | Meaning | Subcommands |
+|---|---|---|
 """
 
 EXIT_CODES = """\
@@ -49,7 +44,13 @@ EXIT_CODES = """\
 `zrun agent --respawn` exits with 70 when it gives up on an agent that keeps crashing.
 """
 
-SHARED = ("--json", "--coordinator")
+SHARED = {
+    "--json": "Print machine-readable output.",
+    "--coordinator": "Address the [cluster](cluster.md) at this URL, with the token from the "
+    "[environment](environment.md#commands-and-services).",
+    "--set": "Set a field of [job.yaml](job-yaml.md), as `a.b=c`. For `doctor`, it applies to the jobs of `--gpu`.",
+    "--env": "Set a variable, as `K=V`, or copy `K` from this shell. The short form is `-e`.",
+}
 DETAILS = {
     "status": "inspecting.md#status",
     "dashboard": "inspecting.md#dashboard",
@@ -91,38 +92,69 @@ def format_option(option, context):
     return "| " + " | ".join(cell.replace("|", r"\|") for cell in cells) + " |"
 
 
-def format_command(name, command):
-    """Yield the blocks of a command's section, or of the sections of a group's commands."""
-    context = click.Context(command)
-    if isinstance(command, click.Group):
-        for child in command.list_commands(context):
-            yield from format_command(f"{name} {child}", command.get_command(context, child))
+def leaf_commands(name, command):
+    """Yield the full name of each command that can be run, with the command."""
+    if not isinstance(command, click.Group):
+        yield name, command
         return
+    context = click.Context(command)
+    for child in command.list_commands(context):
+        yield from leaf_commands(f"{name} {child}", command.get_command(context, child))
+
+
+def shown_options(command):
+    return [option for option in command.params if isinstance(option, click.Option) and not option.hidden]
+
+
+def format_shared_option(flag, commands):
+    """Name the commands that take the option, or the others if those are few."""
+    takers = []
+    others = []
+    for name, command in commands.items():
+        if any(flag in option.opts for option in shown_options(command)):
+            takers.append(f"`{name}`")
+        else:
+            others.append(f"`{name}`")
+
+    names = ", ".join(takers)
+    if 2 * len(others) < len(takers):
+        names = f"All but {', '.join(others)}"
+    return f"| `{flag}` | {SHARED[flag]} | {names} |"
+
+
+def format_command(name, command):
+    """Yield the blocks of a command's section."""
+    context = click.Context(command)
     yield f"### zrun {name}"
-    yield f"```text\nzrun {name} {' '.join(command.collect_usage_pieces(context))}\n```"
+    arguments = command.collect_usage_pieces(context)[1:]  # the first piece is always [OPTIONS]
+    if arguments != ["[JOB]"]:
+        yield f"`{' '.join(['zrun', name, *arguments])}`"
     yield from map(format_paragraph, inspect.cleandoc(command.help).split("\n\n"))
-    options = [one for one in command.params if isinstance(one, click.Option) and not one.hidden]
-    if own := [format_option(one, context) for one in options if one.opts[0] not in SHARED]:
-        yield "\n".join(["| Option | Meaning |", "|---|---|", *own])
-    notes = []
-    if shared := [f"`{one.opts[0]}`" for one in options if one.opts[0] in SHARED]:
-        notes.append(f"Shared options: {', '.join(shared)}.")
+
+    own_options = [option for option in shown_options(command) if SHARED.keys().isdisjoint(option.opts)]
+    if own_options:
+        rows = [format_option(option, context) for option in own_options]
+        yield "\n".join(["| Option | Meaning |", "|---|---|", *rows])
+
     if aliases := [f"`zrun {alias}`" for alias, meant in ALIASES.items() if meant == name]:
-        notes.append(f"Other names: {', '.join(aliases)}.")
+        yield f"Other names: {', '.join(aliases)}."
     if name in DETAILS:
         links = (f"[{link.partition('#')[0]}]({link})" for link in DETAILS[name].split())
-        notes.append(f"Details: {', '.join(links)}.")
-    if notes:
-        yield " ".join(notes)
+        yield f"Details: {', '.join(links)}."
 
 
 def format_page():
-    blocks = [HEAD.rstrip()]
+    commands = {}
+    sections = []
     for title, entries in GROUPS.items():
-        blocks.append(f"## {title}")
-        for name, entry in entries.items():
-            blocks += format_command(name, entry.load())
-    return "\n\n".join([*blocks, EXIT_CODES])
+        sections.append(f"## {title}")
+        for first_word, entry in entries.items():
+            for name, command in leaf_commands(first_word, entry.load()):
+                commands[name] = command
+                sections += format_command(name, command)
+
+    shared_rows = "\n".join(format_shared_option(flag, commands) for flag in SHARED)
+    return "\n\n".join([HEAD + shared_rows, *sections, EXIT_CODES])
 
 
 if __name__ == "__main__":

@@ -4,7 +4,6 @@ import re
 from pathlib import Path
 from unittest.mock import MagicMock
 
-import click
 from tests.docs import cli_page
 
 from zrun.cli.commands.running import torchrun_form
@@ -72,15 +71,6 @@ def reference(name):
     return (DOCS / "reference" / name).read_text()
 
 
-def leaf_commands(command, name):
-    if isinstance(command, click.Group):
-        context = click.Context(command)
-        for child in command.list_commands(context):
-            yield from leaf_commands(command.get_command(context, child), f"{name} {child}")
-    else:
-        yield name, command
-
-
 def test_links_and_anchors_resolve():
     broken = [
         f"{page}: {target}#{anchor}"
@@ -114,16 +104,25 @@ def test_the_page_of_commands_is_the_generated_one():
     assert reference("cli.md") == cli_page.format_page(), "python -m tests.docs.cli_page > docs/reference/cli.md"
 
 
+def shared_options(name):
+    """Yield the options that the table at the top of the page gives to a subcommand."""
+    head = reference("cli.md").partition("\n## ")[0]
+    for flag, names in re.findall(r"^\| `(--[a-z-]+)` \|.*\| (.*) \|$", head, re.MULTILINE):
+        is_listed = f"`{name.removeprefix('zrun ')}`" in names
+        if is_listed != names.startswith("All but"):
+            yield flag
+
+
 def test_every_command_is_documented_with_its_options():
     sections = dict(re.findall(r"^### (zrun [a-z ]+)\n(.*?)(?=^##)", reference("cli.md"), re.MULTILINE | re.DOTALL))
-    commands = dict(leaf_commands(cli, "zrun"))
+    commands = dict(cli_page.leaf_commands("zrun", cli))
     assert sections.keys() == commands.keys()
     for name, command in commands.items():
         shown = [option for option in command.params if not getattr(option, "hidden", False)]
         actual = {flag for option in shown for flag in option.opts if flag.startswith("--")}
         if name == "zrun run":  # it extends torchrun's parser instead of using click's
             actual = {f"--{option}" for option in {*torchrun_form.PARSER.names} - {*torchrun.PARSER.names, "help"}}
-        assert actual <= set(re.findall(r"--[a-z][a-z-]*", sections[name])), name
+        assert actual <= {*re.findall(r"--[a-z][a-z-]*", sections[name]), *shared_options(name)}, name
 
 
 def test_every_exit_code_is_documented():

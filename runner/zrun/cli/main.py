@@ -45,8 +45,8 @@ class LazyCommands(click.Group):
         return super().resolve_command(ctx, args)
 
     def format_usage(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        formatter.write_usage(ctx.command_path, "[OPTIONS] COMMAND [ARGS]...")
-        formatter.write_usage(ctx.command_path, "SUBCOMMAND [ARGS]...", prefix="   or: ")
+        formatter.write_usage(ctx.command_path, "SUBCOMMAND [ARGS]...")
+        formatter.write_usage(ctx.command_path, "[OPTIONS] COMMAND [ARGS]...", prefix="   or: ")
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         # click's order would put --version and --help above the subcommands.
@@ -101,15 +101,18 @@ def _version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
 )
 @click.pass_context
 def cli(ctx: click.Context) -> None:
-    """Put zrun in front of your training command. It reports crashes and hangs, and restarts and resumes the job.
+    """Run a training. zrun reports crashes and hangs, and restarts and resumes the job.
+
+    \b
+      zrun launch job.yaml
+      zrun launch --observe job.yaml   # only report; a safe first try
+      zrun launch --resume job.yaml    # continue after a stop or a failure
+
+    Or put zrun in front of your command; `zrun run --help` has the options.
 
     \b
       zrun torchrun --nproc-per-node 8 train.py
       zrun bash train.sh
-      zrun --observe bash train.sh   # only report; a safe first try
-      zrun --resume bash train.sh    # continue after a stop or a failure
-
-    `zrun run --help` lists the other options that can go before COMMAND.
     """  # noqa: D301 - click needs the backspace character
     if ctx.invoked_subcommand is None:
         click.echo(ctx.get_help())

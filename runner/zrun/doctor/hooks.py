@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator
 from typing import Any, Final
 
 from zrun.core.hooks.patches import is_disabled
-from zrun.core.hooks.table import FEATURES, SUPPORTED, Feature
+from zrun.core.hooks.table import FEATURES, SUPPORTED, Feature, Layer
 
 _INTRODUCTION: Final = """\
 # Hooks
@@ -12,7 +12,7 @@ _INTRODUCTION: Final = """\
 <!-- Generated from runner/zrun/core/hooks/table.py by `python -m zrun.doctor.hooks`. -->
 
 A *hook* is a place where zrun changes or observes a library inside a rank. A *feature* is a group of hooks with one
-purpose. This page lists the [features](#features), and `zrun doctor --hooks` also lists each feature's hooks.
+purpose. `zrun doctor --hooks` lists the hooks of each [feature](#features), and says when it is installed.
 
 ## Turning hooks off
 
@@ -28,15 +28,8 @@ below a command. If the command is a launcher or a shell script that names one, 
 their hooks, so that zrun can still restart the launches. Any other command runs as a rank, and with `all` or `watch`
 zrun does not take over its launches.
 
-| [Layer](../concepts/layers.md) | Without the layer and those after it |
-|---|---|
-| `watch` | This is the same as `disable_hooks=all`. zrun still detects crashes, restarts the job and keeps its logs. |
-| `restart` | zrun does not protect or resume the script's own checkpoints, and replaces no bad sample. |
-| `state` | zrun keeps no state of its own, and does not name further models that Trainer's checkpoint lacks. |
-| `capture` | `--capture-loop` does nothing. |
-
-A rank's finder in `sys.meta_path`, its audit hook, its watcher thread, and its handlers for signals and forks cannot be
-turned off.
+With `all`, which is the same as the [layer](../concepts/layers.md) `watch`, zrun still detects crashes, restarts the
+job and keeps its logs. [A few things](changes.md#inside-a-rank) cannot be turned off.
 
 ## When a hook is off or fails
 
@@ -121,11 +114,34 @@ def page() -> str:
     """Return the text of docs/reference/hooks.md."""
     lines = [_INTRODUCTION]
     lines += (f"| {library} | {oldest} | {newest} |" for library, (oldest, newest) in SUPPORTED.items())
-    lines += ["", "## Features"]
-    for library, features in _by_library():
-        lines += ["", f"### {library}", "", "| Feature | Layer | Description |", "|---|---|---|"]
-        lines += (f"| `{one.name}` | `{one.layer.value}` | {_describe(one)} |" for one in features)
+    lines += ["", "## Features", "", *_switches()]
+    for layer in Layer:
+        lines += ["", f"### {layer.value}", "", "| Feature | Without it |", "|---|---|"]
+        lines += (_row(feature) for feature in FEATURES.values() if feature.layer is layer)
     return "\n".join(lines)
+
+
+def _switches() -> Iterator[str]:
+    """Say once what the broad switches do, so that no row has to."""
+    features = FEATURES.values()
+    groups = {
+        "`--observe` turns off": [feature.name for feature in features if feature.intervenes],
+        "`disable_hooks=gpu` turns off": [feature.name for feature in features if feature.on_device],
+        "`disable_hooks=all` leaves on": [feature.name for feature in features if feature.essential],
+    }
+    for opening, names in groups.items():
+        yield f"- {opening} {_quote(names)}."
+
+
+def _row(feature: Feature) -> str:
+    title = f"`{feature.name}`"
+    if feature.needs:
+        title += f" (needs {_quote(feature.needs)})"
+    return f"| {title} | {feature.without} |"
+
+
+def _quote(names: Collection[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)
 
 
 def _describe(feature: Feature) -> str:

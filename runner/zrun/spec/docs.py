@@ -13,17 +13,7 @@ _HEAD: Final = """\
 
 <!-- Generated from runner/zrun/spec/fields.py by `python -m zrun.spec.docs`. -->
 
-This page lists the fields of a [job file](job-files.md). `--set` sets the same fields on a command line.
-
-Only `name` and `run` are required:
-
-```yaml
-name: gpt2
-run: train.py --lr 1e-4
-```
-
-`--set restart.max_restarts=3` overrides one field, and arguments after `--` are appended to `run`.
-`zrun check` validates a file, and `zrun schema` prints a schema for editors.
+These are the fields of a [job file](job-files.md). `--set restart.max_restarts=3` sets one on the command line.
 
 The file is YAML 1.2 of up to 1 MiB. zrun rejects duplicate or unknown fields, tabs, explicit tags and merge keys.
 

@@ -45,7 +45,7 @@ def test_light_commands_import_nothing_heavy(make_run: MakeRun, coordinator: Any
 def test_every_command_is_in_the_help_and_has_help(capsys: Captured) -> None:
     assert main(["--help"]) == 0
     shown = capsys.readouterr().out
-    assert "zrun --observe " in shown
+    assert "zrun launch --observe " in shown
     promised = (
         "run launch status ls logs stop save debug resume restart describe events top wait stacks incidents ckpt batches plan "
         "drill check init schema render doctor dashboard coordinator agent token completion rm clean bundle metrics profile"
@@ -538,12 +538,13 @@ def test_zrun_alone_prints_the_help_in_groups_one_line_for_each_command(capsys: 
             assert f"  {name:<11}  {entry.help}\n" in shown
 
 
-def test_the_help_leads_with_the_users_own_command_and_the_everyday_subcommands(capsys: Captured) -> None:
+def test_the_help_leads_with_the_job_file_and_the_everyday_subcommands(capsys: Captured) -> None:
     assert main(["--help"]) == 0
     first_screen = capsys.readouterr().out.splitlines()[:24]
-    assert first_screen[0] == "Usage: zrun [OPTIONS] COMMAND [ARGS]..."
-    assert "    zrun bash train.sh" in first_screen
-    assert {"status", "logs", "incidents", "dashboard", "stop"} <= {line.split()[0] for line in first_screen if line}
+    assert first_screen[0] == "Usage: zrun SUBCOMMAND [ARGS]..."
+    assert first_screen.index("    zrun launch job.yaml") < first_screen.index("    zrun bash train.sh")
+    first_words = {line.split()[0] for line in first_screen if line}
+    assert {"launch", "status", "logs", "incidents", "dashboard", "stop"} <= first_words
 
 
 def test_dashboard_prints_the_address_of_a_live_job(make_run: MakeRun, coordinator: Any, capsys: Captured) -> None:

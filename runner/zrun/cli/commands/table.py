@@ -25,12 +25,20 @@ class CommandEntry:
 
 GROUPS: Final[dict[str, dict[str, CommandEntry]]] = {
     "Everyday subcommands": {
+        "launch": CommandEntry("running.launch", "launch", "Run a job file, or resume its interrupted run."),
         "status": CommandEntry("inspecting.status", "status", "Show a job's state, ranks, attempts and incidents."),
         "logs": CommandEntry("inspecting.logs", "logs", "Show and filter the ranks' output."),
         "incidents": CommandEntry("inspecting.incidents", "incidents", "Show failures, their causes and their cost."),
         "dashboard": CommandEntry("inspecting.dashboard", "dashboard", "Show live and finished jobs in a browser."),
         "stop": CommandEntry("running.control", "stop", "Save a checkpoint and stop a job."),
         "ls": CommandEntry("inspecting.ls", "ls", "List jobs or nodes."),
+    },
+    "Job files": {
+        "init": CommandEntry("job_files.jobfile", "init", "Create a job file, optionally from a command."),
+        "check": CommandEntry("job_files.jobfile", "check", "Check a job file without running it."),
+        "plan": CommandEntry("job_files.plan", "plan", "Estimate memory use and cost before running."),
+        "render": CommandEntry("job_files.render", "render", "Generate a script or manifest for a scheduler."),
+        "schema": CommandEntry("job_files.jobfile", "schema", "Print the job file's JSON schema, with defaults."),
     },
     "Test your setup": {
         "doctor": CommandEntry("admin.doctor", "doctor", "Check this machine or a cluster's nodes for problems."),
@@ -56,14 +64,6 @@ GROUPS: Final[dict[str, dict[str, CommandEntry]]] = {
         "ckpt": CommandEntry("ckpt.main", "ckpt", "List, verify, pin, prune, export and import checkpoints."),
         "rm": CommandEntry("running.remove", "rm", "Delete finished runs."),
         "clean": CommandEntry("running.remove", "clean", "Delete all runs that finished long ago."),
-    },
-    "Job files": {
-        "launch": CommandEntry("running.launch", "launch", "Run a job file, or resume its interrupted run."),
-        "init": CommandEntry("job_files.jobfile", "init", "Create a job file, optionally from a command."),
-        "check": CommandEntry("job_files.jobfile", "check", "Check a job file without running it."),
-        "plan": CommandEntry("job_files.plan", "plan", "Estimate memory use and cost before running."),
-        "render": CommandEntry("job_files.render", "render", "Generate a script or manifest for a scheduler."),
-        "schema": CommandEntry("job_files.jobfile", "schema", "Print the job file's JSON schema, with defaults."),
     },
     "Administer": {
         "coordinator": CommandEntry("admin.serve", "coordinator", "Run a coordinator for many jobs."),

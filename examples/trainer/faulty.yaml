@@ -1,0 +1,3 @@
+name: faulty
+run: faulty.py
+nproc_per_node: 2

@@ -1,0 +1,3 @@
+name: train
+run: train.py outputs/model
+nproc_per_node: 2
