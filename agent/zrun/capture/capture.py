@@ -355,7 +355,7 @@ class Capture:
         return saver
 
     def _record_plan(self) -> None:
-        if self._plan is not None and env.get("LOCAL_RANK", "0") == "0":
+        if self._plan is not None and env.of_rank("LOCAL_RANK", "0") == "0":
             self.tracker.ledger.append(plan.PLANNED, plan=asdict(self._plan))
 
     # Resuming, for the Reentry

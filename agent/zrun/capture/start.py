@@ -79,7 +79,7 @@ class Loops:
     def _agreed_entry(self, tracker: Tracker) -> Entry | None:
         """Nodes may see different ledgers. A refusal on any of them counts."""
         entry = plan.newest_entry(tracker.entries)
-        if self._rank.attempt < 2 or int(env.get("GROUP_WORLD_SIZE") or 1) == 1:
+        if self._rank.attempt < 2 or int(env.of_rank("GROUP_WORLD_SIZE") or 1) == 1:
             return entry
         found: list[Entry] = []
         for event in (REFUSED, plan.PLANNED):

@@ -170,7 +170,7 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
         named = [argument.rpartition("=")[2].removeprefix("@") for argument in arguments]
         watched = Sources(sources.locate(Path(env.get(env.RUN_DIR)), rank.rank), named, marks_new_files=rank.rank == 0)
         _writers[:] = [watched]
-        if env.get("LOCAL_RANK", "0") != "0":
+        if env.of_rank("LOCAL_RANK", "0") != "0":
             return
         edited = watched.edited()
         _edited[:] = edited

@@ -71,7 +71,7 @@ def _preload(node_dir: Path, line: socket.socket, flags: set[str]) -> Preload:
     def delays_other_nodes() -> bool:
         return has_peers and hears_within(line, 0)
 
-    has_peers = env.get("GROUP_WORLD_SIZE", "1") != "1"
+    has_peers = env.of_rank("GROUP_WORLD_SIZE", "1") != "1"
     is_spare = ANY_NODE_RANK in flags
     is_paced = not (is_spare or WANTED in flags)  # a spare does not train
     record = own if own.exists() else min(node_dir.parent.glob(f"node-*/{own.name}"), default=own)

@@ -1,5 +1,6 @@
 """The environment variables that zrun reads or sets. All access to `os.environ` goes through this module."""
 
+import json
 import os
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
@@ -59,6 +60,10 @@ INVITATION: Final = "ZRUN_INVITATION"
 """The file with which a process below the script becomes a rank, if it joins a group (worker/spawned/member.py)."""
 INHERITED: Final = "ZRUN_INHERITED"
 """For the agent: JSON of what a script had set before it was started again as a job. Its ranks get these variables."""
+TASK: Final = "ZRUN_TASK"
+"""Set in a rank whose script srun would have started itself, and which so gets Slurm's warning signals."""
+PLACE: Final = "ZRUN_PLACE"
+"""JSON of torchrun's variables, in a rank whose script must not see them. See `of_rank`."""
 NODE_COMMAND: Final = "ZRUN_NODE_COMMAND"
 """For the agent: the directory in which this node's own command is described (agent/node_command.py)."""
 NODE_RANKS: Final = "ZRUN_NODE_RANKS"
@@ -194,6 +199,13 @@ def viewed_as(variables: Mapping[str, str]) -> Iterator[None]:
 def get(name: str, default: str = "") -> str:
     """The value of a variable of this process, or `default`."""
     return (_VIEWED.get() or os.environ).get(name, default)
+
+
+def of_rank(name: str, default: str = "") -> str:
+    """The value that zrun has given one of torchrun's variables. An srun task has none of them, or its own."""
+    if place := get(PLACE):
+        return str(json.loads(place).get(name, default))
+    return get(name, default)
 
 
 def put(name: str, value: str) -> None:

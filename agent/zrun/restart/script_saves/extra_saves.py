@@ -255,7 +255,7 @@ def extra_saves_of(rank: RankContext) -> ExtraSaves:
 
 
 def leads_node() -> bool:
-    return env.get("LOCAL_RANK") in {"", "0"}
+    return env.of_rank("LOCAL_RANK") in {"", "0"}
 
 
 def is_remote(path: str | Path) -> bool:

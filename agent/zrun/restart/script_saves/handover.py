@@ -85,7 +85,7 @@ class Handover:
 
         For the current attempt, pass the `entries` that the ledger has now.
         """
-        if int(env.get("GROUP_WORLD_SIZE") or 1) == 1:
+        if int(env.of_rank("GROUP_WORLD_SIZE") or 1) == 1:
             return True
         folder = next(parent for parent in (path or self._preserved).parents if parent.exists())
         beside_run = folder.stat().st_dev == self._ledger.node_dir.stat().st_dev

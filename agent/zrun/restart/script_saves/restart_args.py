@@ -26,7 +26,7 @@ def extra_arguments(rank: RankContext) -> list[str]:
     if (tracker := hooks.current()) is not None and tracker.handover.is_withheld:
         return []
     arguments = _on_this_node(rank)
-    if int(env.get("GROUP_WORLD_SIZE") or 1) > 1:
+    if int(env.of_rank("GROUP_WORLD_SIZE") or 1) > 1:
         arguments = of_any_rank(rank, arguments, "restart-args")
     if rank.rank == 0 and arguments:
         rank.say(f"restarting with {shlex.join(arguments)}")
@@ -60,7 +60,7 @@ def of_any_rank(rank: RankContext, arguments: list[str], topic: str) -> list[str
     """
     from torch._C._distributed_c10d import TCPStore
 
-    store = TCPStore(env.get("MASTER_ADDR"), int(env.get("MASTER_PORT")), is_master=False, timeout=_WAIT)
+    store = TCPStore(env.of_rank("MASTER_ADDR"), int(env.of_rank("MASTER_PORT")), is_master=False, timeout=_WAIT)
     key = f"zrun/{topic}/words"
     if arguments and rank.rank == 0:
         store.set(key, json.dumps(arguments))

@@ -40,8 +40,8 @@ store: Final = Store()
 
 
 def apply(rank: RankContext) -> None:
-    """Call before the script starts. A rank that rank 0 has added keeps what that has given it."""
-    if env.get(env.ADDED_RANK):
+    """Call before the script starts. A rank that rank 0 or srun has started keeps what that has given it."""
+    if env.get(env.ADDED_RANK) or env.get(env.PLACE):
         return
     restarts = max(0, rank.attempt - 1)
     env.put("TORCHELASTIC_RESTART_COUNT", str(restarts))

@@ -33,7 +33,7 @@ class LauncherPerRankError(ZrunError):
 
 def is_further_rank() -> bool:
     """Call in a rank. Return whether another one on its node runs the same script, by zrun's doing."""
-    return env.get("LOCAL_RANK", "0") != "0" and not env.get(env.ADDED_RANK)
+    return env.of_rank("LOCAL_RANK", "0") != "0" and not env.get(env.ADDED_RANK)
 
 
 def leads_group(rank: object, world_size: object) -> bool:

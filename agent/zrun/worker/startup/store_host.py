@@ -76,7 +76,8 @@ def _load_native_module() -> None:
 def _serve(listener: int, serving: Callable[[], object] = lambda: None) -> None:
     from torch._C._distributed_c10d import TCPStore
 
-    address, port = env.get("MASTER_ADDR") or "127.0.0.1", int(env.get("MASTER_PORT") or 0)
+    address = env.of_rank("MASTER_ADDR") or "127.0.0.1"
+    port = int(env.of_rank("MASTER_PORT") or 0)
     create = partial(TCPStore, address, port, is_master=True, wait_for_workers=False, master_listen_fd=listener)
     try:
         _store = create()
