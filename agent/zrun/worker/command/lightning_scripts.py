@@ -58,12 +58,7 @@ def _is_plain_stage(host: int) -> bool:
     callers = list(procfs.ancestors(os.getpid()))
     if host not in callers or os.getpgrp() != os.getpgid(host):
         return False
-    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN and not _ignores_interrupts(host):
+    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN and not procfs.has_signal(host, "SigIgn", signal.SIGINT):
         return False
     maps = (procfs.read_or_empty(procfs.PROC / str(pid) / "maps") for pid in callers[: callers.index(host) + 1])
     return not any("libtorch_python" in text for text in maps)
-
-
-def _ignores_interrupts(pid: int) -> bool:
-    masks = [line.split()[1] for line in procfs.read_proc(pid, "status").splitlines() if line.startswith(b"SigIgn")]
-    return any(int(mask, 16) >> (signal.SIGINT - 1) & 1 for mask in masks)

@@ -129,6 +129,12 @@ def environ(pid: int) -> dict[bytes, bytes]:
     return {name: value for name, _, value in pairs}
 
 
+def has_signal(pid: int, mask: str, number: int) -> bool:
+    """Whether a signal is in one of a process's masks: SigIgn if it is ignored, or SigCgt if it has a handler."""
+    lines = [line for line in read_proc(pid, "status").splitlines() if line.startswith(mask.encode())]
+    return any(int(line.split()[1], 16) >> (number - 1) & 1 for line in lines)
+
+
 def children(pid: int) -> list[int]:
     """Return the direct children of all of the process's threads."""
     if not LISTS_CHILDREN:
