@@ -108,7 +108,7 @@ class ShardedJob:
         for number, attempt in enumerate(self.job.verdict["attempts"][1:], 2):
             step = attempt["resumed_step"]
             messages = [line["msg"] for line in self.job.log_lines(number, 0)]
-            assert step <= 2 or f"zrun: a seek has passed over {2 * step - 3} batches of the data" in messages, number
+            assert step <= 2 or f"zrun: a seek has skipped {2 * step - 3} batches of the data" in messages, number
 
     def _check_batch_ids(self):
         """Each rank has a batch of its own in each step, and the same one in every attempt."""

@@ -30,7 +30,7 @@ WITHIN_S = 240
 
 PART = re.compile(r"^```(?:console|text)\n(?P<block>.*?)^```|^<!-- (?P<event>.*?) -->", re.MULTILINE | re.DOTALL)
 PROMPT = re.compile(r"(?P<machine>\w*)\$ (?P<command>.*)")
-KEEPS_TERMINAL = re.compile(r"zrun (--(?!steps)\S+ (\S+=\S+ )?)*(torchrun|bash|launch) |tail -F ")
+KEEPS_TERMINAL = re.compile(r"zrun (--(?!steps)\S+ (\S+=\S+ )?)*(torchrun|bash|launch|resume) |tail -F ")
 PID = re.compile(r"(?<=kill -(?:KILL|STOP) )\d+")
 
 

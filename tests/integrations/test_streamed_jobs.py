@@ -37,7 +37,7 @@ def test_each_restart_continues_at_the_right_sample(make_job, loop, source):
     assert traces(job.folder) == {key: ids for key, ids in reference.items() if key[0].split(".")[1] in cases}
 
     restarts = range(2, job.verdict["attempt"] + 1)
-    seeks = [any("a seek has passed over" in line["msg"] for line in job.log_lines(number, 0)) for number in restarts]
+    seeks = [any("a seek has skipped" in line["msg"] for line in job.log_lines(number, 0)) for number in restarts]
     assert seeks == [case in SEEKING for case in cases for _ in range(1 + ("workers" in case))], job.story()
     assert [risk for risk in job.verdict["resume_risks"] if "Lightning's checkpoint lacks" not in risk["what"]] == []
 

@@ -15,7 +15,7 @@ def said(risks, monkeypatch):
     """What zrun says. Marks count as free, so that no test depends on the time."""
     monkeypatch.setattr(track, "_TIME_SHARE", float("inf"))
     messages = SimpleNamespace(risks=risks, warnings=[], log=[], console=[])
-    messages.seeks = lambda: sum("a seek has passed over" in line for line in messages.log)
+    messages.seeks = lambda: sum("a seek has skipped" in line for line in messages.log)
     monkeypatch.setattr(current_rank(), "warn", messages.warnings.append)
     monkeypatch.setattr(current_rank(), "say_in_log", messages.log.append)
     monkeypatch.setattr(current_rank(), "say", messages.console.append)

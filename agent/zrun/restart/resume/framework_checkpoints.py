@@ -419,7 +419,7 @@ class FrameworkCheckpoints:
         if chosen.path in failed:
             other = self._select_for_resume(state, without={*failed, *misfits})
             if other.path is not None:
-                self._rank.warn(f"passing over {chosen.path}, because loading it has raised {failed[chosen.path]}")
+                self._rank.warn(f"ignoring {chosen.path}, because loading it has raised {failed[chosen.path]}")
                 chosen = other
         if state is not None and chosen.path == state.path:
             return None, chosen.reason

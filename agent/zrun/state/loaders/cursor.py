@@ -191,7 +191,7 @@ class Cursor:
                 ". Include any shuffle buffer and random state in state_dict(), or set checkpoint.strict.",
             )
         elif is_kept and rank.rank == 0:
-            rank.say_in_log(f"a seek has passed over {unread:,} batches of the data")
+            rank.say_in_log(f"a seek has skipped {unread:,} batches of the data")
         elif reason and rank.rank == 0:
             rank.say_in_log(f"reading the data again from the start of the epoch: {reason}")
 
