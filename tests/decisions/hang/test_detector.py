@@ -273,6 +273,22 @@ SITUATIONS = [
         "in all_reduce #17",
         provable=True,
     ),
+    Situation(
+        "stopped inside the collective",
+        [inside(0, 0.4), stopped(1, 0.6, F.IN_COLLECTIVE, coll_seq=17), stopped(2, 0.6, F.IN_COLLECTIVE)],
+        [1, 2],
+        "stopped",
+        "2 of 3 ranks in all_reduce #17",
+        provable=True,
+    ),
+    Situation(
+        "a node's only rank is stopped beside a frozen node",
+        [inside(0, 2.6), stopped(1, 2.7), stopped(2, 2.7), stopped(3, 2.7)],
+        [1, 2, 3],
+        "stopped",
+        provable=True,
+        nodes="abbc",
+    ),
     Situation("stopped, seen only by its neighbour", [inside(0, 0.4), stopped(1, 0.6)], [1], "stopped", provable=True),
     Situation("stopped for a moment", [inside(0, 0.4), stopped(1, 0.4, SECOND)], None),
     Situation(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from zrun.core.ipc.heartbeat import Phase
+from zrun.core.ipc.heartbeat import AFTER_TRAINING, Phase
 from zrun.decisions.hang.patience import NCCL_TIMEOUT_S
 from zrun.decisions.hang.timeouts import CEILING_S, UNSEEN_S, LearnedTimings, Limits
 from zrun.spec.job import Watchdog
@@ -126,3 +126,9 @@ def test_the_table_says_where_each_limit_comes_from() -> None:
     ]
     assert all(limit.source and limit.seconds > 0 for limit in table)
     assert [limit.name for limit in Limits(Watchdog()).table()][-1] == "own phases"
+
+
+def test_the_moment_before_the_last_save_does_not_limit_the_work_after_it() -> None:
+    limits = Limits(Watchdog())
+    limits.record_phase(Phase.OWN, 1.0, AFTER_TRAINING)
+    assert limits.of(Phase.OWN, own=AFTER_TRAINING).seconds == 1800

@@ -11,13 +11,13 @@ import torch
 from tests.worker.hooked import install
 from torch import nn
 
-from zrun.core.ipc.heartbeat import Phase, create_heartbeat, heartbeat_path
+from zrun.core.ipc.heartbeat import AFTER_TRAINING, Phase, create_heartbeat, heartbeat_path
 from zrun.core.ipc.heartbeat_reader import HeartbeatReader
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.framework import framework_steps_of
-from zrun.watch.steps.training import AFTER_TRAINING, training_of
+from zrun.watch.steps.training import training_of
 
 __all__ = ["install"]
 

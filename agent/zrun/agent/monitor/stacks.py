@@ -58,6 +58,8 @@ class TakenStacks:
 
     own: dict[int, str] = field(default_factory=dict)
     workers: dict[int, list[str]] = field(default_factory=dict)
+    in_meeting: set[int] = field(default_factory=set)
+    """The ranks that waited in one of zrun's own exchanges."""
 
 
 async def collect(targets: Sequence[DumpTarget], into: Path, node: str, now: float, redactor: Redactor) -> TakenStacks:
@@ -105,6 +107,7 @@ def library_calls(taken: TakenStacks, users: UserCode, *, in_torch: bool = False
     """Map ranks to the library function that they are in, where there is one. See `UserCode.library_call`."""
     dumps = {rank: text for rank, text in taken.own.items() if not text.startswith("Traceback")}  # in the other order
     found = {rank: users.library_call(functions_in(text), in_torch=in_torch) for rank, text in dumps.items()}
+    found.update(dict.fromkeys(taken.in_meeting, "zrun's wait for all ranks"))
     return {rank: call for rank, call in found.items() if call is not None}
 
 
@@ -124,6 +127,8 @@ def fatal_stack(dump: Path) -> str:
 async def _store_stacks(taken: TakenStacks, target: DumpTarget, rank_pids: list[int]) -> None:
     worker = target.worker
     own = taken.own[worker.rank] = await stack_of(target)
+    if Flag.MEETING in worker.flags:
+        taken.in_meeting.add(worker.rank)
     if Flag.IN_LOADER in worker.flags or "_try_get_data" in own:  # a prefetching thread does not raise the flag
         taken.workers[worker.rank] = await loader_stacks.stacks_of_workers(worker.pid, _spied_stack, rank_pids)
 

@@ -297,6 +297,8 @@ def _maybe_log_save_evaluate(original: _Original, trainer: Any, /, *args: Any, *
     result = original(trainer, *args, **kwargs)
     if loop is not None:
         loop.logged()
+    if trainer.control.should_training_stop:
+        _report(FrameworkSteps.on_loop_left)
     return result
 
 

@@ -33,6 +33,7 @@ from zrun.state.attributes.attribute_state import LoadedAttributes
 from zrun.state.resume.managed_state import ManagedTraining, TrainingParts
 from zrun.state.tensors import allowance
 from zrun.watch.rank.context import RankContext, current_rank
+from zrun.watch.steps.framework import framework_steps_of
 
 _installed: list[Patches] = []
 _running: list["ManagedLoop"] = []
@@ -311,6 +312,7 @@ class ManagedLoop:
         """Take the last snapshot before `on_train_end`, which may replace the weights."""
         if self._started:
             with self.managed.guard:
+                framework_steps_of(current_rank()).on_loop_left()
                 # A script's signal handler may have set should_stop, and a resume must then go on.
                 if not (self.managed.interrupted() and self.trainer.should_stop):
                     self.managed.finish(self.trainer.global_step, self._position(finished=True))

@@ -113,13 +113,16 @@ class Recorder:
         device = _accelerator_of(tensors[0]) or _accelerator_of(tensors[1:])  # gather has outputs only on its root
         if device is not None and group._get_backend_name() == "gloo":  # noqa: SLF001 - gloo always runs on the host
             device = None
+        on_device = device is not None
         paired = OPS[op] in POINT_TO_POINT
         if not paired:
             self.markers.enqueue(code, op, size, device)
         with self._lock:
             self._leave(at_boundary=True)
-            sequence = heartbeat.enter_collective(op, code, size, blocking=blocking and device is None)
-            inside = _PendingCollective(sequence, op, code, on_device=device is not None)
+            sequence = heartbeat.enter_collective(
+                op, code, size, blocking=blocking and not on_device, on_device=on_device
+            )
+            inside = _PendingCollective(sequence, op, code, on_device=on_device)
             self._inside.setdefault((code, paired), deque()).append(inside)
         return inside
 

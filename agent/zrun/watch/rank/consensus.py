@@ -45,11 +45,12 @@ class Consensus:
         self._background = background
         self._parent, self._children = neighbours(rank, world_size) if world_size > 1 else (None, [])
         self._count = 0
+        self._channel_number = 0
         if channel is None and world_size > 1:
             if not dist.is_initialized():
                 raise CheckpointError(f"{world_size} ranks cannot checkpoint before torch.distributed is initialized")
             with meeting():
-                channel = open_channel(rank, world_size, lasting=lasting)
+                channel, self._channel_number = open_channel(rank, world_size, lasting=lasting)
         self._channel = channel
 
     def on_any_rank(self, own: object) -> bool:
@@ -134,7 +135,7 @@ class Consensus:
             return message[len(label) :]
 
         sys.audit("zrun.meeting")
-        with nullcontext() if self._background else meeting():
+        with nullcontext() if self._background else meeting(self._channel_number):
             message = combine([own, *(receive(tree.start) for tree in self._children)]) if self._children else own
             if self._parent is not None:
                 channel.send(self._parent, label + message)

@@ -324,17 +324,22 @@ def armed_rank() -> RankContext | None:
 
 
 @contextlib.contextmanager
-def _in_meeting() -> Iterator[None]:
-    """Show the watchdog that this rank waits for the others. Arriving and leaving count as progress."""
+def _in_meeting(channel: int) -> Iterator[None]:
+    """Show the watchdog that this rank waits for the others."""
     rank = current_rank()
     rank.poll(at_boundary=True)
-    rank.progressed()
-    rank.raise_flag(Flag.MEETING)
+    heartbeat = rank.heartbeat
+    if heartbeat is None:
+        yield
+        return
+
+    heartbeat.enter_meeting(channel)
+    counts = False
     try:
         yield
+        counts = channel != 0  # not after an error, since some ranks may never have come
     finally:
-        rank.progressed()
-        rank.lower_flag(Flag.MEETING)
+        heartbeat.leave_meeting(counts=counts)
 
 
 meetings.observers.append(_in_meeting)

@@ -68,8 +68,8 @@ def leak_group(group: Any) -> None:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
 
 
-def open_channel(rank: int, world_size: int, *, lasting: bool = False) -> Channel:
-    """A new channel. All ranks must open theirs in the same order.
+def open_channel(rank: int, world_size: int, *, lasting: bool = False) -> tuple[Channel, int]:
+    """A new channel, and a number that tells it from the others. All ranks must open theirs in the same order.
 
     The first one connects the tree, and raises RuntimeError on every rank if any of them cannot reach a neighbour.
     `lasting` channels have a tree of their own, which `disconnect` leaves open.
@@ -78,7 +78,8 @@ def open_channel(rank: int, world_size: int, *, lasting: bool = False) -> Channe
     if not trees or trees[-1][0] is not dist.group.WORLD:
         trees.append((dist.group.WORLD, Tree(rank)))
         trees[-1][1].connect(world_size, f"zrun-{'lasting' if lasting else 'tree'}-{len(trees)}")
-    return trees[-1][1].channel()
+    channel = trees[-1][1].channel()
+    return channel, 2 * channel.tag + lasting  # both trees have the same tags
 
 
 def disconnect() -> None:
@@ -145,7 +146,7 @@ class Tree:
         for peer in peers:
             self.transfer(peer, _GREETING_TAG, bytearray(1), send=peer != parent)
 
-    def channel(self) -> Channel:
+    def channel(self) -> "_TaggedChannel":
         self._tag += 1
         return _TaggedChannel(self, self._tag)
 
@@ -179,20 +180,21 @@ class Tree:
 
 class _TaggedChannel:
     def __init__(self, tree: Tree, tag: int) -> None:
-        self._tree, self._tag = tree, tag
+        self._tree = tree
+        self.tag = tag
 
     def send(self, peer: int, message: bytes) -> None:
         data = bytearray(_LENGTH.pack(len(message))) + message
-        self._tree.transfer(peer, self._tag, data[:_FRAME].ljust(_FRAME), send=True)
+        self._tree.transfer(peer, self.tag, data[:_FRAME].ljust(_FRAME), send=True)
         if len(data) > _FRAME:
-            self._tree.transfer(peer, self._tag, data[_FRAME:], send=True)
+            self._tree.transfer(peer, self.tag, data[_FRAME:], send=True)
 
     def receive(self, peer: int) -> bytes:
         data = bytearray(_FRAME)
-        self._tree.transfer(peer, self._tag, data, send=False)
+        self._tree.transfer(peer, self.tag, data, send=False)
         end = _LENGTH.size + _LENGTH.unpack_from(data)[0]
         if rest := bytearray(max(0, end - _FRAME)):
-            self._tree.transfer(peer, self._tag, rest, send=False)
+            self._tree.transfer(peer, self.tag, rest, send=False)
         return bytes(data[_LENGTH.size : end] + rest)
 
 

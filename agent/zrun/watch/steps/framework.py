@@ -78,6 +78,11 @@ class FrameworkSteps:
         if not self._training.uses_session:
             self._training.end_step(last=last)
 
+    def on_loop_left(self) -> None:
+        """Record that the framework takes no further step. It may still gather metrics before `on_train_end`."""
+        if self._is_source:
+            self._training.leave_loop()
+
     def on_train_end(self) -> None:
         """Record that the framework has left its loop."""
         if self._is_source:

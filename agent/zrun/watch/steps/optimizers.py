@@ -17,10 +17,10 @@ from typing import Any, Final
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import AFTER_STEP, BEFORE_STEP
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.ipc.heartbeat import Phase
+from zrun.core.ipc.heartbeat import AFTER_TRAINING, Phase
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
-from zrun.watch.steps.training import AFTER_TRAINING, StepSource, training_of
+from zrun.watch.steps.training import StepSource, training_of
 
 _NOT_TRAINING: Final = {Phase.EVAL, Phase.SAVE}
 """Phases whose batches are not training batches."""

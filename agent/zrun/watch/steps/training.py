@@ -36,7 +36,7 @@ from typing import Any, Final
 
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.field_effects import Script
-from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
+from zrun.core.ipc.heartbeat import AFTER_TRAINING, Flag, Phase, StopKind
 from zrun.watch.rank import sigterm
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.script_kinds import script_kinds_of
@@ -44,8 +44,6 @@ from zrun.watch.steps.protection import ProtectionReporter
 from zrun.watch.steps.saver import Saver, SaveStatus
 from zrun.watch.steps.stops import StopHandler
 
-AFTER_TRAINING: Final = "after training"
-"""The phase after a framework has left its loop or all optimizers were freed. It may last long."""
 _OUTSIDE_STEPS: Final = frozenset({Phase.BOOT, Phase.SETUP, Phase.FIRST_STEP, Phase.OWN})
 """Phases that a completed step ends. One that is completed within an evaluation or a save is part of it."""
 _POLL_S: Final = 0.5
@@ -312,10 +310,14 @@ class Training:
 
     # After the last step
 
+    def leave_loop(self) -> None:
+        """Show that this rank takes no further step. Call it before any wait for the others, which may train on."""
+        self.rank.enter_phase(Phase.OWN, AFTER_TRAINING)
+
     def end(self) -> None:
         """Leave a framework's loop. The optimizer hooks count any later steps."""
         self.source = StepSource.OPTIMIZERS
-        self.rank.enter_phase(Phase.OWN, AFTER_TRAINING)
+        self.leave_loop()
 
 
 def training_of(rank: RankContext) -> Training:

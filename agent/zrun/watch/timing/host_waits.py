@@ -68,7 +68,7 @@ class HostWaits:
         return result
 
     @contextmanager
-    def _waiting(self) -> Iterator[None]:
+    def _waiting(self, _channel: int) -> Iterator[None]:
         """One of zrun's own exchanges takes as long as the last rank needs to arrive."""
         mark = self._time.mark()
         yield

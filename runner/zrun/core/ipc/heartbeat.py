@@ -62,6 +62,9 @@ It is -1 while that is unknown, and 0 if the rank's collectives run on the host.
 """
 STATE_BYTES: Final = 232
 """How much of the job's state a save of the script may copy to this node."""
+MEETINGS_COMPLETED: Final = 240
+MEETING_CHANNEL: Final = 248
+"""For these two, see MeetingPosition (meetings.py)."""
 
 COLL_SEQ: Final = 256
 """Collectives entered so far."""
@@ -74,6 +77,8 @@ COLL_GROUP: Final = 296
 COLL_OP: Final = 300
 COLL_GROUP_SEQ: Final = 304
 """The newest collective's sequence number in its group, which is comparable across the group's ranks."""
+COLL_IN_BACKGROUND: Final = 312
+"""See MeetingPosition (meetings.py)."""
 
 METRICS_LOCK: Final = 320
 METRICS_LEN: Final = 324
@@ -157,6 +162,10 @@ class Phase(IntEnum):
     @property
     def label(self) -> str:
         return self.name.lower()
+
+
+AFTER_TRAINING: Final = "after training"
+"""The custom phase of a rank that has left its training loop, or has freed all optimizers. It may last long."""
 
 
 class Flag(IntFlag):

@@ -12,6 +12,7 @@ from typing import Any
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.ipc import heartbeat as d
 from zrun.core.ipc.device_status import PACKED_SIZE, DeviceStatus
+from zrun.core.ipc.meetings import MeetingPosition
 from zrun.core.ipc.time_account import LOADER, RECORD, Account, LoaderInfo, unpack_accounts
 from zrun.core.lenient_json import parse_object
 
@@ -59,6 +60,7 @@ class HeartbeatState:
     """Added by the agent: when the process last showed work after its script had ended."""
     left_newest: bool = False
     """The rank has left its newest collective, though an older one of another group may still be pending."""
+    meetings: MeetingPosition | None = None
 
     @property
     def device_stalled(self) -> bool:
@@ -153,6 +155,9 @@ class HeartbeatReader:
             left_newest=self._f64(newest_slot + 24) > 0.0,
             account=unpack_accounts(self._steady(d.TIME_ACCOUNT, RECORD.size)).get(rank),
             loader=self._loader(),
+            meetings=MeetingPosition(
+                self._u64(d.MEETINGS_COMPLETED), self._u32(d.MEETING_CHANNEL), bool(m[d.COLL_IN_BACKGROUND])
+            ),
         )
 
     def _steady(self, at: int, size: int) -> bytes:

@@ -7,6 +7,7 @@ import functools
 import json
 import mmap
 import os
+import threading
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -63,6 +64,8 @@ class HeartbeatWriter:
         self.phase = self._read_phase()
         """The current phase, and its own name or ""."""
         self._progress = 0
+        self._meetings = 0
+        self._meeting_thread = threading.get_ident()
         self._coll_seq = 0
         self._group_seqs: dict[int, int] = {}
         self._unfinished: dict[int, bytes] = {}
@@ -218,7 +221,23 @@ class HeartbeatWriter:
         epoch, ordinal, digest = d.BATCH.unpack_from(self._map, d.BATCH_AT)
         return str(BatchId(epoch, ordinal, digest)) if ordinal else None
 
-    def enter_collective(self, op: int, group: int, size: int, *, blocking: bool = False) -> int:
+    def enter_meeting(self, channel: int) -> None:
+        """Record arrival at one of zrun's own exchanges. Arriving and leaving count as progress."""
+        self._meeting_thread = threading.get_ident()
+        self.progressed()
+        d.U32.pack_into(self._map, d.MEETING_CHANNEL, channel)
+        self.raise_flag(d.Flag.MEETING)
+
+    def leave_meeting(self, *, counts: bool) -> None:
+        self.progressed()
+        self._meetings += counts
+        d.U32.pack_into(self._map, d.MEETING_CHANNEL, 0)
+        d.U64.pack_into(self._map, d.MEETINGS_COMPLETED, self._meetings)
+        self.lower_flag(d.Flag.MEETING)
+
+    def enter_collective(
+        self, op: int, group: int, size: int, *, blocking: bool = False, on_device: bool = False
+    ) -> int:
         """Record arrival at a collective; returns its sequence number in this rank, counted from 1."""
         self._coll_seq = sequence = self._coll_seq + 1
         now = time.monotonic()
@@ -232,6 +251,8 @@ class HeartbeatWriter:
         d.U64.pack_into(self._map, d.COLL_BYTES, size)
         d.U32.pack_into(self._map, d.COLL_GROUP, group)
         d.U8.pack_into(self._map, d.COLL_OP, op)
+        # On a device, autograd's threads start collectives for the training thread.
+        self._map[d.COLL_IN_BACKGROUND] = not on_device and threading.get_ident() != self._meeting_thread
         d.F64.pack_into(self._map, d.COLL_ENTERED_AT, now)
         d.U64.pack_into(self._map, d.COLL_SEQ, sequence)
         return sequence

@@ -1,6 +1,7 @@
 """Detects hangs from the latest heartbeat of every rank and identifies the ranks that block the job."""
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -10,18 +11,19 @@ from msgspec import structs
 from zrun.core.ipc.debugger import DEBUGGER_PHASE
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.heartbeat import Phase
+from zrun.core.ipc.meetings import MeetingPosition
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.core.strings.formatting import format_ranks, format_ranks_with
 from zrun.decisions.events import Suspected, Suspended
 from zrun.decisions.hang.collective_rate import IDLE_CPU, CollectiveRate
 from zrun.decisions.hang.collective_timeout import collective_limit, wait_limit
 from zrun.decisions.hang.device_stall import diagnose_device_stall, resolve_waits
+from zrun.decisions.hang.meetings import consider_meetings
 from zrun.decisions.hang.roll_call import (
     Diagnosis,
     ObservedRank,
     collective_of,
     diagnose_stall,
-    excuse_meetings,
     format_details,
     summarize_stall,
 )
@@ -151,6 +153,8 @@ class HangDetector:
         """The pipeline stages of each rank. Set by the caller."""
         self.waiting: Mapping[int, Wait] = {}
         """How each stalled rank waits on purpose, if it does. Set by the caller."""
+        self.meetings: Mapping[int, MeetingPosition] = {}
+        """Each stalled rank's position in zrun's own exchanges. Set by the caller."""
         self.session = False
         """Whether the script uses Session. Set by the caller."""
         self.is_idle = False
@@ -367,13 +371,15 @@ class HangDetector:
         if not stopped:
             return None
         rest = [s for s in seen if s not in stopped]
-        frozen = {s.node for s in stopped} - running_nodes
+        stopped_by_node = Counter(s.node for s in stopped)
         # A node's only rank says nothing about its node.
-        whole = frozen == {s.node for s in stopped} and len(stopped) > len(frozen) and len({s.node for s in seen}) > 1
+        frozen = {node for node, count in stopped_by_node.items() if count > 1} - running_nodes
+        whole = frozen == set(stopped_by_node) and len({s.node for s in seen}) > 1
         diagnosis = Diagnosis("node-frozen" if whole else "stopped", stopped, rest)
         waiting = [s for s in rest if s.inside]
         place = collective_of(diagnosis) if waiting else None
-        others = f"; {len(waiting)} of {len(seen)} ranks in {place}" if place else ""
+        arrived = waiting + _in_same_collective(stopped, waiting)
+        others = f"; {len(arrived)} of {len(seen)} ranks in {place}" if place else ""
         who = (
             f"node {', '.join(sorted(frozen))} is frozen: all its ranks ({format_ranks(s.rank for s in stopped)})"
             if whole
@@ -425,7 +431,7 @@ class HangDetector:
         overdue = [s for s in seen if s.blocked and s.quiet_s >= self.collective.seconds]
         if not overdue:
             return None
-        diagnosis = _diagnose(seen)
+        diagnosis = _diagnose(seen, self.meetings)
         waiting = {s.rank for s in diagnosis.waiting or diagnosis.culprits}
         overdue = [s for s in overdue if s.rank in waiting]
         longest_phase = max((s.limit for s in seen), key=lambda limit: limit.seconds)
@@ -450,7 +456,7 @@ class HangDetector:
         may_mismatch = any(s.blocked and s.quiet_s >= _MISMATCH_LIMIT.seconds for s in alive)
         if not (overdue or may_mismatch) or len(alive) < len(seen):
             return None
-        diagnosis = _diagnose(seen)
+        diagnosis = _diagnose(seen, self.meetings)
         culprits = diagnosis.culprits
         provable = diagnosis.certain and all(s.device_stalled or s.row.cpu < IDLE_CPU for s in culprits)
         limits = [s.limit for s in culprits]
@@ -619,5 +625,13 @@ class HangDetector:
         )
 
 
-def _diagnose(seen: Sequence[ObservedRank]) -> Diagnosis:
-    return narrow_suspects(excuse_meetings(diagnose_device_stall(seen) or diagnose_stall(seen), seen))
+def _in_same_collective(ranks: Sequence[ObservedRank], waiting: Sequence[ObservedRank]) -> list[ObservedRank]:
+    """Go by the rows too, because a stop is reported before all ranks' positions in their groups are."""
+    places = {s.place for s in waiting}
+    entries = {(s.row.coll_op, s.row.coll_seq) for s in waiting}
+    return [s for s in ranks if s.inside and (s.place in places or (s.row.coll_op, s.row.coll_seq) in entries)]
+
+
+def _diagnose(seen: Sequence[ObservedRank], meetings: Mapping[int, MeetingPosition]) -> Diagnosis:
+    diagnosis = diagnose_device_stall(seen) or diagnose_stall(seen)
+    return narrow_suspects(consider_meetings(diagnosis, seen, meetings))

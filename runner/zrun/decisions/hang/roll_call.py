@@ -57,7 +57,7 @@ class ObservedRank:
 
     @property
     def awaits_peers(self) -> bool:
-        """It is in a collective, or in a meeting; see `excuse_meetings`."""
+        """It is in a collective, or in a meeting; see meetings.py."""
         return self.inside or self.row.meeting
 
     @property
@@ -293,28 +293,3 @@ def _by_collective(group: Sequence[ObservedRank]) -> str:
     for s in group:
         places.setdefault(s.place, []).append(s.rank)
     return "; ".join(f"{format_ranks(ranks)} in {place}" for place, ranks in places.items())
-
-
-def excuse_meetings(diagnosis: Diagnosis, seen: Sequence[ObservedRank]) -> Diagnosis:
-    """Take the ranks in a meeting off the suspects, unless they went there without a collective that others are in.
-
-    A meeting is zrun's own exchange among all ranks, as before a snapshot. A rank in one only waits for the others.
-    """
-    met = [s for s in seen if s.row.meeting]
-    if len(met) == len(seen) or not any(s.row.meeting for s in diagnosis.culprits):
-        return diagnosis
-    absent = [s for s in seen if not s.row.meeting]
-    culprits = [s for s in diagnosis.culprits if not s.row.meeting]
-    ahead = [s for s in absent if s.blocked]
-    if culprits or not ahead:
-        culprits = [s for s in culprits if not s.blocked] or culprits or absent
-        kind = "device-stuck" if culprits[0].device_stalled else "behind" if culprits[0].blocked else "not-arrived"
-        return Diagnosis.among(seen, kind, culprits)
-    skipped = diagnosis.culprits
-    reason = (
-        f"different collectives: {format_ranks(s.rank for s in ahead)} {ahead[0].place}; "
-        f"{format_ranks(s.rank for s in skipped)} went on without it"
-    )
-    culprits = ahead if len(ahead) <= len(skipped) else list(skipped)
-    diagnosis = Diagnosis.among(seen, "mismatched", culprits, [reason])
-    return replace(diagnosis, sides=sorted({ahead[0].rank, skipped[0].rank}))

@@ -7,7 +7,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Final
 
-from zrun.core.ipc.heartbeat import Phase
+from zrun.core.ipc.heartbeat import AFTER_TRAINING, Phase
 from zrun.spec.job import Watchdog
 
 FACTOR: Final = 5.0
@@ -75,6 +75,8 @@ class Limits:
 
     def record_phase(self, phase: Phase, seconds: float, own: str = "") -> None:
         """Record the duration of a completed phase other than a step. `own` names a custom phase."""
+        if own == AFTER_TRAINING:  # a save interrupts it, and its first part says nothing about the rest
+            return
         name = _key(phase, own)
         self._phases[name] = max(self._phases.get(name, 0.0), seconds)
 

@@ -1,0 +1,129 @@
+"""Adds meetings, which are zrun's own exchanges among all ranks, to the diagnosis of a stall. Pure.
+
+A rank in a meeting waits for every rank that has completed as many meetings and is not in the same one. That proves a
+hang if such a rank waits for it in turn: in another meeting, or in a collective that the first rank has not entered.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition
+from zrun.core.ipc.heartbeat import AFTER_TRAINING, RING_SLOTS
+from zrun.core.ipc.meetings import MeetingPosition
+from zrun.core.ipc.rows import RowFlag
+from zrun.core.strings.formatting import format_ranks
+from zrun.decisions.hang.roll_call import Diagnosis, ObservedRank
+
+_SETTLED_S: Final = 5.0
+"""Nodes report at different times. Once all ranks have stood still this long, their reports show the same moment."""
+
+
+def consider_meetings(
+    diagnosis: Diagnosis, seen: Sequence[ObservedRank], positions: Mapping[int, MeetingPosition]
+) -> Diagnosis:
+    """Take the ranks in a meeting off the suspects, unless they are at odds with other ranks."""
+    met = [observed for observed in seen if observed.row.meeting]
+    if not met:
+        return diagnosis
+    if _are_comparable(seen, positions):
+        proof = _prove_different_meetings(seen, positions) or _prove_skipped_collective(seen, positions)
+        if proof is not None:
+            return proof
+    if len(met) == len(seen) or not any(culprit.row.meeting for culprit in diagnosis.culprits):
+        return diagnosis
+
+    absent = [observed for observed in seen if not observed.row.meeting]
+    culprits = [culprit for culprit in diagnosis.culprits if not culprit.row.meeting]
+    ahead = [observed for observed in absent if observed.blocked]
+    if ahead and not culprits:
+        return _diagnose_skipped_collective(seen, ahead, diagnosis.culprits)
+
+    culprits = [culprit for culprit in culprits if not culprit.blocked] or culprits or absent
+    if culprits[0].device_stalled:
+        return Diagnosis.among(seen, "device-stuck", culprits)
+    return Diagnosis.among(seen, "behind" if culprits[0].blocked else "not-arrived", culprits)
+
+
+def _are_comparable(seen: Sequence[ObservedRank], positions: Mapping[int, MeetingPosition]) -> bool:
+    """A free rank may be saving, so the proof waits for it. One with fewer meetings is about to leave its last."""
+    if not all(observed.blocked and observed.quiet_s >= _SETTLED_S and observed.rank in positions for observed in seen):
+        return False
+    return len({positions[observed.rank].completed for observed in seen}) == 1
+
+
+def _prove_different_meetings(
+    seen: Sequence[ObservedRank], positions: Mapping[int, MeetingPosition]
+) -> Diagnosis | None:
+    parties: dict[int, list[int]] = {}
+    for observed in seen:
+        if channel := positions[observed.rank].channel:
+            parties.setdefault(channel, []).append(observed.rank)
+    if len(parties) < 2:
+        return None
+
+    reason = f"different waits of zrun's for all ranks: {'; '.join(map(format_ranks, parties.values()))}"
+    culprits = [observed for observed in seen if positions[observed.rank].channel]
+    diagnosis = Diagnosis.among(seen, "mismatched", culprits, [reason])
+    return replace(diagnosis, certain=True, sides=[ranks[0] for ranks in parties.values()])
+
+
+def _prove_skipped_collective(
+    seen: Sequence[ObservedRank], positions: Mapping[int, MeetingPosition]
+) -> Diagnosis | None:
+    # A stalled device may yet reach a collective that its host has enqueued.
+    met = [observed for observed in seen if positions[observed.rank].channel and not observed.device_stalled]
+    if not met or not all(observed.recorded for observed in seen):
+        return None
+    reached = _find_least_sequences(met)
+    last_step = min((observed.row.step for observed in met if observed.own_phase == AFTER_TRAINING), default=None)
+
+    ahead = []
+    for observed in seen:
+        awaited = _find_awaited(observed, positions[observed.rank], last_step)
+        if awaited is not None and awaited.sequence > reached.get(awaited.group, awaited.sequence):
+            ahead.append(observed)
+    if not ahead:
+        return None
+    return replace(_diagnose_skipped_collective(seen, ahead, met), certain=True)
+
+
+def _find_least_sequences(ranks: Sequence[ObservedRank]) -> dict[int, int]:
+    """Return, for each process group of these ranks, the newest collective that all of them have entered."""
+    least: dict[int, int] = {}
+    for observed in ranks:
+        for standing in observed.standings:
+            is_forgotten = not standing.sequence and observed.row.coll_seq > RING_SLOTS
+            if not is_forgotten:
+                least[standing.group] = min(standing.sequence, least.get(standing.group, standing.sequence))
+    return least
+
+
+def _find_awaited(observed: ObservedRank, position: MeetingPosition, last_step: int | None) -> GroupPosition | None:
+    """Return the collective that keeps a rank from the meeting. Another rank has left its loop after `last_step`."""
+    if observed.row.meeting or not observed.standings:
+        return None
+    newest = observed.standings[-1]
+    if not newest.inside or newest.op in POINT_TO_POINT:
+        return None
+    if position.collective_in_background:  # as that of an asynchronous save
+        return None
+    if newest.on_device:
+        return newest
+
+    # A rank need not wait for an asynchronous collective, such as DDP's. But no rank returns for a further step.
+    trains_on = last_step is not None and observed.row.step > last_step and RowFlag.IN_LOADER not in observed.row.flags
+    return newest if newest.blocking or trains_on else None
+
+
+def _diagnose_skipped_collective(
+    seen: Sequence[ObservedRank], ahead: Sequence[ObservedRank], skipped: Sequence[ObservedRank]
+) -> Diagnosis:
+    """Name the smaller party."""
+    reason = (
+        f"different collectives: {format_ranks(observed.rank for observed in ahead)} {ahead[0].place}; "
+        f"{format_ranks(observed.rank for observed in skipped)} went on without it"
+    )
+    culprits = ahead if len(ahead) <= len(skipped) else skipped
+    diagnosis = Diagnosis.among(seen, "mismatched", culprits, [reason])
+    return replace(diagnosis, sides=sorted({ahead[0].rank, skipped[0].rank}))
