@@ -22,7 +22,10 @@ def test_the_table_has_the_combinations_that_are_tested():
         assert cells_of(first_words) == ["Yes" if (loop, sharding) in tested else "-" for sharding in shardings]
 
 
-@pytest.mark.parametrize(("page", "example"), [("README.md", "hybrid"), ("docs/guides/sharded-job.md", "sharded")])
+@pytest.mark.parametrize(
+    ("page", "example"),
+    [("README.md", "hybrid"), ("docs/guides/first-try.md", "trainer"), ("docs/guides/sharded-job.md", "sharded")],
+)
 def test_a_page_shows_the_job_file_that_it_launches(page, example):
     lines = (ROOT / "examples" / example / "job.yaml").read_text().splitlines(keepends=True)
     fields = "".join(line for line in lines if not line.startswith("#"))
