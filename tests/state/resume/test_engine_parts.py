@@ -13,6 +13,7 @@ from zrun.core.hooks import patches
 from zrun.core.ipc.settings import RankSettings
 from zrun.state.components import rng
 from zrun.state.loaders import batch_seeding
+from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.reading import EpochReader
 from zrun.state.resume.cache import frugal
 from zrun.state.resume.managed_state import ManagedTraining
@@ -162,6 +163,27 @@ def test_data_that_does_not_repeat_is_reported(changed, risks):
     reader, batches = start(DataLoader(changed), seed=0, saved=stored(reader.state_dict()))
     reader.replay(batches, by_index=False)
     assert [code for code, _ in risks] == ["batch-differs"]
+
+
+def test_a_comparison_that_a_lost_peer_has_interrupted_reports_nothing(risks):
+    def lose_peer(_value):
+        raise RuntimeError("connection closed by peer")
+
+    loader = DataLoader(range(20))
+    reader, batches = start(loader, seed=0)
+    steps(reader, batches, 5)
+    errors = []
+    guard = Guard.calling(errors.append)
+    resumed = EpochReader(guard, loader, cursor=Cursor([loader], guard.wrap(lose_peer)))
+    resumed.load_state_dict(stored(reader.state_dict()))
+    resumed.begin_epoch()
+
+    resumed.seek()
+    batches = iter(loader)
+    resumed.replay(batches, by_index=False)
+    assert [str(error) for error in errors] == ["connection closed by peer"]
+    assert risks == []
+    assert next(batches).item() == 5
 
 
 def test_a_batch_that_the_step_changes_in_place_is_no_false_alarm(risks):

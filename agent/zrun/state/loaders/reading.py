@@ -296,6 +296,10 @@ class EpochReader:
             for workers in self._workers:
                 workers.check_order()
 
+        # After an error, such as a peer's death in the seek, the reads have left no record to compare.
+        if self._guard.disabled:
+            return
+
         differs = self.batches != target or saved["digest"] not in {None, self._digest()}
         if has_given_up:
             self._report_other_order()
