@@ -67,7 +67,8 @@ REFUSED = risk("loop-not-captured")
         ([protected()], 0, ("start", 0, "no-checkpoint")),
         ([protected(loop="no-optimizer")], 0, ("start", 0, "no-optimizer")),
         ([protected(), saved(20, resumable=False)], 0, ("start", 0, "no-known-way")),
-        ([protected(), saved(20, resumable=False, is_export=True)], 0, ("start", 0, "export")),
+        ([protected(), saved(20, resumable=False, is_export=True, lacks="momentum")], 0, ("start", 0, "export")),
+        ([protected(), saved(20, resumable=False, is_export=True)], 0, ("start", 0, "no-known-way")),
         ([protected("zrun"), committed(1, 10), REFUSED], 12, ("start", 0, "no-checkpoint")),
         ([protected("zrun"), saved(5, lead=None), REFUSED], 12, ("script", 5, None)),
         ([REFUSED, protected("zrun")], 12, ("zrun", 12, None)),
@@ -90,7 +91,7 @@ def test_the_answer_names_what_is_missing_and_how_the_script_resumes():
     ("events", "option"),
     [
         ([protected()], "a Session or a save adapter"),
-        ([protected(), saved(20, resumable=False, is_export=True)], "a Session or a save adapter"),
+        ([protected(), saved(20, resumable=False, is_export=True, lacks="momentum")], "a Session or a save adapter"),
         ([protected(), saved(20, resumable=False, arguments="--go {checkpoint}")], "restart.args: '--go {checkpoint}'"),
         ([ZRUN], "zrun save"),
     ],

@@ -19,6 +19,7 @@ from tests.worker.hooked import install
 from zrun.core.ipc.events import RankEventKind
 from zrun.restart.script_saves import announcements, hooks, restart_args, resume_names
 from zrun.watch.rank import sigterm
+from zrun.watch.script_hooks import script_hooks_of
 from zrun.watch.steps.training import training_of
 
 __all__ = ["install", "parse", "start"]
@@ -50,6 +51,19 @@ def test_a_last_save_is_reported_at_the_exit_if_it_is_whole(start, monkeypatch, 
             file.truncate(100)
     at_exit[-1]()
     assert announced(attempt) == [3] * whole
+
+
+@pytest.mark.parametrize(("is_whole", "steps"), [(True, [3, 6]), (False, [3])])
+def test_a_save_that_has_replaced_the_reported_one_is_reported_before_an_error(start, is_whole, steps):
+    attempt = start(1).train(3).save("epoch-1.pt").train(3).save("epoch-2.pt")
+    Path("epoch-1.pt").unlink()
+    if not is_whole:
+        with Path("epoch-2.pt").open("r+b") as file:
+            file.truncate(100)
+
+    for listener in script_hooks_of(attempt.rank).failed:
+        listener(ValueError())
+    assert announced(attempt) == steps
 
 
 def test_a_copy_of_the_best_model_is_not_what_a_restart_uses(start):
@@ -136,10 +150,13 @@ def test_a_save_into_memory_does_not_make_an_open_file_a_checkpoint(start):
     assert announced(attempt.train(2)) == []
 
 
-def test_a_script_that_has_resumed_by_itself_is_known_to(start):
+@pytest.mark.parametrize(("momentum", "lacks"), [(0.9, "the optimizer's state"), (0, "")])
+def test_a_script_that_has_resumed_by_itself_is_known_to(start, momentum, lacks):
     start(1).train(2).save().train(2)
-    second = start(2).load().train(2).save().train(2)
-    assert terms(second, "resumable", "lacks") == [(True, "the optimizer's state")]
+    second = start(2).load()
+    second.optimizers[0].param_groups[0]["momentum"] = momentum
+    second.train(2).save().train(2)
+    assert terms(second, "resumable", "lacks") == [(True, lacks)]
     assert second.of(RankEventKind.PROTECTION, "has_loaded") == [True]
 
 

@@ -5,11 +5,13 @@ import os
 import signal
 import time
 from collections.abc import Callable
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
+from zrun.core.host.storage_thread import StorageThread
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.formats.script_saves import file_types, saves
@@ -24,6 +26,8 @@ from zrun.restart.script_saves.tracker import FinishedSaves, Tracker
 from zrun.watch.guard import Guard
 from zrun.watch.rank import sigterm
 from zrun.watch.rank.context import RankContext
+from zrun.watch.script_hooks import script_hooks_of
+from zrun.watch.steps.optimizers import optimizer_steps_of
 from zrun.watch.steps.training import StepSource, training_of
 
 _MAX_AWAITED: Final = 4
@@ -74,7 +78,8 @@ class Announcer:
 
     It announces what a restart would use, so it passes over a save that holds less than an earlier one, such as a copy
     of the best model. A script that ends or is stopped may not get that far. Its last save is checked at its exit, as
-    by a restart.
+    by a restart. A script that raises may be killed before its exit, so a save that has replaced the previous one is
+    checked before the error is reported.
     """
 
     def __init__(self, rank: RankContext, tracker: Tracker) -> None:
@@ -89,17 +94,23 @@ class Announcer:
         self._newest: saves.Save | None = None
         """The last save that was announced."""
         self._all_nodes_see_saves = False
+        self._has_optimizer_state = True
+        """As of the last save. The optimizers may be gone by the script's exit."""
         self._origin = OriginFinder(tracker.resumption)
         tracker.listeners.append(self._origin.on_event)
         guard = Guard("the report of the script's saves", rank.warn)
         tracker.ledger.listeners.append(guard.wrap(self._follow))
         rank.pollers.append(rank.part(SizeTerms).poll)
         rank.pollers.append(guard.wrap(self._poll))
-        atexit.register(guard.wrap(self._at_exit))
+        script_hooks_of(rank).failed.append(guard.wrap(self._at_error))
+        atexit.register(guard.wrap(self._announce_last_save))
 
     def _follow(self, entry: Entry) -> None:
         if entry["event"] == "stepped":
             self._saved_at = time.monotonic()
+        elif entry["event"] == "written" and training_of(self._rank).in_training_thread():
+            optimizers = optimizer_steps_of(self._rank).stepping()
+            self._has_optimizer_state = not optimizers or any(map(_may_have_state, optimizers))
         self._entries.append(entry)
         if entry["event"] == "continued":
             self._review()
@@ -182,11 +193,14 @@ class Announcer:
             resumable=how is not None,
             how=how or "",
             arguments="" if how else self._arguments,
-            lacks="the optimizer's state" if is_export else "",
+            lacks=self._describe_lack(is_export=is_export),
             is_export=is_export,
             lead=None if self._rank.settings.capture_loop else 0,
             origin="" if savers else self._origin.path,
         )
+
+    def _describe_lack(self, *, is_export: bool) -> str:
+        return "the optimizer's state" if is_export and self._has_optimizer_state else ""
 
     @cached_property
     def _arguments(self) -> str:
@@ -199,7 +213,20 @@ class Announcer:
             self._all_nodes_see_saves = self._tracker.handover.is_shared(self._rank.attempt, path, entries)
         return self._all_nodes_see_saves
 
-    def _at_exit(self) -> None:
+    def _at_error(self, _error: BaseException) -> None:
+        if saves.replay(tuple(self._entries)):
+            # Failing or stalled storage must not hold back the report of the error.
+            with closing(StorageThread()) as storage, suppress(OSError):
+                storage.post(self._announce_replacement)
+
+    def _announce_replacement(self) -> None:
+        with self._tracker.paused():
+            recorded = saves.replay(shield.without_undone(self._tracker.ledger.read()))
+            finished = [save for save in recorded if save.finished and (save.state_files or save.damaged)]
+            if finished and finished[-1].damaged:
+                self._announce_last_save()
+
+    def _announce_last_save(self) -> None:
         if self._rank.child or not (saves.replay(self._entries) or self._tracker.resumption.workers_have_stepped()):
             return
         found = saves.replay(shield.without_undone(self._tracker.ledger.read()))
@@ -210,8 +237,14 @@ class Announcer:
             # A last save may be unlike the others, and still have replaced the files that were announced.
             replaced = [path for path in found[-1].state_files if path in self._newest.state_files]
             if replaced and all(map(file_types.is_complete, replaced)):
-                terms = SaveTerms(resumable=False, is_export=latest.is_export(found[-1]))
+                is_export = latest.is_export(found[-1])
+                terms = SaveTerms(resumable=False, lacks=self._describe_lack(is_export=is_export), is_export=is_export)
                 announce(self._rank, found[-1].id.step, os.path.commonpath(replaced), terms=terms)
+
+
+def _may_have_state(optimizer: Any) -> bool:
+    """False for SGD without momentum. Only torch's own optimizers are known to keep all their state in `state`."""
+    return not type(optimizer).__module__.startswith("torch.optim.") or any(optimizer.state.values())
 
 
 def _is_being_written(save: saves.Save) -> bool:

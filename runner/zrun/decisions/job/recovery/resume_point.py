@@ -132,7 +132,7 @@ def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
         obstacle = Obstacle.OBSERVED
     elif spec.checkpoint.resume == "never":
         obstacle = Obstacle.NEVER
-    elif save is not None and save.is_export:
+    elif save is not None and save.is_export and save.lacks:
         obstacle = Obstacle.EXPORT
         advice = _INTEGRATE if is_plain else ""
     elif use is Use.REFUSED:
