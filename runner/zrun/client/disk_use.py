@@ -3,31 +3,71 @@
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 from zrun.client.stored import read_spec
+from zrun.core.host.storage_thread import StorageStalledError, StorageThread
 from zrun.core.run_dir import RunFolder
+from zrun.core.states import FINAL
 
 BUDGET_S: Final = 0.5
 
 
 def without_deleted(status: dict[str, Any], folder: RunFolder | None) -> dict[str, Any]:
-    """Drop the checkpoints that were deleted after the job's end. Those that may be on another machine stay."""
-    if folder is None or status.get("live") or "checkpoints" not in status:
+    """Drop a job's checkpoints that no longer exist, unless it is running. If the storage stalls, all stay."""
+    is_running = status.get("live") and status.get("state") not in FINAL
+    if folder is None or is_running or "checkpoints" not in status:
         return status
+    with closing(StorageThread()) as storage, suppress(StorageStalledError):
+        return storage.call(partial(_drop_deleted, status, folder))
+    return status
 
-    def is_gone(location: str) -> bool:
-        path = folder.root / location
-        return "://" not in location and not os.path.lexists(path) and os.path.lexists(path.parent.parent)
+
+def is_deleted(path: str) -> bool:
+    """Return whether a file is known not to exist. It does not wait for stalled storage."""
+    with closing(StorageThread()) as storage, suppress(StorageStalledError):
+        return storage.call(partial(_is_absent, Path(path)))
+    return False
+
+
+def _is_absent(path: Path) -> bool:
+    """A file that cannot be looked up may exist, and so may one whose surroundings this machine does not see."""
+    try:
+        path.lstat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError) and os.path.lexists(path.parent.parent)
+    return False
+
+
+def _drop_deleted(status: dict[str, Any], folder: RunFolder) -> dict[str, Any]:
+    def is_gone(location: str | None) -> bool:
+        return location is not None and "://" not in location and _is_absent(folder.root / location)
+
+    checked = dict(status)
+    for key in ("script_checkpoint", "saved", "resume_point"):
+        if status.get(key) and is_gone(status[key]["path"]):
+            checked[key] = None
 
     place = read_spec(folder)["checkpoint"]["dir"]
-    own, listed = status.get("script_checkpoint"), status["checkpoints"]
-    kept = [one for one in listed if not (one["name"].startswith("step-") and is_gone(f"{place}/{one['name']}"))]
-    point = status.get("resume_point")
-    if point and point["path"] and is_gone(point["path"]):
-        status = status | {"resume_point": None}
-    return status | {"checkpoints": kept, "script_checkpoint": None if not own or is_gone(own["path"]) else own}
+    checked["checkpoints"] = []
+    deleted_steps = set()
+    for checkpoint in status["checkpoints"]:
+        if checkpoint["name"].startswith("step-") and is_gone(f"{place}/{checkpoint['name']}"):
+            deleted_steps.add(checkpoint["step"])
+        else:
+            checked["checkpoints"].append(checkpoint)
+
+    if status.get("bad_losses"):
+        checked["bad_losses"] = [dict(loss) for loss in status["bad_losses"]]
+        for loss in checked["bad_losses"]:
+            if loss.get("script_save") and is_gone(loss["script_save"]["path"]):
+                loss["script_save"] = None
+            if loss.get("checkpoint") in deleted_steps:
+                loss["checkpoint"] = None
+    return checked
 
 
 def add_disk_use(rows: list[dict[str, Any]], key: str) -> None:

@@ -36,12 +36,14 @@ def read_save_times(status: JobStatus) -> SaveTimes | None:
     return SaveTimes(status["step_s"] or 0.0, save_s or 0.0)
 
 
-def describe(request: Request, times: SaveTimes | None, grace_s: float) -> str:
+def describe(request: Request, times: SaveTimes | None, grace_s: float, *, has_script_saved: bool = False) -> str:
     """Promise no save that does not fit. If a scheduler cuts the grace period short, promise only a measured one."""
     what, body = request
     exiting = f"exiting with code {int(Exit.PREEMPTED)}"
     if times is None:
         sending = f"sending SIG{body.get('signal', 'TERM')} to the script"
+        if what == "preempt" and has_script_saved:
+            sending = f"waiting for a save if one is due soon, {sending}"
         return f"preempting: {sending}, then {exiting}" if what == "preempt" else f"stopping: {sending}"
 
     left_s = min(grace_s, body.get("killed_in_s", grace_s))

@@ -42,6 +42,12 @@ def test_the_progress_line_says_step_loss_speed_and_time_left() -> None:
     assert "ETA" not in format_progress(decode_status(RUNNING | {"step": 20, "step_s": 0.05}))
 
 
+@pytest.mark.parametrize("value", [2.25, "nan"])
+def test_the_progress_line_says_which_step_its_loss_is_of(value: float | str) -> None:
+    status = decode_status(RUNNING | {"step": 24, "loss": {"name": "loss", "step": 20, "value": value}})
+    assert format_progress(status).startswith(f"step 24/100  loss {value} (step 20)  ")
+
+
 def test_on_a_terminal_it_is_rewritten_in_place_and_cleared_before_other_output() -> None:
     terminal = Terminal()
     progress = Progress(terminal, now=0.0)

@@ -59,3 +59,9 @@ def test_ranks_that_have_reached_the_stop_step_are_left_to_finish():
 )
 def test_a_save_is_promised_only_if_it_fits(body, grace_s, times, expected):
     assert describe(("stop", body), times, grace_s) == expected
+
+
+@pytest.mark.parametrize(("has_script_saved", "first_action"), [(True, "waiting for a save"), (False, "sending")])
+def test_a_signal_that_may_be_held_back_is_not_announced_as_sent(has_script_saved, first_action):
+    plan = describe(("preempt", {}), None, 30.0, has_script_saved=has_script_saved)
+    assert plan.startswith(f"preempting: {first_action}")

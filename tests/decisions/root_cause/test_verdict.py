@@ -648,3 +648,18 @@ def test_the_order_in_which_failures_are_reported_does_not_matter(failures: list
     shuffled = one_each[:]
     random.shuffle(shuffled)
     assert find_root_cause(one_each) == find_root_cause(shuffled)
+
+
+@pytest.mark.parametrize("separator", [" ", "\n"])
+def test_a_headline_has_the_start_of_a_long_error_and_its_place(separator):
+    message = separator.join(["A gradient is missing."] * 60)
+    headline = find_root_cause([raised(1, 1.0, "RuntimeError", message)]).headline
+    assert headline.startswith("rank 1: RuntimeError: A gradient is missing.")
+    assert headline.endswith(" … [see `zrun incidents`] (train.py:10, step 5)")
+    assert len(headline) < 200
+
+
+@pytest.mark.parametrize(("other_batch", "named"), [("b-1", ", batch b-1"), ("b-2", "")])
+def test_a_headline_of_several_ranks_names_only_a_batch_that_they_share(other_batch, named):
+    failures = [raised(0, 1.0, "KeyError", "x", batch="b-1"), raised(1, 1.0, "KeyError", "x", batch=other_batch)]
+    assert find_root_cause(failures).headline == f"ranks 0-1: KeyError: x (train.py:10, step 5{named})"

@@ -55,7 +55,7 @@ class LoaderFeeder(Feeder):
             self._inherited = list(cursor.get("inherited", []) if own else known.get("skip", []))
         ordered = self._context.settings.quarantined
         for batch in sorted({*self._inherited} - {*ordered})[:_MAX_WARNINGS] if self._rank == 0 else ():
-            self._context.warn(f"batch {batch} is skipped: the run that wrote this checkpoint had quarantined it")
+            self._context.warn(f"batch {batch} is skipped: the run that wrote this checkpoint had found it bad")
         done = cursor.get("ordinal", progress.step if progress is not None else 0)
         self.loader.seek(done, {*ordered, *self._inherited}, known.get("ended", ()))
         self._write_data_file()

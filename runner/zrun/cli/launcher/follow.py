@@ -24,6 +24,7 @@ from zrun.cli.output.slowness import finding_lines
 from zrun.cli.output.tunnel import tunnel_advice
 from zrun.cli.output.verdict import describe_lost_work, format_ending, own_status, risk_lines
 from zrun.client import slurm_record
+from zrun.client.disk_use import without_deleted
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, is_supervised, running_launch
 from zrun.client.stored import read_launches, read_spec, read_supervisor
@@ -103,6 +104,7 @@ class Viewer:
     _client: "Client | None" = None
     _pending_request: stop_requests.Request | None = None
     _save_times: SaveTimes | None = None
+    _has_script_saved: bool = False
     _interrupts: int = 0
     _unreachable_since: float | None = None
     _last_state: tuple[str, str] = ("", "")
@@ -216,6 +218,7 @@ class Viewer:
                 continue
             status = decode_status(answer)
             self._save_times = stop_requests.read_save_times(status)
+            self._has_script_saved = status["script_checkpoint"] is not None
             self._show(status, now)
             self._look_for_stop(status, now)
             watch = self.join_watch if status["state"] == JobState.PENDING else None
@@ -285,7 +288,9 @@ class Viewer:
             self._send_request()
 
         if not is_repeated and (self.target.folder is None or not running_launch(self.target.folder)):
-            self._print_message(message.format(stop_requests.describe(request, self._save_times, self._grace_s(what))))
+            grace_s = self._grace_s(what)
+            plan = stop_requests.describe(request, self._save_times, grace_s, has_script_saved=self._has_script_saved)
+            self._print_message(message.format(plan))
 
     def _grace_s(self, what: str) -> float:
         """The time that the job itself allows for a request. It is unknown without a run directory."""
@@ -480,7 +485,7 @@ class Viewer:
             time.sleep(0.1)
         while self._awaits_restored_verdict() and time.monotonic() < deadline + RESTORE_S:
             time.sleep(0.1)
-        written = self._final_verdict() or answer
+        written = without_deleted(self._final_verdict() or answer, self.target.folder)
         verdict = decode_status(written)
         self._display.progress.clear()
         folder = self.target.folder

@@ -5,6 +5,7 @@ import time
 from typing import Final, TextIO
 
 from zrun.cli.output.console import format_duration
+from zrun.core.states import FINAL
 from zrun.decisions.views.account import BUSY_PAUSE_S, describe_overdue, is_advancing
 from zrun.decisions.views.schema import JobStatus
 
@@ -72,15 +73,26 @@ def format_speed(rate: float) -> str:
     return f"{float(f'{rate:.3g}'):g} steps/s" if rate >= 1 else f"{format_duration(1 / rate)} per step"
 
 
+def _format_loss(status: JobStatus, name: str) -> str:
+    """Name the loss's own step: the current one has no loss yet, and a framework logs only every so many."""
+    loss = status.get("loss")
+    if loss is None or loss["name"] != name:
+        return f"{name} {status['metrics'][name]:.4g}"
+    text = f"{name} {float(loss['value']):.4g}"
+    if status["state"] in FINAL and loss["step"] == status["step"]:
+        return text
+    return f"{text} (step {loss['step']})"
+
+
 def format_progress(status: JobStatus) -> str:
-    """`step 120/2000  loss 2.312  19.6 steps/s  ETA 1m 35s`."""
+    """`step 120/2000  loss 2.312 (step 119)  19.6 steps/s  ETA 1m 35s`."""
     step = status["step"]
     total = status["total_steps"] or 0
     metrics = status["metrics"]
     rate = status["steps_per_s"]
     parts = [f"step {step}/{total}" if total else f"step {step}"]
     losses = [name for name in ("loss", "eval_loss") if isinstance(metrics.get(name), int | float)]
-    parts += [f"{name} {metrics[name]:.4g}" for name in losses]
+    parts += [_format_loss(status, name) for name in losses]
     advancing = is_advancing(status, status["incidents"])
     if advancing and isinstance(metrics.get("tokens_s"), int | float):
         parts.append(f"{metrics['tokens_s']:,.0f} tokens/s")

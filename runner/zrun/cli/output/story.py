@@ -6,7 +6,7 @@ from typing import Any, Final
 from zrun.cli.output.console import format_duration, size
 from zrun.core.states import DIFFERENT_PATHS, name_fault
 from zrun.core.strings.formatting import format_list, truncate
-from zrun.decisions.views.account import describe_skipped, without_cause
+from zrun.decisions.views.account import describe_skipped, name_skipped, without_cause
 
 _Record = dict[str, Any]
 _INTERNAL: Final = frozenset(
@@ -28,10 +28,10 @@ _WORDING: Final[dict[str, Callable[[_Record], str]]] = {
     "quarantined": lambda r: describe_skipped(r["batch"]),
     "bad-loss": lambda r: f"the loss became {r['value']} at step {r['step']} on rank {r['rank']}",
     "rolled-back": lambda r: f"going back to step {r['step']}, batches to skip: {r['skipped_batches']}",
-    "quarantine-lifted": lambda r: f"batch {r['batch']} is no longer skipped",
+    "quarantine-lifted": lambda r: f"{name_skipped(r['batch'])} is no longer skipped",
     "node-excluded": lambda r: f"node {r['node']} is excluded: {r['why']}",
     "node-readmitted": lambda r: f"node {r['node']} is taken back: {r['why']}",
-    "node-struck": lambda r: f"node {r['node']} gets a strike for {r['why']}",
+    "node-struck": lambda r: f"node {r['node']} is blamed for {r['why']}",
 }
 
 

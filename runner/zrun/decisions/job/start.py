@@ -7,6 +7,7 @@ launch therefore waits briefly for more than the minimum number of nodes.
 from functools import partial
 from typing import Final
 
+from zrun.core.batches.batch_id import any_batch_at
 from zrun.core.diagnosis.risks import describe_checks
 from zrun.core.states import DIFFERENT_PATHS, REQUESTED, FaultClass, name_fault
 from zrun.decisions.events import (
@@ -210,6 +211,8 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     for skipped in event.skipped:
         context.record("checkpoint-passed-over", attempt=current.number, **skipped)
     origin = f"began at step {event.first_step}" if event.first_step else "is running; no step seen yet"
+    if any_batch_at(event.first_step) in current.quarantined:
+        origin += " and skipped it"
     if not event.first_step and current.delegated:
         origin = "is running; its steps are not watched"
     if event.resumed_step:

@@ -15,6 +15,8 @@ from zrun.decisions.root_cause.excerpt import library_call
 from zrun.decisions.root_cause.signature import EXTERNAL_SIGNALS
 
 _MAX_HEADLINE_LENGTH: Final = 1000
+_LONG_ERROR_LENGTH: Final = 300
+_ERROR_START_LENGTH: Final = 120
 _NATIVE_MESSAGE: Final = re.compile(r"what\(\): +(\S.*)")
 """The message that the C++ runtime prints for an uncaught exception."""
 _EXPLANATIONS: Final[dict[str, str]] = {
@@ -104,7 +106,17 @@ def format_headline(failure: Failure) -> str:
     if failure.kind is FailureKind.OOM and not failure.exception:
         step = f" (step {failure.step})" if failure.step else ""
         return f"rank {failure.rank}: killed by the kernel, out of memory{step}"
-    return truncate_line(failure.headline())
+    return truncate_line(_shorten_error(failure.headline(), failure))
+
+
+def _shorten_error(headline: str, failure: Failure) -> str:
+    """Many lines repeat a headline, so it has only the start of a long error, but always the place that follows it."""
+    message = failure.message or ""
+    is_from_zrun = (failure.exception or "").startswith("zrun.")  # these end with what to do
+    if not failure.exception or is_from_zrun or len(message) <= _LONG_ERROR_LENGTH:
+        return headline
+    start = message.partition("\n")[0][:_ERROR_START_LENGTH].rstrip()
+    return headline.replace(message, f"{start} … [see `zrun incidents`]")
 
 
 def with_source_lines(suspicion: Suspected, failures: Sequence[Failure] = ()) -> str:

@@ -149,6 +149,8 @@ def _failure_verdict(
     if lost_nodes:
         reasons.append(f"node {', '.join(lost_nodes)} was also lost; the reported failure above takes precedence")
     headline = format_headline(cause)
+    if any(failure.batch != cause.batch for failure in alike):  # one rank's id would pass for that of the step
+        headline = headline.replace(f", batch {cause.batch}", "")
     if fault is FaultClass.DISK and not mentions_disk_full(headline):
         detail = find_disk_full_line(cause) or next(iter(describe_full_disks(cause)), "")
         headline += f": {truncate_line(detail)}" if detail else ""

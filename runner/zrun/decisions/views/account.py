@@ -97,6 +97,11 @@ def describe_skipped(entry: str) -> str:
     """Describe one entry of a job's quarantine."""
     if (sample := BadSample.parse(entry)) is not None:
         return f"{sample.label} is replaced by another from now on"
-    if names_ordinal(entry):
-        return f"step {ordinal_of(entry)} is skipped from now on (batch {entry})"
-    return f"batch {entry} is skipped from now on"
+    return f"{name_skipped(entry)} is skipped from now on"
+
+
+def name_skipped(entry: str) -> str:
+    """Return the sample, step or batch that an entry of a job's quarantine stands for."""
+    if (sample := BadSample.parse(entry)) is not None:
+        return sample.label
+    return f"step {ordinal_of(entry)}" if names_ordinal(entry) else f"batch {entry}"
