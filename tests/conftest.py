@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 from hypothesis import settings
-from tests.s3_server import S3Server, served
+from tests.support.s3_server import S3Server, served
 
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # spinning OpenMP threads starve the tests that run in parallel
 

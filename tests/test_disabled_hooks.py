@@ -38,7 +38,12 @@ def test_asked_for():
 @pytest.mark.disables_hooks
 def test_only_an_unexpected_warning_fails_a_test(tmp_path, pytestconfig):
     (tmp_path / "test_inner.py").write_text(TESTS)
-    options = ["-p", "tests.disabled_hooks", "--disable-plugin-autoload", f"--basetemp={tmp_path / 'base'}"]
+    options = [
+        "-p",
+        "tests.support.plugins.disabled_hooks",
+        "--disable-plugin-autoload",
+        f"--basetemp={tmp_path / 'base'}",
+    ]
     command = [sys.executable, "-m", "pytest", *options, tmp_path / "test_inner.py"]
     done = subprocess.run(command, cwd=pytestconfig.rootpath, capture_output=True, text=True, check=False)
     failed = re.findall(r"ERROR \S*::(\w+)", done.stdout)

@@ -4,11 +4,10 @@ import ast
 import graphlib
 import tomllib
 from collections import Counter
-from pathlib import Path
 
 import grimp
+from tests.support.repository import ROOT
 
-ROOT = Path(__file__).resolve().parent.parent
 SOURCES = sorted(p for root in ("runner", "agent", "dashboard") for p in (ROOT / root).rglob("*.py"))
 DRAWERS = {"utils", "common", "helpers", "manager", "base", "misc", "types"}
 
@@ -34,6 +33,22 @@ def test_no_modules_import_each_other_in_a_cycle() -> None:
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     assert "zrun.client.lookup" in imports["zrun.client.job"]
     graphlib.TopologicalSorter(imports).prepare()  # raises CycleError, which lists the modules
+
+
+def imported_modules(path):
+    """Yield the dotted names that a file imports. A name after `from ... import` can be a module too."""
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+
+
+def test_nothing_imports_from_a_test_module() -> None:
+    """Code that several test modules share belongs in tests/support."""
+    paths = [*ROOT.glob("tests/**/*.py"), *ROOT.glob("benchmarks/**/*.py")]
+    imports = [(path, name) for path in paths for name in imported_modules(path) if ".test_" in f".{name}"]
+    assert imports == []
 
 
 def test_no_two_classes_of_a_rank_share_a_name() -> None:

@@ -5,7 +5,7 @@ import subprocess
 import sys
 import tomllib
 
-from tests.no_processes import STORY
+from tests.support.plugins.no_processes import STORY
 
 TESTS = """
 import asyncio, multiprocessing, os, subprocess, threading
@@ -72,7 +72,7 @@ def test_only_the_tests_that_start_a_process_are_skipped(tmp_path, pytestconfig)
     (tmp_path / "test_inner.py").write_text(TESTS)
     (tmp_path / "probing.py").write_text("import subprocess; subprocess.run(['true'])")
     (tmp_path / "pytest.ini").write_text(f"[pytest]\npythonpath = {pytestconfig.rootpath}\n")
-    plugins = ["--disable-plugin-autoload", "-p", "xdist", "-p", "timeout", "-p", "tests.no_processes"]
+    plugins = ["--disable-plugin-autoload", "-p", "xdist", "-p", "timeout", "-p", "tests.support.plugins.no_processes"]
     command = [sys.executable, "-m", "pytest", *plugins, "--no-processes", "-v", "-n", "1", "--timeout", "60"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     outcomes = set(re.findall(r"%\] (\w+) test_inner.py::test_([a-z]+)", done.stdout))

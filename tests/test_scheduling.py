@@ -18,6 +18,17 @@ def test_in_order(number):
 def test_the_tests_of_a_file_stay_together_and_in_order(tmp_path):
     (tmp_path / "test_sharing.py").write_text(SHARING)
     (tmp_path / "pytest.ini").write_text(f"[pytest]\npythonpath = {Path(__file__).parents[1]}\n")
-    command = [sys.executable, "-m", "pytest", "-q", "-n", "2", "-p", "no:schemathesis", "-p", "tests.scheduling"]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        "-n",
+        "2",
+        "-p",
+        "no:schemathesis",
+        "-p",
+        "tests.support.plugins.scheduling",
+    ]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert "12 passed" in done.stdout, done.stdout + done.stderr

@@ -1,7 +1,7 @@
 """A captured loop whose state is much older than the script's save resumes from that state if the save is of no use."""
 
 import pytest
-from tests.capture.test_resumes import own_resume
+from tests.support.capture.scripts import own_resume
 
 pytestmark = pytest.mark.long
 

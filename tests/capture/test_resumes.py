@@ -9,29 +9,12 @@ import time
 import pytest
 import torch
 from tests.capture.attempts import KILLED, SAVED
-from tests.capture.test_kinds import script
+from tests.support.capture.scripts import own_resume, script
 from tests.worker.stage import until
 
 from zrun.core.ipc.heartbeat import StopKind
 
 pytestmark = pytest.mark.long
-
-OWN_RESUME = script(
-    set_up="""
-    parser = argparse.ArgumentParser(); parser.add_argument("--resume"); parser.add_argument("--note")
-    options = parser.parse_args()
-    if options.resume:
-        saved = torch.load(options.resume)
-        model.load_state_dict(saved["model"]); optimizer.load_state_dict(saved["optimizer"]); step = saved["step"]
-    """,
-    prologue="if epoch < step // 10 and epoch * 10 != step - step % 10: continue\nPROLOGUE",
-    after="AFTER",
-    epilogue="torch.save({'model': model.state_dict(), 'optimizer': optimizer.state_dict(), 'step': step}, 'last.pt')",
-)
-
-
-def own_resume(prologue="pass", after="pass"):
-    return OWN_RESUME.replace("PROLOGUE", prologue).replace("AFTER", after)
 
 
 def test_the_scripts_option_is_left_empty_for_a_resume_and_filled_in_after_a_refusal(make_loop):

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from tests.state.tensors.test_secrets_in_state import declare
+from tests.support.state.secrets import declare
 
 from zrun.capture.saving import surroundings
 from zrun.capture.variables.graph import Graph

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from tests.clusters.slurm import Slurm
-from tests.clusters.test_slurm import slurm_id
+from tests.support.clusters.slurm_jobs import slurm_id
 
 pytestmark = pytest.mark.long
 

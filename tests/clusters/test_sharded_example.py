@@ -13,13 +13,16 @@ from itertools import product
 from pathlib import Path
 
 import pytest
-from tests.build_cache import cached, numerical_facts
 from tests.e2e.conftest import ROOT, Job
 from tests.null_gpu.conftest import null_gpu_env, torch_version  # noqa: F401 - fixtures
 from tests.stories.checker import COMPLAINT
+from tests.support.build_cache import cached, numerical_facts
+from tests.support.clusters.sharded_example import env
 
 from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.records import RankRecord
+
+__all__ = ["env"]
 
 SOURCES = [ROOT / "examples/sharded" / name for name in ("train.py", "tiny_inputs.py", "zero3.json")]
 JOB_FILE = ROOT / "examples/sharded/job.yaml"
@@ -167,14 +170,6 @@ def undisturbed_weights(env, *arguments):
     sources = [*SOURCES, ROOT / "tests/null_gpu/compute.py"]
     folder = cached("sharded-example", sources, run_torchrun, facts=[*numerical_facts(), env["LD_PRELOAD"], arguments])
     return (folder / WEIGHTS).read_bytes()
-
-
-@pytest.fixture
-def env(slurm, null_gpu_env, tmp_path):  # noqa: F811
-    inherited = {name: value for name, value in slurm.env.items() if not name.startswith("ZRUN_")}
-    inherited["PATH"] = f"{ROOT / 'tests/null_gpu/bin'}{os.pathsep}{inherited['PATH']}"
-    folders = {"XDG_STATE_HOME": str(tmp_path / "state"), "HF_HOME": str(tmp_path / "huggingface")}
-    return inherited | null_gpu_env(compute=True) | folders | {"HF_HUB_OFFLINE": "1"}
 
 
 @pytest.fixture

@@ -1,7 +1,6 @@
 """Jobs in a real Slurm: submitted, cancelled, out of time, and with nodes that vanish."""
 
 import json
-import shutil
 import signal
 from collections.abc import Callable
 from functools import partial
@@ -11,6 +10,7 @@ from typing import Any
 import pytest
 from tests.clusters.slurm import Slurm, environment
 from tests.e2e.conftest import SCRIPTS
+from tests.support.clusters.slurm_jobs import memory_of_a_lost_node, slurm_id
 
 from zrun.client import submit
 
@@ -27,12 +27,6 @@ def gated(make_job: MakeJob, slurm: Slurm, extra: str = "preempt: {grace: 40s}\n
     """A job that trains slowly until the test creates `hurry` in its run directory."""
     run = str(Path(__file__).with_name("gated.py"))
     return make_job(run, nproc=1, extra=extra, env={"SLURM_CONF": str(slurm.home / "slurm.conf")})
-
-
-def slurm_id(job: Any) -> str:
-    """Of the launch before this; told at once."""
-    found: str = job.until("the Slurm job's id", lambda: job.output().partition("Slurm job ")[2].partition(";")[0], 300)
-    return found
 
 
 def test_a_cancelled_job_is_stopped_with_a_checkpoint_and_ranks_get_no_task_variables(
@@ -52,12 +46,6 @@ def test_a_cancelled_job_is_stopped_with_a_checkpoint_and_ranks_get_no_task_vari
     assert job.verdict["state"] == "STOPPED"
     assert "all ranks stopped after step" in job.verdict["reason"], job.story()
     assert slurm.until("the end of the job", lambda: slurm.state(number) == "CANCELLED")
-
-
-def memory_of_a_lost_node(job: Any) -> None:
-    """On a machine of its own it would have gone with the power; those that live have swept theirs."""
-    for path in Path("/dev/shm").glob(f"zrun-{job.run_dir.name}-1-*"):
-        shutil.rmtree(path)
 
 
 def completed(slurm: Slurm, job: str) -> bool:

@@ -6,8 +6,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.clusters.test_slurm import memory_of_a_lost_node, slurm_id
 from tests.e2e.conftest import ZRUN
+from tests.support.clusters.slurm_jobs import memory_of_a_lost_node, slurm_id
 
 from zrun.render.slurm import AGENTS, render
 from zrun.render.target import RenderRequest

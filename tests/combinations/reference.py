@@ -6,9 +6,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.build_cache import cached, numerical_facts
 from tests.forking import starts
 from tests.null_gpu import build
+from tests.support.build_cache import cached, numerical_facts
 
 SCRIPTS = Path(__file__).with_name("scripts")
 VARIABLES = {"HF_HUB_OFFLINE": "1", "USE_HUB_KERNELS": "0", "NULL_GPU_COUNT": "3"}

@@ -9,9 +9,9 @@ from tests.clusters.slurm import Slurm, environment, kill
 from tests.combinations.reference import command
 from tests.e2e.conftest import Job
 from tests.e2e.two_agents.conftest import Cluster, ClusterJob
-from tests.scheduler_signals import signal_all
-from tests.servers import free_ports
 from tests.stories.run import BIN
+from tests.support.scheduler_signals import signal_all
+from tests.support.servers import free_ports
 
 PREEMPTED = 105
 

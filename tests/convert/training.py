@@ -1,7 +1,7 @@
 """A small training run with tied weights, a repeated module, buffers and two parameter groups."""
 
 import torch
-from tests.state.test_checkpointer import Folder
+from tests.support.state.checkpointer import Folder
 from torch import nn
 
 from zrun.state.components.progress import Progress

@@ -1,8 +1,8 @@
 """Findings from a detector to the journal, the status object and the notifications."""
 
 from msgspec.structs import replace
-from tests.coordinator.test_clocks_and_inbox import world  # noqa: F401 - a fixture
 from tests.decisions.playbook import After, fails, goes_on, killed, running
+from tests.support.coordinator.world import world  # noqa: F401 - a fixture
 
 from zrun.coordinator.nodes.reports import EventSummary
 from zrun.decisions.events import FindingReported

@@ -5,7 +5,7 @@ import sys
 import pytest
 from benchmarks.simulated_agents import stop_gracefully
 from msgspec.structs import replace
-from tests.coordinator.test_clocks_and_inbox import World, block
+from tests.support.coordinator.world import World, block
 
 from zrun.coordinator.api.agents import handle_frame, join
 from zrun.coordinator.jobs.saved_state import encode_state

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import pytest
-from tests.coordinator.test_http_and_gate import TOKEN, Site, site
+from tests.support.coordinator.site import TOKEN, Site, site
 
 from zrun.coordinator.commands import submit_job
 from zrun.core.auth.tokens import Grant, Scope, derive

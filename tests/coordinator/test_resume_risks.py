@@ -1,8 +1,8 @@
 """Resume risks from a rank's note to the status object, and `checkpoint.strict`."""
 
 import pytest
-from tests.coordinator.test_clocks_and_inbox import world  # noqa: F401 - a fixture
 from tests.decisions.playbook import After, asks, ended, fails, goes_on, heard, killed, running, spec_of
+from tests.support.coordinator.world import world  # noqa: F401 - a fixture
 
 from zrun.agent.decisions.state import AttemptRecord
 from zrun.cli.output.verdict import format_origin

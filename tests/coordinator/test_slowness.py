@@ -4,7 +4,7 @@ import json
 import re
 
 import pytest
-from tests.coordinator.test_clocks_and_inbox import block, world  # noqa: F401 - a fixture
+from tests.support.coordinator.world import block, world  # noqa: F401 - a fixture
 
 from zrun.cli.commands.inspecting.status import describe_status
 from zrun.coordinator.api.metrics import Metrics

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.coordinator.test_clocks_and_inbox import World
+from tests.support.coordinator.world import World
 
 from zrun.coordinator import timers
 from zrun.coordinator.commands import submit_job

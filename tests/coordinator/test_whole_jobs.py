@@ -5,20 +5,7 @@ import signal
 from typing import Any
 
 import pytest
-
-
-def start(agent: Any, kit: Any, job: str, attempt: int = 1) -> Any:
-    """Obey the order to run until every rank has completed a step."""
-    order = agent.order(job, lambda o: o.run is not None and o.run.attempt == attempt)
-    agent.report(job, doing=kit.Doing.STARTING, attempt=attempt, seen=attempt)
-    agent.report(job, doing=kit.Doing.RUNNING, attempt=attempt, seen=attempt, rows=kit.rows(1), resumed_step=0)
-    return order
-
-
-def end(agent: Any, kit: Any, job: str, attempt: int) -> None:
-    agent.order(job, lambda o: o.release)
-    del agent.jobs[job]
-    agent.report()
+from tests.support.coordinator.attempts import end, failure, start
 
 
 def test_a_healthy_job_succeeds_and_the_coordinator_exits_0(serve: Any, agent: Any, kit: Any) -> None:
@@ -48,23 +35,6 @@ def test_a_healthy_job_succeeds_and_the_coordinator_exits_0(serve: Any, agent: A
     numbers = [line.get("n", line.get("because")) for line in lines]
     assert numbers == sorted(numbers)
     assert lines[-1]["decision"] in {"state", "order", "finished"}
-
-
-def failure(rank: int = 1) -> dict[str, Any]:
-    return {
-        "rank": rank,
-        "node": "n1",
-        "kind": "raised",
-        "at": 12.5,
-        "exit_code": 1,
-        "exception": "ValueError",
-        "message": "bad sample",
-        "where": "data.py:10",
-        "traceback": "Traceback …\nValueError: bad sample",
-        "step": 4,
-        "batch": "e0-s000004-00000007",
-        "last_lines": ["loss 1.0", "hunter22-secret"],
-    }
 
 
 def test_a_raise_leads_to_attempt_2_with_the_cause_on_disk_and_no_secret_anywhere(

@@ -6,7 +6,7 @@ import re
 import pytest
 from playwright.sync_api import expect
 from tests.dashboard.conftest import SLOW_MS
-from tests.e2e.test_takeover import folder  # noqa: F401
+from tests.support.e2e.takeover import folder  # noqa: F401
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.cold, pytest.mark.timeout(600)]
 

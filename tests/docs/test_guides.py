@@ -6,11 +6,11 @@ import signal
 
 import pytest
 from tests.clusters.conftest import slurm  # noqa: F401 - a fixture
-from tests.clusters.test_sharded_example import env  # noqa: F401 - a fixture
 from tests.docs.reader import GUIDES, ROOT, Reader, find_lines, read_steps
 from tests.e2e.hosts.conftest import Hosts
 from tests.e2e.two_agents.conftest import HEAD
 from tests.null_gpu.conftest import null_gpu_env, torch_version  # noqa: F401 - fixtures
+from tests.support.clusters.sharded_example import env  # noqa: F401 - a fixture
 
 ON_ONE_MACHINE = ["first-try.md", "crash.md", "hang.md", "slow-job.md"]
 

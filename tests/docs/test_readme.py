@@ -3,7 +3,7 @@
 import pytest
 from tests.combinations.table import rows
 from tests.docs.reader import ROOT, Reader
-from tests.e2e import test_strategies
+from tests.support.e2e.strategies import JOBS
 
 README = ROOT / "README.md"
 LOOPS = {"Trainer,": "trainer", "Lightning,": "lightning", "Your loop with": "session", "Your loop,": "dcp"}
@@ -16,7 +16,7 @@ def cells_of(first_words):
 
 def test_the_table_has_the_combinations_that_are_tested():
     tested = {(row.loop, row.sharding) for row in rows()}
-    tested |= {("session", strategy) for strategy in test_strategies.JOBS["ddp_zero_fsdp_hsdp"]}
+    tested |= {("session", strategy) for strategy in JOBS["ddp_zero_fsdp_hsdp"]}
     shardings = [title.lower().replace("-", "") for title in cells_of("Loop |")]
     for first_words, loop in LOOPS.items():
         assert cells_of(first_words) == ["Yes" if (loop, sharding) in tested else "-" for sharding in shardings]

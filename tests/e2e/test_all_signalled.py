@@ -6,7 +6,7 @@ import sys
 
 import pytest
 from tests.e2e.conftest import SCRIPTS
-from tests.scheduler_signals import signal_all
+from tests.support.scheduler_signals import signal_all
 
 pytestmark = [pytest.mark.long, pytest.mark.cold]
 LOADERS = SCRIPTS / "signalled_loaders.py"

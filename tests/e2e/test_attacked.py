@@ -12,7 +12,7 @@ from typing import Any
 
 import httpx2
 import pytest
-from tests.coordinator.test_webhooks import Channel
+from tests.support.coordinator.webhooks import Channel
 
 pytestmark = pytest.mark.e2e
 TOY = Path(__file__).resolve().parent / "scripts" / "toy.py"

@@ -1,32 +1,19 @@
 """zrun's defaults leave a healthy job alone, and do not repeat a script's results."""
 
 import json
-import os
-import subprocess
 import urllib.request
 from pathlib import Path
 
 import pytest
-from tests.e2e.conftest import PATIENCE, ZRUN, Job, until
+from tests.e2e.conftest import PATIENCE, until
+from tests.support.e2e.default_job import job, start
 
 from zrun.coordinator.journal.log import Journal
 from zrun.decisions.events import Submitted
 
+__all__ = ["job"]
+
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
-
-
-@pytest.fixture
-def job(tmp_path):
-    made = Job(tmp_path, os.environ | {"XDG_STATE_HOME": str(tmp_path / "state"), "OMP_NUM_THREADS": "1"})
-    yield made
-    made.end()
-
-
-def start(job, script, *options):
-    (job.folder / "train.py").write_text(script)
-    with (job.folder / "launch-1.out").open("w") as out:
-        command = [*ZRUN, "--nproc-per-node=2", *options, "train.py"]
-        job.launches.append(subprocess.Popen(command, cwd=job.folder, env=job.env, stdout=out, stderr=out))
 
 
 APPENDS = """

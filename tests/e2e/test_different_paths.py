@@ -2,8 +2,8 @@
 
 import pytest
 from tests.e2e.conftest import SCRIPTS
-from tests.e2e.test_hangs import line_of
 from tests.null_gpu.conftest import incidents, null_gpu_env, null_gpu_job, torch_version  # noqa: F401 - fixtures
+from tests.support.e2e.script_lines import line_of
 
 pytestmark = pytest.mark.long
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.e2e.environment import RUN_SPECIFIC, STATED
 
 SCRIPTS = Path(__file__).resolve().parent / "scripts"
 ZRUN = [sys.executable, "-m", "zrun.cli.main"]
@@ -175,18 +176,6 @@ def test_a_job_handed_to_a_coordinator_gets_the_submitters_variables_byte_for_by
     check_own_names(ranks, OWN | {b"BYTES2": b"\xfe\x80="})
     assert not ALLOCATION.keys() & of(ranks[0]).keys(), "the job runs outside the submitter's allocation"
     assert "the job has 2 ranks" in shown.text
-
-
-RUN_SPECIFIC = {"MASTER_PORT", "TORCHELASTIC_RUN_ID", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_MAX_RESTARTS"}
-"""In both, with values of their own."""
-STATED = {
-    "TORCH_NCCL_ASYNC_ERROR_HANDLING",
-    "TORCH_FR_DUMP_TEMP_FILE",
-    "PYTHONPATH",
-    "PYTHONUNBUFFERED",
-    "PYTHONHASHSEED",
-}
-"""The documented differences: NCCL diagnostics, zrun's import path, unbuffered output and a stable hash seed."""
 
 
 @pytest.mark.long

@@ -4,7 +4,7 @@ import re
 
 import pytest
 from tests.e2e.conftest import ROOT
-from tests.examples.test_examples_run import torchrun
+from tests.support.e2e.torchrun import torchrun
 
 EXAMPLE = ROOT / "examples" / "epochs"
 FAULTS = """

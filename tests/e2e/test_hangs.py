@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 import pytest
 from tests.e2e.conftest import SCRIPTS, Job
+from tests.support.e2e.script_lines import line_of
 
 MakeJob = Callable[..., Job]
 PATIENT = "watchdog: {patience: 2s}\n"
@@ -78,11 +79,6 @@ def test_a_stuck_job_is_named_ended_and_brought_to_its_end(make_job: MakeJob, st
     assert stuck.says.format(next=numbers[-1]) in incident["headline"]
     assert any(stuck.because in reason for reason in detail["because"])
     assert job.verdict["attempt"] == 2
-
-
-def line_of(script: str, marker: str) -> str:
-    lines = (SCRIPTS / script).read_text().splitlines()
-    return f"{script}:{next(number for number, line in enumerate(lines, 1) if line.endswith(f'# {marker}'))}"
 
 
 @pytest.mark.long

@@ -3,14 +3,14 @@
 import subprocess
 
 import pytest
-from tests.e2e import test_takeover
-from tests.servers import free_ports
+from tests.support.e2e import takeover
+from tests.support.servers import free_ports
 
 from zrun.client.stored import read_verdict
 from zrun.core.run_dir import RunFolder
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.cold, pytest.mark.timeout(600)]
-folder = test_takeover.folder
+folder = takeover.folder
 
 REPORT = """
 import json, os, torch

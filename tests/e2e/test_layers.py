@@ -6,8 +6,8 @@ import sys
 
 import pytest
 from tests.e2e.conftest import SCRIPTS
-from tests.e2e.test_takeover import folder  # noqa: F401 - a fixture
-from tests.layers import LAYERS, packages_after
+from tests.support.e2e.takeover import folder  # noqa: F401 - a fixture
+from tests.support.plugins.layers import LAYERS, packages_after
 
 pytestmark = [pytest.mark.e2e, pytest.mark.cold, pytest.mark.timeout(600)]
 

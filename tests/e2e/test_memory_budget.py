@@ -2,7 +2,7 @@
 
 import pytest
 from tests.e2e.conftest import SCRIPTS
-from tests.e2e.test_out_of_memory import TOPS, group, start_in  # noqa: F401 - a fixture
+from tests.support.e2e.memory_limit import TOPS, group, start_in  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.e2e
 STATE = 64 << 20

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.s3_server import S3Server
+from tests.support.s3_server import S3Server
 
 TOY = f"{Path(__file__).resolve().parent / 'scripts' / 'toy.py'} --steps 40 --pause 0.1"
 

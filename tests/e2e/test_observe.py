@@ -6,7 +6,7 @@ import signal
 
 import pytest
 from tests.e2e.conftest import until
-from tests.e2e.test_defaults import job, start  # noqa: F401 - a fixture
+from tests.support.e2e.default_job import job, start  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from tests.e2e.test_takeover import STAGE, folder  # noqa: F401
+from tests.support.e2e.takeover import STAGE, folder  # noqa: F401
 
 pytestmark = [pytest.mark.e2e, pytest.mark.cold, pytest.mark.timeout(600)]
 

@@ -3,8 +3,8 @@
 import errno
 
 import pytest
-from tests.outages import mounted_storage
-from tests.servers import free_ports
+from tests.support.outages import mounted_storage
+from tests.support.servers import free_ports
 
 pytestmark = pytest.mark.e2e
 

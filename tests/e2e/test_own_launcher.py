@@ -5,10 +5,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.e2e import test_takeover
+from tests.support.e2e import takeover
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.cold, pytest.mark.extended, pytest.mark.timeout(600)]
-folder = test_takeover.folder
+folder = takeover.folder
 
 SCRIPT = (Path(__file__).parent / "scripts" / "own_launcher.py").read_text()
 

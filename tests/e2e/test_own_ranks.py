@@ -6,21 +6,19 @@ import os
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 import torch
 from playwright.sync_api import expect
 from tests.dashboard.conftest import SLOW_MS, browser  # noqa: F401 - a fixture
-from tests.e2e import test_takeover
 from tests.e2e.conftest import ZRUN
+from tests.support.e2e import takeover
+from tests.support.e2e.own_ranks import SCRIPT, held_pid
 
 from zrun.core.host import procfs
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.cold, pytest.mark.timeout(600)]
-folder = test_takeover.folder
-
-SCRIPT = Path(__file__).parent / "scripts" / "own_ranks.py"
+folder = takeover.folder
 
 
 @pytest.fixture(scope="module")
@@ -43,12 +41,6 @@ def start(folder, groups, form="command", options=()):
         folder.write("run.sh", f"python train.py {groups}\nexit $?\n")
         return folder.type("bash", "run.sh")
     return folder.type(*options, "python", "train.py", *groups.split())
-
-
-def held_pid(folder, group=1):
-    path = folder.folder / f"group-{group}.pid"
-    folder.until("the worker holds", path.exists, 120)
-    return int(path.read_text())
 
 
 def ask(folder, *words):

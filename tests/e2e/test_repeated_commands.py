@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 from tests.e2e.conftest import ZRUN
-from tests.e2e.test_takeover import folder  # noqa: F401 - a fixture
+from tests.support.e2e.takeover import folder  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.cold, pytest.mark.timeout(600)]
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.core.storage import test_object_store as backend
-from tests.core.storage import test_s3_uploads as uploads
-from tests.s3_server import BUCKET, seaweedfs
+from tests.support.core import object_store as backend
+from tests.support.core import s3_uploads as uploads
+from tests.support.s3_server import BUCKET, seaweedfs
 
 from zrun.convert.exporting import export_checkpoint
 from zrun.convert.importing import import_checkpoint
@@ -39,13 +39,13 @@ def s3(server):
     object_store.forget_clients()
 
 
-test_listing = backend.test_objects_are_listed_as_folders_and_files
-test_conditional_put = backend.test_a_concurrent_create_is_refused_by_the_store
-test_visibility = backend.test_a_file_is_seen_when_it_is_finished_and_not_before
-test_abort = backend.test_a_file_that_is_not_finished_leaves_nothing
-test_ranges = backend.test_small_reads_are_answered_from_one_window
-test_missing_bucket = backend.test_a_missing_bucket_is_named_and_not_taken_for_an_empty_one
-test_parts = uploads.test_parts_are_equal_and_concurrent_and_retried_singly
+test_listing = backend.check_objects_are_listed_as_folders_and_files
+test_conditional_put = backend.check_a_concurrent_create_is_refused_by_the_store
+test_visibility = backend.check_a_file_is_seen_when_it_is_finished_and_not_before
+test_abort = backend.check_a_file_that_is_not_finished_leaves_nothing
+test_ranges = backend.check_small_reads_are_answered_from_one_window
+test_missing_bucket = backend.check_a_missing_bucket_is_named_and_not_taken_for_an_empty_one
+test_parts = uploads.check_parts_are_equal_and_concurrent_and_retried_singly
 
 
 def test_an_imported_run_survives_a_kill_and_exports_from_the_store(s3, make_job, tmp_path):

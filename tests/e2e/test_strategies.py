@@ -8,24 +8,9 @@ import sys
 import pytest
 from tests.e2e.conftest import SCRIPTS
 from tests.forking import starts
+from tests.support.e2e.strategies import JOBS
 
 RANKS = 4
-JOBS = {
-    "ddp_zero_fsdp_hsdp": [
-        "ddp",
-        "zero1",
-        "deepspeed1",
-        "deepspeed2+bf16",
-        "deepspeed3+bf16+scalar",
-        "fsdp1",
-        "fsdp1+orig",
-        "fsdp2",
-        "hsdp",
-    ],
-    "tp": ["fsdp2+tp"],
-    "pipeline": ["pipeline+fsdp"],
-}
-"""Starting ranks costs far more than training, so strategies with the same data-parallel layout share a job."""
 PREEMPTED = 105
 
 

@@ -8,8 +8,8 @@ import sys
 import pytest
 import torch
 from tests.e2e.conftest import SCRIPTS
-from tests.e2e.test_environment import RUN_SPECIFIC, STATED
-from tests.e2e.test_standbys import agent_log, wait_for_standbys
+from tests.support.e2e.environment import RUN_SPECIFIC, STATED
+from tests.support.e2e.standbys import agent_log, wait_for_standbys
 
 pytestmark = pytest.mark.extended
 UNEDITED = SCRIPTS / "unedited"

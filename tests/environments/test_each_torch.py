@@ -6,9 +6,9 @@ import re
 import sys
 
 import pytest
-from tests.core.hooks.test_versions import resolve
 from tests.environments.matrix import HERE, environment, run
 from tests.environments.torch_releases import NEWEST, OLDEST, PINNED, RELEASES, python_with
+from tests.support.core.hook_targets import resolve
 
 pytestmark = [pytest.mark.system("micromamba"), pytest.mark.extended, pytest.mark.cold, pytest.mark.timeout(1200)]
 IN_CI = (OLDEST, PINNED, NEWEST)

@@ -16,7 +16,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from tests import wheel_job
+from tests.support import wheel_job
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -4,9 +4,9 @@ import json
 import sys
 
 import pytest
-from tests.core.hooks.test_versions import python_with_the_oldest_torch
 from tests.environments.matrix import HERE, ROOT, environment, run
 from tests.environments.torch_releases import conda_python
+from tests.support.core.hook_targets import python_with_the_oldest_torch
 
 pytestmark = [pytest.mark.long, pytest.mark.system("micromamba"), pytest.mark.timeout(1200)]
 

@@ -6,7 +6,7 @@ import tomllib
 
 import pytest
 from packaging.requirements import Requirement
-from tests import wheel_job
+from tests.support import wheel_job
 
 # tests/environments/matrix.py covers old versions of torch. The other packages need a newer typing_extensions.
 NOT_PINNED = {"torch", "typing_extensions"}

@@ -6,8 +6,8 @@ from importlib.metadata import version as installed_version
 from pathlib import Path
 
 from packaging.version import Version
-from tests.build_cache import cached, installed
 from tests.null_gpu import build
+from tests.support.build_cache import cached, installed
 
 from zrun.core.hooks.table import SUPPORTED
 

@@ -8,30 +8,12 @@ import sys
 from pathlib import Path
 
 import pytest
+from tests.support.e2e.torchrun import torchrun
 
 from zrun.spec.load import load_job
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 TINY = ["--steps", "3", "--hidden", "16", "--heads", "2", "--seq", "16", "--batch", "4", "--eval-windows", "2"]
-
-
-def torchrun(ranks: int, script: Path, *arguments: str) -> str:
-    """What the ranks printed; fails with their errors if they do not end well within 100 s."""
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(ranks)]
-    with subprocess.Popen(
-        [*command, str(script), *arguments],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        cwd=script.parent,
-    ) as process:
-        try:
-            shown, errors = process.communicate(timeout=100)
-        except subprocess.TimeoutExpired:
-            process.terminate()  # torchrun ends its ranks before it ends
-            raise
-    assert process.returncode == 0, errors[-3000:]
-    return shown
 
 
 @pytest.mark.parametrize("name", ["hybrid", "convnet"])

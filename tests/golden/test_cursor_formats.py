@@ -7,8 +7,7 @@ from types import SimpleNamespace
 import pytest
 from tests.state.cursor.conftest import risks, said
 from tests.state.cursor.loops import Rows, attempt, undisturbed
-from tests.state.cursor.test_dataset_attributes import OwnCursor
-from tests.state.cursor.test_seeking import Augmented, Endless, loader_of
+from tests.support.state.datasets import Augmented, Endless, OwnCursor, loader_of
 
 from zrun.integrations.lightning.data_position import DataPosition
 from zrun.state.data.passes import EpochPlan

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import load_file
-from tests.golden.test_old_journals import HERE, each_release
 from tests.state.threads import Wires
+from tests.support.golden.releases import GOLDEN, each_release
 
 from zrun.formats.checkpoint import manifest as manifests
 from zrun.formats.checkpoint.export import export
@@ -24,7 +24,7 @@ from zrun.state.disk.save import DiskSaver, JobIdentity
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.watch.objects.shards import Replication, Shard
 
-RECORDED = HERE / "manifest-3" / "step-000007"
+RECORDED = GOLDEN / "manifest-3" / "step-000007"
 GRID = torch.arange(24.0).view(6, 4)
 
 
@@ -95,7 +95,7 @@ def partly_frozen(first):
 
 @pytest.mark.parametrize("source", ["the script", "the store"])
 def test_format_4_is_verified_and_gets_its_frozen_tensors(source, tmp_path):
-    directory = shutil.copytree(HERE / "manifest-4", tmp_path / "checkpoints")
+    directory = shutil.copytree(GOLDEN / "manifest-4", tmp_path / "checkpoints")
     (found,) = manifests.scan(directory)
     assert (found.state, found.manifest.format, verify(found.path).problems) == ("complete", 4, [])
     assert found.manifest.omitted.bytes == 4 * 6100
@@ -140,5 +140,5 @@ def record_format_3(directory):
 
 if __name__ == "__main__":
     for name, record in (("manifest-3", record_format_3), ("manifest-4", record_format_4)):
-        if not (HERE / name).exists():
-            record(HERE / name)
+        if not (GOLDEN / name).exists():
+            record(GOLDEN / name)

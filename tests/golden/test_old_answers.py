@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from tests.golden import answers
-from tests.golden.test_old_journals import without_new_fields
+from tests.support.golden.releases import without_new_fields
 
 RELEASES = sorted(path.parent for path in Path(__file__).parent.glob(f"*/{answers.FILE}"))
 

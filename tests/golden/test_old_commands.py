@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from tests.golden import commands
 from tests.golden.scripts.unedited import PREEMPTED_AT
-from tests.golden.test_old_runs import ROUNDING
+from tests.support.golden.releases import ROUNDING
 
 HERE = Path(__file__).parent
 IN_CI = {"0.4.0": {"loop", "stages"}, "0.5.0": {"loop"}}

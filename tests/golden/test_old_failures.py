@@ -6,18 +6,16 @@ from unittest.mock import MagicMock, patch
 
 import pytest
 from tests.e2e.conftest import make_job  # noqa: F401 - a fixture
-from tests.golden import failures, formats, histories, runs
-from tests.golden.test_old_journals import without_new_fields
-from tests.golden.test_old_runs import ROUNDING
+from tests.golden import formats, histories, runs
+from tests.support.golden.failures import first, ledger, run
+from tests.support.golden.releases import ROUNDING, without_new_fields
 
 from zrun.capture.saving import plan
 from zrun.client import registry
-from zrun.core import env
 from zrun.core.ipc.settings import RankSettings
 from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.views.status import verdict_view
 from zrun.formats.script_saves import output_folders
-from zrun.formats.script_saves.ledger import Ledger
 from zrun.formats.step_records import Part, compare
 from zrun.restart.resume import failed_loads
 from zrun.restart.script_saves.earlier_output.own_folders import OwnFolders
@@ -25,6 +23,8 @@ from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.uncounted_saves import UncountedSaves
 from zrun.restart.verify.step_recorder import StepRecorder
 from zrun.state.resume import state_sequence
+
+__all__ = ["ledger", "run"]
 
 HERE = Path(__file__).parent
 IN_CI = {("0.5.0", "own-saves")}
@@ -59,27 +59,6 @@ def each_archive(name="*", *, starts_job=False):
         cases.append(pytest.param(archive, id="-".join(key), marks=marks))
     assert cases
     return pytest.mark.parametrize("archive", cases)
-
-
-@pytest.fixture
-def run(archive, tmp_path, monkeypatch):
-    """The unpacked run, with the directory and the variables of a rank that follows an incident."""
-    runs.unpack(archive, tmp_path)
-    folder = failures.run_of(tmp_path)
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv(env.RUN_DIR, str(folder.root))
-    monkeypatch.setenv(env.RESTART_CAUSE, "incident 1: crash")
-    return folder
-
-
-@pytest.fixture
-def ledger(run):
-    """The ledger of the attempt after the last."""
-    return Ledger(run.node("golden-node"), json.loads(run.verdict.read_text())["attempt"] + 1, 0)
-
-
-def first(ledger, event):
-    return next(entry for entry in ledger.earlier() if entry["event"] == event)
 
 
 def decided(verdict):

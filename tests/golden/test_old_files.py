@@ -6,16 +6,13 @@ from unittest.mock import MagicMock
 
 import pytest
 from tests.golden import commands, runs
+from tests.support.golden.releases import version_of
 
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import launch_output, launch_record
 from zrun.restart.script_saves.extra_saves import ExtraSaves
 
 HERE = Path(__file__).parent
-
-
-def version_of(release):
-    return tuple(map(int, release.name.split(".")[:2]))
 
 
 def each_release_that_lists_files(name):

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.coordinator.test_clocks_and_inbox import world  # noqa: F401 - a fixture
 from tests.decisions.playbook import After, Playbook, heard, submitted
 from tests.golden import formats, histories
+from tests.support.coordinator.world import world  # noqa: F401 - a fixture
+from tests.support.golden.releases import GOLDEN, each_release, without_new_fields
 
 from zrun.coordinator.journal.log import Journal, JournalError, Listener
 from zrun.decisions.events import Command, CoordinatorStarted
@@ -18,27 +19,15 @@ from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.policy import CURRENT_POLICY, Policy
 from zrun.decisions.views.status import job_view
 
-HERE = Path(__file__).parent
-each_release = pytest.mark.parametrize("release", sorted(HERE.glob("[0-9]*")), ids=lambda path: path.name)
-
-
-def without_new_fields(now, then):
-    """Return `now` with only the keys that `then` has."""
-    if isinstance(now, dict) and isinstance(then, dict):
-        return {key: without_new_fields(now[key], value) for key, value in then.items()}
-    if isinstance(now, list) and isinstance(then, list) and len(now) == len(then):
-        return [without_new_fields(a, b) for a, b in zip(now, then, strict=True)]
-    return now
-
 
 def samples_of(release):
     return [json.loads(line) for line in (release / "formats.jsonl").read_text().splitlines()]
 
 
 def test_the_journal_of_a_real_job_replays_to_the_same_status(tmp_path):
-    then = json.loads((HERE / "0.1.0" / "shown.json").read_text())
+    then = json.loads((GOLDEN / "0.1.0" / "shown.json").read_text())
     machine = JobMachine(then["job"])
-    with closing(Journal(Path(shutil.copy(HERE / "0.1.0" / "journal.db", tmp_path)))) as journal:
+    with closing(Journal(Path(shutil.copy(GOLDEN / "0.1.0" / "journal.db", tmp_path)))) as journal:
         for entry in journal.replay():
             machine.handle(entry.event, entry.n, entry.at)
     assert without_new_fields(formats.as_json(job_view(machine.job, journal.last_at, {})), then) == then
@@ -65,7 +54,7 @@ def test_replay_repeats_every_decision(release, tmp_path):
 
 
 def test_the_notice_of_a_slow_save_still_ends_the_ranks(tmp_path):
-    (tmp_path / "journal.db").write_bytes(lzma.decompress((HERE / "0.6.0" / "histories.db.xz").read_bytes()))
+    (tmp_path / "journal.db").write_bytes(lzma.decompress((GOLDEN / "0.6.0" / "histories.db.xz").read_bytes()))
     notice = Command("save_too_slow", options={"why": "too slow"})
     states = set()
     for job, entries in histories.read(tmp_path / "journal.db").items():

@@ -7,10 +7,9 @@ import pytest
 from tests.e2e.conftest import make_job  # noqa: F401 - a fixture
 from tests.golden import runs
 from tests.golden.scripts.unedited import STEPS_PER_EPOCH
+from tests.support.golden.releases import ROUNDING
 
 HERE = Path(__file__).parent
-ROUNDING = 1e-5
-"""CPUs and torch versions round differently."""
 IN_CI = {
     "0.1.0": {"ddp", "fsdp", "trainer"},
     "0.2.0": {"ddp", "fsdp", "trainer"},

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from tests.golden import formats
-from tests.golden.test_old_journals import without_new_fields
+from tests.support.golden.releases import without_new_fields
 
 from zrun.coordinator.jobs.series import FILE, Series
 from zrun.core.run_dir import RunFolder

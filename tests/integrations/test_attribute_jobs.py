@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from tests.forking import starts
-from tests.integrations.test_trainer_engine import OFFLINE
+from tests.support.integrations.traces import OFFLINE
 
 SCRIPT = Path(__file__).parent / "scripts" / "kept_in_attributes.py"
 

@@ -3,8 +3,8 @@
 from pathlib import Path
 
 import pytest
-from tests.integrations.test_trainer_engine import OFFLINE, PREEMPTED, resumes, traces, warnings
-from tests.references import under_torchrun
+from tests.support.integrations.traces import OFFLINE, PREEMPTED, resumes, traces, warnings
+from tests.support.references import under_torchrun
 
 SCRIPT = Path(__file__).parent / "scripts" / "augmented.py"
 

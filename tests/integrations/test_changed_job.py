@@ -3,7 +3,7 @@
 import shutil
 
 import pytest
-from tests.integrations.test_trainer_engine import PREEMPTED
+from tests.support.integrations.traces import PREEMPTED
 
 SCRIPT = """
 import json, os, signal, time

@@ -1,35 +1,20 @@
 """Selection of the framework checkpoint to resume from."""
 
-import json
 import zipfile
 from functools import partial
 from pathlib import Path
 
 import pytest
+from tests.support.integrations.trainer_checkpoints import checkpoint
 
 from zrun.core import env
 from zrun.core.errors import CheckpointError
 from zrun.formats.checkpoint import seal
-from zrun.formats.checkpoint.safetensors import Entry, encode_header
 from zrun.integrations.hf import checkpoints as hf_checkpoints
 from zrun.integrations.lightning import checkpoints as lightning_checkpoints
 from zrun.restart.resume import chooser
 from zrun.restart.resume.chooser import FEW_STEPS, Candidate, CheckpointList, Lack, Origin, Selection
 from zrun.state.resume.sealed_checkpoints import SealedCheckpoints
-
-
-def checkpoint(output: Path, step: int, *, job: str | None = "toy-1") -> Path:
-    """As Trainer writes it with one rank; `job` None: nobody sealed it."""
-    folder = output / f"checkpoint-{step}"
-    folder.mkdir(parents=True)
-    (folder / "trainer_state.json").write_text(json.dumps({"global_step": step}))
-    (folder / "model.safetensors").write_bytes(encode_header([Entry("w", "F32", [2], 8)], {}) + bytes(8))
-    for name in ("optimizer.pt", "scheduler.pt", "rng_state.pth"):
-        with zipfile.ZipFile(folder / name, "w") as archive:
-            archive.writestr("data.pkl", b"x")
-    if job is not None:
-        seal.close(folder, job=job, attempt=1, step=step, world_size=1)
-    return folder
 
 
 def find_defect(folder: Path, world_size: int = 1) -> str | None:

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from tests.integrations.test_trainer_engine import OFFLINE, PREEMPTED, warnings
+from tests.support.integrations.traces import OFFLINE, PREEMPTED, warnings
 
 from zrun.formats.checkpoint import seal
 

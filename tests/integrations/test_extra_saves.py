@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.restart.saves.test_save_requests import begin
-from tests.restart.verify.test_verification import start
+from tests.support.restart.save_requests import begin
+from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
 from zrun.core.ipc.events import RankEventKind

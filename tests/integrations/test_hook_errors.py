@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from tests.watch.steps.test_step_count import rank
+from tests.support.watch.steps import rank
 from tests.worker.hooked import install
 from torch.utils.data import dataloader
 

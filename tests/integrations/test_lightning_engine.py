@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 
 import pytest
-from tests import references
-from tests.integrations.test_trainer_engine import PREEMPTED, outputs, resumes, traces, warnings
+from tests.support import references
+from tests.support.integrations.traces import PREEMPTED, outputs, resumes, traces, warnings
 
 SCRIPT = Path(__file__).parent / "scripts" / "engine_pl.py"
 

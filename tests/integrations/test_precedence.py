@@ -11,9 +11,9 @@ from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
 import pytest
-from tests.integrations import test_chooser, test_lightning_resume
-from tests.integrations.test_resumable import Accelerator
-from tests.restart.script_saves.test_saved_work import attempt
+from tests.support.integrations import lightning_checkpoints, trainer_checkpoints
+from tests.support.integrations.accelerator import Accelerator
+from tests.support.restart.attempts import attempt
 from tests.worker.hooked import install
 
 from zrun.core import env
@@ -69,7 +69,7 @@ def fill(listing, write):
 
 
 def write_trainer(folder, step):
-    path = test_chooser.checkpoint(folder, step, job=None)
+    path = trainer_checkpoints.checkpoint(folder, step, job=None)
     return path, path / "optimizer.pt"
 
 
@@ -148,9 +148,9 @@ def test_lightning_with_the_callback(launch, tmp_path, listing, under_zrun, resu
     launch(under_zrun, resume=resume)
     (out := tmp_path / "out").mkdir()
     paths = {step: out / f"step={step}.ckpt" for step in (5, 10, 15)}
-    paths |= {"elsewhere": test_lightning_resume.checkpoint(tmp_path / "a.ckpt"), "missing": tmp_path / "b.ckpt"}
-    fill(listing, lambda step: [test_lightning_resume.checkpoint(paths[step])] * 2)
-    assert outcome(lambda path: test_lightning_resume.goes_on_from(tmp_path, path, str(out)), paths, asked) == expected
+    paths |= {"elsewhere": lightning_checkpoints.checkpoint(tmp_path / "a.ckpt"), "missing": tmp_path / "b.ckpt"}
+    fill(listing, lambda step: [lightning_checkpoints.checkpoint(paths[step])] * 2)
+    assert outcome(lambda path: lightning_checkpoints.goes_on_from(tmp_path, path, str(out)), paths, asked) == expected
 
 
 @pytest.mark.parametrize(

@@ -3,8 +3,8 @@
 from pathlib import Path
 
 import pytest
-from tests import references
-from tests.integrations.test_trainer_engine import OFFLINE
+from tests.support import references
+from tests.support.integrations.traces import OFFLINE
 
 pytestmark = pytest.mark.long
 

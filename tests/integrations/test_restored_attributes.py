@@ -18,8 +18,8 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from tests.state.attributes.test_attribute_state import Callback, follow, restore
-from tests.state.resume.test_engine_parts import risks, stored
+from tests.support.state.attributes import Callback, follow, restore
+from tests.support.state.engine import risks, stored
 from torch import nn
 
 from zrun.core.ipc.settings import RankSettings

@@ -3,10 +3,10 @@
 import itertools
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from tests.support.integrations.accelerator import Accelerator
 from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.integrations.accelerate import Resumable
@@ -17,24 +17,6 @@ class Stream(IterableDataset):  # type: ignore[type-arg]
 
     def __iter__(self) -> Iterator[int]:
         return iter(range(6))
-
-
-class Accelerator:
-    """One rank of it."""
-
-    is_main_process = sync_gradients = True
-    project_configuration = SimpleNamespace(save_on_each_node=False)
-    _models: tuple[Any, ...] = ()
-
-    def save_state(self, folder: str) -> None:
-        Path(folder).mkdir(parents=True)
-        Path(folder, "model").write_text("weights")
-
-    def load_state(self, folder: str) -> None:
-        assert Path(folder, "model").read_text() == "weights"
-
-    def skip_first_batches(self, loader: Any, count: int) -> Any:
-        return itertools.islice(loader, count, None)
 
 
 def seen(folder: Path, dataset: Any, until: int | None = None) -> list[int]:

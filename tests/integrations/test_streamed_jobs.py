@@ -5,8 +5,8 @@ from itertools import product
 from pathlib import Path
 
 import pytest
-from tests import references
-from tests.integrations.test_trainer_engine import OFFLINE, traces
+from tests.support import references
+from tests.support.integrations.traces import OFFLINE, traces
 
 pytestmark = [pytest.mark.long, pytest.mark.extended, pytest.mark.timeout(900)]
 

@@ -4,21 +4,10 @@ import json
 from pathlib import Path
 
 import pytest
-from tests import references
+from tests.support import references
+from tests.support.integrations.traces import OFFLINE, PREEMPTED, outputs, resumes, traces, warnings
 
 SCRIPT = Path(__file__).parent / "scripts" / "engine_hf.py"
-OFFLINE = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
-PREEMPTED = 105
-
-
-def traces(folder):
-    """Every result that was ever written for a step, by case and rank."""
-    found = {}
-    for path in folder.glob("trace.*"):
-        for line in path.read_text().splitlines():
-            step, value = json.loads(line)
-            found.setdefault((path.name, step), set()).add(json.dumps(value))
-    return found
 
 
 def histories(folder):
@@ -36,10 +25,6 @@ def after_resumes(reference, steps):
     }
 
 
-def outputs(folder):
-    return sorted(str(path.relative_to(folder)) for path in (folder / "out").rglob("*"))
-
-
 def under_torchrun(cases, nproc=2):
     return references.under_torchrun(SCRIPT, cases, nproc, uses_zrun="callback" in cases)
 
@@ -53,15 +38,6 @@ def under_zrun(make_job):
         )
 
     return make
-
-
-def resumes(job):
-    return [(one["resumed_from"]["tier"], one["resumed_from"]["step"]) for one in job.verdict["attempts"][1:]]
-
-
-def warnings(job, attempt=1):
-    lines = [line["msg"] for rank in (0, 1) for line in job.log_lines(attempt, rank)]
-    return [line for line in lines if "zrun: warning" in line]
 
 
 @pytest.mark.extended

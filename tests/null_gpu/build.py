@@ -11,7 +11,7 @@ import shlex
 import subprocess
 from pathlib import Path
 
-from tests.build_cache import cached, installed
+from tests.support.build_cache import cached, installed
 
 HERE = Path(__file__).resolve().parent
 NEWEST, OLD_BACKEND = "2.16", "2.14"

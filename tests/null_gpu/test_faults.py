@@ -3,9 +3,9 @@
 import json
 
 import pytest
-from tests.e2e.test_standbys import agent_log, wait_for_standbys
 from tests.e2e.two_agents.conftest import make_cluster  # noqa: F401 - a fixture
 from tests.null_gpu.conftest import BOTH_BACKENDS, SCRIPTS, incidents
+from tests.support.e2e.standbys import agent_log, wait_for_standbys
 
 pytestmark = pytest.mark.timeout(900)
 TRAIN = SCRIPTS / "train.py"

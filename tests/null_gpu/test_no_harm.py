@@ -5,9 +5,9 @@ import os
 import sys
 
 import pytest
-from tests.core.hooks.test_versions import resolve
 from tests.null_gpu import build
 from tests.null_gpu.conftest import BOTH_BACKENDS, SCRIPTS, incidents
+from tests.support.core.hook_targets import resolve
 
 from zrun.core.hooks.table import SUPPORTED
 

@@ -5,12 +5,13 @@ import signal
 import subprocess
 import sys
 
-from tests.e2e import test_own_ranks
-from tests.e2e.test_own_ranks import SCRIPT, held_pid
+import pytest
 from tests.null_gpu.conftest import incidents
+from tests.support.e2e import takeover
+from tests.support.e2e.own_ranks import SCRIPT, held_pid
 
-pytestmark = test_own_ranks.pytestmark
-folder = test_own_ranks.folder
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.cold, pytest.mark.timeout(600)]
+folder = takeover.folder
 
 ON_GPUS = {
     'dist.init_process_group("gloo"': 'torch.cuda.set_device(rank)\n    dist.init_process_group("nccl"',

@@ -5,7 +5,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from tests import build_cache
+from tests.support import build_cache
 
 REQUIREMENTS = Path(__file__).with_name("requirements")
 

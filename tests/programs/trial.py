@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tests.e2e.conftest import Job
 from tests.programs.tools import HERE
-from tests.servers import free_ports
+from tests.support.servers import free_ports
 
 BIN = Path(sys.executable).parent
 PACE_S = 0.2

@@ -6,6 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from tests.support.clusters.directives import directives
 
 from zrun.core.errors import UsageError
 from zrun.render.slurm import render, time_s
@@ -18,11 +19,6 @@ def made(*options: str, folder: str = "/shared/llama", **fields: object) -> Rend
     return render(
         RenderRequest(spec, Path(folder) / "job.yaml", "/opt/zrun/bin/zrun", ("--set", "seed=1"), options=options)
     )
-
-
-def directives(text: str) -> dict[str, str]:
-    lines = [shlex.split(line, comments=False) for line in text.splitlines() if line.startswith("#SBATCH ")]
-    return {name: value for line in lines for name, _, value in [line[1].partition("=")]}
 
 
 def test_nodes_spares_memory_and_gpus_of_the_job_are_asked_for() -> None:

@@ -1,7 +1,7 @@
 """The job file's `slurm` section, from its text to sbatch's options. The real sbatch reads them in tests/clusters."""
 
 import pytest
-from tests.render.test_slurm_script import directives
+from tests.support.clusters.directives import directives
 
 from zrun.core.errors import SpecError, UsageError
 from zrun.render.slurm import render, sbatch_arguments

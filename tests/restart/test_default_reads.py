@@ -5,8 +5,8 @@ import pickle
 from contextlib import suppress
 
 import pytest
-from tests.watch.steps.test_reads import Ragged
-from tests.watch.steps.test_step_count import rank
+from tests.support.watch.datasets import Ragged
+from tests.support.watch.steps import rank
 from tests.worker.hooked import install
 from torch.utils.data import DataLoader, dataloader
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.restart.verify.test_verification import start
+from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
 from zrun.core.ipc.events import RankEventKind

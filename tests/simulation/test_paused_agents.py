@@ -2,8 +2,8 @@
 
 import pytest
 from tests.simulation.stories import ANYTHING, Plot, play
-from tests.simulation.test_stories import caught
 from tests.simulation.world import CALM, Bugs
+from tests.support.decisions.planted_bugs import caught
 
 from zrun.core.states import JobState
 

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 from tests.simulation.stories import ANYTHING, Plot, play
-from tests.simulation.test_stories import caught
 from tests.simulation.world import CALM, Bugs, World
+from tests.support.decisions.planted_bugs import caught
 
 from zrun.core.states import JobState
 from zrun.decisions.job.membership import leases

@@ -1,12 +1,12 @@
 """Runs 500 fault scenarios, and checks that the simulator detects a missing safety rule."""
 
 from collections import Counter
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 from tests.simulation.stories import Plot, play
-from tests.simulation.world import CALM, LEASE_S, ROUGH, BrokenInvariantError, Bugs, Chances
+from tests.simulation.world import CALM, LEASE_S, ROUGH, Bugs, Chances
+from tests.support.decisions.planted_bugs import caught
 
 from zrun.core.ids import JobId
 from zrun.core.states import JobState
@@ -18,8 +18,6 @@ from zrun.decisions.job.membership import leases, nodes
 from zrun.decisions.job.recovery import faults
 
 STORIES = 500
-TRIES = 400
-"""A planted bug has to be caught by one of this many stories."""
 
 
 def test_invariants_hold_in_five_hundred_simulations(sample) -> None:
@@ -52,16 +50,6 @@ def test_a_coordinator_outage_of_ten_leases_stops_no_worker(sample) -> None:
 def test_a_leader_that_wakes_while_another_one_leads_does_no_harm(sample) -> None:
     for seed in sample(range(60)):
         play(seed, plot=Plot(troubles=("takeover", "takeover", "crash", "cut", "agent"), how_many=6))
-
-
-def caught(bugs: Bugs | None = None, make: Callable[[JobId], JobMachine] = JobMachine, plot: Plot | None = None) -> str:
-    """What the first story that notices the bug says."""
-    for seed in range(TRIES):
-        try:
-            play(seed, bugs, make, plot)
-        except BrokenInvariantError as error:
-            return str(error).partition("\n")[0]
-    raise AssertionError(f"none of {TRIES} stories noticed")
 
 
 @pytest.mark.parametrize("bugs", [Bugs(endings_sent_once=True), Bugs(runs_sent_once=True)], ids=["stop", "run"])

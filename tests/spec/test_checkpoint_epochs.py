@@ -1,15 +1,10 @@
 """`checkpoint.every` in epochs."""
 
 import pytest
+from tests.support.core.job_files import load
 
 from zrun.core.errors import SpecError
-from zrun.spec.load import load_job
 from zrun.spec.write import to_yaml
-
-
-def load(folder, text):
-    (folder / "job.yaml").write_text(text)
-    return load_job(folder / "job.yaml", on_this_machine=False)
 
 
 @pytest.mark.parametrize(("text", "epochs"), [("1 epoch", 1), ("3 epochs", 3), ("2 Epochs", 2)])

@@ -10,7 +10,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from tests.core.written import flip
-from tests.state.threads import Wires
+from tests.support.state.threads import Folder, Threads
 from torch import nn
 
 from zrun.core.errors import CheckpointError
@@ -23,7 +23,6 @@ from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
 from zrun.state.disk.write_errors import DiskFullError
 from zrun.state.tensors import safetensors_file
-from zrun.watch.rank.consensus import Consensus
 
 
 class Job:
@@ -42,53 +41,9 @@ class Job:
         return [[t.tolist() for t in self.model.state_dict().values()], moments, self.optimizer.param_groups[0]["lr"]]
 
 
-class Folder:
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self.warned: list[str] = []
-
-
 @pytest.fixture
 def folder(tmp_path: Path) -> Folder:
     return Folder(tmp_path / "checkpoints")
-
-
-class Threads:
-    """Agreement between threads instead of processes."""
-
-    def __init__(self, ranks: int) -> None:
-        self.values: list[Any] = [None] * ranks
-        self._wires = Wires()
-
-    def consensus(self, rank: int, world_size: int) -> Consensus:
-        return self._wires.consensus(rank, world_size)
-
-    def run(self, folder: Folder, act: Callable[[int, Checkpointer], Any], attempt: int = 1) -> list[Any]:
-        results: list[Any] = [None] * len(self.values)
-
-        def one(rank: int) -> None:
-            made = Checkpointer(
-                folder.path,
-                job="toy-1",
-                name="toy",
-                attempt=attempt,
-                rank=rank,
-                world_size=1,
-                seed=3,
-                warn=folder.warned.append,
-            )
-            made._consensus = made._saver.back = made._replicas.consensus = self.consensus(rank, len(self.values))
-            try:
-                results[rank] = act(rank, made)
-            except CheckpointError as error:
-                results[rank] = error
-
-        threads = [threading.Thread(target=one, args=(rank,)) for rank in range(len(self.values))]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join(60)
-        return results
 
 
 def claim_and_save(jobs: list[Job], *steps: int, resumed: int = 0) -> Callable[[int, Checkpointer], Any]:

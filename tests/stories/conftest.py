@@ -5,12 +5,12 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from tests.build_cache import cached, numerical_facts
 from tests.e2e.conftest import ROOT, Job
 from tests.null_gpu.conftest import null_gpu_env, torch_version  # noqa: F401 - fixtures
-from tests.references import zrun_sources
 from tests.stories.checker import check
 from tests.stories.run import BIN, SCRIPTS, Run, prepare, read_records
+from tests.support.build_cache import cached, numerical_facts
+from tests.support.references import zrun_sources
 
 
 def reference_of(script, variables):

@@ -14,9 +14,9 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.outages import running_server
-from tests.scheduler_signals import signal_all
 from tests.stories.run import LAST_STEP, PACE_S, RANKS, Failure, Fault, own_checkpoints
+from tests.support.outages import running_server
+from tests.support.scheduler_signals import signal_all
 
 from zrun.core.ipc.snapshots import list_snapshot_files, read_sealed
 from zrun.formats.checkpoint.verify import verify

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests.e2e.conftest import Job
-from tests.servers import free_ports
+from tests.support.servers import free_ports
 
 SCRIPTS = Path(__file__).with_name("scripts")
 BIN = Path(sys.executable).parent

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from itertools import dropwhile
 
-from tests.e2e.test_standbys import wait_for_standbys
+from tests.support.e2e.standbys import wait_for_standbys
 from tests.transparency.checks import without_own_lines
 
 

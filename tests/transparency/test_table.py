@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 import pytest
-from tests.servers import free_ports
+from tests.support.servers import free_ports
 from tests.transparency import checks, drivers
 from tests.transparency import differences as allowed
 from tests.transparency.comparison import collect, compare, describe

@@ -1,8 +1,7 @@
 """After a fault, device communicators are aborted before the kill, under a deadline."""
 
 import pytest
-from tests.agent.decisions.test_fault_snapshot import killed
-from tests.agent.decisions.test_node import Play, ending, heartbeat
+from tests.support.agent.node_machine import Play, ending, heartbeat, killed
 
 from zrun.agent.decisions.abort import ABORT_S
 from zrun.agent.decisions.actions import AbortCommunicators

@@ -1,7 +1,7 @@
 """What the node does about a process that outlives its script, and which signal ends a script."""
 
 import pytest
-from tests.agent.decisions.test_node import Play, ending, exited, heartbeat
+from tests.support.agent.node_machine import Play, ending, exited, heartbeat
 
 from zrun.agent.decisions import actions as a
 from zrun.agent.decisions import events as e

@@ -3,7 +3,7 @@
 from dataclasses import replace
 from typing import Any
 
-from tests.agent.decisions.test_node import Play, ending, exited, heartbeat
+from tests.support.agent.node_machine import Play, ending, exited, heartbeat, killed
 
 from zrun.agent.decisions import actions as a
 from zrun.agent.decisions import events as e
@@ -31,10 +31,6 @@ def beat(play: Play, *ranks: int) -> None:
 
 def asked(out: list[a.NodeAction]) -> int:
     return sum(isinstance(action, a.WriteControlBlocks) and action.ask.kind == StopKind.HOLD for action in out)
-
-
-def killed(out: list[a.NodeAction]) -> bool:
-    return any(isinstance(action, a.KillAll) for action in out)
 
 
 def test_survivors_are_asked_once_and_ended_only_when_they_have_answered() -> None:

@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from tests.agent.decisions.test_node import Play, ending, exited, heartbeat
+from tests.support.agent.node_machine import Play, ending, exited, heartbeat
 
 from zrun.agent.decisions import actions as a
 from zrun.agent.decisions import events as e

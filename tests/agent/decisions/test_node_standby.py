@@ -1,6 +1,6 @@
 """When a node starts and drops standbys."""
 
-from tests.agent.decisions.test_node import Play, ending, exited, heartbeat, order
+from tests.support.agent.node_machine import Play, ending, exited, heartbeat, order
 
 from zrun.agent.decisions import actions as a
 from zrun.agent.decisions import events as e

@@ -1,6 +1,6 @@
 """Under `observe`, a node fails only when a process has exited with an error, and kills nothing by itself."""
 
-from tests.agent.decisions.test_node import Play, exited, heartbeat
+from tests.support.agent.node_machine import Play, exited, heartbeat
 
 from zrun.agent.decisions import actions as a
 from zrun.agent.decisions import events as e

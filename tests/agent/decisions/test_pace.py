@@ -1,7 +1,7 @@
 """When the agent may look at a job less often."""
 
 import pytest
-from tests.agent.decisions.test_node import Play, ending, exited, heartbeat, order
+from tests.support.agent.node_machine import Play, ending, exited, heartbeat, order
 
 from zrun.agent.decisions import events as e
 from zrun.agent.decisions.pace import has_ample_lease, is_steady

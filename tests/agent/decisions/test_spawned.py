@@ -3,7 +3,7 @@
 import math
 
 import pytest
-from tests.agent.decisions.test_node import Play, exited, heartbeat, order
+from tests.support.agent.node_machine import Play, exited, heartbeat, order
 
 from zrun.agent.decisions import events as e
 from zrun.core.diagnosis.failure import FailureKind

@@ -3,7 +3,7 @@
 from typing import Any
 
 from msgspec.structs import replace
-from tests.agent.decisions.test_node import Play, heartbeat
+from tests.support.agent.node_machine import Play, heartbeat
 
 from zrun.agent.decisions import actions as a
 from zrun.agent.decisions import events as e

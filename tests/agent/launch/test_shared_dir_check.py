@@ -5,7 +5,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.s3_server import BUCKET, S3Server
+from tests.support.s3_server import BUCKET, S3Server
 
 from zrun.agent.launch import shared_dir_check
 from zrun.agent.launch.torchrun import AttemptPaths

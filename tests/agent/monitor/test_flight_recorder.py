@@ -1,13 +1,13 @@
 """Collecting and parsing torch's flight recorder."""
 
 import asyncio
-import json
 import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from tests.support.agent.flight_recorder import entry, trace
 
 from zrun.agent.monitor import flight_recorder
 from zrun.agent.monitor.heartbeats import HeartbeatMonitor
@@ -31,22 +31,6 @@ while True:
     dump.poll(False)
     time.sleep(0.01)
 """
-
-
-def entry(sequence: int, *, retired: bool, group: str = "0", state: str = "scheduled") -> dict[str, object]:
-    return {
-        "collective_seq_id": sequence,
-        "process_group": [group, "default_pg"],
-        "profiling_name": "nccl:all_reduce",
-        "retired": retired,
-        "state": state,
-        "input_sizes": [[5]],
-        "is_p2p": False,
-    }
-
-
-def trace(*entries: dict[str, object]) -> str:
-    return json.dumps({"entries": entries})
 
 
 @pytest.mark.long

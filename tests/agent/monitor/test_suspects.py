@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 import pytest
-from tests.agent.decisions.test_node import heartbeat
+from tests.support.agent.node_machine import heartbeat
 
 from zrun.agent.monitor.stack_activity import FRESH_S, RESAMPLE_S, StackActivity, saving_ranks, works
 from zrun.agent.monitor.wait_share import WaitShares

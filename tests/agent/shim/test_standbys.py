@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from tests.agent.shim.test_shim import Bench, living, play
+from tests.support.agent.shim import Bench, living, play
 
 from zrun.agent.shim.standbys import pack_rank_config
 from zrun.core.host import procfs

@@ -15,7 +15,7 @@ import hypothesis
 import pytest
 from hypothesis import strategies as st
 from tests.coordinator.conftest import FakeAgent, Served, still_served
-from tests.coordinator.test_http_and_gate import Site
+from tests.support.coordinator.site import Site
 from websockets.exceptions import ConnectionClosed
 
 from zrun.coordinator.api.agents import join

@@ -2,7 +2,7 @@
 
 import pytest
 from starlette.testclient import TestClient
-from tests.coordinator.test_http_and_gate import HERE, Site
+from tests.support.coordinator.site import HERE, Site
 
 from zrun.coordinator.api.errors import error_response
 

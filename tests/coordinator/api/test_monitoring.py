@@ -16,7 +16,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from ruamel.yaml import YAML
 from tests.coordinator.conftest import eventually, rows
-from tests.coordinator.test_http_and_gate import Site
+from tests.support.coordinator.site import Site
 
 from zrun.coordinator.api.agents import join
 from zrun.core.auth.tokens import Grant, Scope, derive

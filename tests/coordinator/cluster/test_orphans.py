@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.coordinator.test_http_and_gate import Site, site
 from tests.simulation.shared import SimulatedCluster
+from tests.support.coordinator.site import Site, site
 
 from zrun.coordinator.cluster.orphans import MAX_ORDERS_PER_NODE
 from zrun.spec.job import JobSpec, spec_to_dict

@@ -1,7 +1,7 @@
 """Jobs and agents that belong to a Kubernetes workload."""
 
 import pytest
-from tests.coordinator.test_clocks_and_inbox import World
+from tests.support.coordinator.world import World
 
 from zrun.coordinator.api.agents import handle_frame, leave
 from zrun.coordinator.timers import DELETED_AFTER_S

@@ -2,9 +2,9 @@
 
 from types import SimpleNamespace
 
-from tests.coordinator.test_clocks_and_inbox import block, world  # noqa: F401 - a fixture
-from tests.decisions.hang.test_patience import stall
 from tests.decisions.playbook import raised, running, suspects
+from tests.support.coordinator.world import block, world  # noqa: F401 - a fixture
+from tests.support.decisions.hangs import stall
 
 from zrun.cli.output.verdict import format_attempt
 from zrun.coordinator.jobs.views import JobViews

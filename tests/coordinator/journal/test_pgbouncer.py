@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import psycopg
 import pytest
 import sqlalchemy as sa
-from tests.coordinator.journal.test_two_coordinators import server
+from tests.support.coordinator.journal_server import server
 
 from zrun.coordinator.journal import postgres
 from zrun.coordinator.journal.store import JournalError, LeadLostError

@@ -2,13 +2,14 @@
 
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import httpx2
 import pytest
-from tests.postgres_server import Postgres
+from tests.support.coordinator.journal_server import server
+from tests.support.postgres_server import Postgres
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
@@ -19,12 +20,7 @@ from zrun.core.auth.leader import LEADER_HEADER, LeaderLocator
 from zrun.core.errors import UsageError
 from zrun.decisions.events import Command
 
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[Postgres]:
-    made = Postgres()
-    yield made
-    made.close()
+__all__ = ["server"]
 
 
 @pytest.fixture

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 from tests.coordinator.conftest import rows
-from tests.coordinator.test_clocks_and_inbox import World
-from tests.coordinator.test_http_and_gate import site
+from tests.support.coordinator.site import site
+from tests.support.coordinator.world import World
 
 from zrun.coordinator import main as coordinator_main
 from zrun.coordinator.api.nodes import renew_lease

@@ -5,7 +5,7 @@ import socket
 
 import pytest
 from tests.coordinator.conftest import rows
-from tests.coordinator.test_clocks_and_inbox import World
+from tests.support.coordinator.world import World
 
 from zrun.coordinator.api.agents import handle_frame, join, leave
 from zrun.coordinator.nodes import death_probe

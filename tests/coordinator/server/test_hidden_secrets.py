@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 from fastapi.testclient import TestClient
-from tests.coordinator.test_http_and_gate import HERE, TOKEN, line, site  # noqa: F401 - a fixture
 from tests.simulation.loggers import make_log
+from tests.support.coordinator.site import HERE, TOKEN, line, site  # noqa: F401 - a fixture
 
 from zrun.cli.dashboard.catalog import RunCatalog
 from zrun.cli.dashboard.server import create_app

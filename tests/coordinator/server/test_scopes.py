@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from starlette.websockets import WebSocketDisconnect
-from tests.coordinator.test_http_and_gate import AGENTS, HERE, TOKEN, Site, routes, site
+from tests.support.coordinator.site import AGENTS, HERE, TOKEN, Site, routes, site
 
 from zrun.coordinator.server.rate_limit import MAX_FAILURES, WINDOW_S, AuthRateLimiter
 from zrun.coordinator.server.tokens import Keys, is_allowed

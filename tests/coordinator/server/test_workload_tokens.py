@@ -2,7 +2,7 @@
 
 import pytest
 from starlette.websockets import WebSocketDisconnect
-from tests.coordinator.test_http_and_gate import AGENTS, TOKEN, site
+from tests.support.coordinator.site import AGENTS, TOKEN, site
 
 from zrun.core.auth.tokens import LOCKED_OUT_PATH, derive
 from zrun.core.auth.workload import Workload

@@ -1,7 +1,6 @@
 """Every target of the hook table exists in the installed libraries and in the oldest supported ones."""
 
 import importlib.util
-import json
 import os
 import subprocess
 import sys
@@ -10,37 +9,20 @@ from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
-from packaging.specifiers import SpecifierSet
 from packaging.version import Version
-from tests.build_cache import cached, installed_libraries
-from tests.environments.torch_releases import conda_python
 from tests.forking import starts
+from tests.support.build_cache import cached, installed_libraries
+from tests.support.core.hook_targets import python_with_the_oldest_torch, resolve
 
 from zrun.core.hooks.table import FEATURES, SUPPORTED, Kind
 from zrun.watch.collectives.operators import OPERATORS
 
 ROOT = Path(__file__).resolve().parents[3]
-RESOLVE = Path(__file__).with_name("resolve.py")
 DISTRIBUTIONS = {"mlflow": "mlflow-skinny"}
 PROGRAMS = {"torchtitan", "megatron"}
 """No extra installs these. tests/programs runs them, and fails at a missing target."""
 OTHERS = [library for library in SUPPORTED if library not in {"torch", *PROGRAMS}]
 PIP = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile"]
-
-
-def resolve(python, libraries, folder, run=subprocess.run, **options):
-    """Fail if a target is missing. Returns the versions."""
-    done = run([str(python), str(RESOLVE), str(folder / "found.json"), *libraries], cwd=folder, **options)
-    assert done.returncode == 0, done.stderr
-    found = json.loads((folder / "found.json").read_text())
-    missing = [
-        target
-        for version, targets in found.values()
-        for target, versions in targets
-        if not versions or Version(version) in SpecifierSet(versions)
-    ]
-    assert missing == []
-    return {library: Version(version) for library, (version, _) in found.items() if version}
 
 
 def is_oldest(library, version):
@@ -87,10 +69,6 @@ def python_with_the_oldest_frameworks():
         subprocess.run([folder / "bin/python", *PIP[1:], "--use-pep517", *pins, "tensorboard", "datasets"], check=True)
 
     return cached("oldest-frameworks", [], install, facts=[pins, ours, installed_libraries()]) / "bin/python"
-
-
-def python_with_the_oldest_torch():
-    return conda_python("oldest-torch", ["python=3.10", f"pytorch={SUPPORTED['torch'][0]}.0=cpu_generic*"])
 
 
 @pytest.mark.long

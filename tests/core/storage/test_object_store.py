@@ -5,30 +5,24 @@ import subprocess
 import sys
 
 import pytest
-from tests.s3_server import S3Server
+from tests.support.core.object_store import (
+    HERE,
+    check_a_concurrent_create_is_refused_by_the_store,
+    check_a_file_is_seen_when_it_is_finished_and_not_before,
+    check_a_file_that_is_not_finished_leaves_nothing,
+    check_a_missing_bucket_is_named_and_not_taken_for_an_empty_one,
+    check_objects_are_listed_as_folders_and_files,
+    check_small_reads_are_answered_from_one_window,
+)
+from tests.support.s3_server import S3Server
 
 from zrun.core.errors import StoreError
 from zrun.core.storage import object_store
 from zrun.core.storage.errors import RefusedError
 from zrun.core.storage.factory import get_storage
-from zrun.core.storage.object_files import PART, WINDOW
 from zrun.core.storage.object_store import ObjectStore
-from zrun.core.storage.path import StoragePath, parse_location
 
-HERE = parse_location("s3://runs/a")
-
-
-def test_objects_are_listed_as_folders_and_files(s3: S3Server) -> None:
-    store = get_storage(HERE)
-    assert (store.folders(HERE), store.files(HERE), store.exists(HERE)) == ([], {}, False)
-    store.write(HERE / "one", b"12")
-    store.write(HERE / "deep" / "er", b"123")
-    store.write(parse_location("s3://runs/ab"), b"a neighbour")
-    assert (store.folders(HERE), store.files(HERE), store.exists(HERE)) == (["deep"], {"one": 2}, True)
-    assert store.contents(HERE)[0] == 5
-    assert [store.remove(HERE / "one"), store.remove(HERE / "one")] == [True, False]
-    store.remove_all(HERE)
-    assert s3.keys() == ["ab"]
+test_objects_are_listed_as_folders_and_files = check_objects_are_listed_as_folders_and_files
 
 
 def test_only_the_first_exclusive_create_succeeds(s3: S3Server) -> None:
@@ -39,13 +33,7 @@ def test_only_the_first_exclusive_create_succeeds(s3: S3Server) -> None:
     assert store.read(HERE / "claim-1") == b"mine"
 
 
-def test_a_concurrent_create_is_refused_by_the_store(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = ObjectStore("s3")
-    store.write(HERE / "claim-1", b"theirs")
-    monkeypatch.setattr(store, "exists", lambda place: False)
-    with pytest.raises(FileExistsError):
-        store.create(HERE / "claim-1", b"mine")
-    assert store.read(HERE / "claim-1") == b"theirs"
+test_a_concurrent_create_is_refused_by_the_store = check_a_concurrent_create_is_refused_by_the_store
 
 
 def test_a_store_without_conditional_puts_falls_back_to_read_back_with_a_warning(s3: S3Server) -> None:
@@ -69,47 +57,13 @@ def test_a_store_without_conditional_puts_falls_back_to_read_back_with_a_warning
     assert get_storage(HERE).read(HERE / "claim-1") == b"mine"
 
 
-@pytest.mark.long
-def test_a_file_is_seen_when_it_is_finished_and_not_before(s3: S3Server) -> None:
-    store, data = get_storage(HERE), bytes(range(256)) * (PART // 100)
-    with store.new_file(HERE / "f", len(data)) as file:
-        file.write(memoryview(data))
-        assert s3.uploads() == ["a/f"]
-        assert s3.keys() == []
-        file.finish()
-    assert (s3.uploads(), store.read(HERE / "f") == data) == ([], True)
+test_a_file_is_seen_when_it_is_finished_and_not_before = check_a_file_is_seen_when_it_is_finished_and_not_before
 
 
-def test_a_file_that_is_not_finished_leaves_nothing(s3: S3Server) -> None:
-    with get_storage(HERE).new_file(HERE / "f", 3 * PART) as file:
-        file.write(memoryview(bytes(2 * PART)))
-    assert (s3.uploads(), s3.keys()) == ([], [])
+test_a_file_that_is_not_finished_leaves_nothing = check_a_file_that_is_not_finished_leaves_nothing
 
 
-@pytest.mark.long
-def test_small_reads_are_answered_from_one_window(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    store, data = ObjectStore("s3"), bytes(range(251)) * (WINDOW // 200)
-    store.write(HERE / "f", data)
-    store.write(HERE / "manifest.json", b"{}")
-    asked: list[tuple[int, int]] = []
-    real = store._range
-
-    def told(place: StoragePath, start: int, end: int) -> bytes:
-        asked.append((start, end))
-        return real(place, start, end)
-
-    monkeypatch.setattr(store, "_range", told)
-    with store.open_checkpoint(HERE) as folder:
-        file = folder.open("f")
-        for at in (0, 1000, WINDOW - 10, len(data) - 5):
-            got = bytearray(20)
-            count = file.read_into(memoryview(got), at)
-            assert got[:count] == data[at : min(at + 20, WINDOW) if at < WINDOW else at + 20]
-        large = bytearray(WINDOW)
-        assert file.read_into(memoryview(large), 7) == WINDOW
-        assert large == data[7 : 7 + WINDOW]
-        assert file.read_into(memoryview(large), len(data)) == 0
-    assert asked == [(0, WINDOW), (WINDOW, len(data)), (7, 7 + WINDOW)]
+test_small_reads_are_answered_from_one_window = check_small_reads_are_answered_from_one_window
 
 
 def test_transient_errors_are_retried_with_backoff_then_raised(s3: S3Server) -> None:
@@ -126,12 +80,9 @@ def test_transient_errors_are_retried_with_backoff_then_raised(s3: S3Server) -> 
     assert all(0.5 * 2**n <= pause <= 2**n for n, pause in enumerate(pauses))
 
 
-def test_a_missing_bucket_is_named_and_not_taken_for_an_empty_one(s3: S3Server) -> None:
-    place = parse_location("s3://not-there/a")
-    for act in (get_storage(place).files, get_storage(place).exists, get_storage(place).read):
-        with pytest.raises(StoreError, match="there is no bucket s3://not-there") as caught:
-            act(place)
-        assert "checkpoint.dir" in caught.value.hint
+test_a_missing_bucket_is_named_and_not_taken_for_an_empty_one = (
+    check_a_missing_bucket_is_named_and_not_taken_for_an_empty_one
+)
 
 
 def test_wrong_and_missing_credentials_are_named_with_a_hint(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:

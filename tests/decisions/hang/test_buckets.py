@@ -1,7 +1,7 @@
 """From what the ranks record to the suspicion, for ranks with several collectives in flight."""
 
 import pytest
-from tests.decisions.hang.test_detector import Watch, row
+from tests.support.decisions.hangs import Watch, row
 
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.ipc import heartbeat

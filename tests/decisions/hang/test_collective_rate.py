@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from tests.decisions.hang.test_detector import F, Watch, inside, row
+from tests.support.decisions.hangs import F, Watch, inside, row
 
 from zrun.core.ipc.heartbeat import Phase
 from zrun.decisions.events import Suspected

@@ -1,7 +1,7 @@
 """The bound on waits in collectives, and which suspects count as working."""
 
 import pytest
-from tests.decisions.hang.test_detector import F, Watch, inside, row
+from tests.support.decisions.hangs import F, Watch, inside, row
 
 from zrun.core.ipc.heartbeat import Phase
 from zrun.decisions.hang.collective_timeout import collective_limit, longest_wait_s

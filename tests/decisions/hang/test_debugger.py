@@ -1,7 +1,7 @@
 """Decisions about a job in which a rank is, or was, at a debugger prompt."""
 
-from tests.decisions.hang.test_detector import Watch, inside, row
 from tests.decisions.playbook import fails, raised, running
+from tests.support.decisions.hangs import Watch, inside, row
 
 from zrun.core.ipc.heartbeat import Phase
 

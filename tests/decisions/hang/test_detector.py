@@ -2,15 +2,13 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import reduce
-from operator import or_
 from typing import Any
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.decisions.hangs import USUAL, F, Watch, gone, inside, row
 
-from zrun.core.batches.batch_id import BatchId
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag
@@ -19,63 +17,11 @@ from zrun.decisions.hang.detector import HangDetector
 from zrun.decisions.hang.timeouts import LearnedTimings
 from zrun.spec.job import Watchdog
 
-F = RowFlag
-USUAL = F.ALIVE | F.STOPS_AT_STEP | F.RECORDER | F.STEPPING
 USUALLY = Watchdog()
-BATCH = BatchId(0, 41, 0x7F3A9C21)
-
-
-def row(rank: int, age: float, *flags: RowFlag, **more: Any) -> RankRow:
-    """A rank in step 41 that has shown no progress for `age` seconds and is in no collective."""
-    known: dict[str, Any] = {
-        "pid": 100 + rank,
-        "step": 41,
-        "phase": Phase.STEP,
-        "batch": BATCH,
-        "phase_age_s": 60.0,
-        "step_s": 0.05,
-        "coll_seq": 16,
-        "coll_age_s": age,
-        "coll_op": "all_reduce",
-        "cpu": 0.01,
-        "state": "S",
-    }
-    return RankRow(rank=rank, age_s=age, flags=reduce(or_, flags, USUAL), **(known | more))
-
-
-def inside(rank: int, age: float, **more: Any) -> RankRow:
-    return row(rank, age, F.IN_COLLECTIVE, **({"coll_seq": 17} | more))
 
 
 def stopped(rank: int, seconds: float, *flags: RowFlag, **more: Any) -> RankRow:
     return row(rank, more.pop("age", seconds), *flags, state="T", stopped_s=seconds, cpu=0.0, **more)
-
-
-class Watch:
-    """A judge that has seen this job step at 50 ms, and a clock."""
-
-    def __init__(self, watchdog: Watchdog | None = None, *, warm: bool = True, ranks: int = 4) -> None:
-        self.judge = HangDetector(watchdog or Watchdog(), attempt=1)
-        self.now = 1000.0
-        if warm:
-            for step in (1, 2, 8, 28, 41):
-                assert self.look([row(r, 0.01, step=step, cpu=0.9) for r in range(ranks)]) == []
-
-    def look(
-        self, rows: Sequence[RankRow], after: float = 0.25, *, stale: float = 0.0, nodes: str = "aaaaaaaa"
-    ) -> list[Suspected | Suspended]:
-        self.now += after
-        ages = dict.fromkeys(range(len(nodes)), stale)
-        names = dict(enumerate(nodes))
-        own = {r.rank: "tokenize" for r in rows if r.phase is Phase.OWN}
-        return self.judge.look({r.rank: r for r in rows}, self.now, ages, names, 0, own)
-
-    def named(self, rows: Sequence[RankRow], **more: Any) -> Suspected:
-        [found] = self.look(rows, **more)
-        assert isinstance(found, Suspected)
-        assert not found.cleared
-        assert self.look(rows, **more) == [], "said twice"
-        return found
 
 
 @pytest.mark.parametrize(
@@ -685,12 +631,6 @@ def test_one_that_stays_stopped_after_a_suspend_is_named() -> None:
     [found] = watch.look([inside(0, 11.0), stopped(1, 11.0, SECOND)], after=2.0)
     assert isinstance(found, Suspected)
     assert found.kind == "stopped"
-
-
-def gone(rank: int) -> RankRow:
-    return RankRow(
-        rank, 0, 41, Phase.DONE, BATCH, 0.1, 0.1, 0.05, 16, 0.1, "all_reduce", 0.0, "?", F.FINISHED | F.RECORDER
-    )
 
 
 def test_an_early_exit_is_named_after_the_exit_window() -> None:

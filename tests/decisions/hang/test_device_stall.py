@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from tests.decisions.hang.test_detector import F, gone, row
+from tests.support.decisions.hangs import F, gone, row
 
 from zrun.core.ipc.device_status import DeviceStatus
 from zrun.core.ipc.group_position import GroupPosition

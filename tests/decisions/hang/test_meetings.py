@@ -1,6 +1,6 @@
 """zrun's own exchanges show who is missing, and are never named or blamed."""
 
-from tests.decisions.hang.test_detector import F, Watch, inside, row
+from tests.support.decisions.hangs import F, Watch, inside, row
 
 from zrun.core.ipc.rows import RankRow
 

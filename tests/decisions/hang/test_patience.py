@@ -15,6 +15,7 @@ from tests.decisions.playbook import (
     spec_of,
     suspects,
 )
+from tests.support.decisions.hangs import stall
 
 from zrun.decisions.events import CheckpointCommitted, RollCalled
 from zrun.decisions.hang.collective_timeout import DEFAULT_S
@@ -87,10 +88,6 @@ def test_ranks_that_were_slow_for_long_do_not_lengthen_the_patience_with_one_tha
     assert play.job.longest_pause_s == 7.5
     play.given(replace(suspects(1), snapshot_step=60), After(1.1 * PATIENCE_S))
     assert play.job.stage is not Stage.RUNNING
-
-
-def stall(attempt=1, **fields):
-    return replace(suspects(attempt), **({"timeout_s": 900.0} | fields))
 
 
 def assert_ended_after(play, seconds):

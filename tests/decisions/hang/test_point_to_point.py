@@ -1,7 +1,7 @@
 """Stalls in sends and receives, whose counts differ between pipeline stages."""
 
 import pytest
-from tests.decisions.hang.test_detector import inside, row
+from tests.support.decisions.hangs import inside, row
 
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.decisions.hang.roll_call import ObservedRank, diagnose_stall, summarize_stall

@@ -2,8 +2,8 @@
 
 import pytest
 from msgspec.structs import replace
-from tests.decisions.hang.test_detector import Watch, inside, row
 from tests.decisions.playbook import After, running, suspects
+from tests.support.decisions.hangs import Watch, inside, row
 
 from zrun.decisions.hang.collective_timeout import DEFAULT_S
 from zrun.decisions.transitions import Stage

@@ -1,9 +1,9 @@
 """Failures are decided by their codes: checkpoint errors, device errors and crash loops."""
 
 import pytest
-from tests.agent.decisions.test_node import Play, order
 from tests.decisions.playbook import After, asks, fails, goes_on, heard, raised, running, verified
-from tests.test_house import ROOT
+from tests.support.agent.node_machine import Play, order
+from tests.support.repository import ROOT
 
 from zrun.agent.decisions import actions as machine_actions
 from zrun.agent.decisions import events

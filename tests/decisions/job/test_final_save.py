@@ -1,8 +1,8 @@
 """A stop with a deadline saves only if the measured times allow it."""
 
 import pytest
-from tests.decisions.job.test_persist import HELD, WRITTEN
 from tests.decisions.playbook import After, asks, heard, running
+from tests.support.decisions.snapshots import HELD, WRITTEN
 
 from zrun.core.states import JobState
 from zrun.decisions.events import Command

@@ -9,7 +9,6 @@ from tests.decisions.playbook import (
     ended,
     heard,
     killed,
-    raised,
     running,
     silent,
     spec_of,
@@ -17,34 +16,11 @@ from tests.decisions.playbook import (
     suspects,
     verified,
 )
+from tests.support.decisions.hardware import BATCH, ECC, XID, all_report, error, fail, with_spares
 
 from zrun.decisions.actions import StrikeNode
 from zrun.decisions.events import NodeCleared, NodesChecked, SparesFailed, StragglersChanged
 from zrun.spec.job import Placement, Torchrun, Watchdog
-
-BATCH = "e0-s000061-0"
-ECC = "CUDA error: uncorrectable ECC error encountered"
-XID = "GPU 3: Xid 79 (fallen off the bus)"
-
-
-def with_spares(spares="c", **spec):
-    play = running(spec_of(2, placement=Placement(spares=len(spares)), **spec), nodes="ab")
-    return play.given(*map(heard, spares), verified(1, 60))
-
-
-def error(node, message="bad sample", rank=2, **more):
-    return raised(rank, "RuntimeError", node, message=message, **{"batch": BATCH, **more})
-
-
-def all_report(play, doing):
-    job = play.job
-    nodes = [job.nodes[name] for name in job.current.nodes if not job.nodes[name].silent]
-    return play.given(*[heard(n.name, doing, job.attempt, hardware_problem=n.hardware_problem) for n in nodes])
-
-
-def fail(play, *failures):
-    all_report(play, "running").given(*[ended(one.node, play.job.attempt, one) for one in failures], After(2))
-    return all_report(play, "idle").given(After(10))
 
 
 def hang(play, kind="stalled-in-collective"):

@@ -16,6 +16,7 @@ from tests.decisions.playbook import (
     silent,
     spec_of,
 )
+from tests.support.decisions.snapshots import HELD, WRITTEN
 
 from zrun.cli.output.verdict import format_verdict
 from zrun.core.states import JobState
@@ -25,11 +26,9 @@ from zrun.decisions.transitions import Stage
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.status import verdict_view
 from zrun.spec.job import Restart
-from zrun.wire.report import MemoryCopy, Persisted, Protection
+from zrun.wire.report import Persisted, Protection
 from zrun.wire.risks import ResumeRisk
 
-HELD = MemoryCopy(60, 2_000_000_000)
-WRITTEN = Persisted(1, attempt=1, step=60, path="/ckpt/step-000060", bytes=8)
 NO_RESTARTS = Restart(max_restarts=0)
 
 

@@ -1,7 +1,6 @@
 """The script's own saves: a preemption may wait for the next one, and the verdict and the status name the last."""
 
 import pytest
-from tests.decisions.job.test_hardware import XID, with_spares
 from tests.decisions.playbook import (
     After,
     Playbook,
@@ -18,6 +17,7 @@ from tests.decisions.playbook import (
     submitted,
     verified,
 )
+from tests.support.decisions.hardware import XID, with_spares
 
 from zrun.cli.output.verdict import format_attempt, format_verdict
 from zrun.decisions.events import AttemptStarted, RiskReported, ScriptSaved

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 from msgspec import structs
-from tests.cli.output.test_one_account import render
 from tests.decisions.playbook import After, ended, fails, goes_on, heard, killed, raised, running, spec_of, suspects
-from tests.decisions.views.test_status import row
+from tests.support.cli.views import render
+from tests.support.decisions.heartbeats import row
 
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.group_position import GroupPosition, find_modules

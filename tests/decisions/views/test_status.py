@@ -22,16 +22,15 @@ from tests.decisions.playbook import (
     suspects,
     verified,
 )
+from tests.support.decisions.heartbeats import F, row
 
-from zrun.core.batches.batch_id import BatchId
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Phase
-from zrun.core.ipc.rows import RankRow, RowFlag
+from zrun.core.ipc.rows import RankRow
 from zrun.decisions.hang.timeouts import Limits
 from zrun.decisions.views.status import LiveNode, incident_view, job_summary, job_view, verdict_view
 from zrun.spec.job import Restart, Watchdog
 
-F = RowFlag
 STATUS_KEYS = {
     "job",
     "name",
@@ -66,24 +65,6 @@ INCIDENT_KEYS = {
     "recovered_s",
     "steps_lost",
 }
-
-
-def row(rank: int, step: int = 120, **more: Any) -> RankRow:
-    known: dict[str, Any] = {
-        "pid": 100 + rank,
-        "phase": Phase.STEP,
-        "batch": BatchId(0, step, 0xABC),
-        "age_s": 0.02,
-        "phase_age_s": 9.0,
-        "step_s": 0.051,
-        "coll_seq": 17,
-        "coll_age_s": 0.01,
-        "coll_op": "all_reduce",
-        "cpu": 0.9,
-        "state": "R",
-        "flags": F.ALIVE | F.STOPS_AT_STEP | F.RECORDER | F.STEPPING,
-    }
-    return RankRow(rank=rank, step=step, **(known | more))
 
 
 def now_at(*rows: RankRow, **more: Any) -> dict[str, LiveNode]:

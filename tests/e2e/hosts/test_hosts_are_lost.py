@@ -5,27 +5,16 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from tests.e2e.conftest import SCRIPTS, until
+from tests.e2e.conftest import until
 from tests.e2e.hosts.conftest import Hosts
 from tests.e2e.two_agents.conftest import APART, LONG_S, ClusterJob, alive
+from tests.support.e2e.placements import on, placements, toy
 
 from zrun.formats.checkpoint.manifest import CONTROL, scan
 
 FAILED, STOPPED = 100, 103
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
-
-
-def toy(steps: int, pause: float = 0.1) -> str:
-    return f"{SCRIPTS / 'toy.py'} --steps {steps} --pause {pause}"
-
-
-def placements(job: ClusterJob) -> list[list[str]]:
-    return [attempt["nodes"] for attempt in job.verdict["attempts"]]
-
-
-def on(job: ClusterJob, node: str) -> list[int]:
-    return list(job.workers(node).values())
 
 
 def trains(job: ClusterJob, attempt: int) -> dict[str, Any]:

@@ -7,8 +7,8 @@ from itertools import pairwise
 
 import pytest
 from tests.e2e.hosts.conftest import Hosts
-from tests.e2e.hosts.test_hosts_are_lost import on, placements, toy
 from tests.e2e.two_agents.conftest import LONG_S
+from tests.support.e2e.placements import on, placements, toy
 
 PREEMPTED = 105
 

@@ -2,39 +2,12 @@
 
 import os
 import signal
-import time
 
 import pytest
-from tests.e2e.conftest import SCRIPTS
 from tests.e2e.two_agents.conftest import alive
+from tests.support.e2e.gated_job import GATED, count, pause, start, train
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
-GATED = str(SCRIPTS / "gated.py")
-
-
-def count(job, name):
-    path = job.folder / name
-    return path.stat().st_size if path.exists() else 0
-
-
-def train(job, steps):
-    target = count(job, "steps") + steps
-    job.until(f"step {target}", lambda: count(job, "steps") >= target)
-
-
-def start(job):
-    assert job.run("-d") == 0, job.story()
-    train(job, 25)
-    return job
-
-
-def pause(job, pids, seconds):
-    for pid in pids:
-        os.kill(pid, signal.SIGSTOP)
-    time.sleep(seconds)
-    for pid in pids:
-        os.kill(pid, signal.SIGCONT)
-    train(job, 20)
 
 
 def finish(job, nodes):

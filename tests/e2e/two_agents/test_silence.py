@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 from tests.e2e.conftest import until
 from tests.e2e.two_agents.conftest import APART, Cluster, alive
-from tests.e2e.two_agents.test_control_plane_faults import GATED, count, pause, start
+from tests.support.e2e.gated_job import GATED, count, pause, start
 
 from zrun.spec.job import Restart
 

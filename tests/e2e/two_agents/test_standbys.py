@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 from tests.e2e.conftest import SCRIPTS
-from tests.e2e.test_standbys import OF_THE_ATTEMPT
 from tests.e2e.two_agents.conftest import Cluster
+from tests.support.e2e.standbys import OF_THE_ATTEMPT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.cold]
 SCRIPT = f"{SCRIPTS / 'shown_steps.py'} 5 one 'two  words'"

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 from tests.e2e.conftest import SCRIPTS, until
-from tests.e2e.test_hangs import line_of
 from tests.e2e.two_agents.conftest import APART, Cluster, alive
+from tests.support.e2e.script_lines import line_of
 
 TOY = f"{SCRIPTS / 'toy.py'} --steps 12"
 NEVER = "policy: never"

@@ -4,8 +4,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from tests.golden.test_old_failures import ledger, run
-from tests.golden.test_old_files import version_of
+from tests.support.golden.failures import ledger, run
+from tests.support.golden.releases import version_of
 
 from zrun.formats.checkpoint import manifest as manifests
 from zrun.state.tensors.reader import CheckpointReader

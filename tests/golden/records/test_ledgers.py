@@ -6,7 +6,7 @@ from unittest.mock import MagicMock, patch
 
 import pytest
 from tests.golden.records.conftest import each_release
-from tests.golden.test_old_failures import first
+from tests.support.golden.failures import first
 
 from zrun.core import env
 from zrun.core.ipc.settings import RankSettings

@@ -6,7 +6,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tests.restart.script_saves.test_saved_work import attempt
+from tests.support.restart.attempts import attempt
+from tests.support.restart.auto_resume import FILES, restart
 from tests.worker.hooked import install
 
 from zrun.core import env
@@ -14,25 +15,10 @@ from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.run_dir import RunFolder
 from zrun.restart.resume import call_matching, framework_checkpoints, settings, source
 from zrun.restart.resume.call_matching import Call
-from zrun.restart.resume.chooser import Candidate
-from zrun.restart.resume.framework_checkpoints import Format, FrameworkCheckpoints
+from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.restart.resume.source import choose_source
 
-__all__ = ["attempt", "install"]
-FILES = Format("Toy", lambda path: Candidate(path, 0), lambda path: "truncated" if path.name == "bad" else None)
-
-
-@pytest.fixture
-def restart(attempt, monkeypatch):
-    def start(number, **options):
-        rank = attempt(number, **options).rank
-        rank.heartbeat = SimpleNamespace(has_flag=lambda _: False)
-        monkeypatch.setattr(framework_checkpoints, "current_rank", lambda: rank)
-        monkeypatch.setattr(source, "current_rank", lambda: rank)
-        monkeypatch.setattr(framework_checkpoints, "_KILLED_WITHIN_S", 0)
-
-    start(1)
-    return start
+__all__ = ["attempt", "install", "restart"]
 
 
 def train(directory="out", site="train.py:9", *, saves=(), finish=False, model="m", requested=None, **arguments):

@@ -1,7 +1,7 @@
 """Which faults after zrun's own restore make the next attempt try the framework's checkpoint."""
 
 import pytest
-from tests.restart.script_saves.test_saved_work import attempt
+from tests.support.restart.attempts import attempt
 from tests.worker.hooked import install
 
 from zrun.core import env

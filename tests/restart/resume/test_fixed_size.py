@@ -4,7 +4,9 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from tests.restart.resume.test_auto_resume import FILES, attempt, install, restart
+from tests.support.restart.attempts import attempt
+from tests.support.restart.auto_resume import FILES, restart
+from tests.worker.hooked import install
 
 from zrun.integrations.lightning.checkpoints import find_defect
 from zrun.restart.fixed_size import SizeTerms

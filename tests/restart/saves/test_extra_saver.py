@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
-from tests.restart.verify.test_verification import start
+from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
 from zrun.core.ipc.events import RankEventKind

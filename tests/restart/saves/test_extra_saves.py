@@ -8,9 +8,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tests import buckets
-from tests.restart.saves.test_save_requests import ask, begin
-from tests.restart.verify.test_verification import start
+from tests.support import buckets
+from tests.support.restart.save_requests import ask, begin
+from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
 from zrun.core.ipc.events import RankEventKind

@@ -1,6 +1,6 @@
 """The errors of a save adapter are no errors of the script."""
 
-from tests.watch.errors.test_watcher import reported
+from tests.support.watch.error_notes import reported
 from tests.worker.stage import Stage
 
 

@@ -3,7 +3,7 @@
 from itertools import accumulate
 
 import pytest
-from tests.spec.test_checkpoint_epochs import load
+from tests.support.core.job_files import load
 
 from zrun.restart.saves.cadence import Countdown
 from zrun.restart.saves.save_interval import OtherSave, SaveClock, choose_interval

@@ -1,21 +1,18 @@
 """SaveRequests on one rank."""
 
-import time
 from pathlib import Path
 
 import pytest
-from tests.restart.script_saves.test_announcements import announced
-from tests.restart.verify.test_verification import start
+from tests.support.restart.attempts import announced
+from tests.support.restart.save_requests import ask, begin
+from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, StopKind
-from zrun.core.ipc.heartbeat_reader import HeartbeatReader
 from zrun.restart.saves import program_saver, save_requests
-from zrun.restart.script_saves import hooks
-from zrun.watch.rank import context
 
-__all__ = ["install", "start"]
+__all__ = ["begin", "install", "start"]
 
 
 class Program(save_requests.SaveAdapter):
@@ -40,21 +37,6 @@ class Program(save_requests.SaveAdapter):
 
     def wait(self):
         self.writing = False
-
-
-@pytest.fixture
-def begin(start, monkeypatch):
-    def begin(number=1, **settings):
-        hooks._installed.clear()  # the earlier attempt must not record what the fixture creates
-        attempt = start(number, **settings)
-        monkeypatch.setattr(context, "_here", [attempt.rank])
-        return attempt
-
-    return begin
-
-
-def ask(kind, step, attempt=1):
-    HeartbeatReader(Path(f"run/node-0/heartbeat-{attempt}-0")).write_order(kind, 1, step, 1, time.time() + 2)
 
 
 def train(program, steps):

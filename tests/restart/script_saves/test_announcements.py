@@ -12,8 +12,9 @@ from types import ModuleType
 
 import pytest
 import torch
-from tests.restart.script_saves.test_handover import parse
-from tests.restart.verify.test_verification import start
+from tests.support.restart.attempts import announced
+from tests.support.restart.handover import parse
+from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
 from zrun.core.ipc.events import RankEventKind
@@ -23,10 +24,6 @@ from zrun.watch.script_hooks import script_hooks_of
 from zrun.watch.steps.training import training_of
 
 __all__ = ["install", "parse", "start"]
-
-
-def announced(attempt):
-    return attempt.of(RankEventKind.SCRIPT_SAVED, "step")
 
 
 @pytest.mark.parametrize("handler", [False, True])

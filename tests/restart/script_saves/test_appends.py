@@ -7,7 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tests.restart.verify.test_verification import start
+from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
 from zrun.core import env

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 import torch.distributed.checkpoint as dcp
-from tests.restart.script_saves.test_announcements import announced
-from tests.restart.verify.test_verification import start
+from tests.support.restart.attempts import announced
+from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
 __all__ = ["install", "start"]

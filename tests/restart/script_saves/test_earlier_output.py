@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.restart.verify.test_verification import start
+from tests.support.restart.output_files import by_others, contents, write
+from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
 from zrun.core import env
@@ -45,22 +46,6 @@ def is_retried(error):
     """End the script as the bootstrap does."""
     refusal = hooks.refusal(error)
     return refusal is not None and refusal.code is ErrorCode.SET_UP_RETRIED
-
-
-def write(name, text="1", mode="w"):
-    Path(name).parent.mkdir(parents=True, exist_ok=True)
-    with Path(name).open(mode) as file:
-        file.write(text)
-
-
-def by_others():
-    return hooks.current().paused()
-
-
-def contents(root="."):
-    files = (path for path in Path(root).rglob("*") if path.is_file() and not path.is_relative_to("run"))
-    with by_others():
-        return {str(path): path.read_bytes() for path in files}
 
 
 def with_logs(attempt):

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.restart.verify.test_verification import start
+from tests.support.restart.handover import FOLDERS, parse, run, save
+from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
 from zrun.core import env
@@ -21,43 +22,10 @@ from zrun.restart.script_saves.option_tries import TryOutcome, next_try
 from zrun.watch.errors.report import describe
 from zrun.watch.steps.optimizers import optimizer_steps_of
 
-__all__ = ["install", "start"]
-
-
-def save(attempt, step, *names):
-    for name in names:
-        path = Path(name.format(step))
-        path.parent.mkdir(parents=True, exist_ok=True)
-        if path.suffix == ".json":
-            path.write_text("{}")
-        elif "optim" in path.name:
-            torch.save(attempt.optimizers[0].state_dict(), path)
-        else:
-            attempt.save(path)
-
-
-def run(attempt, *names):
-    """Saves after steps 2 and 4, and is killed after step 5."""
-    for step in (2, 4):
-        save(attempt.train(2), step, *names)
-    return attempt.train()
-
-
-@pytest.fixture
-def parse(monkeypatch):
-    def parse(*options, words=()):
-        monkeypatch.setattr(sys, "argv", ["train.py", *words])
-        parser = argparse.ArgumentParser()
-        for name, settings in options:
-            parser.add_argument(name, **settings)
-        value = next(iter(vars(parser.parse_args()).values()))
-        return value.removeprefix(f"{Path.cwd()}/") if isinstance(value, str) else value
-
-    return parse
+__all__ = ["install", "parse", "start"]
 
 
 ONE_FILE = ["out/last.pth"]
-FOLDERS = ["out/checkpoint-{}/model.pt", "out/checkpoint-{}/optimizer.pt"]
 NUMBERED = ["out/model_{:06d}.pt", "out/meta_{:06d}.json", "out/optim_{:06d}_rank0.pt"]
 ONE_IN_FOLDER = ["out/step-{}/lit_model.pth", "out/step-{}/config.json"]
 

@@ -4,9 +4,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from tests.restart.script_saves.test_earlier_output import contents, write
-from tests.restart.script_saves.test_handover import FOLDERS, run
-from tests.restart.verify.test_verification import start
+from tests.support.restart.handover import FOLDERS, run
+from tests.support.restart.output_files import contents, write
+from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
 from zrun.restart.script_saves import hooks

@@ -8,6 +8,7 @@ import pytest
 import safetensors.torch
 import torch
 import torch.distributed.checkpoint as dcp
+from tests.support.restart.attempts import attempt
 from tests.worker.hooked import install
 
 from zrun.core import env
@@ -15,31 +16,12 @@ from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.settings import RankSettings
 from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.script_saves import hooks, restart_args
-from zrun.watch.rank.context import RankContext
+from zrun.restart.script_saves import restart_args
 
-__all__ = ["install"]
+__all__ = ["attempt", "install"]
 
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is", "ignore:Detected an existing checkpoint")
-
-
-@pytest.fixture
-def attempt(tmp_path, monkeypatch, install):
-    """Starts an attempt in this process, with the real hooks."""
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv(env.RUN_DIR, str(tmp_path / "run"))
-
-    def start(number, rank=0, **settings):
-        monkeypatch.setenv(env.RESTART_ARGS_DECIDED, "")
-        here, node = RankContext(rank, 2, number, RankSettings(**settings)), tmp_path / "run" / f"node-{rank}"
-        node.mkdir(parents=True, exist_ok=True)
-        monkeypatch.setenv(env.ATTEMPT_DIR, str(node / f"attempt-{number}"))
-        install(here, "checkpoint-tracking", "torch-files", "torch-save", "safetensors-files", "safetensors-save")
-        return hooks._installed[0]
-
-    yield start
-    hooks._installed.clear()
 
 
 def state(step):

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.restart.script_saves.test_handover import FOLDERS, parse, run, save
-from tests.restart.verify.test_verification import start
+from tests.support.restart.handover import FOLDERS, parse, run, save
+from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
 from zrun.core.ipc.events import RankEventKind

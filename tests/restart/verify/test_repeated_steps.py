@@ -5,8 +5,8 @@ import shutil
 
 import pytest
 import torch
-from tests.restart.verify.test_resumed_state import results
-from tests.restart.verify.test_verification import start
+from tests.support.restart.resumed_state import results
+from tests.support.restart.verification import start
 from tests.worker.hooked import install
 from torch.utils.data import DataLoader
 

@@ -5,7 +5,7 @@ from itertools import islice
 
 import pytest
 import torch
-from tests.restart.verify.test_verification import FEATURES, start
+from tests.support.restart.verification import FEATURES, start
 from tests.worker.hooked import install
 from torch.utils.data import DataLoader, IterableDataset
 

@@ -5,28 +5,15 @@ import threading
 
 import pytest
 import torch
-from tests.restart.verify.test_verification import start
+from tests.support.restart.resumed_state import RESET, adam, results, set_rate
+from tests.support.restart.verification import start
 from tests.worker.hooked import install
 from torch.utils.data import DataLoader
 
-from zrun.core.ipc.events import RankEventKind
 from zrun.formats.step_records import StepWriter
 from zrun.restart.verify.verification import verifier_of
 
 __all__ = ["install", "start"]
-RESET = "the optimizer's momentum or other state was reset"
-
-
-def results(attempt):
-    """The parts that agreed, and the risks."""
-    assert attempt.of(RankEventKind.WARNING, "message") == []
-    risks = [what.removeprefix("after the resume, ") for what in attempt.of(RankEventKind.RESUME_RISK, "what")]
-    return attempt.of(RankEventKind.STATE_CHECKED, "part"), risks
-
-
-def adam(attempt, *, split=False):
-    attempt.optimizers = [torch.optim.Adam(one.parameters()) for one in (attempt.model if split else [attempt.model])]
-    return attempt
 
 
 def save(attempt):
@@ -37,11 +24,6 @@ def save(attempt):
 def load(attempt, parts=None):
     for one, state in list(zip((attempt.model, *attempt.optimizers), torch.load("last.pt"), strict=True))[:parts]:
         one.load_state_dict(state)
-    return attempt
-
-
-def set_rate(attempt, rate):
-    attempt.optimizers[0].param_groups[0]["lr"] = rate
     return attempt
 
 

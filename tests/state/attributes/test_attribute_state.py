@@ -11,46 +11,23 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from tests.state.resume.test_engine_parts import risks, stored
+from tests.support.state.attributes import Callback, follow, restore
+from tests.support.state.engine import risks
 from torch import nn
 
 from zrun.core.errors import CheckpointError
 from zrun.integrations.hf.loop_state import watch_models
 from zrun.integrations.lightning.hook_state import HookState
 from zrun.state.attributes.attribute_state import AttributeState
-from zrun.state.attributes.attributes import MAX_VALUES, Attributes, by_class
+from zrun.state.attributes.attributes import MAX_VALUES, Attributes
 from zrun.state.components.train_state import TrainState
 
 __all__ = ["risks"]
 
 
-class Callback:
-    zrun_transient = ("timer",)
-
-    def __init__(self, **attributes):
-        vars(self).update(attributes)
-
-
 class Meter:
     def __init__(self):
         self.total, self.lock = 0.0, threading.Lock()
-
-
-def follow(owner, model=None, **options):
-    def owners():
-        return by_class([owner]) | dict(model.named_modules(prefix="model") if model else ())
-
-    held = AttributeState(Attributes(owners, [model], ["on_load_checkpoint"]), **options)
-    held.epoch_began()
-    return held
-
-
-def restore(source, owner, model=None):
-    held = follow(owner, model)
-    held.load_state_dict(stored(source.state_dict()))
-    held.apply(final=False)
-    held.apply(final=True)
-    return held
 
 
 def test_numbers_nested_tensors_objects_and_generators_come_back_in_place(risks):

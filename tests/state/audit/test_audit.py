@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from tests.state.components import test_captured as captured
+from tests.support.state import captured
 from torch import nn
 from torch.nn.utils import prune
 from torch.optim import lr_scheduler

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from tests.state.components.test_train_state import there_and_back
+from tests.support.state.round_trip import there_and_back
 from torch import nn
 
 from zrun.core.errors import CheckpointError

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import torch
-from tests.restart.drill.test_fault_injection import Rank, _hooks_are_taken_away
+from tests.support.restart.drill import Rank, _hooks_are_taken_away
 
 from zrun.state.components.train_state import TrainState
 

@@ -1,16 +1,14 @@
 """Replication is verified before state is stored once. Ranks are threads."""
 
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
 import torch
-from tests.state.test_many_ranks import Threads
+from tests.support.state.replicas import Ranks
 
 from zrun.core.errors import CheckpointError
 from zrun.restart.models import checksums as checksum_module
 from zrun.restart.models.checksums import checksums, find_packs, pack_checksums
-from zrun.state.components.replicas import Replicas
 from zrun.watch.objects.shards import Replication, Shard
 
 
@@ -45,24 +43,6 @@ def test_a_change_of_one_bit_shows_in_the_checksum_of_its_pack_alone():
         assert index in (changed := [at for at in range(len(tensors)) if after[at] != before[at]])
         assert changed in packs
         before = after
-
-
-class Ranks:
-    def __init__(self, count):
-        threads = Threads(count)
-        self.diverged = []
-        self.replicas = [Replicas(threads.consensus(rank, count), self.diverged.extend) for rank in range(count)]
-
-    def each(self, act):
-        with ThreadPoolExecutor(len(self.replicas)) as pool:
-            return list(pool.map(act, range(len(self.replicas)), self.replicas))
-
-    def compare(self, values, name="weight", copies=Replication.EQUAL, offsets=(0, 0, 0, 0)):
-        def act(rank, replicas):
-            shard = Shard(name, (4,), (offsets[rank],), torch.full((2,), float(values[rank])), copies)
-            return replicas.compare([shard], {"weight"})
-
-        return self.each(act)
 
 
 def written(comparisons):

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.state.components.test_train_state import there_and_back
+from tests.support.state.round_trip import there_and_back
 from torch import nn
 from torch.optim import lr_scheduler
 

@@ -8,14 +8,13 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
+from tests.support.state.round_trip import there_and_back
 from torch import nn
 from torch._C._distributed_c10d import HashStore
 from torch.optim import lr_scheduler
 
 from zrun.core.errors import CheckpointError
 from zrun.restart.models.module import index_module
-from zrun.state.checkpointer import Checkpointer
-from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
 
 
@@ -46,18 +45,6 @@ def test_wrappers_leave_no_trace_in_names() -> None:
         "1.weight",
         "1.bias",
     ]  # type: ignore[arg-type]
-
-
-def there_and_back(tmp_path: Path, saved: TrainState, loaded: TrainState) -> None:
-    def folder(attempt: int) -> Checkpointer:
-        return Checkpointer(
-            tmp_path / "c", job="j", name="n", attempt=attempt, rank=0, world_size=1, seed=0, warn=pytest.fail
-        )
-
-    first = folder(1)
-    first.claim(0)
-    first.save(saved, Progress(step=1), {})
-    assert folder(2).restore(loaded, "auto", {}).progress == Progress(step=1)
 
 
 class Average:

@@ -2,7 +2,7 @@ import gc
 from types import SimpleNamespace
 
 import pytest
-from tests.state.resume.test_engine_parts import risks
+from tests.support.state.engine import risks
 
 from zrun.state.marks import track
 from zrun.watch.rank.context import current_rank

@@ -6,7 +6,7 @@ from itertools import islice
 
 import pytest
 import torch
-from tests.state.resume.test_engine_parts import prefetched, stored
+from tests.support.state.engine import prefetched, stored
 from torch.utils.data import IterableDataset, get_worker_info
 
 from zrun.state.components import rng

@@ -7,7 +7,8 @@ from functools import partial
 import pytest
 import torch
 from tests.state.cursor.loops import attempt, interrupted, undisturbed
-from torch.utils.data import ChainDataset, DataLoader, Dataset, IterableDataset, Subset
+from tests.support.state.datasets import OwnCursor, Twenty
+from torch.utils.data import ChainDataset, DataLoader, IterableDataset, Subset
 
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.reading import EpochReader
@@ -16,21 +17,6 @@ from zrun.watch.rank.context import current_rank
 from zrun.watch.steps.training import training_of
 
 STOPS = [(0, 1), (0, 9), (0, 10), (1, 0), (1, 2), (1, 15)]
-
-
-class Twenty(Dataset):
-    def __len__(self):
-        return 20
-
-
-class OwnCursor(Twenty):
-    def __init__(self):
-        self.rows = list(range(100_000))
-        self.cursor = 0
-
-    def __getitem__(self, _index):
-        self.cursor += 1
-        return self.rows[self.cursor]
 
 
 class Queue(Twenty):

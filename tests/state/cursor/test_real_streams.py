@@ -4,8 +4,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests import build_cache
 from tests.state.cursor.loops import Rows, interrupted, undisturbed
+from tests.support import build_cache
 from torch.utils.data import DataLoader
 
 from zrun.state.loaders import outcome

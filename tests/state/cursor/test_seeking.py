@@ -3,7 +3,6 @@
 import copy
 import dataclasses
 import itertools
-import random
 from functools import partial
 from types import SimpleNamespace
 
@@ -12,6 +11,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from tests.state.cursor.loops import Rows, attempt, interrupted, loads, undisturbed
+from tests.support.state.datasets import Augmented, Endless, loader_of
 from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.state.loaders import loader_cursor, outcome, progress
@@ -29,19 +29,6 @@ each_kind_of_workers = pytest.mark.parametrize(
     [pytest.param(options, marks=[pytest.mark.long] * bool(options)) for options in WORKERS.values()],
     ids=WORKERS,
 )
-
-
-def loader_of(kind, **options):
-    return DataLoader(kind(), 2, collate_fn=list, **options)
-
-
-class Augmented(Rows):
-    def __init__(self):
-        super().__init__()
-        self.generator = np.random.default_rng(0)
-
-    def sample(self, worker):
-        return super().sample(worker) + torch.rand(()).item() + random.random() + self.generator.random()
 
 
 class KeepsItsStart(IterableDataset):
@@ -105,22 +92,6 @@ def test_a_seek_loads_only_the_last_batches():
     _, saved = attempt(make, stop=(0, 500))
     attempt(make, saved, stop=(0, 501))
     assert loads.value == 2 * (4 + 3 + 2)  # checked, repeated, and trained or read ahead
-
-
-class Endless:
-    """A loader of its own kind, which continues from one epoch to the next."""
-
-    def __init__(self):
-        self.generator = random.Random(0)
-
-    def __iter__(self):
-        return iter(self.generator.random, None)
-
-    def state_dict(self):
-        return {"generator": self.generator.getstate()}
-
-    def load_state_dict(self, state):
-        self.generator.setstate(state["generator"])
 
 
 def test_a_loader_that_continues_across_epochs(said):

@@ -5,7 +5,6 @@ import random
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -13,24 +12,12 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.state.loader import Numbers, attached, samples, take
 from torch.utils.data import Dataset, IterableDataset
 
 from zrun.core.errors import UsageError
 from zrun.formats.batches.index import BatchIndex
-from zrun.state.data.loader import Loader, Share
-
-
-class Numbers(Dataset[int]):
-    def __init__(self, size: int) -> None:
-        self.size = size
-        self.read: list[int] = []
-
-    def __len__(self) -> int:
-        return self.size
-
-    def __getitem__(self, index: int) -> int:
-        self.read.append(index)
-        return index
+from zrun.state.data.loader import Loader
 
 
 class Noisy(Dataset[torch.Tensor]):
@@ -66,28 +53,6 @@ class Transformed(Noisy):
 
     def __getitem__(self, index: int) -> torch.Tensor:
         return torch.tensor([index, *self.transforms[0]()], dtype=torch.float64)
-
-
-def attached(
-    dataset: Any, rank: int = 0, world_size: int = 1, done: int = 0, skip: tuple[str, ...] = (), **options: Any
-) -> Loader:
-    loader = Loader(dataset, **options)
-    loader.attach(rank, world_size, 3)
-    loader.seek(done, skip)
-    return loader
-
-
-def take(loader: Loader, count: int) -> list[Share]:
-    shares = iter(loader)
-    found = list(islice(shares, count))
-    shares.close()  # type: ignore[attr-defined]
-    return found
-
-
-def samples(share: Share) -> list[int]:
-    """The real samples of a share, pads left out."""
-    parts = share.data if isinstance(share.data, list) else [share.data]
-    return [int(i) for part, w in zip(parts, share.part_weights, strict=True) if w for i in part]
 
 
 @given(st.integers(1, 60), st.integers(1, 12), st.booleans(), st.integers(1, 5), st.integers(1, 5))

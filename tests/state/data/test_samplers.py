@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.state.data.test_loader import Numbers, attached, samples, take
+from tests.support.state.loader import Numbers, attached, samples, take
 from torch.utils.data import (
     BatchSampler,
     Dataset,

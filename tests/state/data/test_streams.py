@@ -10,7 +10,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.state.data.test_loader import attached, samples, take
+from tests.support.state.loader import attached, samples, take
 from torch.utils.data import Dataset, get_worker_info
 
 from zrun.core.errors import UsageError

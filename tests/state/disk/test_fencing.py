@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from tests.state.test_checkpointer import Folder, Job, save, saved
+from tests.support.state.checkpointer import Folder, Job, save, saved
 
 from zrun.core.errors import CheckpointError
 from zrun.formats.checkpoint.manifest import claims, scan

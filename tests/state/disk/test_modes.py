@@ -3,7 +3,7 @@
 import os
 
 import pytest
-from tests.state.test_checkpointer import Folder, Job, saved
+from tests.support.state.checkpointer import Folder, Job, saved
 
 from zrun.cli.main import main
 from zrun.convert.exporting import export_checkpoint

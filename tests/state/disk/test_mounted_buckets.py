@@ -4,7 +4,7 @@ import errno
 
 import pytest
 import torch
-from tests import buckets
+from tests.support import buckets
 
 from zrun.core.storage import read_lock
 from zrun.formats.checkpoint import pins, pruning

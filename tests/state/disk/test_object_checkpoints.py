@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 import torch
-from tests.s3_server import S3Server
-from tests.state.test_checkpointer import Job
+from tests.support.s3_server import S3Server
+from tests.support.state.checkpointer import Job
 from torch import nn
 
 from zrun.core.errors import CheckpointError

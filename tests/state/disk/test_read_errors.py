@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from tests.state.test_checkpointer import Folder, Job, save
+from tests.support.state.checkpointer import Folder, Job, save
 
 from zrun.core.errors import CheckpointError, LoadError, UnreadableError
 from zrun.core.storage import reads

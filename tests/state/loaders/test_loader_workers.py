@@ -11,7 +11,7 @@ from itertools import islice
 import numpy as np
 import pytest
 import torch
-from tests.state.resume.test_engine_parts import prefetched, risks, stored
+from tests.support.state.engine import prefetched, risks, stored
 from tests.worker.hooked import install
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset, get_worker_info
 

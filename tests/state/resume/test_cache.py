@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from tests.restart.script_saves.test_saved_work import attempt
+from tests.support.restart.attempts import attempt
 from tests.worker.hooked import install
 
 from zrun.agent.host.health import full_disks

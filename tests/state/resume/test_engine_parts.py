@@ -1,42 +1,24 @@
 """The framework-neutral parts of a resume without seeding, such as the position in a loader."""
 
-import copy
 import random
 import sys
 
 import numpy as np
 import pytest
 import torch
+from tests.support.state.engine import prefetched, risks, stored
 from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler
 
-from zrun.core.hooks import patches
 from zrun.core.ipc.settings import RankSettings
 from zrun.state.components import rng
-from zrun.state.loaders import batch_seeding
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.reading import EpochReader
 from zrun.state.resume.cache import frugal
 from zrun.state.resume.managed_state import ManagedTraining
-from zrun.state.tensors.values import decode, encode
 from zrun.watch.guard import Guard
 from zrun.watch.rank import context
 
-
-@pytest.fixture(autouse=True)
-def risks(monkeypatch):
-    found, rank = [], context.RankContext(0, 1, 1, RankSettings())
-    monkeypatch.setattr(rank, "report_risk", lambda code, what, _: found.append((code, what)))
-    monkeypatch.setattr(context, "_here", [rank])
-    monkeypatch.setattr(patches, "_process", [])
-    yield found
-    if (seeder := batch_seeding.get_seeder()) is not None:
-        seeder.off()
-
-
-def stored(state):
-    tensors = {}
-    encoded = encode(state, "state", tensors)
-    return decode(encoded, copy.deepcopy(tensors).__getitem__)
+__all__ = ["risks"]
 
 
 class Augmented(Dataset):
@@ -49,16 +31,6 @@ class Augmented(Dataset):
     def __getitem__(self, index):
         self.loads += 1
         return index + torch.rand(()) + random.random() + self.own.random()
-
-
-def prefetched(loader):
-    """Reads one batch ahead, as Accelerate does."""
-    batches = iter(loader)
-    current = next(batches)
-    for following in batches:
-        yield current
-        current = following
-    yield current
 
 
 def start(loader, seed, saved=None):

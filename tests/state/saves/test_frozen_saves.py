@@ -3,7 +3,7 @@
 import time
 
 import pytest
-from tests.state.disk.test_frozen import LAYER, SMALL, Tuned, stored_bytes, write_base
+from tests.support.state.frozen import LAYER, SMALL, Tuned, stored_bytes, write_base
 
 from zrun.core.ipc.settings import RankSettings
 from zrun.state.checkpointer import Checkpointer

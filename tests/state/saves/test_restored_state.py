@@ -1,8 +1,8 @@
 """What zrun has restored is compared with what the script then trains."""
 
 import pytest
-from tests.restart.verify.test_resumed_state import RESET, adam, results, set_rate
-from tests.restart.verify.test_verification import start
+from tests.support.restart.resumed_state import RESET, adam, results, set_rate
+from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
 from zrun.core.diagnosis.risks import ResumeRiskError

@@ -4,7 +4,7 @@ import shutil
 from collections.abc import Callable
 
 import pytest
-from tests.state.session.test_session import losses, toy
+from tests.support.state.session import losses, toy
 from tests.worker.stage import Stage
 
 from zrun.core.ipc.settings import RankSettings

@@ -1,6 +1,6 @@
 """An exception inside a Session is known to leave it."""
 
-from tests.watch.errors.test_unwinding import judged
+from tests.support.watch.unwinding import judged
 
 from zrun.state.session.session import Session
 

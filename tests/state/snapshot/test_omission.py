@@ -3,7 +3,7 @@
 import shutil
 
 import pytest
-from tests.state.disk.test_frozen import LAYER, SMALL, Attempt, Tuned, at_exit, write_base
+from tests.support.state.frozen import LAYER, SMALL, Attempt, Tuned, at_exit, write_base
 
 from zrun.core import env
 from zrun.core.ipc.peer_snapshots import Peers

@@ -5,8 +5,8 @@ import shutil
 
 import pytest
 from safetensors.torch import load_file
-from tests import buckets
-from tests.state.snapshot.test_across_nodes import ROWS, cluster, shards
+from tests.support import buckets
+from tests.support.state.snapshot_cluster import ROWS, cluster, shards
 
 from zrun.core import env
 from zrun.core.errors import CheckpointError

@@ -3,7 +3,7 @@
 import errno
 
 import pytest
-from tests.state.snapshot.test_save import Node, weights
+from tests.support.state.snapshot_node import Node, weights
 
 from zrun.core.errors import LoadError, UnreadableError
 from zrun.core.storage import reads

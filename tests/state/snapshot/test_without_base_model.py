@@ -7,7 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tests.state.disk.test_frozen import LAYER, SMALL, Attempt, Sharded, Tuned, at_exit, on_ranks, write_base
+from tests.support.state.frozen import LAYER, SMALL, Attempt, Sharded, Tuned, at_exit, on_ranks, write_base
 
 from zrun.core import env
 from zrun.core.ipc.heartbeat import create_heartbeat

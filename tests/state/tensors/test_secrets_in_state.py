@@ -2,23 +2,11 @@
 
 import json
 
-import pytest
+from tests.support.state.secrets import declare
 
-from zrun.core import env
-from zrun.core.ipc.rank_secrets import declared_secrets
-from zrun.core.ipc.settings import RankSettings
 from zrun.state.tensors.values import decode, encode
 
-
-@pytest.fixture
-def declare(monkeypatch):
-    def declare(value):
-        monkeypatch.setenv(env.SETTINGS, RankSettings(secrets=["WORD"]).to_json())
-        monkeypatch.setenv("WORD", value)
-        declared_secrets.cache_clear()
-
-    yield declare
-    declared_secrets.cache_clear()
+__all__ = ["declare"]
 
 
 def test_a_value_in_the_scripts_state(declare):

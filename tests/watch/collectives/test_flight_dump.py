@@ -5,7 +5,7 @@ import json
 import threading
 
 import pytest
-from tests.agent.monitor.test_flight_recorder import entry, trace
+from tests.support.agent.flight_recorder import entry, trace
 from torch._C import _distributed_c10d as c10d
 
 from zrun.agent.monitor import flight_recorder

@@ -14,8 +14,8 @@ from functools import partial
 
 import pytest
 import torch
-from tests.outages import mounted_storage, running_server
-from tests.servers import free_ports
+from tests.support.outages import mounted_storage, running_server
+from tests.support.servers import free_ports
 from torch._utils import ExceptionWrapper
 
 from zrun.core.hooks.table import FEATURES

@@ -1,10 +1,8 @@
 """The features that follow a DataLoader share one wrapper of each method, and leave a caught error alone."""
 
-import multiprocessing
-
 import pytest
 import torch
-from tests.watch.steps.test_step_count import rank
+from tests.support.watch.steps import rank
 from tests.worker.hooked import install
 from torch.utils.data import DataLoader, dataloader
 
@@ -15,20 +13,6 @@ from zrun.watch.steps import reads
 
 __all__ = ["install", "rank"]
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
-
-
-class Ragged:
-    """Sample 5 has another shape. It counts its reads in all processes."""
-
-    def __init__(self):
-        self.reads = multiprocessing.Value("i", 0)
-
-    def __len__(self):
-        return 12
-
-    def __getitem__(self, index):
-        self.reads.value += 1
-        return torch.ones(2 if index == 5 else 1)
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.servers import free_ports, listening
+from tests.support.servers import free_ports, listening
 
 
 def programs() -> Path:

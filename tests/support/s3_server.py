@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.servers import free_ports, listening
+from tests.support.servers import free_ports, listening
 
 BUCKET = "runs"
 

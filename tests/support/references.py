@@ -2,12 +2,11 @@
 
 import os
 import sys
-from pathlib import Path
 
-from tests.build_cache import cached, numerical_facts
 from tests.forking import starts
+from tests.support.build_cache import cached, numerical_facts
+from tests.support.repository import ROOT
 
-ROOT = Path(__file__).resolve().parents[1]
 VARIABLES = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
 
 

@@ -1,7 +1,7 @@
 """A file system and an HTTP server that serve files, and that a test can make fail.
 
 The file system is a FUSE mount, so its errors come from the kernel as those of NFS do. It needs root. Its daemon is
-this module, run as `python tests/outages.py SOURCE MOUNT`.
+this module, run as `python tests/support/outages.py SOURCE MOUNT`.
 """
 
 import ctypes

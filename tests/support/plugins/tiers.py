@@ -5,6 +5,7 @@ import os
 import shutil
 import tomllib
 from collections import Counter
+from pathlib import Path
 
 import pytest
 
@@ -23,16 +24,20 @@ JOB_FIXTURES = {"make_job", "make_job_once", "sides"}
 """A test in one of those folders, or with one of these fixtures, starts a training job."""
 
 pytest_plugins = [
-    "tests.costs",
-    "tests.disabled_hooks",
+    "tests.support.plugins.costs",
+    "tests.support.plugins.disabled_hooks",
     "tests.forking.starts",
-    "tests.frozen_heap",
-    "tests.layers",
-    "tests.no_processes",
-    "tests.scheduling",
+    "tests.support.plugins.frozen_heap",
+    "tests.support.plugins.layers",
+    "tests.support.plugins.no_processes",
+    "tests.support.plugins.scheduling",
 ]
 pytest.register_assert_rewrite("tests.stories.checker", "tests.stories.events", "tests.stories.promises")
 pytest.register_assert_rewrite("tests.combinations.checks", "tests.combinations.starts", "tests.errors.checks")
+pytest.register_assert_rewrite("tests.combinations.checks", "tests.combinations.starts")
+for area in Path(__file__).parents[1].iterdir():
+    if area.is_dir() and area.name != "plugins":
+        pytest.register_assert_rewrite(f"tests.support.{area.name}")
 
 _skipped = []
 
@@ -147,7 +152,7 @@ def pytest_report_teststatus(report, config):
     """The quick run counts the tests of the larger runs under the option that runs them."""
     if not (config.getoption("--no-processes") and report.skipped) or hasattr(report, "wasxfail"):
         return None
-    reason = config.pluginmanager.getplugin("tests.no_processes").REASON
+    reason = config.pluginmanager.getplugin("tests.support.plugins.no_processes").REASON
     option = "--full" if report.longrepr[-1].endswith(reason) else "--system"
     return f"left to {option}", "-", f"LEFT TO {option}"
 

@@ -1,0 +1,24 @@
+"""A restarted attempt that chooses a framework's checkpoint."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from zrun.restart.resume import framework_checkpoints, source
+from zrun.restart.resume.chooser import Candidate
+from zrun.restart.resume.framework_checkpoints import Format
+
+FILES = Format("Toy", lambda path: Candidate(path, 0), lambda path: "truncated" if path.name == "bad" else None)
+
+
+@pytest.fixture
+def restart(attempt, monkeypatch):
+    def start(number, **options):
+        rank = attempt(number, **options).rank
+        rank.heartbeat = SimpleNamespace(has_flag=lambda _: False)
+        monkeypatch.setattr(framework_checkpoints, "current_rank", lambda: rank)
+        monkeypatch.setattr(source, "current_rank", lambda: rank)
+        monkeypatch.setattr(framework_checkpoints, "_KILLED_WITHIN_S", 0)
+
+    start(1)
+    return start

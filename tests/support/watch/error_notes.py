@@ -1,0 +1,18 @@
+"""The notes that a rank writes about exceptions."""
+
+from typing import Any
+
+from tests.worker.stage import Stage
+
+REPORTED = {"last-words", "leaving", "caught", "handled", "thread-ended"}
+
+
+def reported(stage: Stage, text: str) -> list[str]:
+    """The kinds of notes about exceptions, in order; `last-words!` for final ones."""
+    stage.script("import time\n" + text)
+    stage.run("train.py")
+    return [note["kind"] + ("!" if note.get("final") else "") for note in of_exceptions(stage)]
+
+
+def of_exceptions(stage: Stage) -> list[dict[str, Any]]:
+    return [note for note in stage.notes() if note["kind"] in REPORTED]
