@@ -96,6 +96,7 @@ def test_pages_named_in_source_exist():
 def test_source_paths_named_in_pages_exist():
     pattern = re.compile(rf"(?<![\w/-])(?:{'|'.join(TREES)})/[\w/.-]*\w")
     named = {name for page in PAGES for name in pattern.findall(page.read_text())}
+    named = {name for name in named if "/outputs/" not in name}  # a guide's reader creates those
     assert named
     assert sorted(name for name in named if not (ROOT / name).exists()) == []
 
