@@ -34,7 +34,6 @@ pytest_plugins = [
 ]
 pytest.register_assert_rewrite("tests.stories.checker", "tests.stories.events", "tests.stories.promises")
 pytest.register_assert_rewrite("tests.combinations.checks", "tests.combinations.starts", "tests.errors.checks")
-pytest.register_assert_rewrite("tests.combinations.checks", "tests.combinations.starts")
 for area in Path(__file__).parents[1].iterdir():
     if area.is_dir() and area.name != "plugins":
         pytest.register_assert_rewrite(f"tests.support.{area.name}")
