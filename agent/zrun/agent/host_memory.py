@@ -143,22 +143,27 @@ class HostMemory:
         }
         in_files = held[Use.SNAPSHOTS] + held[Use.MIRRORS]
         self.zruns = ZrunMemory(sum(held.values()), in_files if _are_in_shm(files) else 0)
+        plan = state.record.plan
+        nodes = 1 + len(plan.siblings()) if plan is not None else 1
         if 0 < self._allocation < memory.limit:  # no cgroup enforces it
-            memory = min(memory, self._read_allocation(in_files, now))
+            memory = min(memory, self._read_allocation(in_files, nodes, now))
         ranks = None if ranks is None else max(0, ranks - held[Use.STAGING])
         snapshot = sum(heartbeat.memory_bytes for heartbeat in heartbeats)
         whole = max((heartbeat.state_bytes for heartbeat in heartbeats), default=0)
-        limits = self._limits = self._budget.decide(Reading(*memory, held, ranks, snapshot, whole), now)
+        limits = self._limits = self._budget.decide(Reading(*memory, held, ranks, snapshot, whole, nodes), now)
         unwanted = [path for use in reversed(limits.given_up) for path in files.get(use, ())]
         if unwanted and (self._freeing is None or self._freeing.done()):
             self._freeing = asyncio.get_running_loop().create_task(asyncio.to_thread(_free, unwanted))
 
-    def _read_allocation(self, in_files: int, now: float) -> Memory:
-        """Pages that forked processes share count once for each of them, as in Slurm's own accounting."""
+    def _read_allocation(self, in_files: int, nodes: int, now: float) -> Memory:
+        """Pages that forked processes share count once for each of them, as in Slurm's own accounting.
+
+        Each of the host's `nodes` is taken to use as much as this one.
+        """
         if now >= self._listed_at + _LIST_S:
             self._listed_at, self._processes = now, [os.getpid(), *descendants(os.getpid())]
         used = in_files + sum(private_memory(pid) or 0 for pid in self._processes)
-        return Memory(max(0, self._allocation - used), self._allocation)
+        return Memory(max(0, self._allocation - nodes * used), self._allocation)
 
     def _announce(self, node: str) -> None:
         limits = self._limits

@@ -568,6 +568,7 @@ class Agent:
             peer_port=self._reachability.port.port,
             labels=self._labels,
             networks=self._networks,
+            host=env.get("SLURMD_NODENAME"),
             quiet_s=self._reachability.reach.quiet_s,
         )
         self._reachability.reach.tick(time.monotonic())

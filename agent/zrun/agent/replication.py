@@ -9,7 +9,7 @@ from zrun.agent.decisions.memory_budget import Use
 from zrun.agent.decisions.snapshots import is_persisting
 from zrun.agent.decisions.state import NodeState
 from zrun.agent.job.runner import JobRunner
-from zrun.agent.net.snapshot_mirror import Mirror, find_source
+from zrun.agent.net.snapshot_mirror import Mirror, MirrorSource, find_sources
 from zrun.agent.net.snapshot_server import SnapshotServer
 from zrun.agent.reporting import newest_snapshot
 from zrun.agent.shim.client import ShimClient
@@ -25,7 +25,7 @@ class SnapshotReplicator:
 
     def __init__(self, port: SnapshotServer) -> None:
         self._port = port
-        self._mirrors: dict[str, Mirror] = {}
+        self._mirrors: dict[str, JobMirrors] = {}
 
     def poll(self, jobs: Collection[JobRunner]) -> None:
         """Update what is served and mirrored. Called on every iteration of the agent's loop."""
@@ -47,41 +47,74 @@ class SnapshotReplicator:
             if plan.node_rank == 0 and isinstance(place, Path) and place.is_relative_to(root):
                 checkpoints[key_for(plan.key)] = place
             if state.doing is Doing.RUNNING and job.spec.checkpoint.memory_every != "off":
-                job.missing_mirror = self._poll_mirror(job, plan, shim)
+                job.missing_mirror = self._mirrors.setdefault(state.job, JobMirrors()).poll(job, plan, shim)
         self._port.serve(folders, checkpoints, writers)
         for gone in self._mirrors.keys() - {job.machine.state.job for job in jobs}:
             self._mirrors.pop(gone).close()
 
-    def _poll_mirror(self, job: JobRunner, plan: LaunchPlan, shim: ShimClient) -> str:
-        """Mirror the neighbor and pace the local ranks. Return why the mirror is missing, or ""."""
+    def close(self) -> None:
+        for mirrors in self._mirrors.values():
+            mirrors.close()
+        self._port.close()
+
+
+class JobMirrors:
+    """The mirrors that this node holds for one job: one for each of the attempt's sources, and so usually one.
+
+    A `Mirror` is kept from one attempt to the next, so that a copy under way ends before it begins another.
+    """
+
+    def __init__(self) -> None:
+        self._mirrors: list[Mirror] = []
+        self._sources: list[MirrorSource] = []
+        self._placed_for: tuple[LaunchPlan, int] | None = None
+
+    def poll(self, job: JobRunner, plan: LaunchPlan, shim: ShimClient) -> str:
+        """Mirror the sources and pace the local ranks. Return why a mirror is missing, or ""."""
+        self._place(job, plan)
         state = job.machine.state
         snapshot = newest_snapshot(state.record.workers.values())
-        source = find_source(plan, len(state.record.workers))
-        if source is None:
+        if not all(source.port for source in self._sources):
             return f"the neighbour of node {state.node} serves no snapshots" if snapshot else ""
 
-        if state.job not in self._mirrors:
-            self._mirrors[state.job] = Mirror(partial(job.memory.limit, Use.MIRRORS), partial(_warn, state))
-        mirror = self._mirrors[state.job]
         now = time.monotonic()
-        mirror.poll(source, shim, state.record.workers.keys(), now)
+        kept_ranks = set(state.record.workers).union(*(source.ranks for source in self._sources))
+        mirrored_step = snapshot.step if snapshot else 0  # a node without a source must not lower the job's minimum
+        wait_s = 0.0
+        missing = ""
+        for source, mirror in zip(self._sources, self._mirrors, strict=False):
+            mirror.poll(source, shim, kept_ranks, now)
+            if job.memory.is_freeing(Use.MIRRORS):
+                mirror.pace.freed()
+            mirror.pace.observe(snapshot.step if snapshot else None, now)
 
-        if job.memory.is_freeing(Use.MIRRORS):
-            mirror.pace.freed()
-        mirror.pace.observe(snapshot.step if snapshot else None, now)
+            mirrored_step = min(mirrored_step, mirror.pace.usable_step)
+            wait_s = max(wait_s, mirror.pace.wait_s(now))
+            if reason := mirror.pace.missing(now):
+                missing = f"node {source.node} has no mirror on node {state.node} ({reason})"
+
         if job.attempt is not None:
-            job.attempt.heartbeats.delay_snapshots(now + mirror.pace.wait_s(now))
-
+            job.attempt.heartbeats.delay_snapshots(now + wait_s)
         if _shares_checkpoints(job):  # otherwise no mirror outlives the loss of the first node
-            job.mirrored_step = mirror.pace.usable_step
+            job.mirrored_step = mirrored_step
+        return missing
 
-        reason = mirror.pace.missing(now)
-        return f"node {source.node} has no mirror on node {state.node} ({reason})" if reason else ""
+    def _place(self, job: JobRunner, plan: LaunchPlan) -> None:
+        state = job.machine.state
+        layout = (plan, len(state.record.workers))
+        if layout == self._placed_for:  # there may be thousands of peers
+            return
+        self._placed_for = layout
+        self._sources = find_sources(*layout)
+        while len(self._mirrors) < len(self._sources):
+            self._mirrors.append(Mirror(partial(self._limit, job), partial(_warn, state)))
+
+    def _limit(self, job: JobRunner) -> int:
+        return job.memory.limit(Use.MIRRORS) // max(1, len(self._sources))
 
     def close(self) -> None:
-        for mirror in self._mirrors.values():
+        for mirror in self._mirrors:
             mirror.close()
-        self._port.close()
 
 
 def _shares_checkpoints(job: JobRunner) -> bool:

@@ -308,7 +308,7 @@ class Checkpointer:
             world_size = self._consensus.world_size
             replica_counts = [len(equal) for equal in state.replicas.equal]
             sizes = save_reserve.measure(state.shards, replica_counts, train_state.parameters(), world_size)
-            allowance.report_state(sizes, this_node(world_size).ranks)
+            allowance.report_state(sizes, this_node(world_size).host_ranks)
             if misfits := train_state.misfits():
                 self._on_misfit(misfits)
         return state

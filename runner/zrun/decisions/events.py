@@ -82,6 +82,8 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     """The step and tier from which the ranks of `attempt` have resumed. A change of this alone is not journaled."""
     near_memory_limit: int = 0
     """As in Vitals."""
+    host: str = ""
+    """As in NodeReport."""
 
 
 class NodeGone(_Event, frozen=True, tag="NodeGone"):

@@ -19,6 +19,8 @@ class Peer(msgspec.Struct, frozen=True):
     port: int = 0
     nproc: int = 0
     """Its number of ranks, if the attempt's nodes differ in that."""
+    host: str = ""
+    """Nodes with the same host share its memory, and are lost together. Without one, a node is a host of its own."""
 
 
 class Lease(StrEnum):
@@ -76,6 +78,13 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     @property
     def uneven(self) -> bool:
         return bool(self.peers and self.peers[0].nproc)
+
+    def siblings(self) -> list[int]:
+        """Return the node ranks of the other nodes on this node's host."""
+        host = self.peers[self.node_rank].host if self.node_rank < len(self.peers) else ""
+        if not host:
+            return []
+        return [number for number, peer in enumerate(self.peers) if peer.host == host and number != self.node_rank]
 
     def ranks_of(self, node_rank: int, nproc: int) -> range:
         """Return a node's global ranks. `nproc` is the number of ranks on this node."""

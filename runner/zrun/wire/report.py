@@ -334,6 +334,8 @@ class NodeReport(msgspec.Struct, frozen=True, tag="report", tag_field="t"):
     """Seconds since the agent sent its latest acknowledged report."""
     networks: dict[str, str] = {}
     """Network interface -> its address and prefix, such as 10.0.0.1/24."""
+    host: str = ""
+    """Slurm's name for the machine, which several nodes may share. A host name would not do: clones have the same."""
 
 
 class Hello(msgspec.Struct, frozen=True, tag="hello", tag_field="t"):

@@ -115,3 +115,17 @@ def test_uses_that_grow_to_their_limits_in_order_are_never_given_up(ranks, setup
     for use in Use:
         held[use] = decide(budget, ranks, held).allowed[use] // GB
     assert decide(budget, ranks, held).given_up == ()
+
+
+@given(free=st.integers(0, 500), state=st.integers(0, 400))
+def test_eight_nodes_on_a_host_together_get_what_one_node_would(free, state):
+    def limits_of(nodes):
+        held = {use: gb * GB // nodes for use, gb in FULL.items()}
+        reading = Reading(free * GB, 1000 * GB, held, 48 * GB // nodes, 100 * GB // nodes, state * GB, nodes)
+        return MemoryBudget().decide(reading, 0.0)
+
+    whole = limits_of(1)
+    share = limits_of(8)
+    assert share.given_up == whole.given_up
+    assert abs(share.for_state - whole.for_state) < 100
+    assert all(abs(8 * share.allowed[use] - whole.allowed[use]) < 100 for use in Use)

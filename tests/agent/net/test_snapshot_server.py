@@ -18,7 +18,7 @@ from zrun.agent.net.snapshot_mirror import (
     InsufficientMemoryError,
     MirrorSource,
     SyncResult,
-    find_source,
+    find_sources,
     sync_snapshots,
 )
 from zrun.agent.net.snapshot_server import SnapshotServer
@@ -259,10 +259,10 @@ def test_a_snapshot_that_is_overwritten_during_the_copy_is_not_sealed(shim: Call
 def test_nodes_keep_each_others_copies_in_a_ring() -> None:
     peers = [Peer(name, f"10.0.0.{number}", 4000 + number) for number, name in enumerate("abc")]
     plans = [LaunchPlan(2, rank, 3, 2, "m", 1, peers, key="k") for rank in range(3)]
-    wards = [find_source(plan, 2) for plan in plans]
-    assert [(one.node, one.port, one.ranks) for one in wards if one is not None] == [
+    wards = [source for plan in plans for source in find_sources(plan, 2)]
+    assert [(one.node, one.port, one.ranks) for one in wards] == [
         ("c", 4002, range(4, 6)),
         ("a", 4000, range(2)),
         ("b", 4001, range(2, 4)),
     ]
-    assert find_source(LaunchPlan(2, 0, 1, 2, "m", 1, peers[:1], key="k"), 2) is None
+    assert find_sources(LaunchPlan(2, 0, 1, 2, "m", 1, peers[:1], key="k"), 2) == []

@@ -6,9 +6,13 @@ import pytest
 import torch
 from tests.support.state.snapshot_node import Node
 
+from zrun.core import env
 from zrun.core.errors import CheckpointError
+from zrun.core.ipc.peer_snapshots import Peers
 from zrun.state.components.verified_state import capture
 from zrun.state.snapshot import slot
+from zrun.state.snapshot.save import Snapshots
+from zrun.state.snapshot.slot import CopyOrigin
 from zrun.state.tensors.safetensors_file import digest_of
 from zrun.state.tensors.staging import copy_pairs
 
@@ -99,3 +103,14 @@ def test_a_lack_of_memory_does_not_cost_the_previous_snapshot(tmp_path, monkeypa
     with pytest.raises(CheckpointError, match="too little"):
         node.snapshot()
     assert node.restored()[0] == 1
+
+
+@pytest.mark.parametrize(("siblings", "may_omit"), [([], True), ([1], False)])
+def test_a_mirror_may_omit_only_what_has_a_replica_on_another_host(tmp_path, monkeypatch, siblings, may_omit):
+    node = Node(tmp_path)
+    monkeypatch.setenv("GROUP_WORLD_SIZE", "2")
+    monkeypatch.setenv(env.PEERS, Peers("key", [("a", 1), ("a", 2)], siblings).to_json())
+    node.snapshots[0] = Snapshots({0: node.places[0]}, CopyOrigin("toy", 1, 0, 2, {}), 1, 0)
+    node.step(1)
+    node.snapshot(ranks=(0,))
+    assert ("elsewhere" in slot.read(node.places[0][0])) is may_omit

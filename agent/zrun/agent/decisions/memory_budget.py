@@ -12,6 +12,9 @@ leave of it:
   not tried one by one.
 
 A use that is too small to matter beside the ranks is always allowed.
+
+Nodes that share a host each decide for an equal share of its free memory and of what must stay free. So their pools add
+up to the host's, although none of them knows what the others hold.
 """
 
 from collections.abc import Mapping
@@ -59,6 +62,8 @@ class Reading:
     """The size of one snapshot. Room for two is kept from the less valuable uses."""
     state: int = 0
     """What a save of the script may copy to this node, or 0 until a rank has captured the state."""
+    nodes: int = 1
+    """How many of the job's nodes are on this host. `free`, `limit` and `state` are those of the whole host."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,9 +99,10 @@ class MemoryBudget:
         setup = sum(self._setup_peaks.values())
         self._peak = max(self._peak, setup, reading.ranks or 0)
         negligible = int(_NEGLIGIBLE_SHARE * self._peak)
-        reserve = min(_MAX_RESERVE, max(_MIN_RESERVE, _RESERVE_SHARE * reading.limit))
-        state = self._state = reading.state or self._state
-        pool = reading.free + sum(reading.held.values())
+        reserve = min(_MAX_RESERVE, max(_MIN_RESERVE, _RESERVE_SHARE * reading.limit)) / reading.nodes
+        self._state = reading.state or self._state
+        state = self._state // reading.nodes
+        pool = reading.free // reading.nodes + sum(reading.held.values())
         stuck = {use for use, (at, size) in self._stuck_at.items() if now >= at and reading.held.get(use, 0) >= size}
         lowest = min(pool, self._short_pool) if now < self._short_until else pool
         for_setup = 0 if reading.ranks is None else max(0, setup - reading.ranks)
@@ -126,7 +132,7 @@ class MemoryBudget:
         self._stuck_at = {use: self._watch_freeing(use, reading.held[use], now) for use in given_up}
         if given_up and not why:
             why = f"a restart needs {setup >> 20} MiB of host memory for the script's set-up"
-        for_state = max(state, int(lowest - 2 * reserve - _allocatable(lowest, reserve, state)))
+        for_state = max(self._state, reading.nodes * int(lowest - 2 * reserve - _allocatable(lowest, reserve, state)))
         return Limits(allowed, tuple(given_up), why if given_up else "", negligible, for_state)
 
     def _watch_freeing(self, use: Use, held: int, now: float) -> tuple[float, int]:

@@ -284,8 +284,7 @@ def environment(
     if shim is not None:
         variables[env.MEMORY] = f"/proc/{shim}/fd"
     if plan.nnodes > 1:
-        nodes = [(peer.address, peer.port) for peer in plan.peers]
-        variables[env.PEERS] = Peers(key_for(plan.key), nodes).to_json()
+        variables[env.PEERS] = _describe_peers(plan).to_json()
     if plan.uneven:
         here = plan.ranks_of(plan.node_rank, plan.nproc)
         variables[env.NODE_RANKS] = f"{here.start}:{here.stop}"
@@ -294,6 +293,15 @@ def environment(
     if spec.may_launch:
         variables[env.COMMAND] = describe_command(spec, plan, paths.folder, paths.job, {**given, **spec.env})
     return variables, sorted({*dropped, *refused})
+
+
+def _describe_peers(plan: LaunchPlan) -> Peers:
+    nodes = [(peer.address, peer.port) for peer in plan.peers]
+    siblings = plan.siblings()
+    sibling_ranks = []
+    if plan.uneven:
+        sibling_ranks = [rank for sibling in siblings for rank in plan.ranks_of(sibling, plan.nproc)]
+    return Peers(key_for(plan.key), nodes, siblings, sibling_ranks)
 
 
 def _inherit(spec: JobSpec, plan: LaunchPlan, job: str, given: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:

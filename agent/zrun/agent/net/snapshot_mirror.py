@@ -1,4 +1,4 @@
-"""Mirrors the snapshots of the previous node in the ring, so that losing it costs only the steps since.
+"""Mirrors the snapshots of a node on another host, so that losing it costs only the steps since.
 
 A thread fetches that node's new snapshots of the current attempt, at the pace of decisions/mirror_pace.py. Only
 periodic snapshots are mirrored, and of those only the shards that no other node holds: the others are holes in the
@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 from zrun.agent.decisions.mirror_pace import MirrorPace, judge_rate
+from zrun.agent.decisions.mirror_placement import place_mirrors
 from zrun.agent.shim.client import ShimClient
 from zrun.core.host.syscalls import check_room
 from zrun.core.ipc.peer_snapshots import PeerMemory, PeerMemoryError, PeerSnapshot, key_for
@@ -47,18 +48,20 @@ class MirrorSource:
     attempt: int
 
 
-def find_source(plan: LaunchPlan, ranks_here: int) -> MirrorSource | None:
-    """Return the previous node in the ring, or None if it has no snapshot server."""
-    number = (plan.node_rank - 1) % plan.nnodes
-    if plan.nnodes < 2 or not plan.key or not plan.peers[number].port:
-        return None
-    peer = plan.peers[number]
-    ranks = plan.ranks_of(number, ranks_here)
-    return MirrorSource(peer.node, peer.address, peer.port, key_for(plan.key), ranks, plan.attempt)
+def find_sources(plan: LaunchPlan, ranks_here: int) -> list[MirrorSource]:
+    """Return the nodes whose mirrors this one holds. The port is 0 for one that serves no snapshots."""
+    sources = []
+    for number, holder in place_mirrors(plan.peers).items():
+        if holder == plan.node_rank:
+            peer = plan.peers[number]
+            port = peer.port if plan.key else 0
+            ranks = plan.ranks_of(number, ranks_here)
+            sources.append(MirrorSource(peer.node, peer.address, port, key_for(plan.key), ranks, plan.attempt))
+    return sources
 
 
 class Mirror:
-    """Mirrors snapshots for one job. `limit` returns the memory that mirrors may use, and `warn` receives problems.
+    """Mirrors one node for one job. `limit` returns the memory that it may use, and `warn` receives problems.
 
     One sync runs at a time, on a thread. Each attempt has its own `pace`, which only the event loop touches.
     """
@@ -72,7 +75,7 @@ class Mirror:
         self._warned: set[type[Exception]] = set()
 
     def poll(self, source: MirrorSource, shim: ShimClient, own: Collection[int], now: float) -> None:
-        """Start a sync if one is due. Called on every loop iteration while `own`, the local ranks, are running."""
+        """Start a sync if one is due. Called on every loop iteration. The snapshots of the ranks in `own` stay."""
         if source.attempt != self._attempt:
             self._attempt = source.attempt
             self.pace = MirrorPace()

@@ -3,9 +3,11 @@
 Each rank has two slots.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from zrun.core import env
+from zrun.core.ipc.peer_snapshots import Peers
 from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, list_snapshot_files
 
 SnapshotPaths = tuple[str, ...]
@@ -19,15 +21,24 @@ class Node:
     number: int
     nodes: int
     ranks: range
+    sibling_ranks: Sequence[int] = ()
+    """The ranks of the other nodes on its host."""
+
+    @property
+    def host_ranks(self) -> frozenset[int]:
+        return frozenset((*self.ranks, *self.sibling_ranks))
 
 
 def this_node(world_size: int) -> Node:
     """Read this rank's node from the launcher's variables. Without them, assume a single node."""
     number, nodes = int(env.get("GROUP_RANK") or 0), int(env.get("GROUP_WORLD_SIZE") or 1)
+    peers = Peers.from_json(env.get(env.PEERS))
     if uneven := env.get(env.NODE_RANKS):
-        return Node(number, nodes, range(*map(int, uneven.split(":"))))
+        return Node(number, nodes, range(*map(int, uneven.split(":"))), peers.sibling_ranks)
+
     each = world_size // nodes
-    return Node(number, nodes, range(number * each, (number + 1) * each))
+    sibling_ranks = tuple(sibling * each + local_rank for sibling in peers.siblings for local_rank in range(each))
+    return Node(number, nodes, range(number * each, (number + 1) * each), sibling_ranks)
 
 
 def find_local_files() -> dict[int, SnapshotPaths]:

@@ -24,6 +24,7 @@ from zrun.state.components.replicas import Comparison, Ranks
 from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.snapshot import slot as snapshot_slot
+from zrun.state.snapshot.files import this_node
 from zrun.state.snapshot.slot import CopyOrigin, Slot
 from zrun.state.tensors.collector import collector_paused
 from zrun.state.tensors.families import describe_shard
@@ -83,6 +84,7 @@ class Snapshots:
 
     def __init__(self, paths: Mapping[int, Sequence[str]], origin: CopyOrigin, threads: int, resumed: int) -> None:
         self._origin, self._neighbours, self._threads = origin, frozenset(paths), threads
+        self._host_ranks = self._neighbours.union(this_node(origin.world_size).sibling_ranks)
         # The first slot is written next.
         ordered = sorted(paths[origin.rank], key=lambda path: _usefulness(path, origin.job, resumed))
         self._slots = [Slot(path, [one for own in paths.values() for one in own]) for path in ordered]
@@ -105,7 +107,7 @@ class Snapshots:
 
     def _share_of(self, state: CapturedState) -> _Share:
         if self._share is None or self._share.replicas is not state.replicas:
-            self._share = _find_share(state, self._origin.rank, self._neighbours)
+            self._share = _find_share(state, self._origin.rank, self._neighbours, self._host_ranks)
         return self._share
 
     def prepare(self, state: CapturedState, omitted: Container[int]) -> Slot:
@@ -270,7 +272,7 @@ def _seal(
     snapshot.finished.set()
 
 
-def _find_share(state: CapturedState, rank: int, neighbours: frozenset[int]) -> _Share:
+def _find_share(state: CapturedState, rank: int, neighbours: frozenset[int], host_ranks: frozenset[int]) -> _Share:
     holders = _holders(state, rank, neighbours)
     indices = [index for index, holder in enumerate(holders) if holder == rank]
     described: dict[str, Any] = {
@@ -279,18 +281,18 @@ def _find_share(state: CapturedState, rank: int, neighbours: frozenset[int]) -> 
             [holder, describe_shard(state.shards[index])] for index, holder in enumerate(holders) if holder != rank
         ],
     }
-    if remote := _on_other_nodes([state.replicas.equal[index] for index in indices], neighbours):
+    if remote := _on_other_hosts([state.replicas.equal[index] for index in indices], host_ranks):
         described["elsewhere"] = sorted(index for held in remote.values() for index in held)
         described["equal_on"] = [[ranks.packed, held] for ranks, held in remote.items()]
     return _Share(state.replicas, indices, sum(state.shards[index].bytes for index in indices), described)
 
 
-def _on_other_nodes(equal: Sequence[Ranks], neighbours: frozenset[int]) -> dict[Ranks, list[int]]:
-    """The indices of the shards with a replica on another node, by replica group."""
+def _on_other_hosts(equal: Sequence[Ranks], host_ranks: frozenset[int]) -> dict[Ranks, list[int]]:
+    """The indices of the shards with a replica on another host, by replica group."""
     groups: dict[Ranks, list[int]] = {}
     for index, ranks in enumerate(equal):
         groups.setdefault(ranks, []).append(index)
-    return {ranks: indices for ranks, indices in groups.items() if not neighbours.issuperset(ranks)}
+    return {ranks: indices for ranks, indices in groups.items() if not host_ranks.issuperset(ranks)}
 
 
 def _holders(state: CapturedState, own: int, neighbours: Container[int]) -> list[int]:

@@ -3,9 +3,13 @@
 The agent's limits are a moment old, and without an agent there are none. So a rank also checks the free memory itself.
 """
 
+from collections.abc import Collection
+
+from zrun.core import env
 from zrun.core.host.memory import MAX_SHARE, free_memory, read_memory, slurm_allocation
 from zrun.core.ipc.heartbeat import RankMemory
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
+from zrun.core.ipc.peer_snapshots import Peers
 from zrun.state.tensors.save_reserve import StateSizes, reserve_bytes
 
 _heartbeats: list[HeartbeatWriter] = []
@@ -21,23 +25,29 @@ def connect(heartbeat: HeartbeatWriter | None) -> None:
     _heartbeats[:] = [] if heartbeat is None else [heartbeat]
 
 
+def nodes_on_host() -> int:
+    """Return how many of the job's nodes share this host."""
+    return 1 + len(Peers.from_json(env.get(env.PEERS)).siblings)
+
+
 def allowed_bytes(use: RankMemory, allocated: int = 0) -> int:
     """How much the ranks of this node may hold together for `use`.
 
     What they have `allocated` for it counts as free, so that the answer does not depend on who asks first.
     """
-    own = int(MAX_SHARE * (free_memory() + allocated))
+    nodes = nodes_on_host()
+    own = int(MAX_SHARE * (free_memory() // nodes + allocated))
     if not _heartbeats or (limit := _heartbeats[0].memory_limit(use)) is None:
         return own
     room = _heartbeats[0].memory_limit(RankMemory.CONSOLIDATED)
     missing = 0 if room is None else max(0, _state_bytes - room)
-    return max(0, min(own, limit - missing))
+    return max(0, min(own, limit - missing // nodes))
 
 
 def describe_remedy(missing: int) -> str:
     """Return what the user can do if `missing` more bytes are needed than are allowed."""
     more_memory = "a larger --mem" if slurm_allocation() else "more host memory"
-    if missing <= _gathered_bytes:
+    if missing * nodes_on_host() <= _gathered_bytes:
         return (
             f"zrun leaves {_state_bytes >> 20} MiB free for the script's saves, which gather the state on this node. "
             f"Use sharded saves (FSDP's state_dict_type), or give the job {more_memory}"
@@ -61,8 +71,8 @@ def expect_saves(*, in_shards: bool) -> None:
     _saves_shards = in_shards
 
 
-def report_state(sizes: StateSizes, node_ranks: range) -> None:
-    """From now on leave room for what a save of the script copies to this node. So does the agent."""
+def report_state(sizes: StateSizes, node_ranks: Collection[int]) -> None:
+    """From now on leave room for what a save of the script copies to this host. So does the agent."""
     global _state_bytes, _gathered_bytes  # noqa: PLW0603 - one budget per process
     node_memory = read_memory().limit
     _state_bytes = reserve_bytes(sizes, node_ranks, node_memory, saves_shards=bool(_saves_shards))

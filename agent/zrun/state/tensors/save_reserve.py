@@ -1,6 +1,6 @@
 """Estimates the host memory that the script's own saves need on this node. zrun leaves that much free."""
 
-from collections.abc import Container, Sequence
+from collections.abc import Collection, Container, Sequence
 from dataclasses import dataclass
 
 from zrun.watch.objects.shards import Shard
@@ -29,7 +29,7 @@ def measure(
     return StateSizes(int(whole), int(weights), sum(shard.bytes for shard in shards))
 
 
-def reserve_bytes(sizes: StateSizes, node_ranks: range, node_memory: int, *, saves_shards: bool) -> int:
+def reserve_bytes(sizes: StateSizes, node_ranks: Collection[int], node_memory: int, *, saves_shards: bool) -> int:
     """Return the room for one save. `saves_shards`: the framework is known not to gather the optimizer's state."""
     # A sharded save may copy each rank's part to its host.
     node_share = min(sizes.whole, sizes.of_rank * len(node_ranks))

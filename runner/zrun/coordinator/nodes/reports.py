@@ -254,6 +254,7 @@ def _node_heard_event(job: str, seen: NodeEntry, report: JobReport, devices: tup
         swept=tuple(text[:300] for text in report.swept),
         address=seen.report.address if seen.report else "",
         peer_port=seen.report.peer_port if seen.report else 0,
+        host=seen.report.host if seen.report else "",
         master_port=report.master_port,
         devices=devices,
         labels=seen.report.labels if seen.report else {},

@@ -61,15 +61,20 @@ class Peers:
 
     key: str
     nodes: Sequence[tuple[str, int]]
+    siblings: Sequence[int] = ()
+    """The other nodes on this node's host."""
+    sibling_ranks: Sequence[int] = ()
+    """Their ranks. Set only if the nodes have different numbers of ranks."""
 
     def to_json(self) -> str:
-        return json.dumps({"key": self.key, "nodes": list(self.nodes)})
+        return json.dumps(asdict(self))
 
     @classmethod
     def from_json(cls, text: str) -> "Peers":
         """An empty string gives no peers."""
         given: dict[str, Any] = json.loads(text) if text else {"key": "", "nodes": []}
-        return cls(given["key"], [(str(address), int(port)) for address, port in given["nodes"]])
+        nodes = [(str(address), int(port)) for address, port in given["nodes"]]
+        return cls(given["key"], nodes, tuple(given.get("siblings", ())), tuple(given.get("sibling_ranks", ())))
 
 
 def key_for(attempt_key: str) -> str:
