@@ -98,6 +98,14 @@ def test_a_sweep_may_use_the_shells_variables(project, monkeypatch, run, output)
     assert used[0] == used[2] != used[1]
 
 
+def test_a_run_that_has_never_begun_is_not_said_to_keep_saved_values(project):
+    run = project.launch("-- --lr 0.1")
+    run.verdict.unlink()
+    assert project.launch("-- --lr 0.2") == run
+    assert "`--lr 0.2` in place of `--lr 0.1`" in project.said
+    assert "saved value" not in project.said
+
+
 def test_after_an_edit_each_member_still_resumes_its_run(project):
     members = {options: project.launch(options) for options in ("-- --fold 1", "-- --fold 2")}
     project.edit("train.py --lr 0.5", "env: {MODE: fast}")

@@ -249,10 +249,11 @@ def is_unfinished(run: PastRun) -> bool:
 
 
 def describe_changes(run: PastRun) -> str:
-    return (
-        f"this launch differs from the last one of {run.job}: {run.differences}. "
-        "Whatever a checkpoint restores, such as the learning rate, keeps its saved value; --fresh starts over"
-    )
+    changes = f"this launch differs from the last one of {run.job}: {run.differences}"
+    if run.state in {"", JobState.PENDING} and run.saved_work is SavedWork.NONE:
+        return changes  # a run that has begun may have a checkpoint that zrun does not know
+    effect = "Whatever a checkpoint restores, such as the learning rate, keeps its saved value"
+    return f"{changes}. {effect}; --fresh starts over"
 
 
 def runs_of_task(slurm: SlurmJob | None, runs: Sequence[PastRun]) -> list[PastRun]:

@@ -107,3 +107,15 @@ def test_root_is_warned_once_and_never_in_a_container(monkeypatch: pytest.Monkey
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another"))
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     assert list(inherited.check_root({}, bare)) == []
+
+
+def test_inside_a_slurm_job_its_own_variables_are_not_listed(capsys, monkeypatch):
+    for name in ("SLURM_JOB_ID", "SLURM_GTIDS", "SLURM_PROCID", "MASTER_PORT"):
+        monkeypatch.setenv(name, "1")
+    assert told(capsys, nproc_per_node=2).endswith("(use the job file instead): MASTER_PORT\n")
+
+
+def test_one_task_per_node_does_not_disagree_with_the_job(capsys, monkeypatch):
+    for name in ("SLURM_JOB_ID", "SLURM_JOB_NUM_NODES", "SLURM_NTASKS"):
+        monkeypatch.setenv(name, "2")
+    assert told(capsys, nodes_min=2, nodes_max=2, nproc_per_node=8) == ""

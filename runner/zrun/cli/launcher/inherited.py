@@ -101,6 +101,8 @@ def _in_a_container(given: Mapping[str, str], system: Path) -> bool:
 def _check_launcher_variables(given: Mapping[str, str]) -> Iterator[str]:
     _, dropped = env.without_launchers(given)
     names = [name for name in dropped if not name.startswith("ZRUN_")]  # set for this command or an enclosing job
+    if "SLURM_JOB_ID" in given:  # Slurm sets them in every job, so they are nobody's settings
+        names = [name for name in names if not name.startswith("SLURM_")]
     if names:
         yield f"ignoring launcher variables (use the job file instead): {format_list(names, 12)}"
 
@@ -108,6 +110,8 @@ def _check_launcher_variables(given: Mapping[str, str]) -> Iterator[str]:
 def _check_world_size(given: Mapping[str, str], nodes: tuple[int, int], nproc: Any) -> Iterator[str]:
     if not isinstance(nproc, int):
         return
+    if agents := given.get("SLURM_JOB_NUM_NODES"):  # one task per node says nothing of the ranks
+        given = {name: value for name, value in given.items() if not (name.startswith("SLURM_") and value == agents)}
     worlds = [count * nproc for count in nodes]
     wrong = [
         f"{name}={given[name]}"
