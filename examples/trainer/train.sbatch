@@ -3,10 +3,15 @@
 #SBATCH --time=04:00:00 --signal=TERM@600
 #SBATCH --requeue --open-mode=append
 
-srun zrun bash examples/trainer/train.sh outputs/slurm --steps 20000
-status=$?
+export MASTER_ADDR=$(hostname)
+export ZRUN_EXIT_DIR=$(mktemp -d "$PWD/.zrun-exit-XXXXXX")
+trap 'cancelled=yes' TERM
 
-if [ $status = 105 ] && [ ${SLURM_RESTART_COUNT:-0} -lt 20 ]; then
-    scontrol requeue $SLURM_JOB_ID
+srun zrun bash examples/trainer/train.sh outputs/slurm --steps 20000
+
+status=$(sort -n "${ZRUN_EXIT_DIR:?}"/* | tail -1)
+rm -r "$ZRUN_EXIT_DIR"
+if [ "$status" = 105 ] && [ -z "$cancelled" ] && [ ${SLURM_RESTART_COUNT:-0} -lt 20 ]; then
+    scontrol requeue ${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}
 fi
-exit $status
+exit ${status:-1}

@@ -27,6 +27,14 @@ def test_the_guide_shows_the_batch_script_that_it_submits():
     assert f"```sh\n{script}```" in (GUIDES / "time-limit.md").read_text()
 
 
+def test_the_reference_has_that_batch_script_with_other_resources_and_another_command():
+    def shared_lines(script):
+        return [line for line in script.splitlines() if not line.startswith(("#SBATCH --nodes=", "srun zrun "))]
+
+    shown = (ROOT / "docs/reference/slurm.md").read_text().partition("```sh\n")[2].partition("```")[0]
+    assert shared_lines(shown) == shared_lines((ROOT / "examples/trainer/train.sbatch").read_text())
+
+
 @pytest.mark.parametrize(
     ("output", "matches"),
     [

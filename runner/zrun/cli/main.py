@@ -16,6 +16,7 @@ import click
 
 from zrun.cli.commands.table import ALIASES, COMMANDS, GROUPS
 from zrun.cli.output import console
+from zrun.cli.task_exit import record_exit
 from zrun.core import env, stdio, support
 from zrun.core.errors import Exit, SpecError, UsageError, ZrunError
 from zrun.core.interpreters import is_installed_apart, own_command, training_folders
@@ -128,9 +129,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         os.execv(sys.executable, [*own_command("zrun.cli.main"), *sys.argv[1:]])  # noqa: S606 - this command again
     from zrun.launch.supervisor import pid1  # needs POSIX signals
 
+    def run_command() -> int:
+        return report_errors(lambda: cli.main(arguments, prog_name="zrun", standalone_mode=False))
+
     console.prepare_streams()
     try:
-        return pid1.guard(lambda: report_errors(lambda: cli.main(arguments, prog_name="zrun", standalone_mode=False)))
+        return pid1.guard(lambda: record_exit(run_command))
     finally:
         stdio.silence_broken()
 

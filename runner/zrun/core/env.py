@@ -90,6 +90,8 @@ HEALTH_COMMAND: Final = "ZRUN_HEALTH_COMMAND"
 ALIVE_FILE: Final = "ZRUN_ALIVE_FILE"
 """For the agent: a file that it writes every few seconds, for a scheduler's probes."""
 TORCH_INDEX: Final = "ZRUN_TORCH_INDEX"
+EXIT_DIR: Final = "ZRUN_EXIT_DIR"
+"""Where each task of srun leaves its exit code for the batch script."""
 SSH: Final = "ZRUN_SSH"
 """The ssh command for `launch --on ssh`, for example `ssh -F my-config`."""
 
