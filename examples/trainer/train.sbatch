@@ -8,9 +8,10 @@ export ZRUN_EXIT_DIR=$(mktemp -d "$PWD/.zrun-exit-XXXXXX")
 trap 'cancelled=yes' TERM
 
 srun zrun bash examples/trainer/train.sh outputs/slurm --steps 20000
-
-status=$(sort -n "${ZRUN_EXIT_DIR:?}"/* | tail -1)
+status=$?
+[ $status = 1 ] && status=$(sort -n "${ZRUN_EXIT_DIR:?}"/* | tail -1)
 rm -r "$ZRUN_EXIT_DIR"
+
 if [ "$status" = 105 ] && [ -z "$cancelled" ] && [ ${SLURM_RESTART_COUNT:-0} -lt 20 ]; then
     scontrol requeue ${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}
 fi
