@@ -9,7 +9,7 @@ from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.decisions.snapshots import held_snapshot
 from zrun.agent.decisions.state import NodeState
 from zrun.agent.monitor.activity import grown_files
-from zrun.agent.monitor.heartbeats import moved_at
+from zrun.agent.monitor.heartbeats import STILL_S, moved_at
 from zrun.core.ipc.first_steps import merge_measurements
 from zrun.core.ipc.group_position import GroupPosition, find_modules
 from zrun.core.ipc.heartbeat import Flag, Phase
@@ -75,6 +75,11 @@ def build_job_report(
         stages={str(worker.rank): sorted(worker.stages) for worker in record.ranks.values() if worker.stages},
         master_port=record.port,
         standings={str(rank): [position.pack() for position in positions] for rank, positions in standings.items()},
+        meetings={
+            str(rank): beat.meetings
+            for rank, worker in record.ranks.items()
+            if (beat := worker.heartbeat) and beat.meetings and now - moved[rank] >= STILL_S
+        },
         sharded_modules=_sharded_modules(state, attempt, standings),
         collective_timeout_s=record.collective_timeout_s,
         standbys=standbys,

@@ -103,6 +103,9 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     errors = {int(rank): text for one in reports for rank, text in one.communicator_errors.items() if rank.isdecimal()}
     detector.stages = {int(rank): own for one in reports for rank, own in one.stages.items() if rank.isdecimal()}
     detector.waiting = {int(rank): how for one in reports for rank, how in one.waiting.items() if rank.isdecimal()}
+    detector.meetings = {
+        int(rank): position for report in reports for rank, position in report.meetings.items() if rank.isdecimal()
+    }
     detector.session = all(one.session for one in reports)
     detector.collective = collective_limit(watchdog, max((one.collective_limit_s for one in reports), default=0.0))
     events = detector.look(rows, now, age, nodes, current.resumed_step, names, standings, errors)

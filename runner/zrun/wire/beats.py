@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from zrun.core.ipc.meetings import MeetingPosition
 from zrun.wire.report import GpuReading, HeldMemory, MemoryCopy, NodeReport
 from zrun.wire.usage import NodeUsage
 
@@ -27,6 +28,7 @@ class JobBeat(msgspec.Struct, frozen=True, array_like=True):
     accounts: bytes = b""
     usage: NodeUsage | None = None
     sharded_modules: dict[str, dict[str, str]] = {}
+    meetings: dict[str, MeetingPosition] = {}
 
 
 class VitalsBeat(msgspec.Struct, frozen=True, array_like=True):

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
+from zrun.core.ipc.meetings import MeetingPosition
 from zrun.core.ipc.time_account import LoaderInfo
 from zrun.wire.findings import Finding
 from zrun.wire.metrics import BadLoss, ChartData
@@ -274,6 +275,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """If the rows are those of a process group that the script has started, its number in the attempt."""
     group_is_idle: bool = False
     """That group may be waiting for work, so standing still is no hang."""
+    meetings: dict[str, MeetingPosition] = {}
+    """rank -> its position in zrun's own exchanges, while it stands still."""
 
 
 class GpuReading(msgspec.Struct, frozen=True, array_like=True):
