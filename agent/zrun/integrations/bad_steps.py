@@ -18,6 +18,7 @@ from zrun.watch.guard import Guard
 from zrun.watch.objects.devices import synchronize
 from zrun.watch.pytorch.batch_ids import ReceivedBatches
 from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.step_data import StepData
 from zrun.watch.steps.training import StepSource, training_of
 
 ONLY_STEP: Final = "it has only one step"
@@ -37,6 +38,7 @@ class BadSteps:
         """Why no step can be left out."""
         self._rank = rank
         self._training = training_of(rank)
+        self._data = rank.part(StepData)
         self._guard = Guard("reporting a bad batch", rank.warn)
         self._skipped = frozenset(filter(names_ordinal, rank.settings.quarantined))
 
@@ -77,6 +79,8 @@ class BadSteps:
         is_synchronized = bool(suspected) and suspected[0] <= self._training.step + 1 <= suspected[1]
         if is_synchronized:
             synchronize([device])
+            with self._guard:
+                self._data.announce_synchronized(self._training.step + 1, self._data.describe())
 
         try:
             result = passes()
@@ -84,17 +88,15 @@ class BadSteps:
                 synchronize([device])
         except Exception as error:
             with self._guard:
-                self._mark(error, is_synchronized=is_synchronized)
+                self._mark(error)
             raise
         return result
 
-    def _mark(self, error: Exception, *, is_synchronized: bool) -> None:
+    def _mark(self, error: Exception) -> None:
         if isinstance(error, ZrunError):
             return
         origin = report.record_origin(self._rank, error)
-        origin["step_data"] = self._rank.part(ReceivedBatches).describe()
-        if is_synchronized:
-            origin["device_step"] = self._training.step
+        origin["step_data"] = self._data.describe()
 
 
 def bad_steps_of(rank: RankContext) -> BadSteps:

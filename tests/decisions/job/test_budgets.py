@@ -349,7 +349,7 @@ def test_the_same_failure_on_the_next_batch_was_the_code_and_lifts_the_quarantin
     fails(play, 2, poisoned(batch="e0-s000062-00000001"), step=60)
     job = play.done()
     assert (job.state, job.quarantined) == (JobState.FAILED, [])
-    assert "the cause is the code, not the data" in job.reason
+    assert "the cause is a bug, not the data" in job.reason
     assert job.quarantine_lifted == ["e0-s000061-7f3a9c21"]
 
 
@@ -373,7 +373,7 @@ def test_a_bad_loss_on_the_next_batch_too_is_not_blamed_on_the_data() -> None:
     fails(play, 2, bad_loss("e0-s000062-00000001"), step=60)
     job = play.done()
     assert (job.state, job.quarantined) == (JobState.FAILED, [])
-    assert "the cause is the code, not the data" in job.reason
+    assert "the cause is a bug, not the data" in job.reason
 
 
 @pytest.mark.parametrize("batch", ["e0-s000061-7f3a9c21", ""])
@@ -459,7 +459,7 @@ def test_no_more_than_max_quarantined_batches_are_skipped() -> None:
     fails(play, 1, poisoned(), step=60)
     goes_on(play, 2, 50)
     fails(play, 2, poisoned(batch="e0-s000090-00000001", step=89), step=88)
-    assert "1 batches are quarantined already" in play.done().reason
+    assert "1 batches are skipped already" in play.done().reason
 
 
 def test_the_poison_budget_is_kept() -> None:

@@ -58,6 +58,8 @@ class WorkerRecord:
     """Whether the candidate is in an except clause, from which the script may continue."""
     collectives_at_error: int | None = None
     """Collectives completed when the candidate was first seen; None until the next heartbeat is read."""
+    synchronized: RankEvent | None = None
+    """The announcement of the latest step in which the rank waited for its device."""
     caught: RankEvent | None = None
     """The report of an exception that was later handled."""
     thread: RankEvent | None = None
@@ -377,12 +379,32 @@ def _build_failure(
         sample=report.get("sample"),
         failed_read=report.get("failed_read"),
         step_data=report.get("step_data"),
+        data=report.get("data"),
+        epoch=report.get("epoch"),
         boundary=report.get("boundary"),
         measurements=_measurements(worker, report, uses_stack=bool(noticed or not report.get("where"))),
         outage=report.get("outage"),
     )
     if report.get("in_worker"):  # the rank's own line and batch are only where it has noticed the worker's death
         failure = replace(failure, where=report.get("where"), batch=report.get("batch"))
+    failure = _locate_device_error(failure, worker.synchronized)
     failure = blame_growth(failure, report.get("shortages") or worker.after.shortages)
     # Allocation is synchronous, so the batch of an out-of-memory error is exact and worth showing.
-    return failure if failure.batch_is_suspect or failure.code == ErrorCode.DEVICE_OOM else replace(failure, batch=None)
+    if failure.batch_is_suspect or failure.code == ErrorCode.DEVICE_OOM:
+        return failure
+    return replace(failure, batch=None, data=None)
+
+
+def _locate_device_error(failure: Failure, announcement: RankEvent | None) -> Failure:
+    """In a synchronized step, a device error belongs to that step, whether the rank has raised or was aborted."""
+    if announcement is None or failure.code != ErrorCode.DEVICE_ERROR or failure.step != announcement.get("step"):
+        return failure
+    if failure.phase not in {Phase.FIRST_STEP.label, Phase.STEP.label}:
+        return failure
+
+    return replace(
+        failure,
+        device_step=announcement.get("device_step"),
+        step_data=announcement.get("step_data"),
+        data=announcement.get("data"),
+    )

@@ -267,6 +267,8 @@ class AttemptRecord:
                 worker.leaving_at, worker.catching = None, True
             case RankEventKind.HANDLED:
                 worker.handled()
+            case RankEventKind.SYNCHRONIZED:
+                worker.synchronized = note
             case RankEventKind.THREAD_ENDED:
                 worker.thread = note
             case RankEventKind.SESSION:

@@ -42,6 +42,8 @@ class Share:
     samples: int
     weight: float
     skipped: list[BatchId] = field(default_factory=list)
+    indices: Any = None
+    """This rank's samples, unless the data is a stream."""
 
 
 def _check_int(name: str, value: Any, at_least: int | None = 1) -> int:
@@ -376,7 +378,8 @@ class Loader:
             if self._sampler is not None:
                 self._planned = {at: indices for at, indices in self._planned.items() if at > self._ordinal_done}
                 self.digest = crc32(str(plan.batch_id).encode(), self.digest)
-            yield self._share(plan.batch_id, micro_batches, plan.cut.weights, plan.cut.samples, plan.skipped)
+            share = self._share(plan.batch_id, micro_batches, plan.cut.weights, plan.cut.samples, plan.skipped)
+            yield replace(share, indices=[index for keys in plan.keys for _, index, _ in keys])
 
     def _streamed(self, place: tuple[int, int], options: dict[str, Any]) -> Iterator[Share]:
         config = StreamConfig(

@@ -313,7 +313,8 @@ class DataLoaderFeeder(Feeder):
             try:
                 batch = self._pass.read()
             finally:
-                self._record_samples(step)
+                indices = getattr(self._pass, "current", None)
+                self._record_samples(step, indices)
         if isinstance(self._pass, StreamPass) and self._pass.has_given_up:
             self._expected = None
             OTHER_ORDER.report(self._context)
@@ -329,12 +330,11 @@ class DataLoaderFeeder(Feeder):
             self._compare_ranks(self._pass, batch)
         name = self._batch_id(self.batch_index)
         self._advance()
-        return Share(name, batch, [batch], [1.0], 0, 1.0)
+        return Share(name, batch, [batch], [1.0], 0, 1.0, indices=indices)
 
-    def _record_samples(self, step: int) -> None:
+    def _record_samples(self, step: int, indices: Any) -> None:
         """For `zrun batches`."""
         record = self._context.batch_record
-        indices = getattr(self._pass, "current", None)
         if record is not None and indices is not None and (samples := describe_indices(indices)):
             record.write(str(self.upcoming()), samples=samples, step=step)
         elif record is not None and self._iterable:

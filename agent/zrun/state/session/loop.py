@@ -25,12 +25,14 @@ from zrun.state.session.components import Components
 from zrun.state.session.feeder import Feeder
 from zrun.state.session.run_state import RunState
 from zrun.watch.errors import report
+from zrun.watch.objects.indices import describe_indices
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.device_steps import DeviceSteps
 from zrun.watch.rank.groups import ensure_group
 from zrun.watch.rank.metrics import recorder_of
 from zrun.watch.rank.parallelism import inspect_model, strategy_of
 from zrun.watch.rank.reports import Reports
+from zrun.watch.rank.step_data import StepData
 from zrun.watch.steps.training import StepSource, training_of
 
 END_OF_DATA: Final = object()
@@ -66,6 +68,7 @@ class Loop:
         self._losses: LossMonitor | NoLossMonitor = NoLossMonitor()
         self._reports = Reports(self._publish_metrics)
         self._metrics = recorder_of(context)
+        self._data = context.part(StepData)
 
     # Before the first step
 
@@ -102,6 +105,7 @@ class Loop:
             context.first_steps.parallelism = inspect_model(given.model, given.optimizer, self._world_size)
         replica = given.find_replica(context, self.rank, self._world_size)
         self._rng.rank = replica.rank
+        self._data.replica = replica.rank
         # Between epochs, other loaders' reads are progress.
         context.has_loader = isinstance(given.feeder.source, Loader) and epochs is None
         self.feeder = given.feeder
@@ -188,12 +192,16 @@ class Loop:
             rng.seed_step(context.settings.seed, self._rng.rank, step)
         if context.device_steps is not None:
             context.device_steps.begin_step(step)
+            if context.device_steps.locates_errors(step):
+                self._data.announce_synchronized(step)
         self.in_step = True
         self._audit.step_begun(step, batch)
         return batch
 
     def _read(self, upcoming: BatchId) -> Any:
         context = self.context
+        self._data.release()
+        first_position = self.feeder.position if self.share is None else None
         context.raise_flag(Flag.IN_LOADER)
         if context.faults is not None:
             context.faults.before_read(self.step, upcoming)
@@ -203,9 +211,23 @@ class Loop:
             return END_OF_DATA
         if share.batch_id != upcoming:  # the prediction can be wrong at the end of a stream's epoch
             context.begin_step(self.step, share.batch_id, time.time())
+        self._record_data(share, first_position)
         self.share = share
         self.weight = share.weight
         return share.data
+
+    def _record_data(self, share: Share, first_position: tuple[int, int] | None) -> None:
+        """`first_position` is where the feeder was before this read, if that was the first of the loop."""
+        epoch = share.batch_id.epoch
+        if first_position is not None:
+            self._data.begin_epoch(self.step, is_whole=first_position <= (epoch, 0))
+        elif self.share is not None and self.share.batch_id.epoch != epoch:
+            self._data.begin_epoch(self.step)
+
+        if share.indices is None:
+            self._data.add(self.step, "", share.batch_id.ordinal)
+        else:
+            self._data.add(self.step, describe_indices(share.indices) or "", None)
 
     def complete_step(self, check: Callable[[], object] | None = None) -> None:
         """Count the step whose batch the script has just used, unless `check` or the loss monitor raises."""

@@ -34,6 +34,7 @@ from zrun.watch.errors import failed_writes, outages, own_exit, remote, samples,
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext, current_rank
 from zrun.watch.rank.sigterm import EndedByAgent
+from zrun.watch.rank.step_data import StepData
 
 LONGEST_MESSAGE: Final = 4_000
 LONGEST_TRACEBACK: Final = 64 << 10
@@ -200,7 +201,9 @@ def _describe_dead_worker(errors: list[BaseException], trace: str) -> dict[str, 
     if death not in trace:
         trace += f"\nRuntimeError: {death}\n"
     fields = {"exception": "RuntimeError", "message": death, "traceback": trace, "where": user_line(findings.places)}
-    unrelated = ["outage", "step_data"] if findings.keeps_batch else ["outage", "step_data", "batch"]
+    unrelated = ["outage", "step_data", "data", "epoch"]
+    if not findings.keeps_batch:
+        unrelated.append("batch")
     return {**fields, **dict.fromkeys(unrelated), "in_worker": True}
 
 
@@ -247,6 +250,8 @@ def record_origin(rank: RankContext, error: BaseException) -> dict[str, Any]:
         "collective": heartbeat.collective() if heartbeat else None,
         "device_step": rank.device_steps.finished if rank.device_steps else None,
         "boundary": rank.boundary,
+        "data": rank.part(StepData).contents(),
+        "epoch": rank.part(StepData).epoch_place(),
     }
     try:
         setattr(root, _RAISED_IN, place)

@@ -12,7 +12,6 @@ stream's batch has no name until it has arrived.
 
 import dis
 import inspect
-import json
 import sys
 from collections import deque
 from collections.abc import Iterator
@@ -26,11 +25,10 @@ from torch.utils.data import IterableDataset
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
-from zrun.core.strings.formatting import format_list
-from zrun.formats.batches.records import describe_stream_batches
 from zrun.watch.observers import Observers
 from zrun.watch.pytorch.batch_names import NamedBatch, name_indexed_batch, name_stream_batch
 from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.step_data import StepData
 from zrun.watch.steps import reads
 from zrun.watch.steps.optimizers import optimizer_steps_of
 from zrun.watch.steps.reads import PassRecord, ReadListener
@@ -39,7 +37,6 @@ from zrun.watch.steps.training import training_of
 _MAX_AHEAD: Final = 2
 _MAX_PARTS: Final = 1024
 """A script that reads more batches in a row skips them."""
-_MAX_LISTED: Final = 64
 _CALLER_DEPTH: Final = 32
 """A captured loop reads its skipped batches from deep inside zrun."""
 _LIGHTNING: Final = ("lightning.pytorch", "pytorch_lightning")
@@ -103,7 +100,10 @@ class ReceivedBatches:
         self._training = training_of(rank)
         self._optimizers = optimizer_steps_of(rank)
         self._used: BatchId | None = None
-        self._parts: list[NamedBatch] = []
+        self._data = rank.part(StepData)
+        self._parts = 0
+        self._new_pass = ""
+        """The latest pass, until the script trains on it."""
         self._passes = 0
         self._computed: object = None
 
@@ -123,7 +123,8 @@ class ReceivedBatches:
         if not isinstance(dataset, IterableDataset):  # a stream may read all its data to find its length
             with suppress(Exception):  # with a sampler of its own, it needs no length
                 size = len(dataset)
-        return f"[{self._passes},{size},{self._rank.world_size}]"
+        self._new_pass = f"[{self._passes},{size},{self._rank.world_size}]"
+        return self._new_pass
 
     def computed(self) -> object:
         """Return a value that changes with each computation."""
@@ -132,27 +133,17 @@ class ReceivedBatches:
     def add(self, batches: list[NamedBatch], pass_name: str, *, training: bool, ends_pass: bool = False) -> None:
         """Show and record the batches that a read has given to the script."""
         computed = self.computed()
-        is_full = len(self._parts) >= _MAX_PARTS
+        is_full = self._parts >= _MAX_PARTS
         if not training or computed != self._computed or is_full or (ends_pass and not batches):
             self._used = None
-            self._parts.clear()
+            self._parts = 0
+            self._data.release()
             self._computed = computed if training else None
         if self._rank.rereading:
             batches = []
         for batch in batches:
             self._use(batch, pass_name, training=training)
         self._rank.show_batch(self._used)
-
-    def describe(self) -> str:
-        """Return the samples of the batch in training, or its position in a stream."""
-        indices = [index for part in self._parts for index in json.loads(part.samples or "[]")]
-        numbers = [part.stream.number for part in self._parts if part.stream is not None]
-        phrases = []
-        if indices:
-            phrases.append(f"{'sample' if len(indices) == 1 else 'samples'} {format_list(indices, _MAX_LISTED)}")
-        if numbers:
-            phrases.append(describe_stream_batches(numbers))
-        return " and ".join(phrases) or "its batch"
 
     def skip_computation(self) -> None:
         """The batch is not trained on, and yet the next one is no part of it."""
@@ -162,14 +153,22 @@ class ReceivedBatches:
         rank = self._rank
         parts = () if self._used is None else (str(self._used), batch.name)
         self._used = BatchId.of_content("+".join(parts)) if parts else batch.id
-        self._parts.append(batch)
-        if rank.batch_record is None or rank.heartbeat is None:
+        self._parts += 1
+        if rank.heartbeat is None:
             return
 
+        step = max(rank.heartbeat.completed(), self._training.step) + 1  # they differ in a resume's first step
+        if training:
+            if pass_name == self._new_pass:
+                self._new_pass = ""
+                self._data.begin_epoch(step)
+            self._data.add(step, batch.samples, batch.stream.number if batch.stream is not None else None)
+
+        if rank.batch_record is None:
+            return
         if batch.stream is not None:
             rank.batch_record.write(batch.name, stream=batch.stream)
         if training:
-            step = max(rank.heartbeat.completed(), self._training.step) + 1  # they differ in a resume's first step
             rank.batch_record.write(str(self._used) if parts else batch.name, parts=parts, step=step, of=pass_name)
 
 
@@ -181,6 +180,7 @@ class BatchNamer:
         self._training = observers.training
         self._guard = observers.guard
         self._received = observers.rank.part(ReceivedBatches)
+        self._data = observers.rank.part(StepData)
         self._indices: Any = None
         """The indices from which `_reading` was named."""
         self._reading: NamedBatch | None = None
@@ -214,6 +214,7 @@ class BatchNamer:
             self._wait_for(batches, record.indices)
 
         self._is_in_stream = record.is_stream
+        self._data.is_reading = True
         content, error = yield
         self._is_in_stream = False
 
@@ -223,6 +224,7 @@ class BatchNamer:
         elif record.indices is not self._indices:  # workers that deliver out of order, or a loader inside the dataset
             self._wait_for(batches, record.indices)
         if error is None or isinstance(error, StopIteration):  # otherwise the batch that failed stays shown
+            self._data.is_reading = False
             self._end(batches, record, ends_pass=error is not None)
 
     def _end(self, batches: Any, record: PassRecord, *, ends_pass: bool) -> None:

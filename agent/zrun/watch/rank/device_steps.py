@@ -41,6 +41,10 @@ class DeviceSteps:
         self._guard = Guard("device step tracking", warn)
         self._device = self._guard.wrap(_find_device)(model, in_use=bool(sync_steps)) if is_on("device-steps") else None
 
+    def locates_errors(self, step: int) -> bool:
+        """Return whether the step is synchronized, and the device has finished all steps before it."""
+        return step in self._synchronized and self.finished == step - 1
+
     def end_step(self, step: int) -> None:
         """Call after the step's body. In a synchronized step, raises the error of a kernel that failed."""
         self._observe(self._advance, step)

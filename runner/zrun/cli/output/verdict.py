@@ -54,7 +54,7 @@ def format_verdict(status: JobVerdict, run_dir: str, command: str = "") -> list[
     cause = _wrapped(f"{status['job']} {status['state']}: ", reason if fatal is None else _describe(fatal))
     decision = ""
     if fatal is not None:
-        cause += _format_evidence(fatal)
+        cause += _format_evidence(fatal, _find_origin(status, fatal))
         decision = without_cause(reason, fatal["headline"])
     rest = [
         *_wrapped(f"  {'decided':<{_WIDTH}}", decision),
@@ -257,7 +257,28 @@ def _describe(incident: IncidentSummary) -> str:
     return incident["description"] or headline(incident)
 
 
-def _format_evidence(incident: IncidentSummary) -> list[str]:
+def _find_origin(status: JobVerdict, fatal: IncidentSummary) -> IncidentSummary:
+    """Return the incident in which the fatal error first came."""
+    return next((incident for incident in status["incidents"] if incident["id"] == fatal["first_incident"]), fatal)
+
+
+def _format_step(incident: IncidentSummary, said: str) -> list[str]:
+    """Name the step, unless `said` does, and its samples."""
+    lines = []
+    first, last = incident["step_range"] or (0, 0)
+    if first != last:
+        lines.append(_row("at", f"one of steps {first}-{last}"))
+    elif incident["after_step"]:
+        lines.append(_row("after", f"step {incident['after_step']}"))
+    elif incident["step"] and not re.search(rf"\bstep {incident['step']}\b", said):
+        lines.append(_row("at", f"step {incident['step']}"))
+
+    if incident["samples"] and incident["rank"] is not None:
+        lines.append(_row("data", f"rank {incident['rank']} had {incident['samples']}"))
+    return lines
+
+
+def _format_evidence(incident: IncidentSummary, origin: IncidentSummary) -> list[str]:
     """Format what the verdict's first line leaves out. `zrun incidents` has the ids and counters."""
     if incident["paths"]:
         return _rows("where", incident["details"])
@@ -270,13 +291,7 @@ def _format_evidence(incident: IncidentSummary) -> list[str]:
         lines.append(_row("where", format_call(where, inside)))
     elif frames and inside:
         frames.append(f"inside {inside}")
-    first, last = incident["step_range"] or (0, 0)
-    if first != last:
-        lines.append(_row("at", f"one of steps {first}-{last}"))
-    elif incident["after_step"]:
-        lines.append(_row("after", f"step {incident['after_step']}"))
-    elif incident["step"] and not re.search(rf"\bstep {incident['step']}\b", said):
-        lines.append(_row("at", f"step {incident['step']}"))
+    lines += _format_step(origin, said)
     reasons = incident["details"] if incident["description"] else incident["because"]
     return [*lines, *_rows("stack", frames), *_rows("why", reasons[:_REASONS]), *_format_aftermath(incident)]
 

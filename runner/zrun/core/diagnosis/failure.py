@@ -4,6 +4,7 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
 from zrun.core.batches.bad_samples import BadSample, FailedRead
+from zrun.core.batches.step_data import BatchContents, EpochPlace
 from zrun.core.compat import StrEnum
 from zrun.core.diagnosis.device_errors import (
     DEVICE_CODES,
@@ -106,6 +107,9 @@ class Failure:
     measurements: Measurements = field(default_factory=Measurements)
     step_data: str | None = None
     """Set if Trainer or Lightning raised in a step that zrun can skip: `samples 4, 5` or `batch 7 of the stream`."""
+    data: BatchContents | None = None
+    """Set in any kind of loop, if the rank was training on a batch."""
+    epoch: EpochPlace | None = None
 
     def __post_init__(self) -> None:
         if not self.code:

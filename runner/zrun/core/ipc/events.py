@@ -15,6 +15,7 @@ from typing import Any, TypedDict
 
 from zrun.core import env
 from zrun.core.batches.bad_samples import FailedRead
+from zrun.core.batches.step_data import BatchContents, EpochPlace
 from zrun.core.compat import StrEnum
 from zrun.core.diagnosis.measurements import Measurements
 from zrun.core.host.private_files import identify_file, open_append
@@ -51,6 +52,8 @@ class RankEventKind(StrEnum):
     The fields are exception, message, where, traceback, step, batch, phase, collective and exit_code. `at` is when the
     exception was first seen. `reached` is the heartbeat's step at that time, which may already be the next.
     """
+    SYNCHRONIZED = "synchronized"
+    """step, device_step, step_data, data: what the report of a device error in this step would say about it."""
     LEAVING = "leaving"
     """The last reported exception is certain to end the script, whatever its cleanup code does."""
     CAUGHT = "caught"
@@ -182,6 +185,8 @@ class RankEventFields(TypedDict, total=False):
     sample: str
     failed_read: FailedRead | None
     step_data: str | None
+    data: BatchContents | None
+    epoch: EpochPlace | None
     in_worker: bool
     outage: str | None
     thread: str

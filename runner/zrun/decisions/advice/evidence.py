@@ -282,7 +282,7 @@ def _add_gpu_figures(evidence: Evidence, job: Job, failure: Failure) -> None:
     figures = parse_figures(failure.message or "")
     if figures is None:
         return
-    steps = _find_gpu_steps(job, failure)
+    steps = find_gpu_steps(job, failure)
     fillers = find_fillers(figures, steps)
     option = _ALLOCATOR_OPTION.search(failure.message or "")
     if option is None or failure.measurements.get("expandable_segments"):
@@ -300,7 +300,7 @@ def _add_gpu_figures(evidence: Evidence, job: Job, failure: Failure) -> None:
     }
 
 
-def _find_gpu_steps(job: Job, failure: Failure) -> GpuSteps | None:
+def find_gpu_steps(job: Job, failure: Failure) -> GpuSteps | None:
     """A retry that resumes just before the failing step has measured none, but the attempt before it has."""
     earlier = [one.verdict.failure for one in job.incidents if one.attempt > job.launched_after and one.verdict]
     alike = [one for one in earlier if one is not None and (one.code, one.step) == (failure.code, failure.step)]

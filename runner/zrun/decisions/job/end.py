@@ -3,6 +3,8 @@
 All nodes are told to stop their workers. The job proceeds only when each is idle or its lease has expired.
 """
 
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure
 from zrun.core.states import FaultClass
 from zrun.decisions.actions import RecordNodeFault
 from zrun.decisions.advice.table import advise
@@ -14,6 +16,7 @@ from zrun.decisions.job.membership.rank_move import check_failure_followed
 from zrun.decisions.job.persist import conclude
 from zrun.decisions.job.progress import record_progress
 from zrun.decisions.job.recovery.batch_quarantine import (
+    describe_effect,
     failed_in_step,
     frame_of,
     step_before_lifted,
@@ -116,6 +119,9 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
         return
     incident.decision, incident.hint = decision.reason, decision.hint
     incident.waited = decision.waits
+    incident.first_incident = decision.first_incident
+    if decision.first_incident is not None:
+        _clear_data_of_blame(context, job.incidents[decision.first_incident - 1])
     if not decision.restart and (not decision.hint or context.spec.observe):
         incident.hint = advise(job, incident, recurs=decision.recurs) or decision.hint
     _count_batch_failure(context, attempt, incident)
@@ -134,12 +140,12 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
         if incident.fault is not FaultClass.OOM or job.policy < Policy.V3:  # the batch is too large, not bad
             incident.fault = FaultClass.POISON
         job.quarantined += decision.quarantine
-        job.spent.poison_frame = frame_of(verdict.failure)
+        job.spent.poison_frame = frame_of(job, verdict.failure)
         job.spent.poison_step = step_to_pass(job, verdict.failure, decision.quarantine)
         job.spent.poison_attempt = attempt.number
         for entry in decision.quarantine:
-            if (data := verdict.failure.step_data) is not None:
-                job.skipped_data[entry] = f"step {verdict.failure.step}, in which rank {verdict.rank} raised on {data}"
+            if description := _describe_skip(entry, verdict.failure):
+                job.skipped_data[entry] = description
             context.record("quarantined", batch=entry, rank=verdict.rank)
     if decision.sync_steps is not None:
         context.record("steps-synchronized", first=decision.sync_steps[0], last=decision.sync_steps[1])
@@ -157,6 +163,30 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
     request_node_check(context, attempt, incident)
 
 
+def _describe_skip(entry: str, failure: Failure) -> str:
+    """Name the samples of a step or batch that is left out, if they are known."""
+    cause = f"in which rank {failure.rank} {describe_effect(failure)}"
+    if failure.step_data is not None:
+        return f"step {failure.step}, {cause} on {failure.step_data}"
+    if failure.data is not None and entry == failure.batch and failure.code != ErrorCode.BAD_LOSS:
+        return f"batch {entry} at step {failure.step}, {cause} on {failure.data['samples']}"
+    return ""
+
+
+def _clear_data_of_blame(context: EventContext, first: Incident) -> None:
+    """Reclassify the incidents of an error that was taken for bad data, and has turned out to be a bug."""
+    for incident in context.job.incidents[first.number - 1 :]:
+        verdict = incident.verdict
+        if (
+            incident.fault is FaultClass.POISON
+            and verdict
+            and first.verdict
+            and verdict.same_as == first.verdict.same_as
+        ):
+            incident.fault = verdict.fault
+            context.update_incident(incident)
+
+
 def _count_batch_failure(context: EventContext, attempt: AttemptRecord, incident: Incident) -> None:
     failure = incident.verdict.failure if incident.verdict is not None else None
     if (
@@ -165,8 +195,9 @@ def _count_batch_failure(context: EventContext, attempt: AttemptRecord, incident
         and may_blame_data(incident, failure)
         and failed_in_step(context.job, attempt, failure)
     ):
+        key = strike_key(context.job, failure)
         strikes = context.job.spent.batch_strikes
-        strikes[strike_key(failure)] = strikes.get(strike_key(failure), 0) + 1
+        strikes[key] = strikes.get(key, 0) + 1
 
 
 def _describe_final_save(context: EventContext, attempt: AttemptRecord) -> str:

@@ -298,6 +298,8 @@ class Incident:
     """The restart decision and its reason."""
     hint: str = ""
     """What to do if a plain `zrun resume` would fail in the same way."""
+    first_incident: int | None = None
+    """The incident in which the same bug first came, if that was on other data."""
     waited: bool = False
     """It was part of an outage that zrun waited for, so it counts against nothing."""
     resolution: str | None = None

@@ -72,6 +72,8 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "inside": find_library_call(incident) if growth is None else None,
             "phase": failure.phase if failure else None,
             "after_step": failure.completed_step if failure else None,
+            "samples": failure.data["samples"] if failure and failure.data else None,
+            "first_incident": incident.first_incident,
             "description": description,
             "details": details,
             "paths": _path_views(incident),

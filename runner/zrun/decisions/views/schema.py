@@ -254,6 +254,10 @@ class IncidentFields(_FaultClassKey):
     phase: NotRequired[str | None]
     after_step: NotRequired[int | None]
     """The last completed step, if the rank was outside its steps."""
+    samples: NotRequired[str | None]
+    """What `rank` was training on: `samples 4, 5` or `batch 7 of the stream`."""
+    first_incident: NotRequired[int | None]
+    """The incident in which the same bug first came, if that was on other data."""
     description: NotRequired[str]
     """The cause of a fault in one sentence, without ids and counters."""
     details: NotRequired[list[str]]

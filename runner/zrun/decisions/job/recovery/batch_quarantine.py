@@ -13,6 +13,8 @@ from zrun.core.batches.bad_samples import samples_among
 from zrun.core.batches.batch_id import any_batch_at, names_content, names_ordinal, ordinal_of
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.diagnosis.gpu_memory import Filler, find_fillers, parse_figures
+from zrun.decisions.advice.evidence import find_gpu_steps
 from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.classify import Weight, is_out_of_memory, weigh
@@ -51,19 +53,14 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
     if failure.batch in job.quarantined:
         return None
     spent = job.spent
-    if spent.poison_frame == frame_of(failure) and not _passed_quarantined_step(job, failure):
-        cause = (
-            "not just one batch needs too much memory"
-            if is_out_of_memory(failure)
-            else "the cause is the code, not the data"
-        )
+    if spent.poison_frame == frame_of(job, failure) and not _passed_quarantined_step(job, failure):
         reason = (
-            f"{cause}: the same failure ({frame_of(failure)}) occurred on {failure.batch} "
-            f"after {', '.join(job.quarantined)} was skipped; the quarantine is lifted"
+            f"{_name_cause(failure)}: the next batch failed in the same way ({frame_of(job, failure)}), "
+            "so no batch stays skipped"
         )
         return QuarantineDecision(reason, lift=tuple(job.quarantined))
     after = spec.data.quarantine_after
-    strikes = spent.batch_strikes.get(strike_key(failure), 0) + 1 + _unlocated_strike(job, attempt, failure)
+    strikes = spent.batch_strikes.get(strike_key(job, failure), 0) + 1 + _unlocated_strike(job, attempt, failure)
     if not bad_loss and (after == 0 or strikes < after):
         return None
     what = f"batch {failure.batch} ended {strikes} attempts on rank {failure.rank}"
@@ -72,9 +69,15 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
     return _add_within_limit(job, spec.data, str(failure.batch), what)
 
 
+def _name_cause(failure: Failure) -> str:
+    if is_out_of_memory(failure):
+        return "not just one batch needs too much memory"
+    return "the cause is a bug, not the data"
+
+
 def _add_within_limit(job: Job, data: Data, entry: str, what: str) -> QuarantineDecision:
     if len(job.quarantined) >= data.max_quarantined:
-        reason = f"{what}, but {len(job.quarantined)} batches are quarantined already (data.max_quarantined)"
+        reason = f"{what}, but {len(job.quarantined)} batches are skipped already (data.max_quarantined)"
         return QuarantineDecision(reason, hint=LIMIT_HINT)
     return QuarantineDecision(f"{what}: it is skipped from now on", (entry,))
 
@@ -85,14 +88,21 @@ def _decide_for_step(job: Job, attempt: AttemptRecord, failure: Failure, data: D
     if not (data.quarantine_after and data.max_quarantined) or any_batch_at(step) in job.quarantined:
         return None
 
-    strikes = job.spent.batch_strikes.get(strike_key(failure), 0) + 1 + _unlocated_strike(job, attempt, failure)
+    strikes = job.spent.batch_strikes.get(strike_key(job, failure), 0) + 1 + _unlocated_strike(job, attempt, failure)
     is_repeated = strikes >= data.quarantine_after
-    if any_batch_at(step - 1) in job.quarantined and (is_repeated or job.spent.poison_frame == frame_of(failure)):
-        cause = f"the cause is the code, not the data: step {step} raised too, after step {step - 1} was skipped"
+    if any_batch_at(step - 1) in job.quarantined and (is_repeated or job.spent.poison_frame == frame_of(job, failure)):
+        cause = f"{_name_cause(failure)}: step {step} failed too, after step {step - 1} was skipped"
         return _lift_step(job, step - 1, cause)
     if not is_repeated:
         return None
-    return _add_within_limit(job, data, any_batch_at(step), f"step {step} raised in {strikes} attempts")
+    what = f"step {step} {describe_effect(failure)} in {strikes} attempts"
+    return _add_within_limit(job, data, any_batch_at(step), what)
+
+
+def describe_effect(failure: Failure) -> str:
+    if is_out_of_memory(failure):
+        return "ran out of memory"
+    return "had a device error" if failure.code == ErrorCode.DEVICE_ERROR else "raised"
 
 
 def _fails_while_skipping(job: Job, failure: Failure, verdict: Verdict) -> bool:
@@ -111,7 +121,7 @@ def _lift_step(job: Job, step: int, cause: str) -> QuarantineDecision:
         effect = f"a resume repeats step {step}"
     else:
         effect = f"only a resume from an earlier step repeats step {step}"
-    return QuarantineDecision(f"{cause}; the quarantine is lifted, and {effect}", lift=(any_batch_at(step),))
+    return QuarantineDecision(f"{cause}; the skip is undone, and {effect}", lift=(any_batch_at(step),))
 
 
 def has_checkpoint_of(job: Job, step: int) -> bool:
@@ -131,14 +141,37 @@ def step_before_lifted(job: Job, lifted: tuple[str, ...]) -> int | None:
 
 
 def failed_in_step(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
-    """Return whether an exception occurred in a step before its optimizer update, not in eval, save or setup."""
-    if failure.kind is not FailureKind.RAISED or not failure.step or not _can_be_skipped(failure):
+    """Return whether an error occurred in a step before its optimizer update, not in eval, save or setup."""
+    if not failure.step or not _can_be_skipped(failure):
         return False
-    if failure.phase not in {"step", "first_step"} or not failure.batch_is_suspect:
+    if failure.phase not in {"step", "first_step"} or not _may_come_from_batch(job, failure):
         return False
     node = job.nodes.get(failure.node)
     done = node.step if node is not None and node.attempt == attempt.number else attempt.completed
     return done < failure.step
+
+
+def _may_come_from_batch(job: Job, failure: Failure) -> bool:
+    if not _is_of_device(job, failure):
+        return failure.kind is FailureKind.RAISED and failure.batch_is_suspect
+    if failure.code == ErrorCode.DEVICE_ERROR:
+        return failure.batch_is_suspect
+
+    # An allocation fails at once, so its batch is known. But something else may have taken the room.
+    figures = parse_figures(failure.message or "")
+    fillers = set() if figures is None else find_fillers(figures, find_gpu_steps(job, failure))
+    return failure.growth is None and not fillers & {Filler.GROWTH, Filler.OTHER_PROCESS}
+
+
+def is_newly_located(job: Job, attempt: AttemptRecord, failure: Failure | None) -> bool:
+    """Return whether a device error counts against a batch for the first time, so that a retry may lead to a skip.
+
+    All such failures look alike, and the host may have been past this step when an earlier one surfaced.
+    """
+    if failure is None or job.spec is None or not (job.spec.data.quarantine_after and job.spec.data.max_quarantined):
+        return False
+    is_located = job.policy >= Policy.V8 and failure.step_range is not None and failed_in_step(job, attempt, failure)
+    return is_located and strike_key(job, failure) not in job.spent.batch_strikes
 
 
 def _can_be_skipped(failure: Failure) -> bool:
@@ -161,7 +194,7 @@ def _unlocated_strike(job: Job, attempt: AttemptRecord, failure: Failure) -> int
     number = job.attempts[-2].incident
     verdict = job.incidents[number - 1].verdict if number is not None else None
     earlier = verdict.failure if verdict is not None else None
-    if earlier is None or earlier.rank != failure.rank or strike_key(earlier) in job.spent.batch_strikes:
+    if earlier is None or earlier.rank != failure.rank or strike_key(job, earlier) in job.spent.batch_strikes:
         return 0
     return int(_includes(earlier.step_range, failure.step))
 
@@ -188,11 +221,19 @@ def step_to_pass(job: Job, failure: Failure, entries: tuple[str, ...]) -> int:
     return step + 1 if names_ordinal(entries[0]) else step  # a framework counts the step that it skips
 
 
-def strike_key(failure: Failure) -> str:
+def strike_key(job: Job, failure: Failure) -> str:
     if failure.step_data is not None:  # an augmentation may change the id, and either of two ranks may raise first
-        return f"{any_batch_at(failure.step or 0)}@{failure.exception}"
+        error = failure.code if _is_of_device(job, failure) else failure.exception
+        return f"{any_batch_at(failure.step or 0)}@{error}"
     return f"{failure.batch}@{failure.rank}"
 
 
-def frame_of(failure: Failure) -> str:
+def _is_of_device(job: Job, failure: Failure) -> bool:
+    """Such a failure shows at a line that varies, as one of several exceptions or as an abort."""
+    return job.policy >= Policy.V8 and failure.code in {ErrorCode.DEVICE_ERROR, ErrorCode.DEVICE_OOM}
+
+
+def frame_of(job: Job, failure: Failure) -> str:
+    if _is_of_device(job, failure):
+        return failure.code
     return f"{failure.exception} at {failure.where}"

@@ -18,6 +18,7 @@ from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.nodes import is_down, is_extended, is_lost, is_member, unhealthy_members
 from zrun.decisions.job.membership.placement import WORKLOAD
 from zrun.decisions.job.recovery.container_oom import attribute_to_container_oom
+from zrun.decisions.job.recovery.error_patterns import is_in_first_step
 from zrun.decisions.job.recovery.outages import attribute_to_outage
 from zrun.decisions.job.recovery.restart_rules import first_match
 from zrun.decisions.job.state import AttemptRecord, Incident, Job, Member
@@ -41,7 +42,7 @@ SETTLE_S: Final = 1.0
 CERTAIN_SETTLE_S: Final = 0.3
 """The shorter wait once a rank has reported its own traceback, which no secondary failure can override."""
 COLLECT_S: Final = 3.0
-"""How long to wait for the stacks of a hang before sending the first signal."""
+"""How long to wait for the stacks of a hang, or for a second rank's error in step 1, before the first signal."""
 PATIENCE: Final = "patience"
 BUSY: Final = "busy"
 PEER_LOST: Final = "a rank lost contact with a peer"
@@ -82,7 +83,7 @@ def fail_attempt(
     incident = _confirm_incident(context, failures, lost_node, summary)
     hang = incident.fault is FaultClass.HANG
     context.cancel_timers(PATIENCE, BUSY)
-    context.set_timer(SETTLE, COLLECT_S if hang else SETTLE_S)
+    context.set_timer(SETTLE, COLLECT_S if hang or _awaits_second_rank(context.job, incident) else SETTLE_S)
     context.transition(Stage.SETTLING, incident.headline)
     _settle_sooner(context, incident)
 
@@ -229,8 +230,18 @@ def handle_patience_expired(context: EventContext) -> None:
         fail_attempt(context)
 
 
+def _awaits_second_rank(job: Job, incident: Incident) -> bool:
+    """Ranks reach their first step at different times, and a second one with the same error would show a bug."""
+    if job.policy < Policy.V8 or job.current is None or (job.current.world or 0) < 2 or len(incident.failures) != 1:
+        return False
+    failure = incident.failures[0]
+    return failure.kind is FailureKind.RAISED and is_in_first_step(job, failure)
+
+
 def _settle_sooner(context: EventContext, incident: Incident) -> None:
     """Shorten the wait for evidence if the cause is already certain."""
+    if _awaits_second_rank(context.job, incident):
+        return
     cause = next((f for f in incident.failures if f.traceback and f.exception and weigh(f) is Weight.CAUSE), None)
     sooner = context.now + CERTAIN_SETTLE_S
     if cause is None or incident.suspected is not None or context.job.timers.get(SETTLE, 0.0) <= sooner:
@@ -249,6 +260,8 @@ def is_evidence_complete(context: EventContext) -> bool:
     incident = _current_incident(job)
     if SETTLE not in job.timers or incident is None:
         return True
+    if _awaits_second_rank(job, incident):
+        return False
     real = [f for f in incident.failures if f.kind is not FailureKind.ENDED_BY_US]
     if incident.suspected is None and real and all(weigh(f) is Weight.ECHO for f in real):
         return False

@@ -14,26 +14,27 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import UNCHARGED, FaultClass
 from zrun.decisions.job.membership.crash_loop import MAX_CRASHES, consecutive_crashes, crash_backoff_s
 from zrun.decisions.job.membership.exclusion import can_continue_without, find_replacements
-from zrun.decisions.job.membership.node_faults import find_broken_nodes, is_unexplained_hang
+from zrun.decisions.job.membership.node_faults import find_broken_nodes
 from zrun.decisions.job.membership.rank_move import propose_move
 from zrun.decisions.job.recovery.appends import reason_not_to_repeat
-from zrun.decisions.job.recovery.batch_quarantine import QuarantineDecision, decide_quarantine, steps_to_synchronize
-from zrun.decisions.job.recovery.different_paths import reason_not_to_start_over
+from zrun.decisions.job.recovery.batch_quarantine import QuarantineDecision, steps_to_synchronize
+from zrun.decisions.job.recovery.blame import (
+    INFRASTRUCTURE_FAULTS,
+    Culprit,
+    assign_blame,
+    made_progress,
+    may_be_coincidence,
+)
 from zrun.decisions.job.recovery.outages import advise_on_outage, decide_wait, describe_end_of_wait
 from zrun.decisions.job.recovery.restart_rules import Match, first_match
 from zrun.decisions.job.recovery.retry_save import ended_in_retry_save
-from zrun.decisions.job.recovery.sample_quarantine import awaits_next_strike, decide_for_samples
 from zrun.decisions.job.state import AttemptRecord, Incident, Job, RankMove
 from zrun.decisions.policy import Policy
-from zrun.decisions.root_cause.classify import Weight, weigh
-from zrun.decisions.root_cause.excerpt import raised_by_import
-from zrun.decisions.root_cause.signature import EXTERNAL_SIGNALS
+from zrun.decisions.root_cause.classify import short_type
 from zrun.decisions.root_cause.verdict import Verdict
 from zrun.spec.job import DEFAULT_BACKOFF, Backoff, Restart
 
 _BEFORE_RANKS: Final = frozenset({FailureKind.SETUP, FailureKind.LAUNCH})
-_USAGE_EXIT: Final = 2
-"""The exit code with which argparse refuses a command line."""
 _MAX_LOOP_REFUSALS: Final = 3
 """A refusal recurs only if the ranks cannot write their ledger."""
 _MAX_REFUSALS: Final = 8
@@ -74,24 +75,6 @@ def _implicated_nodes(failure: Failure, new: list[str]) -> list[str]:
     return [node for node in new if node in failure.unreachable_nodes]
 
 
-SCRIPT_ERRORS: Final = frozenset(
-    {
-        "ImportError",
-        "ModuleNotFoundError",
-        "SyntaxError",
-        "IndentationError",
-        "TabError",
-        "NameError",
-        "FileNotFoundError",
-    }
-)
-"""Exceptions that indicate a broken script before its first step. FileNotFoundError counts only in the bootstrap."""
-INFRASTRUCTURE_FAULTS: Final = frozenset(
-    {FaultClass.NODE, FaultClass.PREEMPTION, FaultClass.MEMBERSHIP, FaultClass.HARDWARE}
-)
-"""Infrastructure faults, which say nothing about whether the job itself works."""
-
-
 @dataclass(frozen=True, slots=True)
 class Decision:
     """A restart decision. `charged` is the fault class whose budget pays, and `quarantine` the data to leave out."""
@@ -117,6 +100,8 @@ class Decision:
     """The failure was of zrun's making or part of an outage, and counts against no limit."""
     waits: bool = False
     """The restart is one try in the wait for an outage to end."""
+    first_incident: int | None = None
+    """The incident in which the bug first came, if that was on other data."""
 
 
 def forbids_restarts(job: Job) -> bool:
@@ -168,7 +153,7 @@ def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
         return Decision(restart=False, reason="not retried: zrun restarts a command's launches, but not the command")
     if _has_code(incident, ErrorCode.LAUNCHER_PER_RANK):
         return Decision(restart=False, reason="not retried: each rank would start a whole training")
-    if job.policy >= Policy.V2 and verdict.failure is not None and _exception_name(verdict.failure) == "BdbQuit":
+    if job.policy >= Policy.V2 and verdict.failure is not None and short_type(verdict.failure) == "BdbQuit":
         hint = "remove the breakpoint, or get its prompt in a terminal, or with `zrun launch --detach` and `zrun debug`"
         return Decision(restart=False, reason="not retried: the debugger was quit or had no input", hint=hint)
     rule = first_match(spec.restart.rules, verdict)
@@ -268,16 +253,28 @@ def _special_case(
     job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict, crashes: int
 ) -> Decision | None:
     """Return the decision for a failure that a plain retry would not fix."""
-    if poison := decide_for_samples(job, incident) or decide_quarantine(job, attempt, verdict):
-        return _decide_for_batch(job, poison, verdict)
+    blame = assign_blame(job, attempt, incident, verdict)
+    if blame.data is not None:
+        return replace(_decide_for_batch(job, blame.data, verdict), first_incident=blame.first_incident)
     if verdict.failure is not None and verdict.failure.code in NOT_RESTORABLE:
         return _not_restorable(job, verdict, verdict.failure)
     if crashes >= MAX_CRASHES:
         return _crash_loop(verdict, crashes)
-    if steps_to_synchronize(job, verdict.failure) or awaits_next_strike(job, incident):
-        return None  # the next attempt will tell more
-    hopeless = _reason_not_to_retry(job, attempt, incident, verdict)
-    return Decision(restart=False, reason=hopeless, recurs=not _may_be_chance(verdict.failure)) if hopeless else None
+
+    recurs = not may_be_coincidence(verdict.failure)
+    if blame.culprit is Culprit.BUG:
+        return Decision(
+            restart=False, reason=blame.reason, hint=blame.hint, recurs=recurs, first_incident=blame.first_incident
+        )
+    if blame.culprit is Culprit.UNDECIDED or made_progress(attempt) or verdict.fault in INFRASTRUCTURE_FAULTS:
+        return None
+
+    failed = job.spent.without_progress + 1
+    allowed = job.spec.restart.max_without_progress if job.spec is not None else 0
+    if failed <= allowed:
+        return None
+    reason = f"{failed} attempts in a row without progress (max_without_progress {allowed})"
+    return Decision(restart=False, reason=reason, recurs=recurs)
 
 
 def charge(job: Job, attempt: AttemptRecord, verdict: Verdict, decision: Decision) -> None:
@@ -316,71 +313,11 @@ def remaining_budgets(job: Job) -> dict[str, int]:
     return answer
 
 
-def made_progress(attempt: AttemptRecord) -> bool:
-    """Return whether the attempt got further than every earlier one, or has left a newer checkpoint."""
-    return attempt.completed > attempt.best_before or attempt.has_newer_save
-
-
 def _describe_exclusion(newcomers: Sequence[str]) -> str:
     return (
         f"the job has run on other nodes and could not be started on {', '.join(newcomers)}: continuing on the "
         "remaining nodes"
     )
-
-
-def _reason_not_to_retry(job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict) -> str:
-    """Return why another attempt would fail in the same way, or "" if it might succeed."""
-    if verdict.fault is FaultClass.SETUP:
-        return "not retried: setup failed, and the same commands would fail again"
-    failure = verdict.failure
-    if _never_began(job, attempt) or (failure is not None and _failed_while_loading(job, attempt, failure)):
-        if failure is not None and _is_script_error(failure):
-            return f"not retried: {_exception_name(failure)} before the first step indicates an error in the script"
-        if failure is not None and _raised_by_all(job, attempt, incident, failure):
-            return "not retried: every rank failed in the same way before the first step"
-    if reason := reason_not_to_start_over(job, incident):
-        return reason
-    if made_progress(attempt) or verdict.fault in INFRASTRUCTURE_FAULTS:
-        return ""
-    # Unexplained hangs all look alike, so a second one proves no bug.
-    inconclusive = _may_be_chance(verdict.failure) or is_unexplained_hang(job, attempt, incident)
-    if verdict.same_as == job.spent.same_as and not inconclusive:
-        return "deterministic: the same failure twice without progress in between"
-    allowed = job.spec.restart.max_without_progress if job.spec is not None else 0
-    if job.spent.without_progress + 1 > allowed:
-        return f"{job.spent.without_progress + 1} attempts in a row without progress (max_without_progress {allowed})"
-    return ""
-
-
-def _never_began(job: Job, attempt: AttemptRecord) -> bool:
-    return job.best_step == 0 and attempt.completed == 0 and all(a.started_at is None for a in job.attempts)
-
-
-def _failed_while_loading(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
-    """Return whether a script failed in its imports or arguments, after so long that it counted as started.
-
-    Other errors do not qualify, because a script without steps may have been working for hours.
-    """
-    earlier_ran = any(one.started_at is not None for one in job.attempts if one is not attempt)
-    if job.policy < Policy.V3 or job.best_step or attempt.completed or attempt.first_step or earlier_ran:
-        return False
-    bad_arguments = failure.exit_code == _USAGE_EXIT and any(": error: " in line for line in failure.last_lines)
-    return _is_script_error(failure) or raised_by_import(failure.traceback) or bad_arguments
-
-
-def _may_be_chance(failure: Failure | None) -> bool:
-    """Return whether a repeat may be a coincidence, as with external signals and secondary failures."""
-    if failure is None:
-        return False
-    sent = failure.kind is FailureKind.SIGNALED and failure.signal in EXTERNAL_SIGNALS
-    return sent or weigh(failure) is Weight.ECHO
-
-
-def _is_script_error(failure: Failure) -> bool:
-    name = _exception_name(failure)
-    if failure.step or name not in SCRIPT_ERRORS or failure.phase not in {None, "boot", "setup"}:
-        return False
-    return name != "FileNotFoundError" or failure.phase == "boot"
 
 
 def _not_restorable(job: Job, verdict: Verdict, failure: Failure) -> Decision:
@@ -401,27 +338,6 @@ def _crash_loop(verdict: Verdict, crashes: int) -> Decision:
         reason=f"crash loop: zrun's {process} on {verdict.node} failed in {crashes} attempts in a row",
         hint=f"read the {process}'s log, run `zrun doctor` on {verdict.node}, then `zrun resume`",
     )
-
-
-def _raised_by_all(job: Job, attempt: AttemptRecord, incident: Incident, failure: Failure) -> bool:
-    """Return whether the script failed in the same way on every rank before the first step."""
-    if failure.kind not in {FailureKind.RAISED, FailureKind.EXITED} or failure.step:
-        return False
-    if failure.phase not in {None, "boot", "setup"}:
-        return False
-    nproc = job.spec.nproc_per_node if job.spec is not None else 0
-    world = sum(one.nproc or nproc for one in attempt.assignments) if isinstance(nproc, int) else attempt.world
-    alike = [f for f in incident.failures if weigh(f) is weigh(failure)]  # excludes secondary failures
-    same = {f.rank for f in alike if _end_of(f) == _end_of(failure)}
-    return world is not None and len(same) >= max(world, attempt.world or 0)  # a script may add ranks
-
-
-def _end_of(failure: Failure) -> tuple[str | None, str | None, int | None]:
-    return failure.exception, failure.where, failure.exit_code
-
-
-def _exception_name(failure: Failure) -> str:
-    return (failure.exception or "").rpartition(".")[2]
 
 
 def _decide_for_batch(job: Job, poison: QuarantineDecision, verdict: Verdict) -> Decision:

@@ -33,7 +33,7 @@ def decide_for_samples(job: Job, incident: Incident) -> QuarantineDecision | Non
     if lifted := _find_disproved(job, incident):
         labels = format_list([sample.label for sample in lifted], _MAX_NAMED)
         reason = f"the cause is not single samples: reading failed again with a substitute for {labels}"
-        return QuarantineDecision(f"{reason}; the quarantine is lifted", lift=tuple(map(str, lifted)))
+        return QuarantineDecision(f"{reason}; the replacement is undone", lift=tuple(map(str, lifted)))
     data = job.spec.data
     guilty = [suspect for suspect in _find_suspects(job, incident) if suspect.strikes >= data.quarantine_after]
     if not guilty:
@@ -101,7 +101,7 @@ def _find_disproved(job: Job, incident: Incident) -> list[BadSample]:
     reads = _failed_reads(incident)
     if cause is None or not reads or not spent.poison_attempt or job.best_step >= spent.poison_step:
         return []
-    nothing_is_readable = spent.poison_frame == frame_of(cause) and all(read["spare"] is None for read in reads)
+    nothing_is_readable = spent.poison_frame == frame_of(job, cause) and all(read["spare"] is None for read in reads)
     if not nothing_is_readable and not any(read["is_substitute"] for read in reads):
         return []
     before = next((one.quarantined for one in job.attempts if one.number == spent.poison_attempt), ())

@@ -1,0 +1,101 @@
+"""Remembers the batch in training and its place in the epoch, for the report of an error. It does not import torch."""
+
+import json
+from collections import deque
+from typing import Any, Final
+
+from zrun.core.batches.step_data import BatchContents, EpochPlace
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.strings.formatting import format_list
+from zrun.formats.batches.records import describe_stream_batches
+from zrun.watch.rank.context import RankContext
+
+_MAX_LISTED: Final = 64
+_MAX_REPORTED: Final = 1024
+_COMPARED: Final = 16
+"""A batch is short if the latest batches of its epoch, up to this many, all have one larger size."""
+
+
+class StepData:
+    """One per rank. Whatever hands out the training batches calls `begin_epoch`, `add` and `release`.
+
+    Those calls only store references, because they are made in every step. An error's report works out the rest.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self.replica: int | None = None
+        """Set if the batch's id is that of the global batch, and so does not tell the ranks' data apart."""
+        self.is_reading = False
+        """A read is under way or has failed, so an error is not about the micro-batches so far."""
+        self._rank = rank
+        self._parts: list[tuple[str, int | None]] = []
+        self._recent: deque[str] = deque(maxlen=_COMPARED)
+        self._epoch_starts: deque[int] = deque(maxlen=2)
+        self._is_whole_epoch = False
+        self._step = 0
+
+    def begin_epoch(self, step: int, *, is_whole: bool = False) -> None:
+        """Note that `step` has the first batch of a pass. `is_whole` says that no resume has cut the pass short."""
+        self._recent.clear()
+        if step not in self._epoch_starts:  # a step may read several loaders
+            self._is_whole_epoch = is_whole or step == 1 or bool(self._epoch_starts)
+            self._epoch_starts.append(step)
+
+    def add(self, step: int, samples: str, stream_number: int | None) -> None:
+        """Add a micro-batch, by its indices as a list in JSON, or else by its number in a stream."""
+        self.is_reading = False
+        self._step = step
+        self._parts.append((samples, stream_number))
+        self._recent.append(samples)
+
+    def release(self) -> None:
+        """Note that the script no longer trains on the micro-batches so far."""
+        self._parts = []
+
+    def describe(self) -> str:
+        """Return the samples of the batch, or its position in a stream."""
+        indices = self._indices()
+        numbers = [number for _, number in self._parts if number is not None]
+        phrases = []
+        if indices:
+            phrases.append(f"{'sample' if len(indices) == 1 else 'samples'} {format_list(indices, _MAX_LISTED)}")
+        if numbers:
+            share = "" if self.replica is None else f"share {self.replica} of "
+            phrases.append(share + describe_stream_batches(numbers))
+        return " and ".join(phrases) or "its batch"
+
+    def contents(self) -> BatchContents | None:
+        """Return None unless the script is in the step of a training batch that it has received."""
+        heartbeat = self._rank.heartbeat
+        if not self._parts or heartbeat is None or heartbeat.completed() >= self._step or self.is_reading:
+            return None
+
+        indices = self._indices()
+        if len(indices) > _MAX_REPORTED:
+            indices = []
+        return {"samples": self.describe(), "indices": indices, "usual_size": self._usual_size()}
+
+    def epoch_place(self) -> EpochPlace | None:
+        if not self._epoch_starts:
+            return None
+
+        place = self._step - self._epoch_starts[-1] + 1
+        return {"place": place if self._is_whole_epoch else None, "since": self._epoch_starts[0]}
+
+    def announce_synchronized(self, step: int, step_data: str | None = None) -> None:
+        """Tell the agent that the device has finished the steps before `step`, and what it computes next.
+
+        After a device error, NCCL's watchdog usually aborts the process before it can report anything.
+        """
+        self._rank.note(
+            RankEventKind.SYNCHRONIZED, step=step, device_step=step - 1, step_data=step_data, data=self.contents()
+        )
+
+    def _indices(self) -> list[Any]:
+        return [index for samples, _ in self._parts for index in json.loads(samples or "[]")]
+
+    def _usual_size(self) -> int | None:
+        sizes = [len(json.loads(samples or "[]")) for samples in tuple(self._recent)]
+        if len(set(sizes[:-1])) == 1 and sizes[-1] < sizes[0]:
+            return sizes[0]
+        return None

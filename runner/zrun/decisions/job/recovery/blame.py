@@ -1,0 +1,201 @@
+"""Decides whether a failure is a bug, bad data or chance. restart_policy.py acts on the answer."""
+
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import Final
+
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.states import FaultClass
+from zrun.core.strings.formatting import format_ranks
+from zrun.decisions.job.membership.node_faults import is_unexplained_hang
+from zrun.decisions.job.recovery.batch_quarantine import (
+    QuarantineDecision,
+    decide_quarantine,
+    is_newly_located,
+    steps_to_synchronize,
+)
+from zrun.decisions.job.recovery.different_paths import reason_not_to_start_over
+from zrun.decisions.job.recovery.error_patterns import (
+    Occurrence,
+    find_occurrences,
+    is_in_first_step,
+    is_script_exception,
+    recurs_in_each_epoch,
+)
+from zrun.decisions.job.recovery.sample_quarantine import awaits_next_strike, decide_for_samples
+from zrun.decisions.job.recovery.start_errors import describe_start_error
+from zrun.decisions.job.state import AttemptRecord, Incident, Job
+from zrun.decisions.policy import Policy
+from zrun.decisions.root_cause.classify import Weight, is_out_of_memory, weigh
+from zrun.decisions.root_cause.signature import EXTERNAL_SIGNALS
+from zrun.decisions.root_cause.verdict import Verdict
+
+INFRASTRUCTURE_FAULTS: Final = frozenset(
+    {FaultClass.NODE, FaultClass.PREEMPTION, FaultClass.MEMBERSHIP, FaultClass.HARDWARE}
+)
+"""Infrastructure faults, which say nothing about whether the job itself works."""
+_SHORT_BATCH_HINT: Final = "make the code accept a short last batch, or leave it out with the DataLoader's drop_last"
+
+
+class Culprit(Enum):
+    BUG = auto()
+    """Another attempt would fail in the same way, and leaving out data is no remedy."""
+    BAD_DATA = auto()
+    CHANCE = auto()
+    UNDECIDED = auto()
+    """The next attempt will tell, so it is made even without progress."""
+
+
+@dataclass(frozen=True, slots=True)
+class Blame:
+    culprit: Culprit
+    reason: str = ""
+    hint: str = ""
+    data: QuarantineDecision | None = None
+    """The data to leave out, or for a bug, to take back."""
+    first_incident: int | None = None
+    """The incident in which the error first came, if that was in another step."""
+
+
+def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict) -> Blame:
+    """Return the culprit of the failure that has ended `attempt`. Does not modify the job.
+
+    The first rule that applies decides. Direct evidence comes before patterns, and every sign of a bug comes before
+    the skip of a batch, because that changes the training and can hide the bug.
+
+    1. Data was left out, and the error came all the same: a bug. It is first, because that data must be taken back.
+    2. A sample cannot be read: bad data, once that has repeated. Two ranks may each have such a sample.
+    3. The error comes at one place of each epoch: a bug, although the job makes progress.
+    4. Several ranks raise it on different data: no batch is to blame. A passing fault may hit all ranks too, so it is
+       a bug only once it has repeated, or if the job has never finished a step and so has nothing to lose.
+    5. The same batch has failed again: bad data, unless no rank has ever got through a batch.
+    6. A device error has no known step or batch yet: undecided.
+    7. The script cannot start, its ranks disagree, or the failure has repeated without progress: a bug.
+    8. Anything else is chance, which the budgets limit.
+
+    Outages, broken hardware and the user's `restart.rules` have been dealt with before.
+    """
+    history = []
+    if job.policy >= Policy.V8 and verdict.failure is not None:
+        history = find_occurrences(job, verdict.failure)
+    samples = decide_for_samples(job, incident)
+    data = samples or decide_quarantine(job, attempt, verdict)
+
+    if data is not None and data.lift:
+        return _blame_code_after_skip(job, data, history)
+
+    if samples is not None:
+        return Blame(Culprit.BAD_DATA, samples.reason, samples.hint, samples)
+    if data is None and awaits_next_strike(job, incident):
+        return Blame(Culprit.UNDECIDED)
+
+    if recurs_in_each_epoch(history):
+        return _blame_place_in_epoch(history)
+
+    in_this_step = [occurrence for occurrence in history if occurrence.step == history[-1].step]
+    if blame := _judge_several_ranks(job, in_this_step):
+        return blame
+
+    if data is not None:
+        return _judge_first_step(job, in_this_step) or Blame(Culprit.BAD_DATA, data.reason, data.hint, data)
+
+    if steps_to_synchronize(job, verdict.failure) or is_newly_located(job, attempt, verdict.failure):
+        return Blame(Culprit.UNDECIDED)
+
+    if reason := describe_start_error(job, attempt, incident, verdict) or reason_not_to_start_over(job, incident):
+        return Blame(Culprit.BUG, reason)
+    if _has_repeated_without_progress(job, attempt, incident, verdict):
+        return _bug("deterministic: the same failure twice without progress in between", in_this_step)
+
+    return Blame(Culprit.CHANCE)
+
+
+def _bug(reason: str, occurrences: list[Occurrence]) -> Blame:
+    """Name a short batch. A retry that has resumed just before it has seen no other, so any attempt's report counts."""
+    sizes = [occurrence.usual_size for occurrence in occurrences if is_script_exception(occurrence)]
+    usual_size = next(filter(None, sizes), None)
+    if usual_size is None:
+        return Blame(Culprit.BUG, reason)
+
+    reason += f"; the step has the epoch's short last batch, with fewer than the usual {usual_size} samples"
+    return Blame(Culprit.BUG, reason, _SHORT_BATCH_HINT)
+
+
+def _blame_code_after_skip(job: Job, data: QuarantineDecision, history: list[Occurrence]) -> Blame:
+    blame = Blame(Culprit.BUG, data.reason, data.hint, data)
+    for occurrence in history:
+        if occurrence.attempt.number == job.spent.poison_attempt:
+            return replace(blame, first_incident=occurrence.incident.number)
+    return blame
+
+
+def _blame_place_in_epoch(history: list[Occurrence]) -> Blame:
+    first = next(occurrence for occurrence in history if occurrence.step)
+    distance = history[-1].step - first.step
+    reason = f"a bug: the same error came again {distance} steps later, at the same place in its epoch"
+    return replace(_bug(reason, history[-1:]), first_incident=first.incident.number)
+
+
+def _judge_several_ranks(job: Job, occurrences: list[Occurrence]) -> Blame | None:
+    """Any attempt's evidence counts, because in the others zrun may have ended a rank before it got to the error."""
+    shared = next(filter(_is_independent_of_data, occurrences), None)
+    if shared is None or job.spec is None:
+        return None
+
+    ranks = format_ranks(failure.rank for failure in shared.alike)
+    reason = f"a bug: {ranks} had the same error on different data"
+    if len(occurrences) > 1:
+        return _bug(f"{reason}, and a retry failed at the same step", occurrences)
+
+    has_asked_for_restarts = job.spec.restart.policy != "auto"
+    if is_script_exception(shared) and is_in_first_step(job, shared.failure) and not has_asked_for_restarts:
+        return Blame(Culprit.BUG, f"{reason} in the job's first step, so it is not retried")
+    return Blame(Culprit.CHANCE)
+
+
+def _is_independent_of_data(occurrence: Occurrence) -> bool:
+    failure = occurrence.failure
+    is_located_on_device = failure.code == ErrorCode.DEVICE_ERROR and failure.batch_is_suspect
+    may_be_bug = is_script_exception(occurrence) or is_located_on_device
+    return may_be_bug and occurrence.step > 0 and occurrence.is_on_different_data
+
+
+def _judge_first_step(job: Job, occurrences: list[Occurrence]) -> Blame | None:
+    """Refuse the skip if every rank has failed in the job's first step, since nothing shows that the code can work."""
+    if len(occurrences) < 2:
+        return None
+
+    attempt, _, failure = occurrences[-1]
+    ranks = {other.rank for occurrence in occurrences for other in occurrence.alike}
+    is_on_all_ranks = len(ranks) == attempt.world
+    # A sample that cannot be read is evidence against the data.
+    if not is_on_all_ranks or not is_in_first_step(job, failure) or failure.sample is not None or failure.outage:
+        return None
+
+    if is_out_of_memory(failure):
+        return Blame(Culprit.BUG, f"the job's first step ran out of memory in {len(occurrences)} attempts")
+    return Blame(Culprit.BUG, f"probably a bug: the job's first step had the same error in {len(occurrences)} attempts")
+
+
+def _has_repeated_without_progress(job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict) -> bool:
+    if made_progress(attempt) or verdict.fault in INFRASTRUCTURE_FAULTS:
+        return False
+
+    # Unexplained hangs all look alike, so a second one proves no bug.
+    is_inconclusive = may_be_coincidence(verdict.failure) or is_unexplained_hang(job, attempt, incident)
+    return verdict.same_as == job.spent.same_as and not is_inconclusive
+
+
+def made_progress(attempt: AttemptRecord) -> bool:
+    """Return whether the attempt got further than every earlier one, or has left a newer checkpoint."""
+    return attempt.completed > attempt.best_before or attempt.has_newer_save
+
+
+def may_be_coincidence(failure: Failure | None) -> bool:
+    """Return whether a repeat proves nothing, as with external signals and secondary failures."""
+    if failure is None:
+        return False
+
+    was_sent = failure.kind is FailureKind.SIGNALED and failure.signal in EXTERNAL_SIGNALS
+    return was_sent or weigh(failure) is Weight.ECHO

@@ -1,0 +1,141 @@
+"""Finds how an error is spread over ranks, attempts and epochs. blame.py draws the conclusions."""
+
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from zrun.core.diagnosis.device_errors import summarize
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.states import FaultClass
+from zrun.decisions.job.state import AttemptRecord, Incident, Job
+from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.signature import failure_signature, mask_numbers
+
+_IN_STEPS: Final = frozenset({"first_step", "step"})
+
+
+class Occurrence(NamedTuple):
+    """An attempt that an error has ended. `failure` is the root cause."""
+
+    attempt: AttemptRecord
+    incident: Incident
+    failure: Failure
+
+    @property
+    def step(self) -> int:
+        """0 in the set-up. A plain loop shows no step before its first update, but it has a batch by then."""
+        if self.failure.step or self.failure.data is None:
+            return self.failure.step or 0
+        return (self.failure.completed_step or 0) + 1
+
+    @property
+    def alike(self) -> list[Failure]:
+        """The failures of all ranks that had the same error in the same step, without the secondary ones."""
+        cause = (_signature(self.failure), self.failure.step, weigh(self.failure))
+        return [other for other in self.incident.failures if (_signature(other), other.step, weigh(other)) == cause]
+
+    @property
+    def is_on_different_data(self) -> bool:
+        """Ranks that share a model replica, as under tensor parallelism, have the same data."""
+        batches = {failure.batch for failure in self.alike if failure.batch}
+        shares = {failure.data["samples"] for failure in self.alike if failure.data}
+        return len(batches) > 1 or len(shares) > 1
+
+    @property
+    def usual_size(self) -> int | None:
+        return self.failure.data["usual_size"] if self.failure.data else None
+
+
+def find_occurrences(job: Job, failure: Failure) -> list[Occurrence]:
+    """Return the attempts of this launch that the same error has ended, oldest first."""
+    occurrences = []
+    for attempt in job.attempts:
+        if attempt.number <= job.launched_after or attempt.incident is None:
+            continue
+        incident = job.incidents[attempt.incident - 1]
+        cause = incident.verdict.failure if incident.verdict is not None else None
+        if cause is not None and _signature(cause) == _signature(failure):
+            occurrences.append(Occurrence(attempt, incident, cause))
+    return occurrences
+
+
+def _signature(failure: Failure) -> str:
+    if failure.code == ErrorCode.DEVICE_ERROR:  # it surfaces at any line, or as an abort with a prefix
+        message = summarize(failure.abort_message or failure.message or "")
+        return mask_numbers(message.rpartition(": ")[2])
+    return failure_signature(failure)
+
+
+def is_script_exception(occurrence: Occurrence) -> bool:
+    """Return whether the script has raised, and no outage, device, shortage, peer or check of zrun explains that."""
+    verdict = occurrence.incident.verdict
+    failure = occurrence.failure
+    if verdict is None or verdict.fault is not FaultClass.CRASH or verdict.paths or occurrence.incident.lost_nodes:
+        return False
+    if failure.outage or failure.growth or failure.open_files_limit or "shm_bytes" in failure.measurements:
+        return False
+    # An error without a line is the death of a loader's worker that was killed from outside.
+    return failure.code == FailureKind.RAISED and weigh(failure) is Weight.CAUSE and failure.where is not None
+
+
+def is_in_first_step(job: Job, failure: Failure) -> bool:
+    """Return whether the failure is in step 1 of a job that has never finished a step."""
+    if job.best_step or any(attempt.has_trained or attempt.resumed_step for attempt in job.attempts):
+        return False
+    return failure.data is not None or (failure.step == 1 and failure.phase in _IN_STEPS)
+
+
+def recurs_in_each_epoch(occurrences: list[Occurrence]) -> bool:
+    """Return whether the error has come at one place of successive epochs, and no sample explains that."""
+    first_by_step: dict[int, Occurrence] = {}
+    for occurrence in occurrences:
+        first_by_step.setdefault(occurrence.step, occurrence)
+    series = [occurrence for step, occurrence in sorted(first_by_step.items()) if step]
+    if len(series) < 2 or series[-1] is not occurrences[-1]:
+        return False
+
+    earlier, latest = series[-2:]
+    if not (is_script_exception(earlier) and is_script_exception(latest)) or _may_share_bad_sample(earlier, latest):
+        return False
+    return _is_at_one_place(series) or _follows_each_save(earlier, latest)
+
+
+def _may_share_bad_sample(earlier: Occurrence, latest: Occurrence) -> bool:
+    """Without shuffling, a bad sample returns at the same place too. A stream does not show its samples."""
+    if latest.failure.failed_read is not None and latest.failure.failed_read["is_training"]:
+        return True
+    if latest.is_on_different_data or latest.usual_size:
+        return False
+
+    before = earlier.failure.data
+    now = latest.failure.data
+    if before is None or now is None:  # outside a step, or in a read that a skip has got past
+        return earlier.failure.sample is not None and latest.failure.phase in _IN_STEPS
+    return not (before["indices"] and now["indices"]) or any(index in before["indices"] for index in now["indices"])
+
+
+def _is_at_one_place(series: list[Occurrence]) -> bool:
+    """A random error meets some place twice in the end, so one that has spared an epoch or moved does not count."""
+    for earlier, later in pairwise(series):
+        if later.failure.epoch is None or later.failure.epoch["since"] > earlier.step + 1:
+            return False
+
+    epochs = [occurrence.failure.epoch for occurrence in series]
+    places = [epoch["place"] for epoch in epochs if epoch is not None and epoch["place"] is not None]
+    return len(places) > 1 and len(set(places)) == 1
+
+
+def _follows_each_save(earlier: Occurrence, latest: Occurrence) -> bool:
+    """Return whether the resume has jumped over the error, which has then come after as many steps as before.
+
+    That shows the epochs of a script that saves and then evaluates, even if it has no DataLoader.
+    """
+    attempt = latest.attempt
+    is_from_zrun = attempt.resumed_from is not None or attempt.resumed_tier in {"memory", "peer"}
+    if latest.failure.data is not None or (is_from_zrun and latest.failure.phase in _IN_STEPS):
+        return False  # zrun's state is from just before any error in a step, which the resume therefore repeats
+
+    resumed_step = attempt.resumed_step or 0
+    period = latest.step - earlier.step
+    is_periodic = period > 1 and period == resumed_step - (earlier.attempt.resumed_step or 0)
+    return is_periodic and resumed_step >= earlier.attempt.reached

@@ -1,0 +1,79 @@
+"""Recognizes a job that cannot get as far as its first step, however often it is started."""
+
+from typing import Final
+
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.states import FaultClass
+from zrun.decisions.job.state import AttemptRecord, Incident, Job
+from zrun.decisions.policy import Policy
+from zrun.decisions.root_cause.classify import short_type, weigh
+from zrun.decisions.root_cause.excerpt import raised_by_import
+from zrun.decisions.root_cause.verdict import Verdict
+
+_USAGE_EXIT: Final = 2
+"""The exit code with which argparse refuses a command line."""
+SCRIPT_ERRORS: Final = frozenset(
+    {
+        "ImportError",
+        "ModuleNotFoundError",
+        "SyntaxError",
+        "IndentationError",
+        "TabError",
+        "NameError",
+        "FileNotFoundError",
+    }
+)
+"""Exceptions that indicate a broken script before its first step. FileNotFoundError counts only in the bootstrap."""
+
+
+def describe_start_error(job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict) -> str:
+    """Return why another attempt would fail in the same way, or "" if it might succeed."""
+    if verdict.fault is FaultClass.SETUP:
+        return "not retried: setup failed, and the same commands would fail again"
+    failure = verdict.failure
+    if _never_began(job, attempt) or (failure is not None and _failed_while_loading(job, attempt, failure)):
+        if failure is not None and _is_script_error(failure):
+            return f"not retried: {short_type(failure)} before the first step indicates an error in the script"
+        if failure is not None and _raised_by_all(job, attempt, incident, failure):
+            return "not retried: every rank failed in the same way before the first step"
+    return ""
+
+
+def _never_began(job: Job, attempt: AttemptRecord) -> bool:
+    return job.best_step == 0 and attempt.completed == 0 and all(a.started_at is None for a in job.attempts)
+
+
+def _failed_while_loading(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
+    """Return whether a script failed in its imports or arguments, after so long that it counted as started.
+
+    Other errors do not qualify, because a script without steps may have been working for hours.
+    """
+    earlier_ran = any(one.started_at is not None for one in job.attempts if one is not attempt)
+    if job.policy < Policy.V3 or job.best_step or attempt.completed or attempt.first_step or earlier_ran:
+        return False
+    bad_arguments = failure.exit_code == _USAGE_EXIT and any(": error: " in line for line in failure.last_lines)
+    return _is_script_error(failure) or raised_by_import(failure.traceback) or bad_arguments
+
+
+def _is_script_error(failure: Failure) -> bool:
+    name = short_type(failure)
+    if failure.step or name not in SCRIPT_ERRORS or failure.phase not in {None, "boot", "setup"}:
+        return False
+    return name != "FileNotFoundError" or failure.phase == "boot"
+
+
+def _raised_by_all(job: Job, attempt: AttemptRecord, incident: Incident, failure: Failure) -> bool:
+    """Return whether the script failed in the same way on every rank before the first step."""
+    if failure.kind not in {FailureKind.RAISED, FailureKind.EXITED} or failure.step:
+        return False
+    if failure.phase not in {None, "boot", "setup"}:
+        return False
+    nproc = job.spec.nproc_per_node if job.spec is not None else 0
+    world = sum(one.nproc or nproc for one in attempt.assignments) if isinstance(nproc, int) else attempt.world
+    alike = [f for f in incident.failures if weigh(f) is weigh(failure)]  # excludes secondary failures
+    same = {f.rank for f in alike if _end_of(f) == _end_of(failure)}
+    return world is not None and len(same) >= max(world, attempt.world or 0)  # a script may add ranks
+
+
+def _end_of(failure: Failure) -> tuple[str | None, str | None, int | None]:
+    return failure.exception, failure.where, failure.exit_code
