@@ -104,7 +104,7 @@ def test_a_failure_that_follows_the_rank_clears_the_node(cause):
         fail(play, error(node))
     assert (play.job.quarantined, play.job.spares) == ([BATCH], ("b",))
     if cause == "code":
-        assert "the code, not the data" in fail(play, error("c", batch="e0-s000062-0")).done().reason
+        assert "a bug, not the data" in fail(play, error("c", batch="e0-s000062-0")).done().reason
     else:
         assert play.given(started(4, 60), verified(4, 70)).done().state == "RUNNING"
     assert strikes(play) == []

@@ -299,7 +299,7 @@ class Incident:
     hint: str = ""
     """What to do if a plain `zrun resume` would fail in the same way."""
     first_incident: int | None = None
-    """The incident in which the same bug first came, if that was on other data."""
+    """The incident in which the same bug first came, if this one does not show that step or batch."""
     waited: bool = False
     """It was part of an outage that zrun waited for, so it counts against nothing."""
     resolution: str | None = None

@@ -257,7 +257,7 @@ class IncidentFields(_FaultClassKey):
     samples: NotRequired[str | None]
     """What `rank` was training on: `samples 4, 5` or `batch 7 of the stream`."""
     first_incident: NotRequired[int | None]
-    """The incident in which the same bug first came, if that was on other data."""
+    """The incident in which the same bug first came, if this one does not show that step or batch."""
     description: NotRequired[str]
     """The cause of a fault in one sentence, without ids and counters."""
     details: NotRequired[list[str]]

@@ -55,7 +55,7 @@ class Blame:
     data: QuarantineDecision | None = None
     """The data to leave out, or for a bug, to take back."""
     first_incident: int | None = None
-    """The incident in which the error first came, if that was in another step."""
+    """The incident in which the error first came, if this one does not show that step."""
 
 
 def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict) -> Blame:
@@ -106,7 +106,7 @@ def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: 
     if reason := describe_start_error(job, attempt, incident, verdict) or reason_not_to_start_over(job, incident):
         return Blame(Culprit.BUG, reason)
     if _has_repeated_without_progress(job, attempt, incident, verdict):
-        return _bug("deterministic: the same failure twice without progress in between", in_this_step)
+        return _blame_repeat(history[-2:])
 
     return Blame(Culprit.CHANCE)
 
@@ -127,6 +127,14 @@ def _blame_code_after_skip(job: Job, data: QuarantineDecision, history: list[Occ
     for occurrence in history:
         if occurrence.attempt.number == job.spent.poison_attempt:
             return replace(blame, first_incident=occurrence.incident.number)
+    return blame
+
+
+def _blame_repeat(occurrences: list[Occurrence]) -> Blame:
+    """Refer to the earlier attempt, because one that has resumed just before the error may not know its step."""
+    blame = _bug("deterministic: the same failure twice without progress in between", occurrences)
+    if len(occurrences) == 2 and occurrences[1].failure.step is None:
+        return replace(blame, first_incident=occurrences[0].incident.number)
     return blame
 
 

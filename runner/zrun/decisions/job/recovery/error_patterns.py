@@ -23,10 +23,10 @@ class Occurrence(NamedTuple):
 
     @property
     def step(self) -> int:
-        """0 in the set-up. A plain loop shows no step before its first update, but it has a batch by then."""
-        if self.failure.step or self.failure.data is None:
-            return self.failure.step or 0
-        return (self.failure.completed_step or 0) + 1
+        """0 if there is none. A plain loop shows no step before its first update, but it has a batch by then."""
+        if self.failure.step is None and self.failure.data is not None and not self.attempt.best_before:
+            return 1
+        return self.failure.step or 0
 
     @property
     def alike(self) -> list[Failure]:

@@ -101,7 +101,7 @@ class Decision:
     waits: bool = False
     """The restart is one try in the wait for an outage to end."""
     first_incident: int | None = None
-    """The incident in which the bug first came, if that was on other data."""
+    """The incident in which the bug first came, if this one does not show that step or batch."""
 
 
 def forbids_restarts(job: Job) -> bool:

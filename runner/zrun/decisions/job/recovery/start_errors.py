@@ -35,7 +35,7 @@ def describe_start_error(job: Job, attempt: AttemptRecord, incident: Incident, v
         if failure is not None and _is_script_error(failure):
             return f"not retried: {short_type(failure)} before the first step indicates an error in the script"
         if failure is not None and _raised_by_all(job, attempt, incident, failure):
-            return "not retried: every rank failed in the same way before the first step"
+            return "not retried: every rank failed in the same way before the first step, which points to a bug"
     return ""
 
 
@@ -66,7 +66,7 @@ def _raised_by_all(job: Job, attempt: AttemptRecord, incident: Incident, failure
     """Return whether the script failed in the same way on every rank before the first step."""
     if failure.kind not in {FailureKind.RAISED, FailureKind.EXITED} or failure.step:
         return False
-    if failure.phase not in {None, "boot", "setup"}:
+    if failure.phase not in {None, "boot", "setup"} or (job.policy >= Policy.V8 and failure.data is not None):
         return False
     nproc = job.spec.nproc_per_node if job.spec is not None else 0
     world = sum(one.nproc or nproc for one in attempt.assignments) if isinstance(nproc, int) else attempt.world
