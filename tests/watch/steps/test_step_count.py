@@ -12,7 +12,6 @@ from tests.worker.hooked import install
 from torch import nn
 
 from zrun.core.ipc.heartbeat import AFTER_TRAINING, Phase
-from zrun.watch.steps.training import AFTER_TRAINING
 
 __all__ = ["install", "rank"]
 
