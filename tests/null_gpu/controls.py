@@ -12,6 +12,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 _LIBRARY = ctypes.CDLL("libcuda.so.1")
 _CYCLES_PER_S = 1.5e9
 _CUDA_ERROR_ECC_UNCORRECTABLE = 214
+_CUDA_ERROR_ASSERT = 710
 
 _KERNELS = torch.library.Library("aten", "IMPL")
 
@@ -38,6 +39,11 @@ def busy(seconds):
 def ecc_error():
     """From now on, every CUDA call of this process fails."""
     _LIBRARY.null_gpu_fail(_CUDA_ERROR_ECC_UNCORRECTABLE)
+
+
+def device_assert():
+    """Like `ecc_error`, with the error of a kernel whose assertion has failed."""
+    _LIBRARY.null_gpu_fail(_CUDA_ERROR_ASSERT)
 
 
 def cut_link():

@@ -116,9 +116,6 @@ def check_incidents(story, run):
     blamed = [(one["attempt"], one["rank"], one["class"]) for one in incidents if one["rank"] is not None]
     blameworthy = [one for one in run.faults if one.rank is not None]
     expected = [(one.attempt, one.rank, CLASSES[one.kind]) for one in blameworthy]
-    bugs = [place for place, one in enumerate(blameworthy) if one.kind == "bug" and one.step]
-    if len(bugs) == 3:  # a Session suspects the batch after the second, until the third clears it
-        expected[bugs[1]] = (*expected[bugs[1]][:2], "poison")
     assert blamed == expected
     named = re.findall(r"RECOVERING: .*?\brank (\d+)", run.console)
     fatal = {failure.attempt for failure in run.failures}

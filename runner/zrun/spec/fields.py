@@ -256,7 +256,8 @@ RESTART: Final = Block(
             "policy",
             choice("auto", "on-failure", "never"),
             "`on-failure` restarts the job after a fault. `auto` does too, unless the script has appended to data "
-            "files and has taken no optimizer step. The default is `on-failure` if you set `max_restarts`, `budgets`, "
+            "files and has taken no optimizer step, or several ranks raise the same error in the job's first step. "
+            "The default is `on-failure` if you set `max_restarts`, `budgets`, "
             "`rules` or `args`.",
         ),
         Field(

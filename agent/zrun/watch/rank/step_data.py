@@ -41,6 +41,13 @@ class StepData:
             self._is_whole_epoch = is_whole or step == 1 or bool(self._epoch_starts)
             self._epoch_starts.append(step)
 
+    def resume_at(self, step: int) -> None:
+        """Correct the current step, whose batches were read before zrun knew that the script has resumed."""
+        self._step = step
+        if self._epoch_starts:
+            self._epoch_starts.clear()
+            self.begin_epoch(step)
+
     def add(self, step: int, samples: str, stream_number: int | None) -> None:
         """Add a micro-batch, by its indices as a list in JSON, or else by its number in a stream."""
         self.is_reading = False

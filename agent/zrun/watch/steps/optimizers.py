@@ -20,6 +20,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import AFTER_TRAINING, Phase
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.step_data import StepData
 from zrun.watch.steps.training import StepSource, training_of
 
 _NOT_TRAINING: Final = {Phase.EVAL, Phase.SAVE}
@@ -153,6 +154,7 @@ class OptimizerSteps:
         if done and begins and self._is_source:
             if self._rank.batch_record is not None:
                 self._rank.batch_record.renumber(step + 1, done + 1)
+            self._rank.part(StepData).resume_at(done + 1)
             self._training.continue_after(done)
             self._rank.note(RankEventKind.SESSION, resumed_step=done, total_steps=None)
 
