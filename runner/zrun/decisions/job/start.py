@@ -159,7 +159,7 @@ def _use_standbys(context: EventContext, nodes: int) -> bool:
 
 
 def _assign(node: Member, rank: int, address: str, nproc: int) -> NodeAssignment:
-    return NodeAssignment(node.name, node.boot, rank, address, node.peer_port, node.devices, nproc)
+    return NodeAssignment(node.name, node.boot, rank, address, node.peer_port, node.devices, nproc, node.host)
 
 
 def track_setup(context: EventContext, node: Member) -> None:

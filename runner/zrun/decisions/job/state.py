@@ -42,6 +42,7 @@ class NodeAssignment:
     devices: Devices = None
     nproc: int = 0
     """The node's number of ranks if any node of the attempt has another than the job's, otherwise 0."""
+    host: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +73,7 @@ class _AssignmentCache:
                 assignments,
                 tuple(assignment.node for assignment in assignments),
                 {assignment.node: assignment for assignment in assignments},
-                [Peer(one.node, one.address, one.peer_port, one.nproc) for one in assignments],
+                [Peer(one.node, one.address, one.peer_port, one.nproc, one.host) for one in assignments],
             )
         return self._index
 
@@ -111,6 +112,7 @@ class Member:
     swept: tuple[str, ...] = ()
     address: str = ""
     peer_port: int = 0
+    host: str = ""
     devices: Devices = None
     labels: dict[str, str] = field(default_factory=dict)
     networks: dict[str, str] = field(default_factory=dict)

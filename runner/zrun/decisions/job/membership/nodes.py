@@ -48,6 +48,7 @@ def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
     _record_leftovers(context, node, event)
     node.address, node.peer_port, node.devices = event.address, event.peer_port, event.devices
     node.labels, node.networks, node.common = event.labels, event.networks, event.common
+    node.host = event.host
     node.snapshot = event.snapshot
     node.persisted = event.persisted
     node.disposable = event.disposable
