@@ -4,12 +4,14 @@ import pytest
 from msgspec.structs import replace
 from tests.decisions.playbook import JOB, After, Playbook, gives, heard, silent, spec_of, started, submitted, verified
 
-from zrun.cli.output.verdict import format_steps
+from zrun.cli.output.verdict import describe_lost_work, format_steps, headline
 from zrun.core.states import FaultClass, JobState
 from zrun.decisions.actions import SendDesiredState, StrikeNode
 from zrun.decisions.events import Command, CoordinatorStarted, Submitted
 from zrun.decisions.policy import CURRENT_POLICY
 from zrun.decisions.views.cache import attempt_summary
+from zrun.decisions.views.decoding import decode_status
+from zrun.decisions.views.status import verdict_view
 from zrun.spec.job import Restart, spec_to_dict
 from zrun.wire.order import Lease
 
@@ -110,3 +112,13 @@ def test_after_a_requeue_a_node_that_may_have_been_healthy_is_not_called_lost():
     play.given(heard("b", boot="b2"), heard("c"))
     assert play.job.attempt == 2
     assert play.job.incidents[0].headline == "the attempt on a, b was lost together with its coordinator"
+    (incident,) = decode_status(verdict_view(play.job))["incidents"]
+    assert (incident["node"], headline(incident)) == (None, play.job.incidents[0].headline)
+
+
+def test_the_lost_work_of_an_attempt_whose_end_nobody_saw_is_a_lower_bound():
+    spec = spec_of(1)
+    play = Playbook(spec).given(submitted(spec), heard("a"), heard("a", "running", 1), started(1), verified(1, 87))
+    play.given(CoordinatorStarted(CURRENT_POLICY), Command("relaunched"), Command("fenced"), heard("b"))
+    attempts = decode_status(verdict_view(play.job))["attempts"]
+    assert describe_lost_work(attempts, attempts[1:]).endswith("the job had reached at least step 87")

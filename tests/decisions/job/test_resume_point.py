@@ -100,6 +100,11 @@ def test_step_one_comes_with_the_option_that_helps(events, option):
     assert option in resume_point_view(running().given(*events).job, 0)["advice"]
 
 
+def test_the_status_that_outlives_the_coordinator_does_not_suggest_a_save():
+    point = verdict_view(running().given(ZRUN).job)["resume_point"]
+    assert (point["obstacle"], point["advice"]) == ("not-saved-yet", None)
+
+
 def test_an_option_that_cannot_act_on_the_job_is_not_suggested():
     assert resume_point_view(running().given(protected(loop="framework")).job, 0)["advice"] is None
     assert resume_point_view(running().given(protected(loop="generator")).job, 0)["advice"] is None

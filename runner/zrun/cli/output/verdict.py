@@ -182,8 +182,11 @@ def describe_lost_work(attempts: Sequence[AttemptSummary], lost: Sequence[Attemp
         text += f", without the checkpoint [{NOT_RESUMED}]"
     elif any(one["resumed_step"] is None for one in lost):
         text += ", unless the script loaded a checkpoint that zrun does not recognize"
-    reached = max((one["completed_step"] or 0 for one in attempts if one["attempt"] < lost[-1]["attempt"]), default=0)
-    return f"{text}; the job had reached step {reached}" if reached else text
+
+    earlier = [attempt for attempt in attempts if attempt["attempt"] < lost[-1]["attempt"]]
+    reached = max((attempt["completed_step"] or 0 for attempt in earlier), default=0)
+    bound = "at least " if any(attempt["end_unseen"] for attempt in earlier) else ""
+    return f"{text}; the job had reached {bound}step {reached}" if reached else text
 
 
 def _format_findings(status: JobVerdict) -> list[str]:
@@ -335,6 +338,8 @@ def headline(incident: IncidentSummary) -> str:
         return one_line(incident["headline"])  # no rank has crashed, and none is known to be the wrong one
     if incident["class"] in {FaultClass.OOM, FaultClass.DISK} and incident["description"]:
         return one_line(incident["description"])  # the names of these classes are no nouns for a fault
+    if incident["class"] == FaultClass.NODE and not incident["node"] and incident["headline"]:
+        return one_line(incident["headline"])
     fault = name_fault(incident["class"]) or "incident"
     named = format_ranks(incident["ranks"]) if len(incident["ranks"]) > 1 else f"rank {incident['rank']}"
     who = "" if incident["rank"] is None else f" of {named}"

@@ -44,7 +44,11 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
     verdict, suspected = incident.verdict, incident.suspected
     failure = verdict.failure if verdict is not None else None
     stall = _stall_of_culprit(incident)
+    node = (verdict.node if verdict is not None else None) or (suspected.node if suspected else None)
     nodes = _nodes_of(incident)
+    if _is_lost_node_unknown(job, incident):
+        node = None
+        nodes = []
     description, details = describe_cause(job, incident, nodes)
     growth = failure.growth if failure is not None else None
     where = _first(failure.where if failure else None, stall.where if stall else None)
@@ -57,7 +61,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "class": incident.fault.value,
             "rank": verdict.rank if verdict is not None else suspect,
             "ranks": list(verdict.alike) if verdict is not None else list(suspected.ranks) if suspected else [],
-            "node": (verdict.node if verdict is not None else None) or (suspected.node if suspected else None),
+            "node": node,
             "nodes": nodes,
             "exit_code": failure.exit_code if failure and not by_us else None,
             "signal": failure.signal if failure and not by_us else None,
@@ -167,6 +171,13 @@ def _collective(incident: Incident) -> str | None:
     if not is_stall and failure is not None and failure.kind is not FailureKind.EARLY and failure.collective is None:
         return None
     return _first(stall.collective if stall else None, failure.collective if failure else None)
+
+
+def _is_lost_node_unknown(job: Job, incident: Incident) -> bool:
+    """Whether several nodes have gone together with the coordinator, so that nobody has seen which one failed."""
+    if incident.fault is not FaultClass.NODE or len(incident.lost_nodes) < 2:
+        return False
+    return any(attempt.missing_since_launch for attempt in job.attempts if attempt.number == incident.attempt)
 
 
 def _nodes_of(incident: Incident) -> list[str]:

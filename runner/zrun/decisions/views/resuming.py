@@ -43,6 +43,9 @@ def resume_point_view(
     if point is None:
         return None
 
+    if not is_live and point.obstacle is Obstacle.NOT_SAVED_YET:
+        point = replace(point, advice="")  # a stored status is read when no coordinator could order a save
+
     reread_s = 0
     protection = next((attempt.protection for attempt in reversed(job.attempts) if attempt.protection), None)
     if protection is not None and point.source is not ResumeKind.START:
@@ -60,7 +63,7 @@ def resume_point_view(
         missing_mirror = "nothing has been mirrored since the job's nodes changed"
 
     after_node_loss = None
-    if is_live and current is not None and len(current.nodes) > 1:
+    if is_live and current is not None and _has_several_hosts(job):
         after_node_loss = _fallback_view(job, min(mirrored_step, snapshot_step or 0) or None)
 
     is_saving = current is not None and current.protection is not None and current.protection.saver == "zrun"
@@ -94,12 +97,17 @@ def _fallback_view(job: Job, snapshot_step: int | None) -> FallbackStatus | None
     return {"source": point.source.value, "step": point.step, "tier": point.tier or None, "text": text}
 
 
+def _has_several_hosts(job: Job) -> bool:
+    assignments = job.current.assignments if job.current is not None else ()
+    return any(not other.host or other.host != assignments[0].host for other in assignments[1:])
+
+
 def _has_other_nodes(job: Job) -> bool:
-    """Whether the current attempt runs on several nodes, and not on those of the previous one."""
+    """Whether the current attempt runs on several hosts, and not on the nodes of the previous one."""
     if len(job.attempts) < 2:
         return False
     previous, current = job.attempts[-2:]
-    return len(current.nodes) > 1 and current.nodes != previous.nodes
+    return _has_several_hosts(job) and current.nodes != previous.nodes
 
 
 def describe_point(point: ResumePoint) -> str:
