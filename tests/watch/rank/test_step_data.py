@@ -3,10 +3,13 @@
 import pytest
 import torch
 from tests.support.watch.steps import Rank
+from tests.worker.hooked import install
 from torch.utils.data import DataLoader
 
 from zrun.watch.errors.report import record_origin
 from zrun.watch.steps.optimizers import optimizer_steps_of
+
+__all__ = ["install"]
 
 
 @pytest.fixture
