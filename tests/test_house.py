@@ -26,6 +26,13 @@ def test_every_module_has_a_docstring() -> None:
     assert [str(p.relative_to(ROOT)) for p in SOURCES if not ast.get_docstring(ast.parse(p.read_text()))] == []
 
 
+def test_every_package_offers_its_types() -> None:
+    """zrun is a namespace package, so each package in it needs a marker of its own."""
+    packages = [path.parent for path in ROOT.glob("*/zrun/*/__init__.py")]
+    assert packages
+    assert [package for package in packages if not (package / "py.typed").exists()] == []
+
+
 def test_no_modules_import_each_other_in_a_cycle() -> None:
     """Imports inside functions and under TYPE_CHECKING count too."""
     packages = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["root_packages"]

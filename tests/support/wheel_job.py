@@ -1,4 +1,4 @@
-"""Build the wheel, install it elsewhere, run a job from it; and run one whose ranks have nothing but torch.
+"""Build the wheel, install it elsewhere, type-check a script and run a job with it; and run one whose ranks have nothing but torch.
 
 Both with the packages at hand (no downloads beyond what ./tests/run installed): the new environments see this one's
 packages by a .pth file, but never this checkout.
@@ -74,6 +74,21 @@ def launch(zrun: list[str | Path], folder: Path, python: Path | None) -> None:
     assert list(found.parent.glob("checkpoints/step-000010/manifest.json")), "no checkpoint"
 
 
+def check_types(python: Path, folder: Path) -> None:
+    """mypy, as a user runs it, accepts the guide's loop and finds a misspelled member of each public class."""
+    folder.mkdir()
+    shutil.copy(ROOT / "examples" / "epochs" / "train.py", folder)
+    classes = ["Loader", "SaveAdapter", "SaveRequests", "EngineAdapter"]
+    mistakes = ["worker.Session().stepz()", *(f"worker.{name}.stepz" for name in classes)]
+    (folder / "mistakes.py").write_text("\n".join(["import zrun.worker as worker", *mistakes]))
+
+    mypy = [sys.executable, "-m", "mypy", "--python-executable", python, "--cache-dir", os.devnull]
+    done = subprocess.run([*mypy, "train.py", "mistakes.py"], cwd=folder, capture_output=True, text=True, check=False)
+    errors = [line for line in done.stdout.splitlines() if ": error: " in line]
+    assert len(errors) == len(mistakes), done.stdout + done.stderr
+    assert all('has no attribute "stepz"' in error for error in errors), done.stdout
+
+
 def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         there = Path(name)
@@ -87,8 +102,9 @@ def main() -> None:
         (site_of(python) / "dependencies.pth").write_text(f"{packages()}\n")
         where = run(python, "-c", "import zrun.core.ids as m; print(m.__file__)", cwd=there).stdout
         assert str(there) in where, f"not the wheel's: {where}"
+        check_types(python, there / "typed")
         launch([there / "installed" / "bin" / "zrun"], there / "from-wheel", None)
-        print("1 passed: a job ran from the installed wheel")
+        print("2 passed: the installed wheel has types, and ran a job")
 
         bare = new_venv(there / "torch-only")
         there_site = site_of(bare)
@@ -97,7 +113,7 @@ def main() -> None:
         missing = run(bare, "-c", "import importlib.util as u; print(u.find_spec('numpy'))", cwd=there).stdout.strip()
         assert missing == "None", "numpy is there"
         launch([sys.executable, "-m", "zrun.cli.main"], there / "with-torch-only", bare)
-        print("2 passed, 0 failed")
+        print("3 passed, 0 failed")
 
 
 if __name__ == "__main__":
