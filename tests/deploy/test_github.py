@@ -1,5 +1,6 @@
 """The hosted workflow and the bug report form name commands that exist."""
 
+import json
 import re
 import tomllib
 from pathlib import Path
@@ -24,6 +25,17 @@ def test_the_workflow_runs_the_readmes_full_tests_and_a_story_of_each_framework_
     assert set(stories) <= set(tomllib.loads((ROOT / "tests/claims.toml").read_text()).values())
     (variable,) = job["env"]
     assert f'"{variable}"' in (ROOT / "deploy/install.py").read_text()
+
+
+def test_the_weekly_workflow_has_a_job_for_each_shard(tmp_path, monkeypatch):
+    jobs = YAML(typ="safe").load(ROOT / ".github/workflows/weekly.yml")["jobs"]
+    monkeypatch.chdir(ROOT)
+    monkeypatch.setenv("GITHUB_OUTPUT", str(tmp_path / "output"))
+    exec(jobs["shards"]["steps"][-1]["run"], {})
+
+    output, _, names = (tmp_path / "output").read_text().partition("=")
+    assert json.loads(names) == list(tomllib.loads((ROOT / "tests/tiers.toml").read_text())["shards"])
+    assert f"needs.shards.outputs.{output}" in jobs["shard"]["strategy"]["matrix"]["shard"]
 
 
 def test_the_form_asks_for_commands_that_zrun_accepts():
