@@ -376,6 +376,8 @@ def _build_failure(
         changed_keys=list(report.get("changed_keys") or []),
         device_step=report.get("device_step"),
         completed_step=(heartbeat.completed or None) if heartbeat and heartbeat.phase is not Phase.STEP else None,
+        after_step=report.get("after_step"),
+        in_first_step=bool(report.get("in_first_step")),
         sample=report.get("sample"),
         failed_read=report.get("failed_read"),
         step_data=report.get("step_data"),

@@ -31,6 +31,7 @@ from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.strings.text import shorten_strings
 from zrun.watch.device.memory_history import GpuMemoryHistory
 from zrun.watch.errors import failed_writes, outages, own_exit, remote, samples, worker_deaths
+from zrun.watch.errors.step_of_error import describe_step
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext, current_rank
 from zrun.watch.rank.sigterm import EndedByAgent
@@ -244,7 +245,7 @@ def record_origin(rank: RankContext, error: BaseException) -> dict[str, Any]:
     place = {
         "at": time.time(),
         "phase": own or phase.label,
-        "step": reached - 1 if reached and rank.ahead else reached,
+        **describe_step(rank),
         "reached": reached,
         "batch": heartbeat.batch() if heartbeat else None,
         "collective": heartbeat.collective() if heartbeat else None,

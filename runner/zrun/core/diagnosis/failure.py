@@ -110,6 +110,10 @@ class Failure:
     data: BatchContents | None = None
     """Set in any kind of loop, if the rank was training on a batch."""
     epoch: EpochPlace | None = None
+    after_step: int | None = None
+    """The last step before the exception, if no later one is known to have begun. Messages prefer it to `step`."""
+    in_first_step: bool = False
+    """A plain loop has raised on the job's first batch. It has no `step`, because it shows none before its update."""
 
     def __post_init__(self) -> None:
         if not self.code:
@@ -134,6 +138,10 @@ class Failure:
         if self.code != ErrorCode.DEVICE_ERROR or not self.step:
             return None
         return min((self.device_step or 0) + 1, self.step), self.step
+
+    @property
+    def named_step(self) -> int | None:
+        return 1 if self.in_first_step else self.step
 
     @property
     def batch_is_suspect(self) -> bool:
@@ -188,13 +196,19 @@ class Failure:
 
     def headline(self) -> str:
         """One line: `rank 1: ValueError: bad sample (data.py:10, step 61, batch e0-s000061-…)`."""
-        first, last = self.step_range or (self.step, self.step)
-        steps = f"step {last}" if first == last else f"one of steps {first}-{last}"
-        places = [p for p in (self.where, steps if last else None, f"batch {self.batch}" if self.batch else None) if p]
+        places = [p for p in (self.where, self._describe_step(), f"batch {self.batch}" if self.batch else None) if p]
         if self.sample is not None:
             places.append(self._describe_sample())
         who = f"rank {self.rank}" if self.rank >= 0 else f"node {self.node}"
         return f"{who}: {self.describe()}" + (f" ({', '.join(places)})" if places else "")
+
+    def _describe_step(self) -> str | None:
+        first, last = self.step_range or (0, 0)
+        if first != last:
+            return f"one of steps {first}-{last}"
+        if self.after_step:
+            return f"after step {self.after_step}"
+        return f"step {self.named_step}" if self.named_step else None
 
     def _describe_sample(self) -> str:
         """Batches list the loader's indices, and the quarantine those of the dataset inside a Subset. Give both."""

@@ -178,6 +178,8 @@ class RankEventFields(TypedDict, total=False):
     traceback: str | None
     phase: str
     reached: int | None
+    after_step: int
+    in_first_step: bool
     collective: str | None
     device_step: int | None
     boundary: int | None

@@ -6,7 +6,7 @@ from typing import Any, Final, TypeVar
 from msgspec import structs
 
 from zrun.core.diagnosis.error_codes import ErrorCode
-from zrun.core.diagnosis.failure import FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
 from zrun.core.strings.text import map_leaves
 from zrun.decisions.advice.evidence import find_library_call
@@ -69,13 +69,13 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "step_range": failure.step_range if failure else None,
             "exception": failure.exception if failure else None,
             "message": failure.message if failure else None,
-            "step": _first(failure.step if failure else None, stall.step if stall else None),
+            "step": _first(failure.named_step if failure else None, stall.step if stall else None),
             "batch": _first(failure.batch if failure else None, stall.batch if stall else None),
             "collective": _collective(incident),
             "where": where if growth is None else None,
             "inside": find_library_call(incident) if growth is None else None,
             "phase": failure.phase if failure else None,
-            "after_step": failure.completed_step if failure else None,
+            "after_step": _after_step(failure) if failure else None,
             "samples": failure.data["samples"] if failure and failure.data else None,
             "first_incident": incident.first_incident,
             "description": description,
@@ -105,6 +105,13 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
         }
     )
     return view
+
+
+def _after_step(failure: Failure) -> int | None:
+    """`completed_step` is from the rank's end. By then, an exception from within a step may have left the loop."""
+    if failure.exception and failure.phase in {"first_step", "step"}:
+        return failure.after_step
+    return failure.after_step or failure.completed_step
 
 
 def incident_detail(job: Job, incident: Incident, wall_clock: WallClock = no_wall_clock) -> IncidentDetail:

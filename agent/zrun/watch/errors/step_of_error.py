@@ -1,0 +1,49 @@
+"""Decides whether an error has come in a step or after one.
+
+The heartbeat cannot tell, because it shows some step at all times. An error is in a step from the moment at which zrun
+sees that step begin until its update. Any other error is after the last completed step. That includes every error of a
+plain loop without a DataLoader, whose steps zrun sees only when they end.
+"""
+
+from typing import Any, Final
+
+from zrun.core.ipc.heartbeat import Phase
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.step_data import StepData
+from zrun.watch.steps.training import StepSource, training_of
+
+_IN_LOOP: Final = frozenset({Phase.FIRST_STEP, Phase.STEP})
+
+
+def describe_step(rank: RankContext) -> dict[str, Any]:
+    """Return the fields `step`, `after_step` and `in_first_step` for an error that comes now."""
+    if rank.heartbeat is None:
+        return {"step": None}
+
+    step = rank.heartbeat.step()
+    completed = training_of(rank).step
+    has_batch = rank.part(StepData).contents() is not None
+    # A loader that reads ahead hands out its last batch in the read that seems to end the epoch.
+    if step and rank.ahead and not has_batch:
+        step -= 1
+
+    if not completed:
+        # A later attempt may have loaded a checkpoint whose step zrun learns only at the first update.
+        return {"step": step, "in_first_step": not step and has_batch and rank.attempt == 1}
+
+    if step > completed and _is_in_step(rank, has_batch=has_batch):
+        return {"step": step}
+    return {"step": step, "after_step": completed}
+
+
+def _is_in_step(rank: RankContext, *, has_batch: bool) -> bool:
+    """Return whether the rank works on the step that its heartbeat shows."""
+    phase, _ = rank.phase()
+    source = training_of(rank).source
+    if source is StepSource.SESSION:
+        return phase is not Phase.EXIT  # its step lasts for the loop's whole body, which may evaluate and save
+
+    if source is StepSource.FRAMEWORK:
+        return phase in _IN_LOOP
+
+    return phase in _IN_LOOP and (has_batch or rank.part(StepData).is_reading)
