@@ -62,10 +62,16 @@ function describePlace(path) {
   return path.inside ? `${line}, inside ${path.inside}` : line;
 }
 
+function stepFact(incident) {
+  if (incident.step_range) return ["step", [...new Set(incident.step_range)].join(" to ")];
+  if (incident.after_step) return ["after step", incident.after_step];
+  return ["step", incident.step];
+}
+
 function Facts({ incident }) {
   const others = incident.followed_total ?? incident.followed.length;
   const rows = [
-    ["rank", incident.rank], [incident.nodes.length > 1 ? "nodes" : "node", incident.nodes.length ? incident.nodes.join(", ") : incident.node], ["where", incident.where], ["step", incident.step_range ? [...new Set(incident.step_range)].join(" to ") : incident.step], ["batch", incident.batch],
+    ["rank", incident.rank], [incident.nodes.length > 1 ? "nodes" : "node", incident.nodes.length ? incident.nodes.join(", ") : incident.node], ["where", incident.where], stepFact(incident), ["batch", incident.batch],
     ["collective", incident.collective], ["exit code", incident.exit_code], ["signal", incident.signal], ["exception", incident.exception],
     ["peak memory", incident.peak_rss_bytes ? size(incident.peak_rss_bytes) : null], ["secondary failures", others ? ranks(incident.followed, others) : null],
   ].filter(([, value]) => value !== null && value !== undefined && value !== "");
