@@ -3,14 +3,16 @@
 import os
 import re
 import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
 from typing import Final
 
 from zrun.cli.output.console import clean, format_duration, one_line
+from zrun.cli.output.long_errors import complete_error, wrap_error
 from zrun.cli.output.resume_notice import describe_resume_point
 from zrun.cli.output.slowness import finding_text
 from zrun.core.batches.bad_samples import batches_among, samples_among
+from zrun.core.batches.batch_id import any_batch_at
 from zrun.core.diagnosis.device_errors import DEVICE_CODES
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.risks import NOT_RESUMED, TRAINING_FAULTS, describe_checks
@@ -19,7 +21,7 @@ from zrun.core.resume_advice import spell_out
 from zrun.core.resume_point import ResumeKind
 from zrun.core.states import FINAL, REQUESTED, FaultClass, JobState, name_fault
 from zrun.core.strings.formatting import format_list, format_ranks
-from zrun.decisions.views.account import is_notable, without_cause
+from zrun.decisions.views.account import is_notable, name_skipped, without_cause
 from zrun.decisions.views.schema import (
     AttemptStatus,
     AttemptSummary,
@@ -40,18 +42,30 @@ _FAULTS: Final = 3
 _WRONG: Final = 2
 _LAST_LINES: Final = 5
 _WRAPPED_LINES: Final = 3
+_ERROR_LINES: Final = 10
 _LONGEST: Final = 280
 """Maximum line length."""
 
+_FileCheck = Callable[[str], bool]
 
-def format_verdict(status: JobVerdict, run_dir: str, command: str = "") -> list[str]:
+
+def format_verdict(
+    status: JobVerdict, run_dir: str, command: str = "", is_deleted: _FileCheck | None = None
+) -> list[str]:
     """Format the verdict from verdict.json or a finished job's status. `command` is the one that the user typed."""
     fatal = _find_fatal_incident(status)
     reason = status["reason"] or "no reason was given"
     if fatal is not None and own_status(status):
-        ending = [*_format_warnings(status), *_format_findings(status), *_format_places(status, None, run_dir)]
+        ending = [
+            *_format_warnings(status),
+            *_format_findings(status),
+            *_format_places(status, None, run_dir, is_deleted),
+        ]
         return [f"{status['job']}: {fatal['headline']}", *ending]
-    cause = _wrapped(f"{status['job']} {status['state']}: ", reason if fatal is None else _describe(fatal))
+    title = f"{status['job']} {status['state']}: "
+    cause = _wrapped(title, reason if fatal is None else _describe(fatal))
+    if fatal is not None and (error := complete_error(_describe(fatal), fatal["message"])):
+        cause = wrap_error(title, error, indent=_WIDTH + 2, width=_LONGEST, max_lines=_ERROR_LINES)
     decision = ""
     if fatal is not None:
         cause += _format_evidence(fatal, _find_origin(status, fatal))
@@ -61,15 +75,17 @@ def format_verdict(status: JobVerdict, run_dir: str, command: str = "") -> list[
         *_format_history(status, fatal),
         *_format_warnings(status),
         *_format_findings(status),
-        *_format_places(status, fatal, run_dir),
+        *_format_places(status, fatal, run_dir, is_deleted),
         *_format_next(status, command),
     ]
     return [*cause[: max(1, LONGEST - len(rest))], *rest]  # the cause is longest, so it gives way
 
 
-def format_ending(status: JobVerdict, run_dir: str, command: str = "") -> list[str]:
+def format_ending(
+    status: JobVerdict, run_dir: str, command: str = "", is_deleted: _FileCheck | None = None
+) -> list[str]:
     """Format the verdict for the console that has followed the job. One line tells of an uneventful success."""
-    lines = format_verdict(status, run_dir, command)
+    lines = format_verdict(status, run_dir, command, is_deleted)
     is_uneventful = len(status["attempts"]) == 1 and not (_format_warnings(status) or _format_findings(status))
     has_faults = any(not incident["suspicion"] for incident in status["incidents"])
     if status["state"] != JobState.SUCCEEDED or not is_uneventful or has_faults:
@@ -146,7 +162,7 @@ def _format_warnings(status: JobVerdict) -> list[str]:
     for description in status["skipped_data"].values():
         lines += _wrapped(f"  {'skipped':<{_WIDTH}}", description)
     if skipped := [entry for entry in batches_among(status["quarantined"]) if entry not in status["skipped_data"]]:
-        lines.append(_row("skipped", f"{'batch' if len(skipped) == 1 else 'batches'} {', '.join(skipped)}"))
+        lines.append(_row("skipped", ", ".join(map(name_skipped, skipped))))
     suspicions = [one for one in status["incidents"] if one["suspicion"] and is_notable(one, None)]
     lines += [_row("stalled", headline(one)) for one in suspicions if one["unresolved"]][-1:]
     if pauses := sum(not one["unresolved"] for one in suspicions):
@@ -195,11 +211,18 @@ def _format_findings(status: JobVerdict) -> list[str]:
     return [_row(finding["topic"], finding_text(finding)) for finding in findings[-_FINDINGS:]]
 
 
-def _format_places(status: JobVerdict, fatal: IncidentSummary | None, run_dir: str) -> list[str]:
+def _format_places(
+    status: JobVerdict, fatal: IncidentSummary | None, run_dir: str, is_deleted: _FileCheck | None
+) -> list[str]:
     """Say where the logs, the evidence and a failed job's checkpoint are. Paths are not truncated."""
-    lines = [f"  {'logs':<{_WIDTH}}{_log(run_dir, fatal, status)}"]
+    places = {"logs": _log(run_dir, fatal, status)}
     if fatal is not None and run_dir.startswith("/"):
-        lines.append(f"  {'evidence':<{_WIDTH}}{run_dir}/incidents/{fatal['id'] or 1:04d}")
+        places["evidence"] = f"{run_dir}/incidents/{fatal['id'] or 1:04d}"
+    if is_deleted is not None:
+        places = {label: path for label, path in places.items() if not is_deleted(path)}
+        places = {"logs": run_dir} | places  # a rank that has never started has no log, but its agent does
+    lines = [f"  {label:<{_WIDTH}}{path}" for label, path in places.items()]
+
     if status["state"] == JobState.FAILED and status["saved"]:
         lines += _format_saved(status["saved"], status["job"])
     point = status["resume_point"]
@@ -308,9 +331,12 @@ def format_cause(incident: IncidentSummary) -> list[str]:
             *_rows("why", incident["because"][:_REASONS]),
         ]
     lines = [_row("because", headline(incident))]
+    if error := complete_error(headline(incident), incident["message"]):
+        lines = wrap_error(_row("because", ""), error, indent=_WIDTH + 2, width=_LONGEST)
     if incident["where"] and incident["where"] not in lines[0]:
         lines.append(_row("where", format_call(incident["where"], incident["inside"])))
-    place = {"step": incident["step"], "batch": incident["batch"], "collective": incident["collective"]}
+    step = {"after step": incident["after_step"]} if incident["after_step"] else {"step": incident["step"]}
+    place = {**step, "batch": incident["batch"], "collective": incident["collective"]}
     at = [f"{name} {value}" for name, value in place.items() if value is not None]
     first, last = incident["step_range"] or (0, 0)
     if first != last:
@@ -395,6 +421,8 @@ def format_steps(attempt: AttemptSummary) -> str:
     resumed_step = attempt["resumed_from"]["step"] if attempt["resumed_from"] else 0
     if not last or last < (first or resumed_step + 1):
         return ""
+    if first and all(any_batch_at(step) in attempt["quarantined"] for step in range(first, last + 1)):
+        return ""  # a framework counts the steps that it skips
     return f"steps {first}-{last}" if first else f"steps to {last}"
 
 

@@ -1,0 +1,72 @@
+"""A verdict has the whole error, and claims no step and no file that is not there."""
+
+import pytest
+
+from zrun.cli.output.verdict import format_cause, format_verdict
+from zrun.client.disk_use import is_deleted
+from zrun.decisions.root_cause.formatting import truncate_line
+from zrun.decisions.views.account import describe_skipped
+from zrun.decisions.views.decoding import decode_status
+
+LAST_WORDS = "Unused: head.weight"
+
+
+def failed_with(message, **fields):
+    incident = {
+        "id": 1,
+        "attempt": 1,
+        "class": "crash",
+        "rank": 1,
+        "exception": "RuntimeError",
+        "message": message,
+        "description": truncate_line(f"rank 1 raised RuntimeError: {message}"),
+    }
+    return decode_status({"job": "toy", "state": "FAILED", "incident": 1, "incidents": [incident], **fields})
+
+
+@pytest.mark.parametrize("separator", [" ", "\n"])
+@pytest.mark.parametrize("sentences", [1, 38, 80])
+def test_a_long_error_is_whole(sentences, separator):
+    message = " ".join(["A gradient is missing."] * sentences) + separator + LAST_WORDS
+    status = failed_with(message)
+    for lines in (format_verdict(status, "/run"), format_cause(status["incidents"][0])):
+        words = " ".join(" ".join(lines).split())
+        assert words.count("A gradient is missing.") == sentences
+        assert LAST_WORDS in words
+
+
+def test_an_error_of_too_many_lines_keeps_its_start_and_its_end():
+    lines = format_verdict(failed_with("size mismatch\n" * 100 + LAST_WORDS), "/run")
+    assert lines[0] == "toy FAILED: rank 1 raised RuntimeError: size mismatch"
+    assert "see `zrun incidents`" in lines[5]
+    assert lines[9].strip() == LAST_WORDS
+
+
+@pytest.mark.parametrize(("completed_step", "steps"), [(1, "no step"), (2, "steps 1-2")])
+def test_a_skipped_step_is_named_by_its_number_and_is_no_training(completed_step, steps):
+    attempt = {"attempt": 3, "outcome": "fault", "first_step": 1, "completed_step": completed_step}
+    skipped = {"quarantined": ["s000001"]}
+    lines = format_verdict(failed_with("x", attempts=[attempt | skipped], **skipped), "/run")
+    assert f"  attempts  attempt 3: fault, {steps}" in lines
+    assert "  skipped   step 1" in lines
+    assert describe_skipped("s000001") == "step 1 is skipped from now on"
+
+
+def test_a_log_and_evidence_are_named_only_if_they_exist(tmp_path):
+    def named_paths():
+        lines = format_verdict(failed_with("x"), str(tmp_path), is_deleted=is_deleted)
+        return [line.split()[1] for line in lines if str(tmp_path) in line]
+
+    log = tmp_path / "logs/attempt-1/rank-1.jsonl"
+    evidence = tmp_path / "incidents/0001"
+    log.parent.mkdir(parents=True)
+    assert named_paths() == [str(tmp_path)]
+
+    log.touch()
+    evidence.mkdir(parents=True)
+    assert named_paths() == [str(log), str(evidence)]
+
+
+def test_an_incident_between_two_steps_names_the_finished_one():
+    incident = failed_with("x")["incidents"][0] | {"step": 31, "after_step": 30}
+    assert "  at        after step 30" in format_cause(incident)
