@@ -389,6 +389,8 @@ def _build_failure(
     )
     if report.get("in_worker"):  # the rank's own line and batch are only where it has noticed the worker's death
         failure = replace(failure, where=report.get("where"), batch=report.get("batch"))
+    if failure.code == ErrorCode.BAD_LOSS:  # every rank raises it, also for the samples of another
+        failure = replace(failure, data=None)
     failure = _locate_device_error(failure, worker.synchronized)
     failure = blame_growth(failure, report.get("shortages") or worker.after.shortages)
     # Allocation is synchronous, so the batch of an out-of-memory error is exact and worth showing.

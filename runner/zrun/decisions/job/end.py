@@ -3,7 +3,6 @@
 All nodes are told to stop their workers. The job proceeds only when each is idle or its lease has expired.
 """
 
-from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure
 from zrun.core.states import FaultClass
 from zrun.decisions.actions import RecordNodeFault
@@ -168,7 +167,7 @@ def _describe_skip(entry: str, failure: Failure) -> str:
     cause = f"in which rank {failure.rank} {describe_effect(failure)}"
     if failure.step_data is not None:
         return f"step {failure.step}, {cause} on {failure.step_data}"
-    if failure.data is not None and entry == failure.batch and failure.code != ErrorCode.BAD_LOSS:
+    if failure.data is not None and entry == failure.batch:
         return f"batch {entry} at step {failure.step}, {cause} on {failure.data['samples']}"
     return ""
 
