@@ -33,12 +33,8 @@ job and keeps its logs. [A few things](changes.md#inside-a-rank) cannot be turne
 
 ## When a hook is off or fails
 
-| Case | Result |
-|---|---|
-| A required hook is missing or off | The hook's feature is off, and so are the features that need that feature. |
-| An optional hook is missing or off | Only that hook is left out. |
-| A hook's target is missing, or has other parameters | Each rank warns once, and trains on without the hook. |
-| An observing hook raises an error | The rank warns once, and drops the hook. The observed call is not affected. |
+If a hook's target is missing or has other parameters, or an observing hook raises, the rank warns once and trains on
+without the hook. A feature that lacks a required hook is off, and so are the features that need it.
 
 If the hook that reports an evaluation or a save is off, that evaluation or save looks like a slow step. The watchdog
 then allows it the [collective timeout](watchdog.md#collective-timeout), as long as the rank shows work.
