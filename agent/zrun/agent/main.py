@@ -404,7 +404,7 @@ class Agent:
         """Preempt the jobs that list this signal in preempt.signals. The agent keeps running."""
         self._log.warning("signal", signal=name)
         for job in self._jobs.values():
-            if name in job.spec.preempt.signals:
+            if name in job.spec.preempt.signals and not job.spec.is_task:  # see launch/task_signals.py
                 job.feed(e.PreemptRequested())
 
     def end(self, why: str) -> None:

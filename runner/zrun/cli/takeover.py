@@ -156,6 +156,7 @@ def _inherit(spec: JobSpec, fields: dict[str, Any], launch: Launch) -> JobSpec:
         elif value != defaults[name]:
             merged[name] = value
     merged["torchrun"] |= {"taken_over": True, "no_defaults": launch.no_defaults, "is_stage": launch.is_stage}
+    merged["torchrun"]["is_task"] = launch.is_task
     return spec_from_dict(merged)
 
 
@@ -163,9 +164,9 @@ def _run(request: Request, folder: CommandFolder, context: CommandContext) -> in
     with torchrun_form.claim_node(request) as node:
         part = CommandPart(request.spec, folder, context, _node_id(request, node), console.say)
         part.activity = _describe(request.spec)
-        if not part.is_first:  # the first node says so in the line with which it starts the job
+        if not (part.is_first or request.spec.joins_tasks):  # the first node says so as it starts the job
             console.say(f"zrun: {part.activity}")
-        elif context.launch_warning:
+        if part.is_first and context.launch_warning:
             console.say(f"zrun: warning: {context.launch_warning}", "yellow")
         if part.is_first and part.pass_over():
             return Exit.DONE
@@ -183,6 +184,8 @@ def _describe(spec: JobSpec) -> str:
     shown = console.one_line(shlex.join(typed), 100)
     if spec.torchrun is not None and spec.torchrun.is_stage:
         return f"running {shown} as a job, because it imports Lightning"
+    if spec.joins_tasks:
+        return f"running {shown} as one job of {spec.nodes_max} tasks"
     ranks = "1 rank" if spec.nproc_per_node == 1 else f"{spec.nproc_per_node} ranks"
     return f"taking over the launch of {shown}, with {ranks} here"
 

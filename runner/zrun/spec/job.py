@@ -252,6 +252,8 @@ class Torchrun(_Data, frozen=True):
     """The variables that do not get torchrun's default, because the launcher that was taken over has none."""
     is_stage: bool = False
     """What was taken over is no launcher, but a Python program that the command runs."""
+    is_task: bool = False
+    """Without zrun, srun would have started the script itself."""
 
 
 class JobSpec(_Data, frozen=True):
@@ -319,7 +321,16 @@ class JobSpec(_Data, frozen=True):
     @property
     def may_launch(self) -> bool:
         """Whether the job's size leaves the number of ranks to a launcher that `run` reaches."""
-        return self.once_per_node or self.nproc_per_node in (1, "auto")
+        return self.once_per_node or (self.nproc_per_node in (1, "auto") and not self.joins_tasks)
+
+    @property
+    def is_task(self) -> bool:
+        return self.torchrun is not None and self.torchrun.is_task
+
+    @property
+    def joins_tasks(self) -> bool:
+        """Whether each node is one task of an srun step, with one rank that gets none of torchrun's variables."""
+        return self.is_task and not self.once_per_node
 
     @property
     def is_typed_command(self) -> bool:
@@ -366,6 +377,8 @@ def spec_to_dict(spec: JobSpec) -> dict[str, Any]:
         del built["active_python"]  # older releases refuse a field that they do not know
     if spec.restart.outage_wait_s == OUTAGE_WAIT_S:
         del built["restart"]["outage_wait_s"]
+    if spec.torchrun is not None and not spec.is_task:
+        del built["torchrun"]["is_task"]
     if spec.slurm.time_s is None:
         del built["slurm"]["time_s"]
     if not spec.slurm.options:

@@ -117,7 +117,10 @@ def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
     record.ask = StopProposal(StopKind.END, record.next_sequence(), 0)
     state.out.append(WriteControlBlocks(record.ask, rest, ending.why))
     saves = all(Flag.STOPS_AT_STEP in worker.flags or worker.stopped_at is not None for worker in living)
-    state.out.append(SignalRanks([worker.rank for worker in living], "TERM" if saves else ending.signal, ending.why))
+    name = "TERM" if saves else ending.signal
+    if name not in ("TERM", "INT") and all(Flag.WARNED in worker.flags for worker in living):
+        name = "CONT"  # their handler must not run twice. This has no effect, but that their exit is no failure.
+    state.out.append(SignalRanks([worker.rank for worker in living], name, ending.why))
 
 
 def drive_stop(state: NodeState, kind: StopKind, within_s: float, why: str) -> None:

@@ -87,10 +87,10 @@ class LaunchConfig:
         """Whether all nodes start from standbys. After an OOM none does, so the job runs as it would under torchrun.
 
         torchrun takes seconds to start. A command that runs once per node needs nothing of it, and a launch on one node
-        makes up for the time of its take-over by doing without it.
+        makes up for the time of its take-over by doing without it. The tasks of srun must not get its variables.
         """
         spec = self.spec
-        if spec.once_per_node:
+        if spec.once_per_node or spec.joins_tasks:
             return True
         if self.plan.after_oom:
             return False
@@ -358,7 +358,7 @@ class RankLauncher:
     # --- what a rank is given
 
     def rank_environment(self, launch: LaunchConfig, rank: int) -> dict[str, str]:
-        """Return the environment that torchrun would give this rank."""
+        """Return the environment that torchrun would give this rank, or that srun has given its task."""
         plan = launch.plan
         world = str(plan.world_size(len(launch.ranks)))
         variables = _local_environment(launch, rank) | {
@@ -378,13 +378,15 @@ class RankLauncher:
             "TORCHELASTIC_ERROR_FILE": str(_error_file(launch, rank)),
             "TORCHELASTIC_SIGNALS_TO_HANDLE": "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
         }
+        if launch.spec.joins_tasks:
+            return launch.environment | {env.PLACE: json.dumps({name: variables[name] for name in env.TORCHRUN})}
         return {name: value for name, value in (variables | _late_variables(launch)).items() if value is not None}
 
 
 def _rank_arguments(launch: LaunchConfig, rank: int) -> list[str]:
     """Return the rank's arguments, with `${local_rank}` replaced as torchrun would."""
     arguments = launch.spec.worker_arguments
-    if launch.spec.once_per_node:
+    if launch.spec.once_per_node or launch.spec.joins_tasks:
         return arguments
     return [Template(word).safe_substitute(local_rank=rank - min(launch.ranks)) for word in arguments]
 

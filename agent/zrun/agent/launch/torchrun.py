@@ -185,7 +185,7 @@ def store_port(spec: JobSpec, warn: Callable[[str], None]) -> int:
     Raises LaunchError if the job needs a port that is taken.
     """
     form = spec.torchrun
-    if form is None or not form.port:
+    if form is None or not form.port or spec.joins_tasks:  # the first task hosts its own store on that port
         return free_port()
     if is_free(form.port):
         return form.port
@@ -290,6 +290,8 @@ def environment(
         variables[env.NODE_RANKS] = f"{here.start}:{here.stop}"
     if spec.logs.line_buffered:
         variables |= line_buffering_env(variables)
+    if spec.is_task:
+        variables[env.TASK] = "1"
     if spec.may_launch:
         variables[env.COMMAND] = describe_command(spec, plan, paths.folder, paths.job, {**given, **spec.env})
     return variables, sorted({*dropped, *refused})
@@ -309,6 +311,8 @@ def _inherit(spec: JobSpec, plan: LaunchPlan, job: str, given: Mapping[str, str]
     if spec.torchrun is None:
         variables, dropped = env.without_launchers(given)
         return ({} if spec.observe else NCCL_DEFAULTS) | variables, dropped
+    if spec.joins_tasks:
+        return env.without_own(given), []
     variables = {name: value for name, value in env.without_own(given).items() if name not in env.TORCHRUN}
     late: dict[str, str | None] = {name: variables.pop(name) for name in list(variables) if name.startswith("PET_")}
     late |= _torchrun_variables(spec.torchrun, plan, job)

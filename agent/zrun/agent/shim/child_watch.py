@@ -12,8 +12,10 @@ from dataclasses import dataclass, field
 
 from zrun.agent.host import kernel_tables
 from zrun.agent.shim.messages import MEMBER, ExitStatus, ShimMessage
+from zrun.core import env
 from zrun.core.host import procfs, syscalls
 from zrun.core.host.procfs import Proc
+from zrun.core.host.warning_signals import WARNINGS
 
 
 @dataclass(slots=True)
@@ -109,11 +111,14 @@ class ChildWatch:
         """Signal each rank's process group, as torchrun does, so that a program behind a shell script gets it too.
 
         SIGTERM spares the children of a Python rank: its loader's workers would die while its handler saves.
+        So does Slurm's warning to a task.
         """
         for watched in self._watched.values():
             if watched.name != MEMBER and watched.rank in ranks:
                 pid = watched.proc.pid
-                children = [] if number == signal.SIGTERM and _runs_worker(pid) else procfs.descendants(pid)
+                is_warning = number in WARNINGS and env.TASK.encode() in procfs.environ(pid)
+                spares_children = (number == signal.SIGTERM or is_warning) and _runs_worker(pid)
+                children = [] if spares_children else procfs.descendants(pid)
                 group = [stat.proc for stat in map(procfs.read_stat, children) if stat and _group_of(stat.pid) == pid]
                 for proc in (watched.proc, *group):
                     syscalls.send(proc.pid, number, proc.started)

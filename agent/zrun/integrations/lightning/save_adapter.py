@@ -6,6 +6,8 @@ from typing import Any
 from zrun.integrations.lightning import checkpoints
 from zrun.restart.saves.save_adapter import StagedSaves
 from zrun.restart.script_saves.extra_saves import is_remote
+from zrun.watch.rank import sigterm
+from zrun.watch.rank.context import current_rank
 
 
 class LightningSaves(StagedSaves):
@@ -19,7 +21,7 @@ class LightningSaves(StagedSaves):
         self._trainer = trainer
         self._callback: Any = next((one for one in saving if one.save_top_k or one.save_last), None)
         self._weights_only = self._callback is not None and self._callback.save_weights_only
-        self.enabled = self._callback is not None and not trainer.fast_dev_run
+        self.enabled = self._callback is not None and not trainer.fast_dev_run and not _is_about_to_requeue(trainer)
 
     def place(self, step: int) -> Path | None:
         callback = self._callback
@@ -55,6 +57,14 @@ class SealedSaves(LightningSaves):
 
     def place(self, step: int) -> Path:
         return checkpoints.search_dirs(self._trainer)[0] / f"zrun-step={step}.ckpt"
+
+
+def _is_about_to_requeue(trainer: Any) -> bool:
+    """Lightning's handler then writes a checkpoint itself, and Slurm's warning may leave no time for a further one."""
+    cluster: Any = getattr(trainer.strategy, "cluster_environment", None)
+    if not getattr(cluster, "auto_requeue", False):
+        return False
+    return bool(sigterm.awaited_signal(current_rank()) == cluster.requeue_signal)
 
 
 def _wait_for(plugin: Any) -> None:

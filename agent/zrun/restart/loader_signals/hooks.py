@@ -13,7 +13,9 @@ from dataclasses import dataclass
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from zrun.core import env
 from zrun.core.hooks.patches import Patches
+from zrun.core.host.warning_signals import WARNINGS
 from zrun.restart.loader_signals import shield
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
@@ -82,6 +84,10 @@ def _after_fork() -> None:
     _starting.set_up = None  # the process never returns from `start`, and may fork again
     try:
         set_up()
+        if env.get(env.TASK):
+            for number in WARNINGS:
+                if callable(signal.getsignal(number)):  # the rank's handler would save and requeue from here too
+                    signal.signal(number, lambda *_: None)
     except Exception:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
 

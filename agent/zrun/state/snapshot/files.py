@@ -31,7 +31,8 @@ class Node:
 
 def this_node(world_size: int) -> Node:
     """Read this rank's node from the launcher's variables. Without them, assume a single node."""
-    number, nodes = int(env.get("GROUP_RANK") or 0), int(env.get("GROUP_WORLD_SIZE") or 1)
+    number = int(env.of_rank("GROUP_RANK") or 0)
+    nodes = int(env.of_rank("GROUP_WORLD_SIZE") or 1)
     peers = Peers.from_json(env.get(env.PEERS))
     if uneven := env.get(env.NODE_RANKS):
         return Node(number, nodes, range(*map(int, uneven.split(":"))), peers.sibling_ranks)

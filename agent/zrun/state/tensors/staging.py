@@ -33,7 +33,7 @@ Spread = Callable[[Callable[[Any], Any], Iterable[Any]], Iterable[Any]]
 
 def cores_per_rank(world_size: int) -> int:
     """Return the number of usable cores per rank on this node, rounded down, possibly to 0."""
-    here = int(env.get("LOCAL_WORLD_SIZE") or world_size)
+    here = int(env.of_rank("LOCAL_WORLD_SIZE") or world_size)
     cores = len(os.sched_getaffinity(0))
     if (nodes := allowance.nodes_on_host()) > 1:  # Slurm may not have bound each task to its own CPUs
         cores = min(cores, int(env.get("SLURM_CPUS_ON_NODE") or cores) // nodes)

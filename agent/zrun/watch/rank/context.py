@@ -347,8 +347,8 @@ meetings.observers.append(_in_meeting)
 
 def _from_environment() -> RankContext:
     return RankContext(
-        rank=int(env.get(env.ADDED_RANK) or env.get("RANK") or 0),
-        world_size=int(env.get("WORLD_SIZE") or 1),
+        rank=int(env.get(env.ADDED_RANK) or env.of_rank("RANK") or 0),
+        world_size=int(env.of_rank("WORLD_SIZE") or 1),
         attempt=int(env.get(env.ATTEMPT) or 0),
         settings=RankSettings.from_json(env.get(env.SETTINGS)),
     )

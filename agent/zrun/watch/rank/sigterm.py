@@ -15,6 +15,8 @@ While zrun saves for the script, a handler comes second. `hold_handler` keeps a 
 the stop step is saved, every rank calls `hand_over` with the signal that caused the stop. The loop then goes on, since
 most handlers only set a flag for it. zrun saves nothing more, so the job resumes from the stop step whatever the script
 does with the rest of its grace period.
+
+The handlers that an srun task has for Slurm's warning signals come second in the same way.
 """
 
 import _signal  # type: ignore[import-not-found]  # CPython's own
@@ -28,12 +30,16 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Final, Protocol
 
+from zrun.core import env
+from zrun.core.host.warning_signals import WARNINGS
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.watch.rank.context import RankContext
 
 _UNWIND_S: Final = 1.0
 """How long the main thread gets to run its handler before the default action ends the process."""
 _POLL_S: Final = 0.02
+_STOP_FOLLOWS_S: Final = 10.0
+"""A warning that no stop follows within this time was sent to the rank alone."""
 
 
 class EndedByAgent(SystemExit):
@@ -141,6 +147,7 @@ class SigtermHandler(SignalPipe):
     def look(self) -> bytes:
         """Handle SIGTERM on the watcher thread. Return the signals received since the last call, one byte each."""
         seen = super().look()
+        self._rank.part(_Warnings).look(seen)
         if signal.SIGTERM in seen and not _passed_to_launch(self._rank):
             if not _end_ordered(self._rank):
                 _ask_preemption(self._rank)
@@ -161,8 +168,51 @@ class SigtermHandler(SignalPipe):
         return seen
 
 
+class _Warnings:
+    """Has the script of an srun task handle a warning once, although both Slurm and zrun may send it.
+
+    While zrun saves for the script, Slurm's signal is held, and `hand_over` repeats it. Otherwise the handler runs at
+    once, and a flag keeps the agent from sending the signal again. If no stop follows, both are undone.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+        self.numbers = WARNINGS if env.get(env.TASK) else ()
+        self._undo_at: float | None = None
+        self._held: set[int] = set()
+        self._released: set[int] = set()
+
+    def hold(self, number: int) -> bool:
+        """Return False if the signal has been held before, and is now due."""
+        if number in self._released:
+            self._released.remove(number)
+            return False
+        self._held.add(number)
+        self._undo_at = time.monotonic() + _STOP_FOLLOWS_S
+        return True
+
+    def look(self, seen: bytes) -> None:
+        """Call on the watcher thread."""
+        if any(number in seen for number in self.numbers):
+            self._rank.raise_flag(Flag.WARNED)
+            self._undo_at = time.monotonic() + _STOP_FOLLOWS_S
+        if self._undo_at is None or time.monotonic() < self._undo_at:
+            return
+        request = self._rank.stop_request()
+        if request is not None and request.kind in (StopKind.STOP, StopKind.END):
+            return
+
+        self._undo_at = None
+        self._rank.lower_flag(Flag.WARNED)
+        while self._held:
+            number = self._held.pop()
+            if scripts_handler(number) is not None:  # Lightning removes its own at the end of a fit
+                self._released.add(number)
+                signal.pthread_kill(threading.main_thread().ident or 0, number)
+
+
 class _HeldHandler:
-    """Stands in for the script's handler of SIGTERM, and calls it unless zrun has yet to save."""
+    """Stands in for the script's handler of a signal, and calls it unless zrun has yet to save."""
 
     def __init__(self, rank: RankContext, handler: Callable[[int, FrameType | None], object]) -> None:
         self._rank = rank
@@ -170,21 +220,25 @@ class _HeldHandler:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         rank = self._rank
-        if rank.has_flag(Flag.STOPS_AT_STEP) and not (handed_over(rank) or _end_ordered(rank) or _left_the_loop(rank)):
+        if not rank.has_flag(Flag.STOPS_AT_STEP) or handed_over(rank) or _end_ordered(rank) or _left_the_loop(rank):
+            self._handler(number, frame)
+        elif number == signal.SIGTERM:
             _ask_preemption(rank)
-        else:
+        elif not rank.part(_Warnings).hold(number):
             self._handler(number, frame)
 
 
 def hold_handler(rank: RankContext) -> None:
     """Call at the start of each step that can end in a stop, since a script may install its handler at any time."""
-    # signal.getsignal takes ten times as long, because it tries to convert the handler to an enum.
-    if rank.heartbeat is None or _is_ours(_signal.getsignal(signal.SIGTERM)):
+    if rank.heartbeat is None:
         return
-    if (handler := scripts_handler(signal.SIGTERM)) is None:
-        return
-    if threading.current_thread() is threading.main_thread():
-        signal.signal(signal.SIGTERM, _HeldHandler(rank, handler))
+    for number in (signal.SIGTERM, *rank.part(_Warnings).numbers):
+        # signal.getsignal takes ten times as long, because it tries to convert the handler to an enum.
+        current = _signal.getsignal(number)
+        if not callable(current) or _is_ours(current):
+            continue
+        if (handler := scripts_handler(number)) and threading.current_thread() is threading.main_thread():
+            signal.signal(number, _HeldHandler(rank, handler))
 
 
 def _is_ours(handler: object) -> bool:

@@ -23,7 +23,8 @@ from zrun.core.host import procfs
 from zrun.core.ipc.command_folder import CommandFolder, Launch
 from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
-from zrun.worker.command import stand_in
+from zrun.watch.rank.context import armed_rank
+from zrun.worker.command import stand_in, tasks
 from zrun.worker.command.earlier_launches import may_resume_launch
 
 if TYPE_CHECKING:
@@ -50,6 +51,7 @@ own_ranks: Final[list["OwnRanks"]] = []
 _start: list[tuple[list[str], str, dict[str, str]]] = []
 """The interpreter's arguments, the directory and the environment with which the script began."""
 _declined: list[Launch] = []
+_watching_pid: Final = os.getpid()
 
 
 def watch(workdir: str, arguments: list[str] | None = None) -> None:
@@ -65,6 +67,8 @@ def watch(workdir: str, arguments: list[str] | None = None) -> None:
         "single-launcher": _hook_accelerate,
         "lightning-launcher": _hook_lightning,
     }
+    if _is_one_of_tasks():
+        installers["srun-tasks"] = _hook_tasks
     for name, install in () if is_watching else installers.items():
         for module in FEATURES[name].modules:
             when_imported(module, Guard(name, _warn).wrap(partial(_install, name, install)))
@@ -345,22 +349,33 @@ def _program(arguments: list[str]) -> list[str]:
 
 
 def _start_again(launcher: Any, why: str) -> None:
-    """Replace this process by a stand-in, which also frees its memory, and run all ranks from the first line.
+    """Run all ranks from the first line.
 
     They get the variables that the script has set, as Lightning's would. Those do not identify the launch, because
     they may be new each time.
     """
-    arguments, workdir, variables = _start[0]
+    _, _, variables = _start[0]
     inherited = {
         name: value
         for name, value in env.snapshot().items()
         if value != variables.get(name) and not env.is_reserved(name) and name not in ("PYTHONPATH", "LD_PRELOAD")
     }
-    command = [sys.executable, *arguments]
-    options = [*_lightning_options(launcher), "--no-python"]
-    request = Launch([*options, *command], sys.executable, no_defaults=[*_TORCHRUNS_DEFAULTS], handles_signals=False)
-    words = stand_in.command_for(request, command)
     print(f"zrun: the script runs again from its first line, because {why}", file=sys.stderr)
+    _become_stand_in(_lightning_options(launcher), inherited, is_task=False)
+
+
+def _become_stand_in(options: list[str], inherited: dict[str, str], *, is_task: bool) -> None:
+    """Replace this process, which also frees its memory, by a launch of its script with these options of torchrun."""
+    arguments, workdir, variables = _start[0]
+    command = [sys.executable, *arguments]
+    request = Launch(
+        [*options, "--no-python", *command],
+        sys.executable,
+        no_defaults=[*_TORCHRUNS_DEFAULTS],
+        handles_signals=False,
+        is_task=is_task,
+    )
+    words = stand_in.command_for(request, command)
     stand_in.flush_streams()
     os.chdir(workdir)
     os.execve(words[0], words, variables | {env.INHERITED: json.dumps(inherited)})  # noqa: S606 - zrun's own script
@@ -374,7 +389,7 @@ def _needs_ranks(launcher: Any) -> bool:
         return False
     if not cluster.creates_processes_externally:
         return True
-    is_rank_already = launcher.num_processes == 1 and bool(env.get("TORCHELASTIC_RUN_ID"))
+    is_rank_already = launcher.num_processes == 1 and (bool(env.get("TORCHELASTIC_RUN_ID")) or _is_one_of_tasks())
     return cluster.world_size() == launcher.num_nodes and not is_rank_already
 
 
@@ -385,3 +400,87 @@ def _lightning_options(launcher: Any) -> list[str]:
         options += [f"--nnodes={launcher.num_nodes}", f"--node-rank={cluster.node_rank()}"]
         options += [f"--master-addr={cluster.main_address}", f"--master-port={cluster.main_port}"]
     return options
+
+
+# srun, which has started its ranks already
+
+
+def _is_one_of_tasks() -> bool:
+    """Whether srun has started the command above this process several times, with no other launcher in between."""
+    _, _, variables = _start[0]
+    if variables.get("SLURM_STEP_NUM_TASKS", "1") == "1" or "TORCHELASTIC_RUN_ID" in variables:
+        return False
+    folder = CommandFolder.from_env()
+    return folder is not None and folder.context().slurm_step == variables.get("SLURM_STEP_ID")
+
+
+def _hook_tasks(hooks: Patches) -> None:
+    is_first_group = True
+
+    def new_group(group_size: int, group_rank: int, _ranks: Any, _backend: Any, store: Any, *_: Any, **__: Any) -> None:
+        nonlocal is_first_group
+        if is_first_group and (folder := CommandFolder.from_env()):
+            is_first_group = False
+            _join_tasks(folder, store, group_rank, group_size)
+
+    hooks.observe("_new_process_group_helper", new_group, Guard("the joining of srun's tasks", _warn))
+
+
+def _join_tasks(folder: CommandFolder, store: Any, rank: int, size: int) -> None:
+    """Does not return if the group's members become one job."""
+    _, _, variables = _start[0]
+    if not 1 < size <= int(variables["SLURM_STEP_NUM_TASKS"]):
+        return
+
+    while hasattr(store, "underlying_store"):
+        store = store.underlying_store
+    task = _describe_task(folder)
+    if hasattr(store, "port"):
+        decision = tasks.Vote(store, rank, size).take_part(task)
+    else:
+        decision = task.objection or "their group does not meet at a TCP port"
+
+    if decision == tasks.JOIN:
+        if rank == 0:
+            why = f"{size} tasks of srun have joined one process group"
+            print(f"zrun: the script runs again from its first line, because {why}", file=sys.stderr)
+        options = ["--nproc-per-node=1", f"--nnodes={size}", f"--node-rank={rank}"]
+        _become_stand_in([*options, f"--master-addr={store.host}", f"--master-port={store.port}"], {}, is_task=True)
+    elif decision != tasks.NOT_TASKS and rank == 0:
+        _warn(f"srun's tasks stay separate jobs, without snapshots or a common restart, because {decision}")
+
+
+def _describe_task(folder: CommandFolder) -> tasks.Task:
+    arguments, _, variables = _start[0]
+    context = folder.context()
+    program = _program(arguments)
+    return tasks.Task(
+        step=f"{variables.get('SLURM_JOB_ID')}.{context.slurm_step}",
+        number=variables.get("SLURM_PROCID", ""),
+        names=[context.name, *program[: 2 if program[:1] == ["-m"] else 1]],
+        runs=context.runs,
+        own_folder=str(Path(context.runs, context.job)) if context.job else context.workdir,
+        has_token=any(context.own_variables.get(name) for name in (env.TOKEN, env.TOKEN_FILE)),
+        objection=_find_objection(),
+    )
+
+
+def _find_objection() -> str:
+    """Return why this process cannot run its script again as a task's rank, or ""."""
+    arguments, workdir, _ = _start[0]
+    is_worker = os.getpid() != _watching_pid or sys.modules["multiprocessing"].parent_process() is not None
+    if is_worker or any(ranks.were_added for ranks in own_ranks):
+        return tasks.NOT_TASKS
+
+    script = next(iter(_program(arguments)), "")
+    if script != "-m" and not os.path.isfile(Path(workdir, script)):  # noqa: PTH113 - code may be too long for a name
+        return "their script is no file"
+    if any("/dev/fd/" in word for word in arguments):
+        return "their script reads an inherited descriptor"
+    if "mpi4py.MPI" in sys.modules:
+        return "MPI cannot start twice in one task"
+
+    rank = armed_rank()
+    if rank is not None and rank.heartbeat is not None and rank.heartbeat.completed():
+        return "a task has already trained alone"
+    return ""

@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from typing import Final, NoReturn
@@ -21,6 +21,7 @@ from typing import Final, NoReturn
 from zrun.core import env
 from zrun.core.command import injection, processes
 from zrun.core.host.procfs import ancestors
+from zrun.core.host.warning_signals import WARNINGS
 from zrun.core.interpreters import RANK_PATH, own_command
 from zrun.core.ipc.command_folder import CommandFolder, Launch
 from zrun.core.strings.redact import Redactor
@@ -64,7 +65,8 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
         _decline(launch, f"{context.python} cannot be started: {error.strerror}")
         return None
     folder.register(process.pid)
-    with handling_signals(lambda number: folder.relay(number, process.pid)):
+    relayed = {*_RELAYED, *WARNINGS} if launch.is_task else _RELAYED
+    with handling_signals(lambda number: folder.relay(number, process.pid), relayed):
         status = process.wait()
         if status < 0:
             folder.end(processes.status_after(-status))
@@ -120,10 +122,10 @@ def flush_streams() -> None:
 
 
 @contextmanager
-def handling_signals(handle: Callable[[int], object]) -> Iterator[None]:
+def handling_signals(handle: Callable[[int], object], wanted: Iterable[int] = _RELAYED) -> Iterator[None]:
     """Call `handle` for the signals that end a job, unless they are ignored. Only the main thread can do that."""
     is_main = threading.current_thread() is threading.main_thread()
-    numbers = [number for number in _RELAYED if is_main and signal.getsignal(number) not in (signal.SIG_IGN, None)]
+    numbers = [number for number in wanted if is_main and signal.getsignal(number) not in (signal.SIG_IGN, None)]
     before = {number: signal.signal(number, lambda received, _: handle(received)) for number in numbers}
     try:
         yield

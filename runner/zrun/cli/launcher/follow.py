@@ -31,6 +31,7 @@ from zrun.client.stored import read_launches, read_spec, read_supervisor
 from zrun.core.errors import Exit, NotAllowedError, NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.host.deleted_files import is_missing
 from zrun.core.host.syscalls import send
+from zrun.core.host.warning_signals import WARNINGS
 from zrun.core.resume_advice import TYPED, repeat_command
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, FaultClass, JobState
@@ -45,6 +46,7 @@ from zrun.launch.supervisor import backend, pid1, slurm_job
 from zrun.launch.supervisor.guest import GuestSupervisor
 from zrun.launch.supervisor.start import StartedSupervisor, explain_failure, wait_for_coordinator, wait_for_end
 from zrun.launch.supervisor.supervision import living_children
+from zrun.launch.task_signals import TaskSignals
 
 if TYPE_CHECKING:  # imported later, while the coordinator starts
     from zrun.client.http import Client
@@ -76,6 +78,8 @@ class Viewer:
     preempt_signals: frozenset[int] = frozenset({signal.SIGTERM})
     passed_signals: frozenset[int] = frozenset()
     """These also end the job, and a script that zrun does not save for gets them in place of SIGTERM."""
+    task: TaskSignals | None = None
+    """Set if the script is a task of srun."""
     term_stops: bool = False
     """On SIGTERM, ask Slurm whether the job was cancelled or preempted."""
     outside_allocation: bool = False
@@ -136,6 +140,8 @@ class Viewer:
         if self.continued:
             self._skip_past(self.target.read_verdict())
         handled = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *self.preempt_signals, *self.passed_signals}
+        if self.task is not None:
+            handled.update(WARNINGS)
         with SignalQueue(handled) as signals:
             try:
                 if self.start is not None:
@@ -218,6 +224,8 @@ class Viewer:
                 continue
             status = decode_status(answer)
             self._save_times = stop_requests.read_save_times(status)
+            if self.task is not None:
+                self.task.update(status)
             self._has_script_saved = status["script_checkpoint"] is not None
             self._show(status, now)
             self._look_for_stop(status, now)
@@ -244,6 +252,13 @@ class Viewer:
 
     def _on_signal(self, number: int) -> int | None:
         """Handle a signal. Return an exit code if the viewer should exit."""
+        if self.task is not None and number == signal.SIGTERM:
+            self.task.pass_on_term()
+        if self.task is not None and number in WARNINGS and (warning := self.task.request_for(number)):
+            self._requested_by = signal.Signals(number).name
+            self._request(warning, f"{self._requested_by}: {{}}")
+            return None
+
         hung_up = number == signal.SIGHUP and number not in self.passed_signals
         if hung_up and not self._may_detach():
             return None

@@ -31,9 +31,11 @@ from zrun.client.stored import read_state
 from zrun.core import env
 from zrun.core.errors import Exit, NotAllowedError, UnreachableError, UsageError, ZrunError
 from zrun.core.host import atomic_files, private_files
+from zrun.core.host.warning_signals import WARNINGS
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState, exit_code_of
 from zrun.decisions.job.membership.placement import NPROC
+from zrun.decisions.views.decoding import decode_status
 from zrun.formats.logs.process_log import format_for_display
 from zrun.launch import node_access, runs, stop_requests
 from zrun.launch.observer import RunObserver
@@ -44,6 +46,7 @@ from zrun.launch.supervisor import backend, slurm_job
 from zrun.launch.supervisor.main import zrun
 from zrun.launch.supervisor.process import open_log, terminate_with_parent
 from zrun.launch.supervisor.start import last_lines
+from zrun.launch.task_signals import TaskSignals
 from zrun.spec.field_types import units
 from zrun.spec.job import JobSpec
 
@@ -97,7 +100,8 @@ def join(
 
     Raises ZrunError if this node cannot join or loses the first node.
     """
-    console.say(f"zrun: waiting for the first node at {rendezvous.host}:{rendezvous.port}")
+    if not spec.joins_tasks:  # all tasks print to one log, in which the first speaks for them
+        console.say(f"zrun: waiting for the first node at {rendezvous.host}:{rendezvous.port}")
     job = _wait_for_job(spec, rendezvous, runs_dir, ranks.node, observer)
     if job is None:
         return Exit.DONE
@@ -135,7 +139,8 @@ def _serve(
     private_files.make_folder(node_dir := folder.node(ranks.node))
     lines = RankLines(folder, ranks=ranks)
     lines.seek_to_end()
-    console.say(f"zrun: {job.id}: joining as node {ranks.node}")
+    if not spec.joins_tasks:
+        console.say(f"zrun: {job.id}: joining as node {ranks.node}")
     passed = stop_requests.to_numbers(["INT", *(spec.torchrun.signals if spec.torchrun else ())])
     with (
         tempfile.TemporaryDirectory(prefix="command-", dir=node_dir, ignore_cleanup_errors=True) as private,
@@ -168,7 +173,8 @@ def _serve(
         )
         if display.streams is not None:
             display.streams.outlive_until(agent.pid)
-        received = _follow(agent, command, job, folders, display, signals, passed, find_live_job)
+        task = TaskSignals(ranks.node) if spec.is_task else None
+        received = _follow(agent, command, job, folders, display, signals, passed, find_live_job, task)
         code = command.read_exit_code()
         lost_output = display.streams is not None and display.streams.finish(Exit.DONE, signals) != Exit.DONE
     if (left := Exit.PREEMPTED if code is None and signal.SIGTERM in received else code) is not None:
@@ -177,7 +183,8 @@ def _serve(
     if signal.SIGINT in received and code != Exit.DONE:
         return Exit.INTERRUPTED
     if code is not None:
-        console.say(f"zrun: {job.id} ended with exit code {code}; the first node has the details")
+        if not spec.joins_tasks:
+            console.say(f"zrun: {job.id} ended with exit code {code}; the first node has the details")
         return code or (Exit.OWN_FAILURE if lost_output else Exit.DONE)
     if signal.SIGTERM in received:
         console.say(f"zrun: SIGTERM: this node has left {job.id}; run the command again to rejoin")
@@ -205,6 +212,7 @@ def _follow(
     signals: SignalQueue,
     passed: frozenset[int],
     find_live_job: Callable[[], _Job | None],
+    task: TaskSignals | None = None,
 ) -> set[int]:
     """Show the ranks' output until the agent exits. Return the signals that arrived.
 
@@ -215,7 +223,11 @@ def _follow(
     checked_at, missed = time.monotonic(), 0
     while agent.poll() is None:
         for number in signals.wait(0.1):
-            if number not in passed:
+            if task is not None and number == signal.SIGTERM:
+                task.pass_on_term()
+            if task is not None and number in WARNINGS:
+                _pass_on_warning(job, task, number)
+            elif number not in passed:
                 agent.send_signal(number)
             elif not _request_stop(job, number, again=number in received):
                 agent.send_signal(signal.SIGINT)
@@ -237,6 +249,13 @@ def _follow(
     while display.show_new_lines():
         pass
     return received
+
+
+def _pass_on_warning(job: _Job, task: TaskSignals, number: int) -> None:
+    with suppress(ZrunError), Client(job.address, job.token) as client:  # Slurm warns the first task too
+        task.update(decode_status(client.status(job.id)))
+        request = task.request_for(number) or ("preempt", {})
+        client.send_command(job.id, *request, by=signal.Signals(number).name)
 
 
 def _request_stop(job: _Job, number: int, *, again: bool) -> bool:

@@ -1079,6 +1079,13 @@ _LAUNCHERS: Final = (
         (Hook("_terminate_process_tree", "Waits for the job to stop", required=False, versions=">=1.16"),),
     ),
     Feature(
+        "srun-tasks",
+        ("torch.distributed.distributed_c10d",),
+        None,
+        "each task of `srun` stays a job of its own, even if the tasks join one process group",
+        (Hook("_new_process_group_helper", "Starts the tasks of a script's first group again, as one job"),),
+    ),
+    Feature(
         "lightning-launcher",
         _LIGHTNING_LAUNCHERS,
         None,

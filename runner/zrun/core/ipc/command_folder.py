@@ -118,6 +118,7 @@ class Launch:
         no_defaults: The variables for which torchrun has a default, and this launcher has none.
         is_stage: With `is_single`: no launcher is involved. The command runs this program, and gets its exit status.
         handles_signals: The launcher has signal handlers, as torch's has. So its ranks inherit no signal as ignored.
+        is_task: The launcher is srun, and this node is one of its tasks.
 
     """
 
@@ -129,6 +130,7 @@ class Launch:
     no_defaults: list[str] = field(default_factory=list)
     is_stage: bool = False
     handles_signals: bool = True
+    is_task: bool = False
 
     @property
     def is_offered_again(self) -> bool:

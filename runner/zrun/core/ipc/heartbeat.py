@@ -207,6 +207,8 @@ class Flag(IntFlag):
     """The rank has left its work to child processes or to another program. Unlike REPLACED, it stays raised."""
     AWAITS_CHILDREN = 1 << 20
     """The script is blocked until one of its own ranks ends, or a process that has started one."""
+    WARNED = 1 << 24
+    """The script of an srun task has just got a warning signal that zrun has not sent."""
 
 
 OPS: Final = (

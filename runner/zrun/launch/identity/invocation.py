@@ -96,4 +96,5 @@ def settings_of(spec: JobSpec, variables: Mapping[str, str]) -> list[object]:
 def which_copy(spec: JobSpec, variables: Mapping[str, str]) -> list[list[str | None]]:
     """Return what tells apart the copies of a command that a scheduler starts: the array task, and the task."""
     task = [variables.get(name) for name in _ARRAY_TASK]
-    return [task, [variables.get(name, "0") for name in _COPY if spec.nodes_max == 1]]
+    is_part_of_step = spec.joins_tasks and str(spec.nodes_max) != variables.get("SLURM_STEP_NUM_TASKS")
+    return [task, [variables.get(name, "0") for name in _COPY if spec.nodes_max == 1 or is_part_of_step]]

@@ -50,6 +50,7 @@ from zrun.launch.stop_requests import to_numbers
 from zrun.launch.streams.layout import Layout
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import Backend
+from zrun.launch.task_signals import TaskSignals
 from zrun.spec.host_check import with_active_python
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.spec.load import read_source
@@ -374,6 +375,7 @@ def _follow(
         gives_way=partial(_gives_way, origin, run),
         preempt_signals=resolve_signals(preempt_signals),
         passed_signals=to_numbers(spec.torchrun.signals if spec.torchrun else ()),
+        task=TaskSignals(backend.node) if spec.is_task else None,
         term_stops=backend.term_stops,
         as_json=options.as_json,
         detach=options.detach,

@@ -116,6 +116,8 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
     spec = msgspec.structs.replace(request.spec, allow_changed=allowed)
     if form is Form.LAUNCHER:
         return in_front.run_launcher(spec, runs_dir)
+    if form is Form.COMMAND and spec.torchrun is not None and slurm_job.step():
+        spec = msgspec.structs.replace(spec, torchrun=msgspec.structs.replace(spec.torchrun, is_task=True))
     same = Command(
         runs_dir,
         spec,

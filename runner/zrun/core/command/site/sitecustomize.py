@@ -75,7 +75,8 @@ class _Finder:
         self._noticed = False
 
     def find_spec(self, name, _path=None, _target=None):
-        if name in _PACKAGES and not self._noticed:
+        may_join_tasks = name == "torch.distributed" and os.environ.get("SLURM_STEP_NUM_TASKS", "1") != "1"
+        if (name in _PACKAGES or may_join_tasks) and not self._noticed:
             self._noticed = True
             _call("watch", self._workdir)
         if name == "torch.distributed" and os.path.exists(os.environ.get("ZRUN_INVITATION", "")):

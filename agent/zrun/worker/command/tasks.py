@@ -1,0 +1,115 @@
+"""Has the members of a script's first process group agree on whether they are tasks of one srun step, and so one job.
+
+Each task begins as a job of its own, because nobody can tell whether it will join the others. To become one job, they
+all run their script again (launchers.py). A member that did so alone would leave the others waiting forever. So they
+vote in the group's store, before they connect to each other. The first decision that is stored there holds for all.
+"""
+
+import json
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Final
+
+JOIN: Final = "join"
+NOT_TASKS: Final = "not tasks"
+"""The group has processes that a task has started. Any decision but these two is a reason to show to the user."""
+
+_PREFIX: Final = "zrun/tasks/"
+_POLL_S: Final = 0.05
+_FIRST_WAITS_S: Final = 30.0
+"""Rank 0 gets here only once all members have connected to its store."""
+_OTHERS_WAIT_S: Final = 300.0
+
+
+@dataclass(frozen=True, slots=True)
+class Task:
+    """What one member knows of itself.
+
+    Attributes:
+        step: Slurm's JOB.STEP.
+        number: Its SLURM_PROCID.
+        names: What its job would be named after.
+        runs: The parent of its run directories.
+        own_folder: A folder that the others see too, if they share its file system.
+        has_token: The user has set a token, so the nodes need no shared folder.
+        objection: The decision that it demands, or "" if it can run its script again.
+
+    """
+
+    step: str
+    number: str
+    names: list[str]
+    runs: str
+    own_folder: str
+    has_token: bool
+    objection: str
+
+
+class Vote:
+    """One member's part. Rank 0 describes itself, and each member then objects or counts itself as ready.
+
+    The last one to be ready decides for JOIN. A member that has waited too long decides against it.
+    """
+
+    def __init__(self, store: Any, rank: int, size: int) -> None:
+        self._store = store
+        self._rank = rank
+        self._size = size
+        self._deadline = time.monotonic() + (_OTHERS_WAIT_S if rank else _FIRST_WAITS_S)
+
+    def take_part(self, task: Task) -> str:
+        """Return the decision. After JOIN, no member needs the store any more."""
+        if task.objection:
+            return self._decide(task.objection)
+
+        if self._rank == 0:
+            self._store.set(f"{_PREFIX}first", json.dumps(asdict(task)))
+        self._wait_until(lambda: self._has("first") or self._has("decision"))
+        if self._has("first"):
+            self._cast(task, Task(**json.loads(self._store.get(f"{_PREFIX}first"))))
+
+        self._wait_until(lambda: self._has("decision"))
+        decision = self._decide("some members of their group are late, or have no zrun in front of them")
+        if decision == JOIN:
+            self._leave()
+        return decision
+
+    def _cast(self, task: Task, first: Task) -> None:
+        shares_runs = task.runs == first.runs and Path(first.own_folder).exists()
+        if task.step != first.step:
+            self._decide("they belong to several steps")
+        elif self._add(f"task-{task.number}", 1) > 1:
+            self._decide(NOT_TASKS)
+        elif task.names != first.names:
+            self._decide("their scripts or their names differ")
+        elif not (shares_runs or task.has_token):
+            self._decide(f"they share neither {first.runs} nor a ZRUN_TOKEN")
+        elif self._add("ready", 1) == self._size:
+            self._decide(JOIN)
+
+    def _leave(self) -> None:
+        """The store ends with rank 0's process, so that one goes last."""
+        with suppress(RuntimeError):  # rank 0 may be gone before its store has answered
+            self._add("left", 1)
+        if self._rank == 0:
+            self._deadline = time.monotonic() + _OTHERS_WAIT_S
+            self._wait_until(lambda: self._add("left", 0) == self._size)
+
+    def _decide(self, proposal: str) -> str:
+        """Return the decision, which is `proposal` unless there was one already."""
+        decision: bytes = self._store.compare_set(f"{_PREFIX}decision", "", proposal)
+        return decision.decode()
+
+    def _add(self, key: str, amount: int) -> int:
+        return int(self._store.add(_PREFIX + key, amount))
+
+    def _has(self, key: str) -> bool:
+        return bool(self._store.check([_PREFIX + key]))
+
+    def _wait_until(self, is_done: Callable[[], bool]) -> None:
+        """The store's own `wait` prints a native stack when its time is up."""
+        while not is_done() and time.monotonic() < self._deadline:
+            time.sleep(_POLL_S)

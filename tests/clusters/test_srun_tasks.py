@@ -1,0 +1,159 @@
+"""`srun zrun python train.py` with one task per rank, on a real Slurm, compared with the same job without zrun."""
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from tests.clusters.slurm import free_ports
+from tests.support.clusters.tasks import JobOfTasks
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
+
+WITHIN_S = 400
+BATCH_SCRIPT = """#!/bin/bash
+#SBATCH --nodes={nodes} --ntasks-per-node={tasks} --gpus-per-task=1 --output=log --open-mode=append
+export MASTER_ADDR=127.0.0.1 MASTER_PORT={port}
+srun --job-name=train bash bind.sh {command}
+"""
+BIND = 'cores=({cores}); exec taskset -c "${{cores[SLURM_LOCALID % ${{#cores[@]}}]}}" "$@"\n'
+"""Gives each task one core, as Slurm's task/affinity would."""
+
+
+class Batch:
+    """One submission of the batch script, in a folder of its own."""
+
+    def __init__(self, slurm, folder, command, nodes, tasks, *, is_slow):
+        self.slurm = slurm
+        self.folder = folder
+        folder.mkdir()
+        shutil.copy(Path(__file__).with_name("per_task.py"), folder / "train.py")
+        (folder / "bind.sh").write_text(BIND.format(cores=" ".join(map(str, os.sched_getaffinity(0)))))
+        (folder / "train.sh").write_text("python train.py loop\n")
+        (folder / "log").touch()
+        if is_slow:
+            (folder / "slow").touch()
+
+        path = f"{Path(sys.executable).parent}:{slurm.env['PATH']}"
+        self.job = JobOfTasks(folder, slurm.env | {"PATH": path, "XDG_STATE_HOME": str(folder / "state")})
+        script = BATCH_SCRIPT.format(nodes=nodes, tasks=tasks, port=free_ports(1)[0], command=command)
+        sbatch = ["sbatch", "--parsable"]
+        self.number = subprocess.check_output(sbatch, input=script, cwd=folder, env=self.job.env, text=True).strip()
+
+    @property
+    def log(self):
+        return (self.folder / "log").read_text()
+
+    def steps(self):
+        return [int(step) for step in re.findall(r"^step (\d+)$", self.log, re.MULTILINE)]
+
+    def results(self):
+        files = [*self.folder.glob("weights-*"), *self.folder.glob("task-?")]
+        return {file.name: file.read_text() for file in files}
+
+    def has_ended(self):
+        return self.slurm.state(self.number) not in {"PENDING", "RUNNING", "COMPLETING"}
+
+    def until(self, what, check):
+        self.slurm.until(what, lambda: check() or self.has_ended(), WITHIN_S)
+        assert not self.has_ended()
+
+    def kill_rank(self, rank):
+        os.kill(self.job.ranks()[rank]["pid"], signal.SIGKILL)
+
+    def warn(self, number, receivers):
+        """proctrack/linuxproc signals all processes of a step, and proctrack/cgroup only its tasks."""
+        self.until("steps", lambda: 8 in self.steps())
+        if receivers == "all":
+            self.slurm.command("scancel", f"--signal={number.name}", self.number)
+        else:
+            for file in self.folder.glob("task-pid-*"):
+                os.kill(int(file.read_text()), number)
+        self.until("the requeue", lambda: self.slurm.state(self.number) == "PENDING")
+
+    def finish(self):
+        (self.folder / "slow").unlink(missing_ok=True)
+        self.slurm.until("the end", self.has_ended, WITHIN_S)
+        assert self.slurm.state(self.number) == "COMPLETED"
+        return self
+
+
+@pytest.fixture
+def submit(slurm, tmp_path):
+    batches = []
+
+    def submit_batch(command, nodes, tasks):
+        folder = tmp_path / str(len(batches))
+        batches.append(Batch(slurm, folder, command, nodes, tasks, is_slow=command.startswith("zrun")))
+        return batches[-1]
+
+    yield submit_batch
+    for batch in batches:
+        print(batch.log)
+    slurm.command("scancel", "--user=root")
+    slurm.until("an empty queue", lambda: not slurm.command("squeue", "-h"))
+
+
+def causes(verdict):
+    return [(incident["class"], incident["rank"]) for incident in verdict["incidents"] if not incident["suspicion"]]
+
+
+def test_lightning_recovers_from_a_snapshot_on_two_nodes_of_two_tasks(submit):
+    batch = submit("zrun python train.py fit", 2, 2)
+    batch.until("a snapshot", lambda: 8 in batch.steps() and (batch.job.status().get("resume_point") or {}).get("step"))
+    listed = re.findall(r"\S+-[0-9a-f]{6}\b", batch.job.zrun("ls").stdout)
+    assert listed == [batch.job.run_dir.name]
+
+    batch.kill_rank(3)
+    verdict = batch.finish().job.verdict
+    assert causes(verdict) == [("crash", 3)]
+    assert verdict["attempts"][1]["resumed_from"]["tier"] == "memory"
+    assert verdict["resume_risks"] == []
+    assert list(batch.folder.glob("runs/*/")) == [batch.job.run_dir]
+    assert batch.results() == submit("python train.py fit", 2, 2).finish().results()
+
+
+@pytest.mark.parametrize(("nodes", "tasks", "receivers"), [(2, 1, "all"), (1, 2, "tasks"), (1, 1, "tasks")])
+def test_lightning_requeues_its_job(submit, nodes, tasks, receivers):
+    batch = submit("zrun python train.py fit", nodes, tasks)
+    batch.warn(signal.SIGUSR1, receivers)
+    batch.finish()
+
+    assert [file.name for file in batch.folder.glob("hpc_*")] == ["hpc_ckpt_1.ckpt"]
+    (verdict,) = (json.loads(file.read_text()) for file in batch.folder.glob("runs/*/verdict.json"))
+    assert (verdict["attempt"], verdict["resume_risks"]) == (2, [])
+    assert verdict["attempts"][1]["resumed_step"] >= 8
+    assert batch.results() == submit("python train.py fit", nodes, tasks).finish().results()
+
+
+@pytest.mark.parametrize("receivers", ["all", "tasks"])
+def test_a_plain_script_gets_its_warning_once(submit, receivers):
+    batch = submit("zrun python train.py loop", 1, 2)
+    batch.warn(signal.SIGUSR2, receivers)
+    batch.finish()
+
+    assert sorted(re.findall(r"task (\d) was warned", batch.log)) == ["0", "1"]
+    assert batch.steps() == list(range(1, 101))
+    assert (batch.job.verdict["attempt"], causes(batch.job.verdict)) == (2, [])
+
+
+def test_plain_scripts_below_a_shell_script_restart_together(submit):
+    batch = submit("zrun bash train.sh", 1, 2)
+    batch.until("steps", lambda: 8 in batch.steps())
+    batch.kill_rank(1)
+
+    assert causes(batch.finish().job.verdict) == [("crash", 1)]
+    assert batch.steps().count(1) == 1
+    assert batch.results() == submit("bash train.sh", 1, 2).finish().results()
+
+
+def test_tasks_that_join_no_common_group_stay_independent(submit):
+    batch = submit("zrun python train.py alone", 1, 2).finish()
+
+    assert sorted(re.findall(r"task (\d) begins", batch.log)) == ["0", "1"]
+    assert (len(list(batch.folder.glob("runs/*/"))), batch.job.joined_runs()) == (2, [])
