@@ -10,6 +10,7 @@ from tests.combinations.reference import command
 from tests.e2e.conftest import Job
 from tests.e2e.two_agents.conftest import Cluster, ClusterJob
 from tests.stories.run import BIN
+from tests.support.clusters.tasks import JobOfTasks
 from tests.support.scheduler_signals import signal_all
 from tests.support.servers import free_ports
 
@@ -19,6 +20,8 @@ PREEMPTED = 105
 def choose_start(row):
     if row.start == "slurm":
         return OnSlurm
+    if row.start == "tasks":
+        return AsTasks
     if row.start == "launcher":
         return InFrontOfLauncher
     if row.nodes > 1:
@@ -116,6 +119,57 @@ class InFrontOfLauncher(Start):
 
         self.job.env["ROW_NODE"] = str(node)
         self.job.in_background(*options, *settings, *torchrun, *command(self.row))
+
+
+class AsTasks(Start):
+    """`srun zrun python train.py` on a real Slurm, with one task per rank. If the step ends, srun is given again."""
+
+    PLACE = (
+        "RANK=$SLURM_PROCID WORLD_SIZE=$SLURM_NTASKS LOCAL_RANK=$SLURM_LOCALID LOCAL_WORLD_SIZE=$SLURM_NTASKS_PER_NODE"
+    )
+    """What a user derives from Slurm's variables for a script that reads torchrun's."""
+
+    def __init__(self, row, folder, env):
+        super().__init__(row, folder, env)
+        self.slurm = Slurm(folder.with_name("slurm"), kill_wait_s=30)
+        meeting = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_ports(1)[0])}
+        self.job = JobOfTasks(folder, env | meeting | {"SLURM_CONF": self.slurm.env["SLURM_CONF"]})
+
+    def begin(self):
+        self.slurm.start()
+        hosts = 2 if self.row.event == "node" else 1
+        self.launch(hosts, 2 // hosts)
+
+    def launch(self, nodes, ranks_per_node):
+        options = [f"--set={name}={value}" for name, value in self._settings().items()]
+        if nodes * ranks_per_node != 2:
+            options.append(f"--resume={self.job.run_dir.name}")
+
+        srun = ("srun", "--job-name=row", f"--nodes={nodes}", f"--ntasks-per-node={ranks_per_node}", "--gres=gpu:3")
+        self.job.inside = (*srun, "bash", "-c", f'{self.PLACE} exec "$@"', "task")
+        self.job.in_background(*options, BIN / "python", *command(self.row))
+        self.job.inside = ()
+
+    def terminate_all(self):
+        self.slurm.command("scancel", "--signal=TERM", self.slurm.command("squeue", "-h", "-o", "%i"))
+        self._wait_until_preempted()
+        self.launch(1, self.row.final_ranks)
+
+    def resize(self):
+        self.terminate_all()
+
+    def lose_node(self):
+        host = self.job.verdict["attempts"][0]["nodes"][1].partition("-")[2]
+        self.slurm.lose_node(host)
+        self.job.until("the incident", lambda: self.job.verdict["incidents"])
+        self.slurm.command("scontrol", "update", f"NodeName={host}", "State=DOWN", "Reason=Not responding")
+        self.job.finish()
+        self.slurm.until("an empty queue", lambda: not self.slurm.command("squeue", "-h"))
+        self.launch(2, 1)
+
+    def end(self):
+        self.slurm.stop()
+        super().end()
 
 
 class FromJobFile(Start):

@@ -13,7 +13,7 @@ FACTORS = {
     "sharding": ("ddp", "fsdp1", "fsdp2", "zero2", "zero3"),
     "weights": ("float32", "bf16", "lora"),
     "data": ("list", "workers", "stream"),
-    "start": ("file", "launcher", "slurm"),
+    "start": ("file", "launcher", "slurm", "tasks"),
     "event": ("kill", "hang", "term", "node", "resize"),
     "snapshots": ("default", "none"),
 }
@@ -26,7 +26,7 @@ IMPOSSIBLE = {
 }
 
 SEED = 1
-"""Breaks ties between rows. Every seed covers all pairs, and this one needs only 25 rows, which is the minimum."""
+"""Breaks ties between rows. Every seed covers all pairs, and this one generates only 25 rows, which is the minimum."""
 
 
 class Row(NamedTuple):
@@ -44,8 +44,8 @@ class Row(NamedTuple):
 
     @property
     def nodes(self):
-        """Every job begins with two ranks."""
-        if self.start == "slurm" or self.event == "node":
+        """Every job begins with two ranks. Each task of srun counts as a node."""
+        if self.start in ("slurm", "tasks") or self.event == "node":
             return 2
         return 1
 
@@ -77,6 +77,16 @@ class Row(NamedTuple):
         return "regular"
 
 
+TASK_ROWS = (
+    Row("lightning", "fsdp1", "float32", "workers", "tasks", "kill", "default"),
+    Row("trainer", "zero3", "bf16", "stream", "tasks", "hang", "default"),
+    Row("trainer", "zero2", "lora", "list", "tasks", "term", "none"),
+    Row("dcp", "fsdp2", "bf16", "list", "tasks", "node", "none"),
+    Row("session", "ddp", "float32", "workers", "tasks", "resize", "default"),
+)
+"""The pairs of one task per rank. They are listed, because a further value would change all generated rows."""
+
+
 def _pairs(row):
     return set(itertools.combinations(row, 2))
 
@@ -87,7 +97,7 @@ def rows(seed=SEED):
 
     Each sharding must meet each event, which takes the most rows. So a row with such a new pair always comes first.
     """
-    candidates = [Row(*values) for values in itertools.product(*FACTORS.values())]
+    candidates = [Row(*values) for values in itertools.product(*FACTORS.values()) if "tasks" not in values]
     candidates.sort(key=lambda row: hashlib.sha256(f"{seed} {row.name}".encode()).digest())
     pairs_by_row = {row: _pairs(row) for row in candidates if _pairs(row).isdisjoint(IMPOSSIBLE)}
     missing = set().union(*pairs_by_row.values())
@@ -100,7 +110,7 @@ def rows(seed=SEED):
         best_row = max(pairs_by_row, key=gain)
         table.append(best_row)
         missing -= pairs_by_row[best_row]
-    return sorted(table)
+    return sorted([*table, *TASK_ROWS])
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from tests.stories.run import read_records
 
 def parameters():
     for row in rows():
-        marks = [pytest.mark.system("root", "slurmctld")] if row.start == "slurm" else []
+        marks = [pytest.mark.system("root", "slurmctld")] if row.start in ("slurm", "tasks") else []
         yield pytest.param(row, id=row.name, marks=marks)
 
 

@@ -2,7 +2,7 @@
 
 from itertools import combinations, product
 
-from tests.combinations.table import FACTORS, IMPOSSIBLE, rows
+from tests.combinations.table import FACTORS, IMPOSSIBLE, TASK_ROWS, rows
 
 
 def test_the_only_missing_pairs_are_those_with_a_reason():
@@ -16,4 +16,5 @@ def test_the_only_missing_pairs_are_those_with_a_reason():
 def test_no_table_could_be_shorter():
     """If a new value makes this fail, look for another SEED."""
     sizes = sorted(len(values) for values in FACTORS.values())
-    assert len(rows()) == sizes[-1] * sizes[-2]
+    assert len(rows()) - len(TASK_ROWS) == sizes[-1] * sizes[-2]
+    assert len(TASK_ROWS) == sizes[-1]

@@ -177,6 +177,12 @@ TORCHRUN_VARIABLES = _row(
     "also get those of torchrun's variables that describe their place",
     rules.added(_variables("RANK", "LOCAL_WORLD_SIZE", "GROUP_*", "ROLE_*", "TORCHELASTIC_*")),
 )
+TASKS = _row(
+    Form.IN_FRONT,
+    "The tasks of srun",
+    "what the script does before `init_process_group` happens twice",
+    rules.repeated_part("stdout"),
+)
 
 # In place of torchrun
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 import pytest
+from tests.clusters.conftest import slurm  # noqa: F401 - a fixture
 from tests.support.servers import free_ports
 from tests.transparency import checks, drivers
 from tests.transparency import differences as allowed
@@ -46,6 +47,7 @@ class Case:
 
 FRAMEWORK = (pytest.mark.extended,)
 MAKE = (pytest.mark.system("make"),)
+SLURM = (pytest.mark.system("root", "slurmctld"),)
 LONE = (allowed.UNBUFFERED,)
 """A Python script that is zrun's only rank."""
 LONE_CHILD = (allowed.UNBUFFERED, allowed.SESSION)
@@ -91,6 +93,8 @@ LAUNCHERS = [
          (*LONE_CHILD, allowed.RENDEZVOUS), unordered=("stderr",), marks=FRAMEWORK),
     Case("fabric", "[zrun] python fabric_loop.py", "experiment-of-the-first/rank-0.pt experiment-of-the-first/rank-1.pt",
          (*LONE_CHILD, allowed.RENDEZVOUS), unordered=("stderr",), marks=FRAMEWORK),
+    Case("srun-tasks", "srun -J train -N1 -n2 --gpus-per-task=1 [zrun] python task.py tcp://127.0.0.1:PORT", "model.pt",
+         (*LONE_CHILD, allowed.TASKS), marks=SLURM),
 ]
 
 OWN_RANKS = [
@@ -172,7 +176,11 @@ def rows_for(case):
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("case", [pytest.param(case, id=case.name, marks=case.marks) for case in CASES])
-def test_case(sides, case):
+def test_case(sides, case, request):
+    if case.marks == SLURM:
+        for side in sides:
+            side.job.env["SLURM_CONF"] = request.getfixturevalue("slurm").env["SLURM_CONF"]
+
     bare, zrun = sides
     line = case.line.replace("PORT", str(free_ports(1)[0]))
     case.drive(bare, line)

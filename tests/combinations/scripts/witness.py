@@ -4,6 +4,7 @@ Each process writes JSON lines to a file of its own in `records/`. If the test h
 attempt waits in EVENT_STEP until `.order` says how to go on. So an event falls on the same step on any machine.
 """
 
+import functools
 import hashlib
 import json
 import os
@@ -20,8 +21,15 @@ SLOW_STEP_S = 1.5
 _ATTEMPT = int(os.environ.get("ZRUN_ATTEMPT", "1"))
 _RANK = int(os.environ["RANK"])
 
-Path("records").mkdir(exist_ok=True)
-_record = Path("records", f"{_ATTEMPT}-{_RANK}.jsonl").open("x", buffering=1)  # noqa: SIM115
+
+@functools.cache
+def _open_record():
+    Path("records").mkdir(exist_ok=True)
+    return Path("records", f"{_ATTEMPT}-{_RANK}.jsonl").open("x", buffering=1)
+
+
+if "SLURM_PROCID" not in os.environ:  # a task of srun runs its imports twice, and any other rank must not
+    _open_record()
 
 
 def begins(step, tokens, optimizer):
@@ -78,4 +86,4 @@ def _follow_order():
 
 
 def _note(**facts):
-    _record.write(json.dumps(facts) + "\n")
+    _open_record().write(json.dumps(facts) + "\n")
