@@ -12,6 +12,8 @@ from tests.support.e2e.script_lines import line_of
 
 MakeJob = Callable[..., Job]
 PATIENT = "watchdog: {patience: 2s}\n"
+RETRY = "policy: on-failure"
+"""Ranks that disagree are otherwise not restarted from step 1."""
 
 
 @dataclass(frozen=True)
@@ -65,7 +67,7 @@ WAYS = [
     "stuck", WAYS, ids=lambda stuck: stuck.script.removesuffix(" 25").replace(".py ", "-").replace(" ", "-")
 )
 def test_a_stuck_job_is_named_ended_and_brought_to_its_end(make_job: MakeJob, stuck: Stuck) -> None:
-    job = make_job(str(SCRIPTS / stuck.script), nproc=stuck.nproc, extra=PATIENT, memory=stuck.memory)
+    job = make_job(str(SCRIPTS / stuck.script), nproc=stuck.nproc, extra=PATIENT, restart=RETRY, memory=stuck.memory)
     assert job.run() == 0, job.story()
     [incident] = job.verdict["incidents"]
     [told] = (job.run_dir / "incidents").glob("*/incident.json")
@@ -83,7 +85,7 @@ def test_a_stuck_job_is_named_ended_and_brought_to_its_end(make_job: MakeJob, st
 
 @pytest.mark.long
 def test_mismatches_of_many_buckets_are_proved_and_healthy_pauses_are_not(make_job) -> None:
-    job = make_job(str(SCRIPTS / "buckets.py"))
+    job = make_job(str(SCRIPTS / "buckets.py"), restart=RETRY)
     assert job.run() == 0, job.story()
     uneven, alone = (incident for incident in job.verdict["incidents"] if not incident["suspicion"])
     for incident, op, marker in ((uneven, "all_reduce", "BACKWARD"), (alone, "broadcast", "VALIDATION")):

@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zrun.core.errors import ProtocolError
+from zrun.core.ipc.meetings import MeetingPosition
 from zrun.wire.beats import JobBeat, VitalsBeat, decode_report, join, rows_in, split_report, unpack
 from zrun.wire.frames import UpReader, decode_beat, decode_up, encode
 from zrun.wire.report import Doing, HeldMemory, JobReport, MemoryCopy, NodeReport, Vitals
@@ -74,6 +75,7 @@ def test_per_step_changes_travel_in_the_heartbeat(name: str) -> None:
         "standbys": [5],
         "sharded_modules": {"0": {"7:5": "vision"}},
         "standings": {"0": [[1]]},
+        "meetings": {"0": MeetingPosition(7, 4)},
         "memory": MemoryCopy(1, 2),
         "held": HeldMemory(standbys=5),
         "usage": NodeUsage(shm_bytes=5),

@@ -33,8 +33,11 @@ def _is_proved_disagreement(incident: Incident) -> bool:
 
 
 def _would_start_over(job: Job) -> bool:
+    attempt = job.current
+    if attempt is None or attempt.protection is None:  # its ranks have not said whether zrun saves them
+        return False
     point = find_resume_point(job)
     if point is None or point.obstacle not in _NO_RESUME:
         return False
     # A script that has resumed before may save where zrun cannot see it.
-    return not (point.origin or (job.current is not None and job.current.resumed_step))
+    return not (point.origin or attempt.resumed_step)
