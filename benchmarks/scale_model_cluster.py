@@ -68,7 +68,7 @@ class ModelJob:
         self.checkpoints = folder / "storage/zrun"
         # The further nodes are a spare, and one that lets a requeued job start at once.
         names = tuple(f"n{number}" for number in range(1, NODES + 3))
-        self.slurm = ThrottledSlurm(folder / "slurm", kill_wait_s=NOTICE_S, nodes=names)
+        self.slurm = ThrottledSlurm(folder / "slurm", kill_wait_s=NOTICE_S, nodes=names, is_confined=False)
         self.slurm_id = ""
         self.marks = MarkedJob(folder, victim=0).marks
 

@@ -1,6 +1,7 @@
 """A user's project on the login node of a real Slurm, whose queue the test opens and closes."""
 
 import json
+import re
 import shlex
 import subprocess
 from pathlib import Path
@@ -20,13 +21,7 @@ sys.exit(int(pathlib.Path("finish").read_text() or 0))
 """
 """Notes its arguments, and waits for a file with its exit code. It needs no torch."""
 SETTINGS = "nproc_per_node: 1\nstandby: {enabled: false}\nrestart: {max_restarts: 0}\n"
-OWN_BATCH_SCRIPT = """#!/bin/bash
-#SBATCH --requeue --open-mode=append --output=own.log
-{command}
-status=$?
-if [ $status = 105 ]; then scontrol requeue $SLURM_JOB_ID; fi
-exit $status
-"""
+EXAMPLE = Path(__file__).parents[2] / "examples/trainer/train.sbatch"
 
 
 class Login:
@@ -78,12 +73,14 @@ class Login:
     def submit(self, options: str = "") -> str:
         return self.zrun(f"launch --on slurm --detach job.yaml {options}")
 
-    def sbatch(self, script: str) -> str:
-        command = ["sbatch", "--parsable"]
+    def sbatch(self, script: str, *options: str) -> str:
+        command = ["sbatch", "--parsable", *options]
         return subprocess.check_output(command, input=script, cwd=self.folder, env=self.env, text=True).strip()
 
-    def sbatch_own(self, arguments: str) -> str:
-        return self.sbatch(OWN_BATCH_SCRIPT.format(command=f"srun {shlex.join(ZRUN)} {arguments}"))
+    def sbatch_own(self, arguments: str, *options: str) -> str:
+        """Submit the manual's batch script, with these arguments of zrun."""
+        script = re.sub(r"(?m)^srun zrun .*", lambda _: f"srun {shlex.join(ZRUN)} {arguments}", EXAMPLE.read_text())
+        return self.sbatch(script, "--output=own.log", *options)
 
     def set_queue(self, state: str) -> None:
         self.slurm.command("scontrol", "update", "PartitionName=main", f"State={state}")

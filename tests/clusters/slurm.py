@@ -1,6 +1,7 @@
 """A real Slurm of three nodes on this machine: munge, slurmctld, and one slurmd for each of n1 to n3, as root.
 
 Everything lies in one folder and on free ports, so that it meets no other Slurm. Knows nothing about zrun.
+Where the machine allows it, cgroups track a job's processes and limit its memory, as at most sites.
 """
 
 import contextlib
@@ -14,7 +15,28 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from tests.clusters.cgroups import Cgroups
+
 NODES = ("n1", "n2", "n3")
+MEMORY_MB = 8000
+"""The limit of a job without --mem. A node has twice as much."""
+CONFINED = f"""
+ProctrackType=proctrack/cgroup
+TaskPlugin=task/cgroup
+SelectTypeParameters=CR_CPU_Memory
+DefMemPerNode={MEMORY_MB}
+"""
+UNCONFINED = """
+ProctrackType=proctrack/linuxproc
+TaskPlugin=task/none
+SelectTypeParameters=CR_CPU
+"""
+CGROUP_CONF = """
+CgroupPlugin=cgroup/v1
+CgroupMountpoint={mountpoint}
+ConstrainRAMSpace=yes
+ConstrainSwapSpace=yes
+"""
 
 CONF = """
 ClusterName=test
@@ -31,11 +53,9 @@ SlurmctldPidFile={home}/slurmctld.pid
 SlurmdPidFile={home}/slurmd-%n.pid
 SlurmctldLogFile={home}/slurmctld.log
 SlurmdLogFile={home}/slurmd-%n.log
-ProctrackType=proctrack/linuxproc
-TaskPlugin=task/none
+{tracking}
 JobAcctGatherType=jobacct_gather/none
 SelectType=select/cons_tres
-SelectTypeParameters=CR_CPU
 SlurmdParameters=config_overrides
 SlurmdTimeout={dead_after_s}
 KillWait={kill_wait_s}
@@ -63,6 +83,8 @@ class Slurm:
     kill_wait_s: int = 60
     dead_after_s: int = 30
     nodes: tuple[str, ...] = NODES
+    is_confined: bool = True
+    """`start()` clears it if the machine has no cgroups to offer."""
     daemons: dict[str, "subprocess.Popen[bytes]"] = field(default_factory=dict)
 
     @property
@@ -70,16 +92,25 @@ class Slurm:
         kept = {name: value for name, value in os.environ.items() if not name.startswith(("SLURM", "SBATCH"))}
         return kept | {"SLURM_CONF": str(self.home / "slurm.conf")}
 
+    @property
+    def cgroups(self) -> Cgroups:
+        return Cgroups(self.home / "cgroups")
+
     def start(self) -> None:
         self.home.mkdir(parents=True, exist_ok=True)
         self.home.chmod(0o755)  # munged refuses a socket in a folder that others may not enter
         host = socket.gethostname().partition(".")[0]
         ports = free_ports(len(self.nodes) + 1)
         nodes = "\n".join(
-            f"NodeName={name} NodeHostname={host} NodeAddr=127.0.0.1 Port={port} CPUs=4 RealMemory=2000 Gres=gpu:3"
+            f"NodeName={name} NodeHostname={host} NodeAddr=127.0.0.1 Port={port} "
+            f"CPUs=4 RealMemory={2 * MEMORY_MB} Gres=gpu:3"
             for name, port in zip(self.nodes, ports[1:], strict=True)
         )
+        self.is_confined = self.is_confined and self.cgroups.create()
+        if self.is_confined:
+            (self.home / "cgroup.conf").write_text(CGROUP_CONF.format(mountpoint=self.cgroups.mountpoint))
         text = CONF.format(
+            tracking=CONFINED if self.is_confined else UNCONFINED,
             host=host,
             home=self.home,
             port=ports[0],
@@ -162,6 +193,7 @@ class Slurm:
         kill([pid for pid in processes() if f"SLURM_CONF={self.home}/slurm.conf".encode() in environment(pid)])
         for daemon in self.daemons.values():
             daemon.wait()
+        self.cgroups.remove()
 
     def _run(self, name: str, *argv: str) -> None:
         path = {"PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin"}

@@ -103,3 +103,19 @@ def test_ranks_that_train_on_without_the_first_node_keep_their_work_at_the_reque
     assert step > 20
     slurm.start_node("n1")
     assert finish(slurm, run) == step
+
+
+def test_the_snapshot_survives_the_loss_of_a_host_with_two_of_three_nodes(slurm):
+    """In a plain ring, the first node's mirror would be lost with it."""
+    (port,) = free_ports(1)
+    command = f"{shlex.join(ZRUN)} --nnodes 3 --node-rank $SLURM_PROCID --master-port {port} {GATED}"
+    script = f"#!/bin/sh\nsrun sh -c {shlex.quote(f'exec {command}')}\n"
+    slurm.command("sbatch", "--nodes=2", "--ntasks=3", "--no-requeue", "--export=ALL,PYTHONUNBUFFERED=1", text=script)
+    run = wait_for_snapshots(slurm)
+    slurm.until("the mirrors", lambda: status(slurm)["resume_point"]["after_node_loss"]["tier"] == "memory", WITHIN_S)
+    holds_mirrors = {node["node"]: node["mirrored"] > 0 for node in status(slurm)["nodes"]}
+    assert holds_mirrors == {"0-n1": False, "1-n1": True, "2-n2": True}
+
+    slurm.lose_node("n1")
+    slurm.command("scontrol", "update", "NodeName=n1", "State=DOWN", "Reason=test")
+    slurm.until("the written snapshot", lambda: written_step(run), 60)

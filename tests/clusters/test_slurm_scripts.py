@@ -60,7 +60,7 @@ def test_one_agent_per_node_gets_all_gpus_and_cpus(job, slurm, layout, expected)
 
 
 def test_own_script_gets_each_nodes_gpus_and_resumes_after_preemption_by_cancel(job, slurm):
-    other = sbatch(slurm, job, "--nodelist=n2 --gres=gpu:1 --mem=1", "exec sleep infinity")
+    other = sbatch(slurm, job, "--nodelist=n2 --gres=gpu:1 --mem=100", "exec sleep infinity")
     slurm.until("another job on GPU 0 of n2", lambda: slurm.state(other) == "RUNNING")
     options = "--nodes=2 --nodelist=n1,n2 --ntasks-per-node=2 --cpus-per-task=1 --gpus-per-task=1 --export=SLURM_CONF"
     number = sbatch(slurm, job, options, f"export MINE=kept PATH\nexec {LAUNCH}")

@@ -2,10 +2,9 @@
 
 import shlex
 import sys
-from pathlib import Path
 
 import pytest
-from tests.clusters.login import SCRIPT
+from tests.e2e.conftest import ZRUN
 
 pytestmark = pytest.mark.long
 
@@ -20,11 +19,11 @@ open("left", "w").write(str(slurm_job.seconds_until_kill()))
 
 
 def test_a_rank_stays_in_the_cgroup_that_slurm_has_given_it(login):
-    """This Slurm creates none, so that is the test's own."""
-    (login.folder / "train.py").write_text(f"open('cgroup', 'w').write(open('/proc/self/cgroup').read())\n{SCRIPT}")
-    login.submit()
+    (login.folder / "train.py").write_text("open('of-rank', 'w').write(open('/proc/self/cgroup').read())")
+    task = f"cat /proc/self/cgroup > of-task; exec {shlex.join(ZRUN)} --nproc-per-node 1 train.py"
+    login.sbatch(f"#!/bin/bash\nsrun sh -c {shlex.quote(task)}\n")
     login.finish()
-    assert (login.folder / "cgroup").read_text() == Path("/proc/self/cgroup").read_text()
+    assert (login.folder / "of-rank").read_text() == (login.folder / "of-task").read_text()
 
 
 def test_under_grace_time_the_deadline_is_the_jobs_new_end(login, slurm):
