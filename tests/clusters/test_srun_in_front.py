@@ -88,6 +88,7 @@ def test_the_manuals_batch_script_is_requeued_at_the_time_limit_and_not_after_sc
     assert not (tmp_path / "evaluated").exists()
     (run / "hurry").touch()
     assert final_state(number) == "COMPLETED", output(number)
+    assert "to rejoin" not in output(number)
     assert steps(number) == sorted(2 * list(range(1, 401))), "each rank takes each step once"
     assert sorted((tmp_path / "evaluated").read_text().split()) == ["0", "1"]
 

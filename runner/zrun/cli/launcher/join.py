@@ -186,13 +186,16 @@ def _serve(
         if not spec.joins_tasks:
             console.say(f"zrun: {job.id} ended with exit code {code}; the first node has the details")
         return code or (Exit.OWN_FAILURE if lost_output else Exit.DONE)
+
+    # A task of srun cannot be started again by itself.
+    hint = "the first node has the details" if slurm_job.step() else "run the command again to rejoin"
     if signal.SIGTERM in received:
-        console.say(f"zrun: SIGTERM: this node has left {job.id}; run the command again to rejoin")
+        console.say(f"zrun: SIGTERM: this node has left {job.id}; {hint}")
         return Exit.PREEMPTED
     if agent.returncode in (Exit.DONE, Exit.UNREACHABLE) and (successor := find_live_job()):
         return successor
     tail = "".join(f"\n    {format_for_display(line)}" for line in last_lines(node_dir / "agent.log", 4))
-    raise UnreachableError(f"this node left {job.id} before it ended:{tail}", "run the command again to rejoin")
+    raise UnreachableError(f"this node left {job.id} before it ended:{tail}", hint)
 
 
 def _note_state(folder: RunFolder, name: str, state: JobState, what: str) -> None:
