@@ -24,7 +24,7 @@ from zrun.cli.output.slowness import finding_lines
 from zrun.cli.output.tunnel import tunnel_advice
 from zrun.cli.output.verdict import describe_lost_work, format_ending, own_status, risk_lines
 from zrun.client import slurm_record
-from zrun.client.disk_use import without_deleted
+from zrun.client.disk_use import is_deleted, without_deleted
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, is_supervised, running_launch
 from zrun.client.stored import read_launches, read_spec, read_supervisor
@@ -530,7 +530,10 @@ class Viewer:
         folder = self.target.folder
         torchrun = read_spec(folder)["torchrun"]
         command = torchrun["options"].get(TYPED, "") if torchrun else ""
-        lines = format_ending(verdict, str(folder.root) if folder else f"zrun logs {self.target.job}", command)
+        if folder is None:
+            lines = format_ending(verdict, f"zrun logs {self.target.job}", command)
+        else:
+            lines = format_ending(verdict, str(folder.root), command, is_deleted)
         node_fault = verdict["incident"] and last_incident(verdict)["code"] == FaultClass.NODE
         if node_fault and (error := self.target.crash_loop()):
             lines.insert(1, f"  cause     {console.one_line(error)}")  # a crashed agent cannot report its own error
