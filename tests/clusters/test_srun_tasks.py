@@ -19,7 +19,7 @@ WITHIN_S = 400
 BATCH_SCRIPT = """#!/bin/bash
 #SBATCH --nodes={nodes} --ntasks-per-node={tasks} --gpus-per-task=1 --output=log --open-mode=append
 export MASTER_ADDR=127.0.0.1 MASTER_PORT={port}
-srun --job-name=train bash bind.sh {command}
+srun --job-name=train {command}
 """
 BIND = 'cores=({cores}); exec taskset -c "${{cores[SLURM_LOCALID % ${{#cores[@]}}]}}" "$@"\n'
 """Gives each task one core, as Slurm's task/affinity would."""
@@ -89,7 +89,7 @@ def submit(slurm, tmp_path):
 
     def submit_batch(command, nodes, tasks):
         folder = tmp_path / str(len(batches))
-        batches.append(Batch(slurm, folder, command, nodes, tasks, is_slow=command.startswith("zrun")))
+        batches.append(Batch(slurm, folder, command, nodes, tasks, is_slow="zrun" in command))
         return batches[-1]
 
     yield submit_batch
@@ -143,13 +143,13 @@ def test_a_plain_script_gets_its_warning_once(submit, receivers):
 
 
 def test_plain_scripts_below_a_shell_script_restart_together(submit):
-    batch = submit("zrun bash train.sh", 1, 2)
+    batch = submit("bash bind.sh zrun bash train.sh", 1, 2)
     batch.until("steps", lambda: 8 in batch.steps())
     batch.kill_rank(1)
 
     assert causes(batch.finish().job.verdict) == [("crash", 1)]
     assert batch.steps().count(1) == 1
-    assert batch.results() == submit("bash train.sh", 1, 2).finish().results()
+    assert batch.results() == submit("bash bind.sh bash train.sh", 1, 2).finish().results()
 
 
 def test_tasks_that_join_no_common_group_stay_independent(submit):

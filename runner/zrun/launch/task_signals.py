@@ -39,6 +39,7 @@ class TaskSignals:
     def pass_on_term(self) -> None:
         """After a warning, the job is stopping already, so its agent sends no SIGTERM. A script may wait for that."""
         if self._has_warned and (script := self._find_script()) is not None:
+            self._has_warned = False  # SIGTERM comes both from Slurm and from the command above a launch
             with suppress(OSError):
                 os.kill(script, signal.SIGTERM)
 
