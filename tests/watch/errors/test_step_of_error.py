@@ -115,6 +115,11 @@ def test_the_step_of_a_session_includes_the_phases_in_its_body(rank):
     assert place(rank) == "after step 30"
 
 
+def test_an_error_after_a_step_of_a_session_does_not_name_that_steps_batch():
+    failure = raised(1, step=5, after_step=5, batch="e0-s000005-42713872")
+    assert failure.headline().endswith("(train.py:10, after step 5)")
+
+
 def test_an_error_stays_in_its_step_when_the_rank_leaves_the_loop():
     job = fails(running(), 1, raised(1, step=61, completed_step=60), step=60).job
     summary = incident_summary(job, job.incidents[0])

@@ -4,6 +4,7 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
 from zrun.core.batches.bad_samples import BadSample, FailedRead
+from zrun.core.batches.batch_id import names_content
 from zrun.core.batches.step_data import BatchContents, EpochPlace
 from zrun.core.compat import StrEnum
 from zrun.core.diagnosis.device_errors import (
@@ -196,7 +197,7 @@ class Failure:
 
     def headline(self) -> str:
         """One line: `rank 1: ValueError: bad sample (data.py:10, step 61, batch e0-s000061-…)`."""
-        places = [p for p in (self.where, self._describe_step(), f"batch {self.batch}" if self.batch else None) if p]
+        places = [place for place in (self.where, self._describe_step(), self._describe_batch()) if place]
         if self.sample is not None:
             places.append(self._describe_sample())
         who = f"rank {self.rank}" if self.rank >= 0 else f"node {self.node}"
@@ -209,6 +210,12 @@ class Failure:
         if self.after_step:
             return f"after step {self.after_step}"
         return f"step {self.named_step}" if self.named_step else None
+
+    def _describe_batch(self) -> str | None:
+        """After a step, a Session still shows that step's batch. Other loops show what they have read since."""
+        if not self.batch or (self.after_step and not names_content(self.batch)):
+            return None
+        return f"batch {self.batch}"
 
     def _describe_sample(self) -> str:
         """Batches list the loader's indices, and the quarantine those of the dataset inside a Subset. Give both."""
