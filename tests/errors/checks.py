@@ -22,11 +22,11 @@ def raising_line() -> str:
     return f"task.py:{lines_before + 1}"
 
 
-def check(cell: Cell, verdict: JobVerdict) -> None:
+def check(cell: Cell, verdict: JobVerdict, *, has_long_setup: bool) -> None:
     text = "\n".join(format_verdict(verdict, "runs/job"))
     print(text)
 
-    outcome = wanted(cell)
+    outcome = wanted(cell, has_long_setup=has_long_setup)
     assert verdict["state"] == outcome.state
     assert len(verdict["attempts"]) <= outcome.most_starts
     assert _read_cause(text) == outcome.cause

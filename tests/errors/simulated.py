@@ -28,9 +28,10 @@ class SimulatedJob:
     Batches are numbered through all epochs. Their numbers are those of the steps, until Session skips a batch.
     """
 
-    def __init__(self, cell: Cell, *, has_snapshots: bool) -> None:
+    def __init__(self, cell: Cell, *, has_snapshots: bool, has_long_setup: bool) -> None:
         self._cell = cell
         self._has_snapshots = has_snapshots
+        self._has_long_setup = has_long_setup
         self._is_plain = cell.loop is Loop.PLAIN
         self._is_framework = cell.loop in (Loop.TRAINER, Loop.LIGHTNING)
         self._play = Playbook(JobSpec(name="errors", run=["train.py"], nproc_per_node=cell.ranks))
@@ -57,6 +58,9 @@ class SimulatedJob:
     def _run_attempt(self, attempt: int) -> None:
         play = self._play
         play.given(heard("a", "running", attempt, ranks=self._cell.ranks))
+        if self._has_long_setup:
+            play.given(AttemptStarted(attempt, 0, None))
+
         self._resume()
         has_finished = self._run_script()
 

@@ -9,6 +9,8 @@ from tests.errors.simulated import SimulatedJob
 
 from zrun.decisions.views.status import verdict_view
 
+EARLY_CELLS = [cell for cell in possible_cells() if cell.where in (Where.SETUP, Where.FIRST_STEP)]
+
 
 def parameters():
     for cell in possible_cells():
@@ -19,8 +21,14 @@ def parameters():
 
 @pytest.mark.parametrize(("cell", "has_snapshots"), list(parameters()))
 def test_cell(cell, has_snapshots):
-    job = SimulatedJob(cell, has_snapshots=has_snapshots).run()
-    check(cell, verdict_view(job))
+    job = SimulatedJob(cell, has_snapshots=has_snapshots, has_long_setup=True).run()
+    check(cell, verdict_view(job), has_long_setup=True)
+
+
+@pytest.mark.parametrize("cell", EARLY_CELLS, ids=str)
+def test_an_early_error_with_a_short_setup(cell):
+    job = SimulatedJob(cell, has_snapshots=False, has_long_setup=False).run()
+    check(cell, verdict_view(job), has_long_setup=False)
 
 
 def pairs_in(cells):

@@ -22,4 +22,5 @@ def test_job(cell, make_job):  # noqa: F811
     job.run()
     print(job.output())
 
-    check(cell, job.verdict)
+    # On a busy machine, any set-up is long.
+    check(cell, job.verdict, has_long_setup=True)

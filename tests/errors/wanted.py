@@ -19,8 +19,8 @@ class Wanted:
     cause: Cause
 
 
-def wanted(cell: Cell) -> Wanted:
-    if _fails_at_once(cell):
+def wanted(cell: Cell, *, has_long_setup: bool) -> Wanted:
+    if _fails_at_once(cell, has_long_setup=has_long_setup):
         return Wanted("FAILED", 1, Cause.BUG)
 
     if cell.when is When.ONCE:
@@ -60,9 +60,10 @@ def may_skip(cell: Cell) -> bool:
     return (cell.where, cell.who) != (Where.FIRST_STEP, Who.ONLY_RANK)
 
 
-def _fails_at_once(cell: Cell) -> bool:
+def _fails_at_once(cell: Cell, *, has_long_setup: bool) -> bool:
     """Whether every rank raises in a job that has never trained, where a second start is not worth its time."""
     if cell.where is Where.SETUP:
-        return cell.who is not Who.ONE_RANK
+        # zrun cannot tell a long set-up from the work of a script that has no steps.
+        return cell.who is not Who.ONE_RANK and not has_long_setup
 
     return cell.where is Where.FIRST_STEP and cell.who is Who.ALL_RANKS

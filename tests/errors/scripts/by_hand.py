@@ -16,7 +16,9 @@ def set_up():
 
 
 def make_loader(samples):
-    return DataLoader(samples, batch_size=task.BATCH, sampler=DistributedSampler(samples))
+    # With this seed, the batches of an error in each epoch share no sample, which zrun would have to suspect.
+    sampler = DistributedSampler(samples, seed=6)
+    return DataLoader(samples, batch_size=task.BATCH, sampler=sampler)
 
 
 def train_step(model, optimizer, batch, epoch, position):
