@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.clusters.slurm import free_ports
+from tests.clusters.slurm import Slurm, free_ports
 from tests.support.clusters.tasks import JobOfTasks
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
@@ -69,7 +69,7 @@ class Batch:
     def warn(self, number, receivers):
         """proctrack/linuxproc signals all processes of a step, and proctrack/cgroup only its tasks."""
         self.until("steps", lambda: 8 in self.steps())
-        if receivers == "all":
+        if receivers == "all" or self.slurm.is_confined:
             self.slurm.command("scancel", f"--signal={number.name}", self.number)
         else:
             for file in self.folder.glob("task-pid-*"):
@@ -81,6 +81,21 @@ class Batch:
         self.slurm.until("the end", self.has_ended, WITHIN_S)
         assert self.slurm.state(self.number) == "COMPLETED"
         return self
+
+
+@pytest.fixture
+def receivers():
+    return "tasks"
+
+
+@pytest.fixture
+def slurm(tmp_path_factory, receivers):
+    cluster = Slurm(tmp_path_factory.mktemp("slurm"), kill_wait_s=30, is_confined=receivers == "tasks")
+    try:
+        cluster.start()
+        yield cluster
+    finally:
+        cluster.stop()
 
 
 @pytest.fixture
