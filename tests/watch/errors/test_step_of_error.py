@@ -115,9 +115,13 @@ def test_the_step_of_a_session_includes_the_phases_in_its_body(rank):
     assert place(rank) == "after step 30"
 
 
-def test_an_error_after_a_step_of_a_session_does_not_name_that_steps_batch():
-    failure = raised(1, step=5, after_step=5, batch="e0-s000005-42713872")
-    assert failure.headline().endswith("(train.py:10, after step 5)")
+@pytest.mark.parametrize(
+    ("phase", "batch", "is_named"),
+    [("eval", "b-8dedbf0a5552", True), ("save", "b-8dedbf0a5552", False), ("eval", "e0-s000005-42713872", False)],
+)
+def test_after_a_step_only_the_batch_of_an_evaluation_is_named(phase, batch, is_named):
+    failure = raised(1, step=5, after_step=5, phase=phase, batch=batch)
+    assert (batch in failure.headline()) == is_named
 
 
 def test_an_error_stays_in_its_step_when_the_rank_leaves_the_loop():

@@ -212,8 +212,9 @@ class Failure:
         return f"step {self.named_step}" if self.named_step else None
 
     def _describe_batch(self) -> str | None:
-        """After a step, a Session still shows that step's batch. Other loops show what they have read since."""
-        if not self.batch or (self.after_step and not names_content(self.batch)):
+        """After a step, a rank shows a batch that it is done with, unless that is an evaluation's own."""
+        is_evaluated = self.phase == "eval" and names_content(self.batch or "")
+        if not self.batch or (self.after_step and not is_evaluated):
             return None
         return f"batch {self.batch}"
 
