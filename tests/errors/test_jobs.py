@@ -9,6 +9,7 @@ from tests.errors.checks import SCRIPTS, check
 
 
 @pytest.mark.e2e
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("cell", real_cells(), ids=str)
 def test_job(cell, make_job):  # noqa: F811
     command = f"with_{cell.loop}.py {cell.where} {cell.who} {cell.when}"
