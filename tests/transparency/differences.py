@@ -113,6 +113,12 @@ RENDEZVOUS = _row(
     "Where the launcher would choose a value, zrun chooses one",
     rules.other_value(_variables("MASTER_PORT", "TORCHELASTIC_RUN_ID")),
 )
+NETWORK = _row(
+    Form.BOTH,
+    "The network",
+    "On several nodes, zrun names the network that the nodes share",
+    rules.added("variable GLOO_SOCKET_IFNAME"),
+)
 PROCESS = _row(
     Form.BOTH,
     "The process",

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 import pytest
-from tests.clusters.conftest import slurm  # noqa: F401 - a fixture
+from tests.clusters.slurm import Slurm
 from tests.support.servers import free_ports
 from tests.transparency import checks, drivers
 from tests.transparency import differences as allowed
@@ -94,7 +94,7 @@ LAUNCHERS = [
     Case("fabric", "[zrun] python fabric_loop.py", "experiment-of-the-first/rank-0.pt experiment-of-the-first/rank-1.pt",
          (*LONE_CHILD, allowed.RENDEZVOUS), unordered=("stderr",), marks=FRAMEWORK),
     Case("srun-tasks", "srun -J train -N1 -n2 --gpus-per-task=1 [zrun] python task.py tcp://127.0.0.1:PORT", "model.pt",
-         (*LONE_CHILD, allowed.TASKS), marks=SLURM),
+         (*LONE_CHILD, allowed.TASKS, allowed.NETWORK), marks=SLURM),
 ]
 
 OWN_RANKS = [
@@ -172,6 +172,16 @@ def rows_for(case):
     """The rows through which a comparison of this case may pass."""
     of_its_form = [row for row in DIFFERENCES if row.form in (case.form, Form.BOTH)]
     return [row for row in of_its_form if row.always or row in case.differences]
+
+
+@pytest.fixture
+def slurm(tmp_path_factory):
+    cluster = Slurm(tmp_path_factory.mktemp("slurm"))
+    try:
+        cluster.start()
+        yield cluster
+    finally:
+        cluster.stop()
 
 
 @pytest.mark.timeout(900)

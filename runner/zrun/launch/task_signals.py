@@ -16,13 +16,14 @@ from zrun.launch import stop_requests
 
 
 class TaskSignals:
-    """Knows the script's process on one node from the job's last status, and whether it has been given a warning."""
+    """Knows the script's process on one node from the job's last status, and what has become of its warnings."""
 
     def __init__(self, node: str) -> None:
         """`node` is empty if the job has only one."""
         self._node = node
         self._rank_pid = 0
         self._has_warned = False
+        self._is_unhandled = False
 
     def update(self, status: JobStatus) -> None:
         nodes = [node for node in status["nodes"] if self._node in ("", node["node"])]
@@ -35,6 +36,14 @@ class TaskSignals:
             return None
         self._has_warned = True
         return stop_requests.passing_on(number)
+
+    def describe_unhandled(self, number: int) -> str:
+        """Return, once, what the user must know of a warning for which `request_for` has found no handler."""
+        if self._has_warned or self._is_unhandled:
+            return ""
+        self._is_unhandled = True
+        name = signal.Signals(number).name
+        return f"the script has no handler for {name} at this moment, so it will not requeue the job itself"
 
     def pass_on_term(self) -> None:
         """After a warning, the job is stopping already, so its agent sends no SIGTERM. A script may wait for that."""

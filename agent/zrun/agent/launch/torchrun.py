@@ -312,7 +312,7 @@ def _inherit(spec: JobSpec, plan: LaunchPlan, job: str, given: Mapping[str, str]
         variables, dropped = env.without_launchers(given)
         return ({} if spec.observe else NCCL_DEFAULTS) | variables, dropped
     if spec.joins_tasks:
-        return env.without_own(given), []
+        return env.without_own(given) | json.loads(env.get(env.INHERITED) or "{}"), []
     variables = {name: value for name, value in env.without_own(given).items() if name not in env.TORCHRUN}
     late: dict[str, str | None] = {name: variables.pop(name) for name in list(variables) if name.startswith("PET_")}
     late |= _torchrun_variables(spec.torchrun, plan, job)

@@ -24,7 +24,7 @@ from zrun.core.ipc.command_folder import CommandFolder, Launch
 from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.rank.context import armed_rank
-from zrun.worker.command import stand_in, tasks
+from zrun.worker.command import stand_in, task_folders, tasks
 from zrun.worker.command.earlier_launches import may_resume_launch
 
 if TYPE_CHECKING:
@@ -69,6 +69,7 @@ def watch(workdir: str, arguments: list[str] | None = None) -> None:
     }
     if _is_one_of_tasks():
         installers["srun-tasks"] = _hook_tasks
+        installers["task-folders"] = task_folders.record
     for name, install in () if is_watching else installers.items():
         for module in FEATURES[name].modules:
             when_imported(module, Guard(name, _warn).wrap(partial(_install, name, install)))
@@ -443,9 +444,11 @@ def _join_tasks(folder: CommandFolder, store: Any, rank: int, size: int) -> None
     if decision == tasks.JOIN:
         if rank == 0:
             why = f"{size} tasks of srun have joined one process group"
-            print(f"zrun: the script runs again from its first line, because {why}", file=sys.stderr)
+            switch = "if its set-up cannot run twice, give zrun --set disable_hooks=srun-tasks"
+            print(f"zrun: the script runs again from its first line, because {why}; {switch}", file=sys.stderr)
         options = ["--nproc-per-node=1", f"--nnodes={size}", f"--node-rank={rank}"]
-        _become_stand_in([*options, f"--master-addr={store.host}", f"--master-port={store.port}"], {}, is_task=True)
+        options += [f"--master-addr={store.host}", f"--master-port={store.port}"]
+        _become_stand_in(options, task_folders.hand_over(folder.path), is_task=True)
     elif decision != tasks.NOT_TASKS and rank == 0:
         _warn(f"srun's tasks stay separate jobs, without snapshots or a common restart, because {decision}")
 

@@ -258,6 +258,8 @@ class Viewer:
             self._requested_by = signal.Signals(number).name
             self._request(warning, f"{self._requested_by}: {{}}")
             return None
+        if self.task is not None and number in WARNINGS and (notice := self.task.describe_unhandled(number)):
+            self._print_message(notice)
 
         hung_up = number == signal.SIGHUP and number not in self.passed_signals
         if hung_up and not self._may_detach():

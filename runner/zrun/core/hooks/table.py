@@ -1086,6 +1086,14 @@ _LAUNCHERS: Final = (
         (Hook("_new_process_group_helper", "Starts the tasks of a script's first group again, as one job"),),
     ),
     Feature(
+        "task-folders",
+        ("os",),
+        None,
+        "a task of `srun` that starts again fails if it demands that its output folder is new",
+        (Hook("mkdir", "Lets such a task create each folder of its first start once more"),),
+        needs=("srun-tasks",),
+    ),
+    Feature(
         "lightning-launcher",
         _LIGHTNING_LAUNCHERS,
         None,
