@@ -42,7 +42,7 @@ def describe(request: Request, times: SaveTimes | None, grace_s: float, *, has_s
     exiting = f"exiting with code {int(Exit.PREEMPTED)}"
     if times is None:
         sending = f"sending SIG{body.get('signal', 'TERM')} to the script"
-        if what == "preempt" and has_script_saved:
+        if what == "preempt" and has_script_saved and "signal" not in body:  # only SIGTERM waits
             sending = f"waiting for a save if one is due soon, {sending}"
         return f"preempting: {sending}, then {exiting}" if what == "preempt" else f"stopping: {sending}"
 
