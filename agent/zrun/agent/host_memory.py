@@ -72,7 +72,8 @@ class HostMemory:
         return use in self._limits.given_up
 
     def report(self) -> HeldMemory:
-        held, given_up = self._held, {use.value: why for use, why in self._given_up.items()}
+        held = self._held
+        given_up = {use.value: why for use, why in self._given_up.items()}
         return HeldMemory(held[Use.SNAPSHOTS], held[Use.STAGING], held[Use.STANDBYS], held[Use.MIRRORS], given_up)
 
     def held_lately(self) -> dict[str, int]:
@@ -132,7 +133,9 @@ class HostMemory:
             return {use: sum(map(allocated_bytes, paths)) for use, paths in files.items()}
 
         # Memory that is being allocated or freed must not be missing from both `free` and `held`.
-        before, memory, after = measure(), read_memory(), measure()
+        before = measure()
+        memory = read_memory()
+        after = measure()
         self._updated_at = now
         self._free = memory.free
         sizes = [private_memory(pid) or 0 for pid in standbys]

@@ -97,7 +97,8 @@ class LivenessFile:
         status = "connected\n" if connected else "away\n"
         if self._file is None or (now - self._written < _LIVENESS_S and status == self._status):
             return
-        self._written, self._status = now, status
+        self._written = now
+        self._status = status
         with contextlib.suppress(OSError):  # keep running on a full disk; the probe will report it
             self._file.write_text(status)
 
@@ -172,7 +173,8 @@ class Agent:
         self._credential = own
         token = (lambda: config.given_token) if config.given_token else own.token
         self._client = CoordinatorClient(config.address, token, self._hello, self._report, self._on_message, self._log)
-        self._watches_stdin, self._hung_up = bool(config.given_token), False
+        self._watches_stdin = bool(config.given_token)
+        self._hung_up = False
         self._connected_at = time.monotonic()
         self._reachability = Reachability(self._log, alone=config.alone())
         self._client.opened = lambda own: self._reachability.open(choose_address(own, networks(), env.snapshot()))
@@ -470,7 +472,8 @@ class Agent:
 
     async def _probe(self, asked: Examine) -> None:
         """Probe the node for `zrun doctor`, in a thread so that heartbeats continue."""
-        python, place = asked.python or default_python(), asked.workdir or str(Path.cwd())
+        python = asked.python or default_python()
+        place = asked.workdir or str(Path.cwd())
         facts = await asyncio.to_thread(probe_node, python, place, asked.folder)
         self._replies.append(Examined(asked.number, facts, time.time()))
         self._client.changed()
@@ -577,7 +580,8 @@ class Agent:
         dropped = 0
         for job in self._jobs.values():
             alerts, more = job.take_alerts()
-            lines, dropped = lines + alerts, dropped + more
+            lines = lines + alerts
+            dropped = dropped + more
         asked, self._replies = self._replies, []
         charts = [data for job in self._jobs.values() if (data := job.take_chart_data()) is not None]
         # The report comes last, because it may end the job.

@@ -28,12 +28,14 @@ class NoticeReader:
     """Reads `node_file`, which applies to all jobs, and each job's own notice file in its run directory."""
 
     def __init__(self, node: str, node_file: Path | None) -> None:
-        self._node, self._node_file = node, node_file
+        self._node = node
+        self._node_file = node_file
         self._began: dict[str, tuple[int, float]] = {}
 
     def poll(self, job: JobRunner) -> None:
         """Check for a notice. Called on every loop iteration, but reads files only just after an external kill."""
-        record, name = job.machine.state.record, job.config.job
+        record = job.machine.state.record
+        name = job.config.job
         if self._began.get(name, (0, 0.0))[0] != record.attempt:
             self._began[name] = (record.attempt, time.time())
         killed = [s.ended_unix for s in record.workers.values() if s.signal and s.signalled_unix is None]

@@ -33,7 +33,8 @@ class SnapshotReplicator:
         checkpoints: dict[str, Path] = {}
         writers: dict[str, Path] = {}
         for job in jobs:
-            state, shim = job.machine.state, job.shim
+            state = job.machine.state
+            shim = job.shim
             plan = state.record.plan
             job.missing_mirror = ""
             job.mirrored_step = 0

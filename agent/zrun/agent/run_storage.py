@@ -31,7 +31,8 @@ class RunStorage:
     def __init__(self, run_dir: Path, local: Path | None, warn: Callable[[str], None]) -> None:
         self.thread = StorageThread()
         self._run_dir = self._in_use = run_dir
-        self._local, self._warn = local, warn
+        self._local = local
+        self._warn = warn
         self._probed_at = -math.inf
         self._reported = False
 

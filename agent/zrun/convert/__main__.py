@@ -17,7 +17,9 @@ from zrun.core.storage.path import parse_location
 
 
 def run(request: dict[str, Any]) -> dict[str, Any]:
-    source, target, options = request["source"], Path(request["target"]), request["options"]
+    source = request["source"]
+    target = Path(request["target"])
+    options = request["options"]
     try:
         if request["command"] == "import":
             return asdict(import_checkpoint(Path(source), target, **options))

@@ -121,7 +121,8 @@ def _write(folder: Path, step: int, tensors: dict[str, torch.Tensor], values: di
         written = safetensors_file.write(folder / file, lazy.materialize(group), {"format": "pt", "step": str(step)})
         files.append(ShardFile(file, written.bytes, written.digest, 0))
         for name, tensor in group.items():
-            span, shape = written.spans[name], list(tensor.shape)
+            span = written.spans[name]
+            shape = list(tensor.shape)
             chunk = Chunk(file, span.start, span.end, [0] * len(shape), shape, span.digest)
             entries[name] = TensorEntry(dtype_name(tensor.dtype, name), shape, [chunk])
     manifest = Manifest(

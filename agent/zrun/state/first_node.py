@@ -37,7 +37,8 @@ def refusal() -> CheckpointError:
 
 def connect(consensus: Consensus, directory: StoragePath) -> range | None:
     """Return the first node's ranks if only they can reach `directory`, and route the others to it. Collective."""
-    node, own = this_node(consensus.world_size), env.get(env.UNSHARED_RUN_DIR)
+    node = this_node(consensus.world_size)
+    own = env.get(env.UNSHARED_RUN_DIR)
     if node.nodes == 1 or not any(consensus.numbers(bool(own) and str(directory).startswith(own))):
         return None
     there, ranks = consensus.broadcast_from_rank_zero([str(directory), len(node.ranks)])
@@ -64,7 +65,8 @@ class FirstNodeDisk(LocalDisk):
     """The first node's `directory`, for a rank on another node. It lists nothing: that is rank 0's job."""
 
     def __init__(self, directory: Path, limit: int) -> None:
-        self._directory, self._limit = directory, limit
+        self._directory = directory
+        self._limit = limit
         self.unsent: dict[StoragePath, tuple[str, str]] = {}
         """The name and content of this rank's file, by the folder of the save in progress."""
 

@@ -106,7 +106,9 @@ def _pin_and_fork(device: torch.device) -> dict[str, Any]:
 
     size = min(_PIN_BYTES, free_memory() // 4, torch.cuda.mem_get_info(device)[0] // 2)
     shard = make_shard("check", torch.empty(size, dtype=torch.uint8, device=device), Replication.OWN)
-    before, buffers, started = _private_bytes_of_a_child(), StagingBuffers(unpinned_copies=0), time.perf_counter()
+    before = _private_bytes_of_a_child()
+    buffers = StagingBuffers(unpinned_copies=0)
+    started = time.perf_counter()
     copy = buffers.copy({0: shard})[0]
     seconds = time.perf_counter() - started
     # `is_pinned` asks about the start of the storage, so the last byte gets a storage of its own.

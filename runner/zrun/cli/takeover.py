@@ -111,7 +111,8 @@ def _read_launch(launch: Launch, context: CommandContext) -> Request:
     if python_path != env.get("PYTHONPATH"):
         command.set("env.PYTHONPATH", python_path)
     if launch.is_single:
-        options, program = {}, ["python", *launch.words]
+        options = {}
+        program = ["python", *launch.words]
     else:
         pairs, program = torchrun.PARSER.parse(launch.words)
         options = _launchers_options(_options_from_variables(launch, variables) | dict(pairs), context)

@@ -88,11 +88,13 @@ def _faults(target: Target, attempts: list[int]) -> list[tuple[int, IncidentSumm
 
 def _follow(target: Target, new: Callable[[], list[Line]], turn_s: float, only: int | None) -> Iterator[Line]:
     """Yield new lines until the job, or attempt `only`, has finished and its logs are drained."""
-    asked, over = 0.0, False
+    asked = 0.0
+    over = False
     while True:
         now = time.monotonic()
         if now - asked >= 1.0:
-            asked, over = now, is_over(target) if only is None else is_over(target, only)
+            asked = now
+            over = is_over(target) if only is None else is_over(target, only)
         came = new()
         yield from came
         if over and not came:

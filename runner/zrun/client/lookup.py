@@ -179,10 +179,12 @@ class Target:
     def _explain_silence(self, written: dict[str, Any]) -> dict[str, str]:
         """`state` stays the last known one, which would pass for the present. `condition` is shown in its place."""
         if self.coordinator or not (self.folder and self.folder.spec_json.exists()) or is_supervised(self.folder):
-            found, why = {"condition": "UNKNOWN" if written else "PENDING"}, "no coordinator can be reached from here"
+            found = {"condition": "UNKNOWN" if written else "PENDING"}
+            why = "no coordinator can be reached from here"
             why += f" ({elsewhere})" if (elsewhere := self._elsewhere()) else ""
         else:
-            found, why = {"condition": INTERRUPTED, "hint": self.resume_hint()}, "interrupted: no coordinator is alive"
+            found = {"condition": INTERRUPTED, "hint": self.resume_hint()}
+            why = "interrupted: no coordinator is alive"
         last = f"{why}; last known: {written.get('reason') or written.get('state')}" if written else ""
         return found | {"reason": "; ".join(filter(None, [self.crash_loop(), last])) or "no status reported yet"}
 

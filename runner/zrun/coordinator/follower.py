@@ -22,7 +22,8 @@ POLL_S: Final = 0.5
 
 async def follow_leader(store: PostgresStore, listener: Listener, log: FilteringBoundLogger) -> bool:
     """Return True once this coordinator is the leader, or False if a signal ended the wait."""
-    loop, signalled = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    signalled = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, signalled.set)
     listener.install_signal_handlers(loop)

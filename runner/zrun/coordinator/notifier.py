@@ -91,7 +91,8 @@ class Notifier:
                 if (message.key, secret) in sent:
                     continue
                 left = True
-                lane, url = (job.id, secret), job.environment.secrets.get(secret)
+                lane = (job.id, secret)
+                url = job.environment.secrets.get(secret)
                 if url is not None and lane not in self._in_flight:  # a missing URL is supplied by a resume
                     sent.add((message.key, secret))
                     self._in_flight[lane] = asyncio.create_task(self._send(job, message, secret, url))
@@ -130,7 +131,8 @@ class Notifier:
             "error": error,
             "text": job.redactor.text(message.text),
         }
-        file_writer, folder = self._cluster.file_writer, job.folder
+        file_writer = self._cluster.file_writer
+        folder = job.folder
         file_writer.append_line(folder.root, folder.messages, json.dumps(line, ensure_ascii=False))
         log = job.log.info if outcome.delivered else job.log.warning
         log(

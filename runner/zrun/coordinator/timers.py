@@ -214,7 +214,8 @@ class Sweep:
             accounts = unpack_accounts(report.accounts).values()
             job.series.sample_saves(now, job.state.attempt, accounts, is_stalled=is_stalled)
         if current is not None and not current.down and job.series.is_usage_due(now):
-            table, nodes = self.cluster.table.nodes, current.assignments
+            table = self.cluster.table.nodes
+            nodes = current.assignments
             spread = nodes[:: -(-len(nodes) // ALL_CHARTED_NODES)]
             usage = [
                 (table[one.node].vitals, one.devices, table[one.node].usage(job.id, current.number))

@@ -85,7 +85,8 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     if by_node is None or any(not cluster.table.nodes[node].connected for node in by_node):
         return
     now = cluster.clock.now()
-    watch, watchdog = job.watch, job.spec.watchdog
+    watch = job.watch
+    watchdog = job.spec.watchdog
     rows = {row.rank: row for rows in by_node.values() for row in rows}
     reports = [report for node in by_node if (report := cluster.table.nodes[node].job(job.id)) is not None]
     detector = _detector_for(cluster, job, current.number, max((report.group for report in reports), default=0))
@@ -168,7 +169,8 @@ def _is_due(job: JobRecord, now: float) -> bool:
 
 def _is_healthy(cluster: Cluster, job: JobRecord, current: AttemptRecord) -> bool:
     """Return whether the vectorized check lets a large attempt skip the full one."""
-    watch, now = job.watch, cluster.clock.now()
+    watch = job.watch
+    now = cluster.clock.now()
     if watch.detector is None or watch.attempt != current.number or now - watch.looked_at >= FULL_CHECK_S:
         return False
     if find_new_deadline(job) is not None:

@@ -56,7 +56,8 @@ def check_gpus(runs: Runs, gpus: int) -> Iterator[CheckResult]:
     if not plain.ranks:
         yield CheckResult("weights", Severity.PROBLEM, f"training under zrun failed: {plain.error}", _NO_HOOKS)
     else:
-        references, plains = [reference], [plain]
+        references = [reference]
+        plains = [plain]
         if _weights(plain) != _weights(reference) or _is_slower(plains, references):  # it may be chance
             references += [again for again in [runs.under_torchrun(gpus)] if again.ranks]
         if _is_slower(plains, references):
@@ -120,7 +121,8 @@ def _judge_pinning(outcome: Outcome) -> CheckResult:
     seen = outcome.pinning
     if not seen:
         return CheckResult("pinning", Severity.PROBLEM, f"pinning host memory failed: {outcome.error}", _NO_PINNING)
-    gib, child_mib = seen["bytes"] / (1 << 30), max(0, seen["child_bytes"]) >> 20
+    gib = seen["bytes"] / (1 << 30)
+    child_mib = max(0, seen["child_bytes"]) >> 20
     if seen["child_bytes"] > seen["bytes"] / 2:
         text = f"each DataLoader worker gets its own copy of pinned memory: {child_mib} MiB of {gib:.1f} GiB"
         return CheckResult("pinning", Severity.PROBLEM, text, _NO_PINNING)
@@ -160,7 +162,8 @@ def _judge_faults(session: Outcome, faults: Sequence[str], rank: int) -> Iterato
     incidents = {one["attempt"]: one for one in session.verdict.get("incidents", ()) if not one["suspicion"]}
     attempts = {one["attempt"]: one for one in session.verdict.get("attempts", ())}
     for number, (fault, (what, expected, way_out, why_not)) in enumerate(_FAULTS.items(), 1):
-        incident, resumed = incidents.get(number), attempts.get(number + 1, {}).get("resumed_from")
+        incident = incidents.get(number)
+        resumed = attempts.get(number + 1, {}).get("resumed_from")
         if fault not in faults:
             yield _skipped(fault, f"{what}, because {why_not}")
         elif number > 1 and not attempts.get(number, {}).get("resumed_from"):

@@ -77,7 +77,8 @@ class GpuRuns:
         return _read(place / "gpus.json") or [], error
 
     def node_check(self, gpus: int) -> Outcome:
-        place, port = self._new_place("node-check"), str(free_port())
+        place = self._new_place("node-check")
+        port = str(free_port())
         command = [self._python, str(self._node_check), "127.0.0.1", port]
         return Outcome(self._run(place, [[*command, *map(str, (gpu, gpus, gpu, LIMIT_S))] for gpu in range(gpus)]))
 

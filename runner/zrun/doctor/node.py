@@ -41,7 +41,8 @@ _Judgements = Iterator[tuple[Severity, str, str]]
 def _python(fact: Facts, facts: Facts) -> _Judgements:
     nccl = f", NCCL {fact['nccl']}" if fact.get("nccl") else ""
     cuda = f"CUDA {fact['cuda']}" if fact.get("cuda") else "CPU only"
-    python, torch = str(fact.get("version")), str(fact.get("torch"))
+    python = str(fact.get("version"))
+    torch = str(fact.get("torch"))
     if problem := support.rank_problem(python, torch):
         yield Severity.PROBLEM, problem, "upgrade it, or set `python` in the job file to another interpreter"
         return
@@ -114,7 +115,8 @@ def _limits(fact: Facts, facts: Facts) -> _Judgements:
 
 
 def _ports(fact: Facts, _: Facts) -> _Judgements:
-    taken, span = fact["taken"], f"{fact['first']}-{fact['last']}"
+    taken = fact["taken"]
+    span = f"{fact['first']}-{fact['last']}"
     if len(taken) * 2 > fact["tried"]:
         hint = f"find the listeners with `ss -ltnp`; rank 0 needs one free port in {span}"
         yield Severity.WARNING, f"{len(taken)} of {fact['tried']} ports tried in {span} are taken", hint

@@ -119,7 +119,8 @@ def _evaluate(one: Outcome, run: RunResult) -> None:
 
 
 def _check_detection(one: Outcome) -> None:
-    incident, fault = one.incidents[0], one.fault
+    incident = one.incidents[0]
+    fault = one.fault
     one.summary = str(incident["headline"])
     one.detected_s = incident.get("detected_s")
     if one.detected_s is None and incident.get("at"):
@@ -171,11 +172,13 @@ def _coordinator_killed(one: Outcome, run: RunResult) -> None:
     after = [s for s in run.traced.steps if s.at > float(one.came["at"]) and s.attempt == one.came["attempt"]]
     one.summary = f"training continued in attempt {one.came['attempt']}"
     if not after:
-        one.summary, one.problem = "", "no step completed after the fault in that attempt"
+        one.summary = ""
+        one.problem = "no step completed after the fault in that attempt"
 
 
 def _slow(one: Outcome, run: RunResult) -> None:
-    rank, attempt = one.fault.rank, one.came["attempt"]
+    rank = one.fault.rank
+    attempt = one.came["attempt"]
     reports = (event for event in run.events if event.get("remark") == "straggler")
     message = next((str(e.get("text")) for e in reports if rank in e.get("ranks", ())), "")
     after = [s for s in run.traced.steps if s.rank == rank and s.attempt == attempt and s.step >= int(one.came["step"])]

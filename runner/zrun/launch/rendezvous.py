@@ -45,7 +45,8 @@ class Node:
 
 def parse(options: Mapping[str, str], nodes: int, ignore: Callable[[str, str], None]) -> Rendezvous:
     """Read the options of a job with up to `nodes` nodes, by torchrun's rules of precedence. Raises Wrong."""
-    backend, endpoint = options.get("rdzv-backend", "static"), options.get("rdzv-endpoint", "")
+    backend = options.get("rdzv-backend", "static")
+    endpoint = options.get("rdzv-endpoint", "")
     static = backend == "static"
     if "standalone" in options:
         raise Wrong(f"--standalone runs on one node, but --nnodes is {nodes}", "keep one of the two")

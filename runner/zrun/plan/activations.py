@@ -66,7 +66,8 @@ def attention_layer(shape: Shape) -> float:
 
     With a plain MLP, dropout, quadratic attention and 16 bits this is 34 h + 5 a s (Korthikanti et al. 2022).
     """
-    c, s = shape.item_bytes, shape
+    c = shape.item_bytes
+    s = shape
     kv = (s.kv_heads or s.heads) * s.width
     q = s.heads * s.width
     saved = c * s.hidden + c * (q + 2 * kv) + c * q  # input of the projections, q, k, v, input of the output projection
@@ -81,7 +82,8 @@ def attention_layer(shape: Shape) -> float:
 
 def deltanet_layer(shape: Shape) -> float:
     """Return bytes per token in the chunked form (Yang et al. 2024), which stores one state per chunk."""
-    c, s = shape.item_bytes, shape
+    c = shape.item_bytes
+    s = shape
     wide = s.heads * s.width
     saved = c * s.hidden  # input of the projections
     saved += 2 * c * 3 * wide  # inputs of the short convolution and of its SiLU

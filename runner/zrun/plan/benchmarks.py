@@ -48,10 +48,12 @@ class Measurement:
 
 def fit_link(rows: list[dict[str, Any]], ranks: int) -> tuple[float, float]:
     """Return (bytes per second, seconds per hop), as medians of fits to each collective's extreme sizes."""
-    rates, hops = [], []
+    rates = []
+    hops = []
     for op in {str(row["op"]) for row in rows}:
         mine = sorted((row for row in rows if row["op"] == op), key=lambda row: int(row["bytes"]))
-        small, large = mine[0], mine[-1]
+        small = mine[0]
+        large = mine[-1]
         past = ROUNDS[op] * (ranks - 1) / ranks * (large["bytes"] - small["bytes"])
         # On a busy machine the small size can take as long as the large one, so the difference needs a floor.
         rates.append(past / max(large["seconds"] - small["seconds"], large["seconds"] * 0.01))
@@ -61,7 +63,8 @@ def fit_link(rows: list[dict[str, Any]], ranks: int) -> tuple[float, float]:
 
 def parse_measurement(found: Mapping[str, Any], host: str) -> Measurement:
     """Convert a benchmark's output. A node's ranks send concurrently, so its inter-node bandwidth is their sum."""
-    local, nodes = int(found["local"]), int(found["nodes"])
+    local = int(found["local"])
+    nodes = int(found["nodes"])
     sizes = [(op, size) for op in found["ops"] for size in found["sizes"]]
     rows = {
         kind: [

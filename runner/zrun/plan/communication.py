@@ -102,7 +102,8 @@ def _sharded(
 ) -> list[Collective]:
     """List FSDP's collectives: all-gather for forward, again for backward if resharded, then reduce-scatter."""
     parameters, gradients = sizes
-    kind, group = choice.strategy, choice.shard_group
+    kind = choice.strategy
+    group = choice.shard_group
     units = len(model.units) + 1
     ring = group_ring(group, place)
     reduces = accumulate if sync == "every" else 1
@@ -128,7 +129,8 @@ def estimate_cost(one: Collective, links: Links, routing: str) -> Cost:
     In a flat ring, 1 / `local` of the traffic leaves the node. Hierarchical routing communicates between nodes and then
     within each.
     """
-    ring, rounds = one.ring, ROUNDS[one.op]
+    ring = one.ring
+    rounds = ROUNDS[one.op]
     if routing == "hierarchical" and ring.local > 1 and ring.nodes > 1:
         intra = rounds * one.bytes * (ring.local - 1) / ring.local
         inter = rounds * one.bytes * (ring.nodes - 1) / ring.size

@@ -51,7 +51,8 @@ def daly_s(stall_s: float, mttf_s: float) -> float:
 
 def ettr(interval_s: float, failure_model: FailureModel) -> float:
     """t / (M e^(R/M) (e^((t+d)/M) - 1)): Daly's complete model, failures during restarts included."""
-    mttf, stall = failure_model.mttf_s, failure_model.stall_s
+    mttf = failure_model.mttf_s
+    stall = failure_model.stall_s
     if interval_s <= 0:
         return 0.0 if stall else math.exp(-failure_model.down_s / mttf)  # free saves can be continuous
     if math.isinf(mttf):

@@ -54,10 +54,12 @@ def _check_memory(found: Mapping[str, Any], used: dict[str, Any] | None) -> list
 
 
 def _check_interval(found: Mapping[str, Any]) -> list[str]:
-    ettr, saving = found["ettr"], found["checkpoint"]
+    ettr = found["ettr"]
+    saving = found["checkpoint"]
     if not ettr or not ettr["configured"]:
         return []
-    every_s, expected = ettr["configured"]["interval_s"], ettr["configured"]["expected"]
+    every_s = ettr["configured"]["interval_s"]
+    expected = ettr["configured"]["expected"]
     every = f"every {format_duration(every_s)}"
     if saving["save_s"] and saving["save_s"] > every_s:
         return [f"a checkpoint takes {format_duration(saving['save_s'])} to write, but is due {every}"]
@@ -90,7 +92,8 @@ def compare_with_plan(found: Mapping[str, Any] | None, measured: Mapping[str, An
 
 def format_comparison(one: Mapping[str, Any]) -> list[str]:
     """Format the comparison for `zrun describe`."""
-    peak, step = one["peak_bytes"], one["step_s"]
+    peak = one["peak_bytes"]
+    step = one["step_s"]
     planned = "" if peak["planned"] is None else f", planned {format_gb(peak['planned'])} GB{_format_deviation(peak)}"
     if peak["planned"] is not None and peak["measured"] > _MAX_COMPARABLE_RATIO * peak["planned"]:
         planned = ""

@@ -84,7 +84,8 @@ class PeakMemory:
 
 def estimate_persistent(choice: Choice, model: Model, recipe: Recipe) -> PersistentMemory:
     """Divide sharded state by the group size (ZeRO, Rajbhandari et al. 2020, section 5). hpZ adds a second copy."""
-    group, kind = choice.shard_group, choice.strategy
+    group = choice.shard_group
+    kind = choice.strategy
     parameters = model.params * recipe.parameter_bytes / (group if kind.parameters else 1)
     if choice.secondary:
         parameters += model.params * recipe.gather_bytes / choice.secondary

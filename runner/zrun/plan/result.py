@@ -36,7 +36,9 @@ def build_plan(inputs: PlanInputs) -> dict[str, Any]:
 
 
 def _row(choice: Choice, inputs: PlanInputs) -> dict[str, Any]:
-    model, made, options = inputs.model, inputs.recipe, inputs.options
+    model = inputs.model
+    made = inputs.recipe
+    options = inputs.options
     high = memory.estimate_peak(choice, model, made, options, inputs.activations, inputs.micro_batch)
     row: dict[str, Any] = {
         "strategy": choice.strategy.name,

@@ -52,7 +52,8 @@ def format_short_duration(seconds: float | None) -> str:
 
 
 def format_heading(found: dict[str, Any]) -> list[str]:
-    made, model = found["recipe"], found["model"]
+    made = found["recipe"]
+    model = found["model"]
     per = made["bytes_per_parameter"]
     learn = "" if model["trainable"] == model["params"] else f", {model['trainable']:,} trainable"
     whole = found["params"] * per["parameters"] + model["trainable"] * (per["total"] - per["parameters"])
@@ -140,7 +141,8 @@ def _checkpoint(one: dict[str, Any]) -> list[str]:
 
 def _ettr(one: dict[str, Any]) -> list[str]:
     failure = "no failures" if one["mttf_s"] is None else f"a failure every {format_duration(one['mttf_s'])}"
-    detection, restart = format_duration(one["detection_s"]), format_duration(one["restart_s"])
+    detection = format_duration(one["detection_s"])
+    restart = format_duration(one["restart_s"])
     costs = f"detected after {detection}, restarted after {restart}"
     lines = [f"expected ETTR {one['expected']:.2%} on {one['nodes']} node(s): {failure}, {costs}"]
     if one["configured"]:

@@ -122,7 +122,8 @@ def path_in_image(request: RenderRequest, flags: dict[str, str], path: str) -> s
     here, there = (
         (request.spec.workdir, flags["--workdir"]) if "--workdir" in flags else (str(request.file.parent), CODE)
     )
-    here, path = normpath(here), normpath(path)
+    here = normpath(here)
+    path = normpath(path)
     return normpath(PurePath(there, PurePath(path).relative_to(here))) if PurePath(path).is_relative_to(here) else path
 
 
@@ -152,7 +153,8 @@ def options(words: Sequence[str]) -> dict[str, str]:
 
 def hints(request: RenderRequest, flags: dict[str, str], job: dict[str, Any]) -> Iterator[str]:
     """Yield the cluster's prerequisites and warnings about likely omissions."""
-    spec, container = request.spec, job["template"]["spec"]["containers"][0]
+    spec = request.spec
+    container = job["template"]["spec"]["containers"][0]
     own = [mount.get("mountPath") for mount in container.get("volumeMounts", []) if mount.get("name") not in POD_LOCAL]
     if container.get("image") == ClusterConfig().image:
         yield "no image specified: set `image`, or pass `-- --image=REGISTRY/NAME:TAG`; deploy/Dockerfile builds one"

@@ -156,7 +156,8 @@ def _folders(request: RenderRequest) -> list[Path]:
 
 def _directives(spec: JobSpec, flags: dict[str, str | None], *, no_kill: bool) -> Iterator[tuple[str, str | None, str]]:
     """Yield (option, value, comment) for each directive that the user has not overridden."""
-    spares, need = spec.placement.spares, spec.resources
+    spares = spec.placement.spares
+    need = spec.resources
     wait_s = spec.preempt.grace_s + MARGIN_S
     nodes = str(spec.nodes_max + spares)
     if spec.nodes_min < spec.nodes_max and not spec.placement.hosts:
@@ -316,7 +317,8 @@ def _check_nodes(spec: JobSpec, flags: dict[str, str | None]) -> None:
     for name, hosts in _chosen(spec).items():
         if hosts and name in flags:
             raise UsageError(f"{name} is set twice: the job file has {', '.join(hosts)}", "leave one of them out")
-    hosts, nodes = spec.placement.hosts, spec.nodes_max + spec.placement.spares
+    hosts = spec.placement.hosts
+    nodes = spec.nodes_max + spec.placement.spares
     if hosts and len(hosts) != nodes:
         text = f"placement.hosts names {len(hosts)} nodes for a job of {nodes}, and Slurm allocates all of them"
         raise UsageError(text, "name as many as `nodes` and `placement.spares` ask for, or exclude others")

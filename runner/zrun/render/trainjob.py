@@ -16,9 +16,11 @@ STEP: Final = "trainer.kubeflow.org/trainjob-ancestor-step"
 def render(request: RenderRequest) -> RenderResult:
     """Raises UsageError for unknown options."""
     flags = job.options(request.options)
-    name, indexed = jobset.jobset_name(request), job.job_spec(request, flags)
+    name = jobset.jobset_name(request)
+    indexed = job.job_spec(request, flags)
     spec = jobset.jobset_spec({"metadata": {"labels": {STEP: "trainer"}}, "spec": indexed})
-    nodes, container = indexed["parallelism"], indexed["template"]["spec"]["containers"][0]
+    nodes = indexed["parallelism"]
+    container = indexed["template"]["spec"]["containers"][0]
     runtime = {
         "apiVersion": API,
         "kind": "TrainingRuntime",

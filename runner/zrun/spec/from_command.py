@@ -35,9 +35,11 @@ def job_file_for(command: str, name: str, folder: Path, notify: Callable[[str], 
     fields: dict[str, Any] = {}
     for path in result.settings:
         *parents, last = path.split(".")
-        source, target = shown, fields
+        source = shown
+        target = fields
         for parent in parents:
-            source, target = source[parent], target.setdefault(parent, {})
+            source = source[parent]
+            target = target.setdefault(parent, {})
         target[last] = source[last]
     if "workdir" in fields:
         fields["workdir"] = os.path.relpath(result.workdir, folder)

@@ -180,7 +180,8 @@ def _spec(root: MappingNode, folder: Path, problems: Problems) -> JobSpec | None
     if resume not in {"auto", "never"}:
         resume = str(parse_location(resume, folder))
     checkpoint = replace(spec.checkpoint, resume=resume)
-    restart, written = spec.restart, root.get("restart")
+    restart = spec.restart
+    written = root.get("restart")
     if isinstance(written, MappingNode) and written.get("policy") is None:
         values = filter(None, map(written.get, _ASKS_FOR_RESTARTS))
         asked = any(not (isinstance(value, Scalar) and value.empty) for value in values)

@@ -65,7 +65,8 @@ def _expand(node: Node, kind: Kind | None, variables: Variables, path: str, prob
     if isinstance(node, MappingNode) and isinstance(kind, Block):
         pairs = []
         for key, value in node.pairs:
-            field, inner = kind.by_name.get(key.text), f"{path}.{key.text}".lstrip(".")
+            field = kind.by_name.get(key.text)
+            inner = f"{path}.{key.text}".lstrip(".")
             pairs.append((key, _expand(value, field.kind, variables, inner, problems) if field else value))
         return MappingNode(node.span, pairs)
     if not isinstance(node, Scalar) or node.empty:
@@ -89,7 +90,8 @@ def translate_run(
     run = root.get("run")
     if not isinstance(run, SequenceNode) or not run.items:
         return root
-    workdir, python = folder / _text(root.get("workdir")), _text(root.get("python"))
+    workdir = folder / _text(root.get("workdir"))
+    python = _text(root.get("python"))
     try:
         result = Translation(
             read_words(run),
@@ -121,7 +123,8 @@ def _is_true(root: MappingNode, name: str) -> bool:
 
 def _merge_place(root: MappingNode, result: Translation, workdir: Path, span: Span) -> MappingNode:
     """Add the command's `cd` and wrapper to the job's own workdir and setup, which keep their meaning."""
-    moved, wrapper = result.settings.pop("workdir", None), result.settings.pop("setup", None)
+    moved = result.settings.pop("workdir", None)
+    wrapper = result.settings.pop("setup", None)
     written = root.get("setup")
     own = Commands().read(written, "setup", Problems()) if written and (_text(written) or _list(written)) else None
     if own is BAD:
@@ -147,7 +150,8 @@ def apply_translation(root: MappingNode, result: Translation, span: Span) -> Map
     """Add a translation's settings. Raises Wrong if the job file contradicts one; `--set` overrides them."""
     for path, setting in result.settings.items():
         keys = path.split(".", 1 if path.startswith("env.") else -1)
-        existing, node = _find(root, keys), _to_node(setting.value, span)
+        existing = _find(root, keys)
+        node = _to_node(setting.value, span)
         if existing is None:
             root = with_value(root, keys, node, span)
         elif setting.origin and existing.span.source.is_file and _parse(existing, keys) != _parse(node, keys):

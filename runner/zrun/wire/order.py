@@ -192,7 +192,8 @@ class JobConfig(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, env=text, env_bytes=others, secrets=secrets, secret_bytes=more)
 
     def merge_binary(self) -> "JobConfig":
-        given, secrets = env.merge_binary(self.env, self.env_bytes), env.merge_binary(self.secrets, self.secret_bytes)
+        given = env.merge_binary(self.env, self.env_bytes)
+        secrets = env.merge_binary(self.secrets, self.secret_bytes)
         return msgspec.structs.replace(self, env=given, env_bytes={}, secrets=secrets, secret_bytes={})
 
 

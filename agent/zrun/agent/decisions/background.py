@@ -89,7 +89,8 @@ def handle_standby_event(state: NodeState, event: e.StandbyReady | e.StandbyLost
 def _disable_standbys(state: NodeState, size: int) -> None:
     if state.standby_bytes:
         why = f"a standby uses {size >> 20} MiB, more than standby.max_memory ({state.standby_bytes >> 20} MiB)"
-        state.standby_bytes, state.spare_requested = 0, False
+        state.standby_bytes = 0
+        state.spare_requested = False
         state.record.warn(f"{why}; standbys are disabled and restarts will use torchrun")
         state.out.append(DropStandbys(why))
 

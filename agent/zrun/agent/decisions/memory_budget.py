@@ -114,7 +114,8 @@ class MemoryBudget:
         for use in Use:
             held = reading.held.get(use, 0)
             usable = pool - sum(reading.held[other] for other in stuck - {use})
-            to_keep, to_grow = _keepable(usable, reserve) - kept, _allocatable(lowest, reserve, state) - planned
+            to_keep = _keepable(usable, reserve) - kept
+            to_grow = _allocatable(lowest, reserve, state) - planned
             if not why and held > max(negligible, to_keep):
                 why = f"only {reading.free >> 20} MiB of host memory are free"
                 self._short_pool, self._short_until = lowest, now + REMEMBER_S
@@ -127,7 +128,8 @@ class MemoryBudget:
                 continue
             allowed[use] = max(held, negligible, int(to_grow))
             expected = max(held, min(allowed[use], 2 * reading.snapshot)) if use is Use.SNAPSHOTS else held
-            kept, planned = kept + held, planned + expected
+            kept = kept + held
+            planned = planned + expected
             lasting += expected if use in _OUTLIVE_RANKS else 0
         self._stuck_at = {use: self._watch_freeing(use, reading.held[use], now) for use in given_up}
         if given_up and not why:

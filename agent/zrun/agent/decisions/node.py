@@ -46,7 +46,8 @@ class NodeMachine:
 
     def deadline(self) -> float | None:
         """Return when TimeUp is due. Each value must use the same expression as the check that it triggers."""
-        state, record = self.state, self.state.record
+        state = self.state
+        record = self.state.record
         due = [at for _, at in (*finish.early_exit_deadlines(state), *finish.unwind_deadlines(state))]
         if state.collecting:
             due.append(state.collect_until)
@@ -101,7 +102,8 @@ class NodeMachine:
             case e.PreviousAgentFound():
                 self._request_cleanup("cleaning up after a previous agent")
             case e.ShimReady(left, removed):
-                state.shim_ready, state.shim_requested = True, False
+                state.shim_ready = True
+                state.shim_requested = False
                 state.record_cleanup(left, removed)
                 if state.record.killing:  # the new shim has killed what its predecessor left
                     self._cleanup_finished()
@@ -110,11 +112,14 @@ class NodeMachine:
             case e.AgentStalled(stood_s, unix):
                 self._agent_stalled(stood_s, unix)
             case e.SetupEnded(failure):
-                state.record.setup_running, state.record.setup_until = False, None
+                state.record.setup_running = False
+                state.record.setup_until = None
                 state.setup = failure is not None
                 state.record.node_failure = failure if state.doing == Doing.SETUP else None
             case e.SpecChanged(setup, setup_s, exit_s, standby_bytes):
-                state.setup, state.setup_s, state.exit_s = setup, setup_s, exit_s
+                state.setup = setup
+                state.setup_s = setup_s
+                state.exit_s = exit_s
                 state.standby_bytes = standby_bytes
             case e.HostMemoryChanged():
                 state.host_memory = event
@@ -122,7 +127,8 @@ class NodeMachine:
                 state.record.gpus_ready |= attempt == state.record.attempt
             case e.SharedDirChecked(attempt, problem):
                 if attempt == state.record.attempt:
-                    state.record.folder_shared, state.record.node_failure = problem is None, problem
+                    state.record.folder_shared = problem is None
+                    state.record.node_failure = problem
             case e.LaunchRefused(failure):
                 self._launch_refused(failure)
             case e.Launched(ranks, port):
@@ -180,7 +186,8 @@ class NodeMachine:
                 assert_never(event)
 
     def _launch_refused(self, failure: Failure) -> None:
-        state, record = self.state, self.state.record
+        state = self.state
+        record = self.state.record
         state.shim_requested = record.torchrun = False
         if state.doing == Doing.IDLE:  # a spare node only loses its standbys; no attempt has failed
             state.out.append(LogSpareFailure(failure.message or "the shim cannot be started"))
@@ -239,7 +246,8 @@ class NodeMachine:
 
     def _agent_stalled(self, stood_s: float, unix: float) -> None:
         """Record a node failure. Any later rank errors and exits are consequences of it."""
-        state, record = self.state, self.state.record
+        state = self.state
+        record = self.state.record
         self._signalled([worker.rank for worker in record.workers.values() if worker.alive], unix)
         if state.doing in (Doing.SETUP, *finish.ACTIVE_STATES):
             record.torchrun = False
@@ -252,7 +260,8 @@ class NodeMachine:
             )
 
     def _heartbeats_read(self, heartbeats: dict[int, HeartbeatState]) -> None:
-        state, record = self.state, self.state.record
+        state = self.state
+        record = self.state.record
         for rank, heartbeat in heartbeats.items():
             worker = record.worker(rank)
             worker.record_heartbeat(heartbeat)
@@ -279,11 +288,15 @@ class NodeMachine:
         if incident == 0:
             state.record.linger_dump_done = True
         elif incident == state.collecting:
-            state.collected, state.collecting = incident, 0
+            state.collected = incident
+            state.collecting = 0
 
     def _cleanup_finished(self) -> None:
-        state, record = self.state, self.state.record
-        record.killing, record.torchrun, record.swept = False, False, True
+        state = self.state
+        record = self.state.record
+        record.killing = False
+        record.torchrun = False
+        record.swept = True
         snapshots.track_snapshots(state)
         for worker in (*record.workers.values(), *record.living_children):
             if worker.alive:  # the shim never saw this rank start, or missed its exit
@@ -303,12 +316,14 @@ class NodeMachine:
             self._collect_ended(e.CollectEnded(state.collecting))
         wanted = state.order.collect if state.order else 0
         if wanted > max(state.collected, state.collecting):
-            state.collecting, state.collect_shortened = wanted, False
+            state.collecting = wanted
+            state.collect_shortened = False
             state.collect_until = state.now + COLLECT_LIMIT_S
             state.out.append(Collect(wanted, f"evidence for incident {wanted}"))
 
     def _drive_begin(self) -> None:
-        state, order = self.state, self.state.order
+        state = self.state
+        order = self.state.order
         if state.doing == Doing.IDLE and order is not None and not state.leave:
             if order.release:
                 if not state.released:

@@ -202,10 +202,13 @@ class WorkerRecord:
         """Record an error report. The first final one wins; updates about the same exception keep its timers."""
         if event.get("final"):
             if self.error_report is None or not self.error_report.get("final"):
-                self.error_report, self.raised_at = event, now
+                self.error_report = event
+                self.raised_at = now
             return
         if self.candidate is None or self.candidate.get("at") != event.get("at"):
-            self.leaving_at, self.catching, self.collectives_at_error = None, False, None
+            self.leaving_at = None
+            self.catching = False
+            self.collectives_at_error = None
         self.candidate = event
 
     def record_snapshot_event(self, event: RankEvent) -> None:
@@ -341,7 +344,8 @@ def _build_failure(
     )
     batch = str(heartbeat.batch) if heartbeat is not None and heartbeat.batch is not None else None
     phase = None if heartbeat is None else (heartbeat.phase_name or heartbeat.phase.label)
-    code, signal = worker.exit_code, worker.signal
+    code = worker.exit_code
+    signal = worker.signal
     if ended_by_us(worker):
         code = signal = None
     if kind is FailureKind.EARLY:

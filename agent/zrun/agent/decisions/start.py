@@ -31,7 +31,8 @@ STORE_ERRORS: Final = (
 def begin(state: NodeState, plan: LaunchPlan) -> None:
     state.seen = plan.attempt
     state.record = AttemptRecord(plan=plan, attempt=plan.attempt)
-    state.term_seen, state.removed = False, []
+    state.term_seen = False
+    state.removed = []
     state.save_taken = state.order.save if state.order else 0  # these requests were for earlier attempts
     state.transition(Doing.SETUP if state.setup and not plan.skip_setup else Doing.STARTING)
     if not state.shim_ready and not state.shim_requested:
@@ -45,7 +46,8 @@ def plan_changed(state: NodeState, plan: LaunchPlan) -> None:
     before, record.plan = record.plan, plan
     moved = before is not None and plan.node_rank > 0 and before.master_port != plan.master_port
     if moved and record.launches and state.doing == Doing.STARTING:
-        record.relaunching, record.lost_launch = True, None
+        record.relaunching = True
+        record.lost_launch = None
         state.kill(f"the store of attempt {record.attempt} moved to port {plan.master_port}")
 
 
@@ -87,7 +89,8 @@ def drive_start(state: NodeState) -> None:
 
 
 def _drive_torchrun(state: NodeState) -> None:
-    record, plan = state.record, plan_of(state)
+    record = state.record
+    plan = plan_of(state)
     if state.host_memory.freeing:
         return
     if state.has_gpus and not record.gpus_ready and not record.launches:
@@ -103,7 +106,9 @@ def _drive_torchrun(state: NodeState) -> None:
             state.out.append(CheckSharedDir(plan, f"all nodes of attempt {record.attempt} must share checkpoint.dir"))
         return
     where = f", its store is at {plan.master_addr}:{plan.master_port}" if plan.node_rank else ""
-    record.launches, record.torchrun, record.relaunching = record.launches + 1, True, False
+    record.launches = record.launches + 1
+    record.torchrun = True
+    record.relaunching = False
     state.out.append(StartTorchrun(plan, record.launches, f"attempt {record.attempt}{where}"))
 
 
@@ -129,7 +134,8 @@ def torchrun_exited(state: NodeState, event: e.TorchrunExited) -> None:
     plan = plan_of(state)
     lost_store = nobody and plan.node_rank > 0 and _has_store_error(event.last_lines)
     if lost_store:
-        kind, what = FailureKind.EXITED, f"{what}: its TCPStore at {plan.master_addr}:{plan.master_port} failed"
+        kind = FailureKind.EXITED
+        what = f"{what}: its TCPStore at {plan.master_addr}:{plan.master_port} failed"
     failure = Failure(
         rank=-1,
         node=state.node,

@@ -262,9 +262,11 @@ class AttemptRecord:
             case RankEventKind.ERROR_REPORT:
                 worker.record_error(note, now)
             case RankEventKind.LEAVING if worker.candidate is not None and worker.leaving_at is None:
-                worker.leaving_at, worker.catching = now, False
+                worker.leaving_at = now
+                worker.catching = False
             case RankEventKind.CAUGHT:
-                worker.leaving_at, worker.catching = None, True
+                worker.leaving_at = None
+                worker.catching = True
             case RankEventKind.HANDLED:
                 worker.handled()
             case RankEventKind.SYNCHRONIZED:
@@ -407,7 +409,8 @@ class AttemptRecord:
         """A requested save may be made after a later step, and may fail. The next request must be served anyway."""
         ask = self.ask
         if ask is not None and ask.kind == StopKind.SAVE and ask.confirmed and ask.step <= step:
-            self.saved_at, self.saving = step if saved else self.saved_at, False
+            self.saved_at = step if saved else self.saved_at
+            self.saving = False
 
 
 MIN_SETTLE_S: Final = 0.15
@@ -437,11 +440,13 @@ class NodeState:
     def __init__(
         self, job: str, node: str, *, setup: bool, exit_s: float, setup_s: float | None, standby_bytes: int
     ) -> None:
-        self.job, self.node = job, node
+        self.job = job
+        self.node = node
         self.has_gpus = False
         self.setup = setup
         """Whether this node must still run the job's setup commands."""
-        self.exit_s, self.setup_s = exit_s, setup_s
+        self.exit_s = exit_s
+        self.setup_s = setup_s
         self.standby_bytes = standby_bytes
         """The memory limit per standby; 0 disables standbys."""
         self.standbys_requested = False

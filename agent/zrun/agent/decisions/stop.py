@@ -29,7 +29,8 @@ SAVE_WAIT_S: Final = 60.0
 
 def wanted_ending(state: NodeState) -> Ending | None:
     """Return how the local processes should be stopped, or None if they should keep running."""
-    order, record = state.order, state.record
+    order = state.order
+    record = state.record
     if state.doing == Doing.IDLE:
         return None
     if state.leave:
@@ -57,7 +58,8 @@ def cut_off(state: NodeState, why: str, unix: float) -> None:
     record = state.record
     if state.doing in (Doing.IDLE, Doing.FINISHED) or record.cut_off:
         return
-    record.cut_off, record.lost_launch = why, None
+    record.cut_off = why
+    record.lost_launch = None
     if state.doing != Doing.STOPPING and record.failed_at is None:
         record.node_failure = Failure(rank=-1, node=state.node, kind=FailureKind.NODE, at=unix, message=why)
 
@@ -145,7 +147,8 @@ def drive_stop(state: NodeState, kind: StopKind, within_s: float, why: str) -> N
 
 def drive_save(state: NodeState) -> None:
     """Carry out requested saves one at a time, ending with the latest request."""
-    record, wanted = state.record, state.order.save if state.order else 0
+    record = state.record
+    wanted = state.order.save if state.order else 0
     if state.doing != Doing.RUNNING or not _can_stop_together(state, list(record.workers.values())):
         return
     if state.has_peers:
@@ -154,6 +157,7 @@ def drive_save(state: NodeState) -> None:
         return
     if wanted > state.save_taken and not record.saving:
         state.save_taken = wanted
-        record.saving, record.ask = True, None
+        record.saving = True
+        record.ask = None
     if record.saving:
         drive_stop(state, StopKind.SAVE, SAVE_WAIT_S, "a save was requested")

@@ -92,7 +92,10 @@ def own_folders() -> list[Path]:
 def _locate_in_mount(mount: list[str], kind: str, path: str) -> Path | None:
     """Return the directory of cgroup `path` in this mount, or None if the mount does not show it."""
     after = mount.index("-")
-    root, point, fstype, options = mount[3], mount[4], mount[after + 1], mount[after + 3]
+    root = mount[3]
+    point = mount[4]
+    fstype = mount[after + 1]
+    options = mount[after + 3]
     fits = fstype == "cgroup" and kind in options.split(",") if kind else fstype == "cgroup2"
     if not fits or ".." in Path(path).parts or not Path(path).is_relative_to(root):
         return None

@@ -56,7 +56,8 @@ def _find_full_disks(places: Iterable[Path]) -> list[str]:
             mount = _mount_point(place)  # the write that failed may have gone to any folder on it
         except OSError:
             continue
-        free, size = disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
+        free = disk.f_bavail * disk.f_frsize
+        size = disk.f_blocks * disk.f_frsize
         if size and free < MIN_FREE_BYTES:
             by_device.setdefault(device, f"{mount} ({free} bytes free of {size})")
         elif disk.f_files and not disk.f_favail:

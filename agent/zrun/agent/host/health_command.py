@@ -29,7 +29,8 @@ class HealthCommand:
 
     def __init__(self, command: str, changed: Callable[[], None]) -> None:
         self.problem = ""
-        self._command, self._changed = command, changed
+        self._command = command
+        self._changed = changed
         self._due = asyncio.Event()
 
     def run_soon(self) -> None:

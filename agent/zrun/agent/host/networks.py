@@ -39,7 +39,8 @@ def choose_address(address: str, known: Mapping[str, str], variables: Mapping[st
     """
     own = {name: ipaddress.ip_interface(text).ip for name, text in known.items()}
     usable = {name: str(ip) for name, ip in own.items() if not ip.is_loopback and (ip.version == 6) == (":" in address)}
-    gloo, nccl = variables.get(GLOO, ""), variables.get(NCCL, "")
+    gloo = variables.get(GLOO, "")
+    nccl = variables.get(NCCL, "")
     if nccl.startswith("^") and address not in (usable[name] for name in _match(nccl[1:], usable)):
         nccl = ""  # an exclusion matters only if it concerns the present interface
     chosen = _match(f"={gloo}", usable) or (
@@ -51,7 +52,8 @@ def choose_address(address: str, known: Mapping[str, str], variables: Mapping[st
 
 def _match(selection: str, names: Collection[str]) -> list[str]:
     """Return the interfaces that a list in NCCL's syntax selects: prefixes, or exact names after `=`."""
-    exact, wanted = selection.startswith("="), filter(None, selection.removeprefix("=").split(","))
+    exact = selection.startswith("=")
+    wanted = filter(None, selection.removeprefix("=").split(","))
     return [name for one in wanted for name in names if name == one or (not exact and name.startswith(one))]
 
 

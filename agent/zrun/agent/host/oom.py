@@ -53,7 +53,8 @@ class MemoryWatch:
     """Watches the memory of one attempt's ranks on this node."""
 
     def __init__(self, unix: float, *, proc: Path = PROC, cgroups: Path = CGROUPS) -> None:
-        self._proc, self._cgroups = proc, cgroups
+        self._proc = proc
+        self._cgroups = cgroups
         self._ranks: dict[int, _Rank] = {}
         self._counts: dict[Path, int] = {}
         self._increments: dict[Path, list[_Increment]] = {}
@@ -116,7 +117,8 @@ class MemoryWatch:
     def _update_counters(self, unix: float) -> None:
         before, self._sampled_at = self._sampled_at, unix
         for file in self._counters({self._here, *(seen.places for seen in self._ranks.values())}):
-            count, known = read_number(file, "oom_kill"), self._counts.get(file)
+            count = read_number(file, "oom_kill")
+            known = self._counts.get(file)
             if known is not None and count > known:
                 increments = self._increments.setdefault(file, [])
                 increments.append(_Increment(before, unix, count - known))

@@ -60,7 +60,8 @@ class Job(ABC):
 
     @property
     def paths(self) -> AttemptPaths:
-        attempt, storage = self.machine.state.record.attempt, self.storage
+        attempt = self.machine.state.record.attempt
+        storage = self.storage
         return AttemptPaths(storage.folder, self.config.job, self.node, attempt, self.boot, storage.local.path)
 
     def run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

@@ -76,7 +76,8 @@ class JobRunner(Job):
         self.missing_mirror = ""
         self.mirrored_step = 0
         """For the report. The agent's SnapshotReplicator sets it."""
-        self._hardware, self._changed = hardware, changed
+        self._hardware = hardware
+        self._changed = changed
         self._launcher = Launcher(self, gpus, hardware)
         self.writer = SnapshotWriter(self)
         self._link = ShimLink(self, self._launcher, self.writer, beats, starter)
@@ -144,7 +145,8 @@ class JobRunner(Job):
 
     def poll(self) -> None:
         self._polled_at = time.monotonic()
-        attempt, state = self._current_attempt(), self.machine.state
+        attempt = self._current_attempt()
+        state = self.machine.state
         self.storage.poll()
         if attempt is not None and state.doing != Doing.IDLE:
             self.storage.restore(attempt.paths, min(attempt.ranks))
@@ -179,7 +181,8 @@ class JobRunner(Job):
         added_ranks.read_heartbeats(self, attempt)
 
     def _poll_memory(self) -> None:
-        state, shim = self.machine.state, self.shim.pid if self.shim is not None else None
+        state = self.machine.state
+        shim = self.shim.pid if self.shim is not None else None
         room = self.memory.poll(state, self.attempt, shim, self._launcher.ranks.pids, time.monotonic())
         if room != state.host_memory:
             self.feed(room)
@@ -212,7 +215,8 @@ class JobRunner(Job):
         return self.attempt.logs.take_alerts() if self.attempt is not None else ([], 0)
 
     def take_chart_data(self) -> ChartData | None:
-        attempt, record = self._current_attempt(), self.machine.state.record
+        attempt = self._current_attempt()
+        record = self.machine.state.record
         if attempt is None or record.plan is None or not sends_chart_data(record.plan.node_rank, record.plan.nnodes):
             return None
         data = attempt.logs.metrics.take_chart_data()
@@ -351,7 +355,8 @@ class JobRunner(Job):
             self.log.warning("cannot store the final report", error=str(error))
 
     async def _collect(self, incident: int) -> None:
-        attempt, state = self.attempt, self.machine.state
+        attempt = self.attempt
+        state = self.machine.state
         into = self.storage.folder.incident(incident) if incident else self.paths.attempt_dir / "lingering"
         stacks = monitor_stacks.TakenStacks()
         working = attempt.watched.working() if attempt is not None else frozenset()  # first: dumps are work too

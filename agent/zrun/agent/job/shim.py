@@ -38,10 +38,15 @@ class ShimLink:
     ) -> None:
         self._starter = starter
         self._writer = writer
-        self._job, self._launcher, self._keepalives = job, launcher, keepalives
-        self._log_file, self._log_start = job.storage.node_dir / "keeper.log", 0
+        self._job = job
+        self._launcher = launcher
+        self._keepalives = keepalives
+        self._log_file = job.storage.node_dir / "keeper.log"
+        self._log_start = 0
         """Earlier bytes of the log are from previous shims."""
-        self._kills, self._closing, self.lease_s = 0, False, 0.0
+        self._kills = 0
+        self._closing = False
+        self.lease_s = 0.0
 
     async def start(self) -> None:
         def open_log() -> int:
@@ -77,7 +82,8 @@ class ShimLink:
                     os.kill(worker.pid, number)
 
     def kill_all(self) -> None:
-        job, record = self._job, self._job.machine.state.record
+        job = self._job
+        record = self._job.machine.state.record
         self._launcher.cancel()
         if record.living or record.groups:
             job.feed(e.Signalled([worker.rank for worker in record.living], time.time()))
@@ -157,7 +163,8 @@ class ShimLink:
                 job.feed(e.ShimLost(time.time(), tuple(map(format_for_display, logged))))
 
     def _on_standby_message(self, line: StandbyMessage) -> None:
-        job, ranks = self._job, self._launcher.ranks
+        job = self._job
+        ranks = self._launcher.ranks
         if job.shim is None or line.get("id", job.shim.spawned) != job.shim.spawned:
             return  # refers to an earlier activation
         try:
@@ -169,8 +176,12 @@ class ShimLink:
             job.feed(event)
 
     def _rank_exited(self, line: RankExit) -> None:
-        job, attempt = self._job, self._job.attempt
-        rank, code, signal, at = line["rank"], line["exit_code"], line["signal"], line["at"]
+        job = self._job
+        attempt = self._job.attempt
+        rank = line["rank"]
+        code = line["exit_code"]
+        signal = line["signal"]
+        at = line["at"]
         if attempt is None:
             job.feed(e.RankExited(rank, line["pid"], code, signal, at, []))
             return
@@ -181,7 +192,8 @@ class ShimLink:
         job.feed(replace(describe_exit(job, attempt, worker, code, signal, at), pid=line["pid"]))
 
     def _not_spawned(self, line: SpawnFailed) -> None:
-        job, why = self._job, line["error"]
+        job = self._job
+        why = line["error"]
         if line["errno"]:
             why = describe_error(OSError(line["errno"], line["strerror"], line["path"]), job.storage.node_dir)
         text = f"{why}: {line['name']} cannot be started"

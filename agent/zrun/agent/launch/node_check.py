@@ -40,7 +40,8 @@ async def run_check(
     if not check.port:
         report_port(port)
     script = torchrun.find_rank_packages()["worker"] / "node_check.py"
-    count, limit_s = check.gpus or 1, math.ceil(STARTUP_S + check.timeout_s) + 5
+    count = check.gpus or 1
+    limit_s = math.ceil(STARTUP_S + check.timeout_s) + 5
     first = count if check.port else 0
     command = [torchrun.python_of(spec), str(script), check.addresses[0], str(port)]
     commands = [
@@ -88,7 +89,9 @@ async def _run_process(
                 if line not in _STAGE_LINES:
                     last_line, error_line = line, line if "Error: " in line else error_line
                     continue
-                stage, last_line, error_line = _STAGE_LINES[line], "", ""
+                stage = _STAGE_LINES[line]
+                last_line = ""
+                error_line = ""
                 if stage == "compute":
                     limit.reschedule(asyncio.get_running_loop().time() + timeout_s)
                 elif stage == "all-reduce":

@@ -43,7 +43,8 @@ class SetupMarkers:
         return False
 
     def remember(self, text: str, environment: SetupEnvironment) -> None:
-        self._text, self._environment = text, environment
+        self._text = text
+        self._environment = environment
 
     def environment_of(self, spec: JobSpec) -> SetupEnvironment:
         """Return what the job's current setup commands have left, if they have succeeded."""

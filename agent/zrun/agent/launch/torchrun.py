@@ -335,7 +335,8 @@ def _torchrun_variables(form: Torchrun, plan: LaunchPlan, job: str) -> dict[str,
 
 
 def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
-    keep, checkpoint = spec.checkpoint.keep, spec.checkpoint
+    keep = spec.checkpoint.keep
+    checkpoint = spec.checkpoint
     return RankSettings(
         restart_args=list(spec.restart.args),
         max_restarts=spec.restart.max_restarts,

@@ -17,7 +17,9 @@ class BatchRecords:
     """Appends to each segment's copy what it lacks, so any agent can continue. The next copy repairs a failed one."""
 
     def __init__(self, source: Path, target: Path, storage: StorageThread | None) -> None:
-        self._source, self._target, self._storage = source, target, storage
+        self._source = source
+        self._target = target
+        self._storage = storage
         self._copied: dict[tuple[int, int], int] = {}
         self._due_at = time.monotonic() + COPY_EVERY_S
 

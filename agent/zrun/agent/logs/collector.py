@@ -137,8 +137,10 @@ class AttemptLogs:
 
     def take_alerts(self) -> tuple[list[WarnLine], int]:
         """Return the warnings and errors since the last call, and the number dropped."""
-        alerts, dropped = sorted([line for lines in self._alerts.values() for line in lines], key=_TIME), self._dropped
-        self._alerts, self._dropped = {True: [], False: []}, 0
+        alerts = sorted([line for lines in self._alerts.values() for line in lines], key=_TIME)
+        dropped = self._dropped
+        self._alerts = {True: [], False: []}
+        self._dropped = 0
         return alerts, dropped
 
     def close(self) -> None:

@@ -15,7 +15,8 @@ class DeferredLog:
     """
 
     def __init__(self, log: LogFile, storage: StorageThread) -> None:
-        self._log, self._storage = log, storage
+        self._log = log
+        self._storage = storage
         self._late: tuple[Future[None], list[bytes]] | None = None
         self.cap = log.cap
 

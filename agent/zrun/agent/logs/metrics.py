@@ -84,7 +84,10 @@ class MetricLog:
     ) -> None:
         self._job, self._attempt = paths.job, paths.attempt
         self._file = paths.folder.node_metrics(paths.node)
-        self._cap_bytes, self._warn, self._redactor, self._storage = cap_bytes, warn, redactor, storage
+        self._cap_bytes = cap_bytes
+        self._warn = warn
+        self._redactor = redactor
+        self._storage = storage
         self._spool_dir = paths.spool_dir
         self._spools: dict[int, _RankSpool] = {}
         self.add_ranks(ranks)
@@ -135,7 +138,8 @@ class MetricLog:
 
     def _read(self) -> bool:
         """Read one block of each rank, and return whether there was any."""
-        found, redactor = False, self._redactor()
+        found = False
+        redactor = self._redactor()
         for rank, spool in self._spools.items():
             lines = spool.new_lines() if len(self._waiting) < MAX_WAITING else []
             found |= bool(lines)

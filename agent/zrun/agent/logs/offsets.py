@@ -56,7 +56,8 @@ class OffsetFile:
 
     def advance(self, stream: str, position: Position, log: tuple[int, int]) -> bool:
         """Record a new position. If this returns False it was not saved, and the raw output must be retained."""
-        self._positions[stream], self._log = position, log
+        self._positions[stream] = position
+        self._log = log
         return self._save()
 
     def close(self) -> None:

@@ -81,7 +81,8 @@ class LineSplitter:
     def __init__(self, place: LogSource, step: int | None, batch: str | None) -> None:
         self._json = LineEncoder(place)
         self._own = LineEncoder(replace(place, stream="zrun"))
-        self.step, self.batch = step, batch
+        self.step = step
+        self.batch = batch
         self.cutting = False
         """Whether the rest of an overlong line is being dropped."""
 

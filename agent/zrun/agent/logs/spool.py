@@ -49,7 +49,11 @@ class Spool:
         Redaction works on complete lines, so a chunk boundary cannot split a secret.
         """
         self._redactor = redactor
-        self._source, self._sink, self._offsets, self._tail, self._on_block = source, sink, offsets, tail, on_block
+        self._source = source
+        self._sink = sink
+        self._offsets = offsets
+        self._tail = tail
+        self._on_block = on_block
         self._stream = place.stream
         begun = offsets.position(place.stream)
         self._splitter = LineSplitter(place, begun.step, begun.batch)

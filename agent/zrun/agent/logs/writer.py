@@ -99,7 +99,8 @@ class LogFile:
 
     def _shorten(self, temporary: Path) -> None:
         assert self._fd is not None
-        head, tail = self._line_end(self.cap // 12), max(0, self._size - self.cap // 4)
+        head = self._line_end(self.cap // 12)
+        tail = max(0, self._size - self.cap // 4)
         head = min(head, self._gap.at) if self._gap.bytes else head
         found = os.pread(self._fd, LARGEST_PIECE, tail).find(b"\n")
         tail = tail + found + 1 if found >= 0 else self._size

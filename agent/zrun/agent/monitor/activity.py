@@ -49,7 +49,8 @@ class Activity:
 
     def transfers(self, rank: int, family: Sequence[int], file_bytes: int, still_s: float, now: float) -> bool:
         """Has a process of the rank moved data since the previous call in the same stall?"""
-        before, sizes = self._samples.get(rank), _sizes(self.output_files.get(rank, []))
+        before = self._samples.get(rank)
+        sizes = _sizes(self.output_files.get(rank, []))
         after = self._samples[rank] = _Sample(now, file_bytes, self._sockets(family, now), sizes)
         if before is None or now - before.at > still_s:
             return False
@@ -65,7 +66,8 @@ class Activity:
     def _sockets(self, family: Sequence[int], now: float) -> dict[int, int]:
         """Without the connections to torch's store, which NCCL's monitor threads poll during a hang too."""
         if now != self._tcp_read_at:
-            self._tcp, self._tcp_read_at = tcp_bytes(self.store_port), now
+            self._tcp = tcp_bytes(self.store_port)
+            self._tcp_read_at = now
         return {inode: self._tcp[inode] for pid in family for inode in sockets_of(pid) if inode in self._tcp}
 
 

@@ -77,7 +77,8 @@ class HeartbeatMonitor:
         self._steps = steps
         self.stack_activity = StackActivity()
         self.activity = Activity()
-        self._waiting, self._waiting_at = Waiting(), now
+        self._waiting = Waiting()
+        self._waiting_at = now
 
     def add_rank(self, rank: int, block: Path, now: float) -> None:
         self._readers[rank] = HeartbeatReader(block)
@@ -94,7 +95,8 @@ class HeartbeatMonitor:
 
     def _with_exit_work(self, rank: int, heartbeat: HeartbeatState) -> HeartbeatState:
         """After the script's end, add when its process last showed work, by the same signs as in a stall."""
-        sample, now = self._samples[rank], time.monotonic()
+        sample = self._samples[rank]
+        now = time.monotonic()
         if not heartbeat.flags & (Flag.FINISHED | Flag.ERROR_REPORT) or sample.state == "?":
             return heartbeat
         worker = WorkerRecord(rank, heartbeat.pid, heartbeat)
@@ -134,7 +136,8 @@ class HeartbeatMonitor:
 
     def waiting(self, living: Iterable[WorkerRecord], now: float) -> dict[int, Wait]:
         """Return how the suspects of a hang wait on purpose, if they do."""
-        disturbed, self._waiting_at = self.activity.may_be_dumping(self._waiting_at), now
+        disturbed = self.activity.may_be_dumping(self._waiting_at)
+        self._waiting_at = now
         found = {}
         for worker in living:
             if worker.heartbeat is None or not worker.pid:

@@ -73,7 +73,8 @@ class StackActivity:
 
     def take_new(self, heartbeat: HeartbeatState) -> str | None:
         """Return the rank's newest stack once, unless the rank has moved since."""
-        sample, unread = self._samples.get(heartbeat.rank), heartbeat.rank in self._unread
+        sample = self._samples.get(heartbeat.rank)
+        unread = heartbeat.rank in self._unread
         self._unread.discard(heartbeat.rank)
         return sample.stack if unread and sample is not None and sample.place == place_of(heartbeat) else None
 

@@ -166,7 +166,8 @@ async def _request_dump(target: DumpTarget, proc: procfs.Proc) -> str:
     ):
         await asyncio.sleep(QUIET_S / 5)
         if (newer := _size(target.dump)) != size:
-            size, grew = newer, time.monotonic()
+            size = newer
+            grew = time.monotonic()
     if size == before:
         return ""
     with target.dump.open("rb") as file:
@@ -210,7 +211,8 @@ async def _spy(pid: int) -> str:
 
 
 def _facts(target: DumpTarget, now: float) -> dict[str, Any]:
-    worker, heartbeat = target.worker, target.worker.heartbeat
+    worker = target.worker
+    heartbeat = target.worker.heartbeat
     found = procfs.read_stat(worker.pid) if worker.pid else None
     fields: dict[str, Any] = {
         "rank": worker.rank,

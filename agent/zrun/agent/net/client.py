@@ -59,7 +59,8 @@ class _LastKnown:
     """Reads a value that may be on shared storage. During a stall, it returns the previous one or raises OSError."""
 
     def __init__(self, read: Callable[[], str], storage: StorageThread) -> None:
-        self._read, self._storage = read, storage
+        self._read = read
+        self._storage = storage
         self._value: str | None = None
 
     def __call__(self) -> str:
@@ -87,7 +88,9 @@ class CoordinatorClient:
         self._address = _LastKnown(address, self._storage)
         self._token = _LastKnown(token, self._storage)
         self._hello = hello
-        self._report, self._on_message, self._log = report, on_message, log
+        self._report = report
+        self._on_message = on_message
+        self._log = log
         self._where = LeaderLocator()
         self._changed = asyncio.Event()
         self._awaited_change = asyncio.Event()
@@ -150,7 +153,8 @@ class CoordinatorClient:
                 close_timeout=1,
                 **_NO_PROXY,
             ) as socket:
-                self.url, self.token = address, token
+                self.url = address
+                self.token = token
                 await self._exchange(socket)
         except Exception as error:  # retry after any error: a node whose agent does not reconnect is lost
             if not isinstance(error, CONNECTION_ERRORS):
@@ -204,7 +208,9 @@ class CoordinatorClient:
         async for frame in socket:
             if isinstance(frame, bytes):
                 if not self.connected:  # not before: the server may accept the socket and then reject the agent
-                    self.connected, self._outage_logged, self._was_accepted = True, False, True
+                    self.connected = True
+                    self._outage_logged = False
+                    self._was_accepted = True
                     self._log.info("connected")
                 message = decode_down(frame)
                 self._on_message(peer_lists.restore(message) if isinstance(message, Order) else message)
@@ -294,7 +300,8 @@ class Credential:
     """
 
     def __init__(self, token_file: Callable[[], Path], node: str) -> None:
-        self._token_file, self._node = token_file, node
+        self._token_file = token_file
+        self._node = node
         self._given = ""
 
     def token(self) -> str:

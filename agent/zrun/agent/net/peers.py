@@ -51,7 +51,8 @@ class PeerPort(asyncio.DatagramProtocol):
     """`age_s()` gives the time since this agent's last coordinator contact; `on_answer(job, node, age_s)` a peer's."""
 
     def __init__(self, age_s: Callable[[], float], on_answer: Callable[[str, str, float], None]) -> None:
-        self._age_s, self._on_answer = age_s, on_answer
+        self._age_s = age_s
+        self._on_answer = on_answer
         self._transport: asyncio.DatagramTransport | None = None
         self._groups: dict[bytes, PeerGroup] = {}
         self._pending: dict[tuple[bytes, int], list[bytes]] = {}
@@ -100,7 +101,8 @@ class PeerPort(asyncio.DatagramProtocol):
         group = self._groups.get(key_id)
         if magic != MAGIC or group is None or receiver != group.plan.node_rank:
             return
-        key, peers = group.plan.key, group.plan.peers
+        key = group.plan.key
+        peers = group.plan.peers
         if not hmac.compare_digest(_sign(key, data[: _HEAD.size]), data) or sender >= len(peers):
             return
         if kind == PING:

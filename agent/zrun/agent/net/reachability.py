@@ -36,7 +36,8 @@ class Reachability:
     """One agent's connectivity monitor. With `alone`, no other node can join and no port is opened."""
 
     def __init__(self, log: FilteringBoundLogger, *, alone: bool = False) -> None:
-        self._log, self._alone = log, alone
+        self._log = log
+        self._alone = alone
         self.reach = PartitionDetector(time.monotonic())
         self.port = PeerPort(lambda: self.reach.quiet_s, self._answered)
         self.memory = SnapshotServer()
@@ -136,7 +137,8 @@ class Reachability:
         return joint.at if (joint := self._joint.get((job, attempt))) else -math.inf
 
     def _ping_peers(self) -> None:
-        reach, lease = self.reach, self._lease_s
+        reach = self.reach
+        lease = self._lease_s
         interval_s = PING_FRACTION * lease if reach.quiet_s >= DOUBT * lease else IDLE_PING_S
         if reach.is_leaving:
             interval_s = min(interval_s, LEAVING_PING_S)

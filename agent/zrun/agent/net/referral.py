@@ -23,7 +23,8 @@ class Referral:
     """Open (listening) or closed. It never blocks, and a client that is dropped simply asks again."""
 
     def __init__(self, host: str, port: int) -> None:
-        self._host, self._port = host, port
+        self._host = host
+        self._port = port
         self._listener: socket.socket | None = None
         self._clients: dict[socket.socket, float] = {}
 
@@ -47,7 +48,8 @@ class Referral:
         """Free the port at once."""
         for one in (*self._clients, *([self._listener] if self._listener else [])):
             one.close()
-        self._listener, self._clients = None, {}
+        self._listener = None
+        self._clients = {}
 
 
 def _answer(client: socket.socket, port: int | None) -> bool:

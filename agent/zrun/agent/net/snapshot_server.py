@@ -164,7 +164,8 @@ class SnapshotServer:
 
 async def _send(path: Path, request: dict[str, Any], codec: MessageCodec, writer: asyncio.StreamWriter) -> bool:
     """Send a byte range. Return False if the file shrank meanwhile, so that the client is not left waiting."""
-    begin, wanted = int(request["at"]), int(request["bytes"])
+    begin = int(request["at"])
+    wanted = int(request["bytes"])
     with path.open("rb", buffering=0) as file:
         count = max(0, min(wanted, os.fstat(file.fileno()).st_size - begin))
         writer.write(codec.encode({"bytes": count}))

@@ -47,7 +47,9 @@ class ChildWatch:
     def __init__(
         self, selector: selectors.BaseSelector, send: Callable[[ShimMessage], None], reaped: Callable[[int], None]
     ) -> None:
-        self._selector, self._send, self._reaped = selector, send, reaped
+        self._selector = selector
+        self._send = send
+        self._reaped = reaped
         self._watched: dict[int, WatchedProcess] = {}
         self._expecting: ExpectedRanks | None = None
         self._has_status = kernel_tables.reports_exit_status()

@@ -45,7 +45,10 @@ class Leftovers:
 
     def __init__(self, shm: Path, since: float, seen: Mapping[int, int], waiting: Callable[[], None]) -> None:
         self._waiting = waiting
-        self._shm, self._temps, self._since, self._seen = shm, [TEMP], since, seen
+        self._shm = shm
+        self._temps = [TEMP]
+        self._since = since
+        self._seen = seen
         self._ours: dict[Key, str] = {}
         self._before: set[Key | None] = set()
         self._examined: dict[Key, int] = {}
@@ -91,7 +94,8 @@ class Leftovers:
             self._claim_by_name(path)
         mine = {key: what for key, what in self._ours.items() if self._is_removable(key)}
         in_use = kernel_tables.find_in_use((key[1:] for key in mine), self._waiting) if mine else set()
-        gone, left = list[str](), list[str]()
+        gone = list[str]()
+        left = list[str]()
         for key, what in mine.items():
             if key[1:] not in in_use:
                 _remove(Path(key[0]), what, gone, left)

@@ -111,7 +111,8 @@ class ShimClient:
         starter: ShimStarter = start_shim,
     ) -> None:
         """`extra_args` holds extra command-line arguments for the shim."""
-        self._keepalives, self._extra_args = beats, extra_args
+        self._keepalives = beats
+        self._extra_args = extra_args
         self._on_message = on_message
         self._starter = starter
         self._writer: asyncio.StreamWriter | None = None

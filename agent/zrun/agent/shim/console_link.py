@@ -44,7 +44,9 @@ class ConsoleLink:
                 greeting, streams, _, _ = socket.recv_fds(connection, 1 << 16, 3)
                 for descriptor in streams:
                     os.set_inheritable(descriptor, False)
-                link._channels, link.streams, link.socket = json.loads(greeting), streams, connection
+                link._channels = json.loads(greeting)
+                link.streams = streams
+                link.socket = connection
                 connection.setblocking(False)
         except (OSError, ValueError):
             pass  # the command that started the job has exited

@@ -91,8 +91,12 @@ class Shim:
     """Supervises one job's processes for one incarnation of the agent."""
 
     def __init__(self, control: socket.socket, beats: int, job: str, boot: str, lock: Path, shm: Path) -> None:
-        self._control, self._keepalives = control, beats
-        self._job, self._boot, self._lock_path, self._shm = job, boot, lock, shm
+        self._control = control
+        self._keepalives = beats
+        self._job = job
+        self._boot = boot
+        self._lock_path = lock
+        self._shm = shm
         self._selector = selectors.DefaultSelector()
         self._process_tree: ProcessTree | None = None
         self._watch = ChildWatch(self._selector, self._send_after_output, self._reaped)
@@ -195,11 +199,13 @@ class Shim:
             return
         why = f"the agent was unresponsive for {exceeded_s:g} s"
         if self._outlive and self._process_tree is not None:
-            self._expired, self._renewer = True, None
+            self._expired = True
+            self._renewer = None
             self._report_kill(why, exceeded_s)
             self._kill_all()
         else:
-            self._agent_gone, self._stalled_s = why, exceeded_s
+            self._agent_gone = why
+            self._stalled_s = exceeded_s
 
     def _update_lease(self, state: LeaseState | None) -> None:
         if state is None:

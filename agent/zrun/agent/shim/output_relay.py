@@ -206,7 +206,8 @@ class OutputRelay:
                 stream.close()
                 if announce:
                     self._link.send(stream.source, b"")
-            self._streams, self._reported = {}, False
+            self._streams = {}
+            self._reported = False
 
     def close(self) -> None:
         self.close_streams()

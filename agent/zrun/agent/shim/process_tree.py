@@ -61,7 +61,10 @@ class ProcessTree:
         self, job: str, boot: str, shm: Path, lock: ShimLock, holder: Proc, waiting: Callable[[], None]
     ) -> None:
         self._waiting = waiting
-        self._job, self._boot, self._shm, self._lock = job, boot, shm, lock
+        self._job = job
+        self._boot = boot
+        self._shm = shm
+        self._lock = lock
         inventory = self._inventory = lock.read()
         inventory.machine, inventory.holder = this_machine(), (holder.pid, holder.started)
         inventory.since = inventory.since or time.time()
@@ -146,7 +149,8 @@ class ProcessTree:
 
     def _find_near(self) -> set[Proc]:
         """Find processes cheaply, by ancestry and cgroup, and record unmarked ones for a successor."""
-        found, mark = self._track(self._members()), f"{self._job}/".encode()
+        found = self._track(self._members())
+        mark = f"{self._job}/".encode()
         bare = {p for p in found - self._marked if not procfs.environ(p.pid).get(MARK, b"").startswith(mark)}
         self._marked = found - bare
         self._inventory.unmarked = sorted((proc.pid, proc.started) for proc in bare)
@@ -201,7 +205,8 @@ class ProcessTree:
         began = time.monotonic()
         watch.expect_none()
         while True:
-            ours, waited_s = self._find_all(), time.monotonic() - began
+            ours = self._find_all()
+            waited_s = time.monotonic() - began
             known = bool(ours) and ours <= self.stuck
             if known or not (ours or watch) or should_give_up(map(_state, ours), waited_s):
                 watch.give_up(ours)

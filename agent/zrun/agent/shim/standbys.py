@@ -47,7 +47,9 @@ class Standbys:
     def __init__(
         self, selector: selectors.BaseSelector, send: Callable[[ShimMessage], None], spared: ProcessTree
     ) -> None:
-        self._selector, self._send, self._spared = selector, send, spared
+        self._selector = selector
+        self._send = send
+        self._spared = spared
         self._by_rank: dict[int, _Standby] = {}
 
     def spawn(self, request: StandbyRequest, stdin: int = subprocess.DEVNULL) -> None:

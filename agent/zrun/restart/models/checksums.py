@@ -39,14 +39,16 @@ def find_packs(tensors: Sequence[torch.Tensor]) -> list[list[int]]:
     packs: list[list[int]] = []
     unfilled: dict[tuple[torch.dtype, int], tuple[list[int], int]] = {}
     for index, tensor in enumerate(tensors):
-        dtype, small = tensor.dtype, _SMALL_ON_CPU if tensor.is_cpu else _SMALL_ON_DEVICE
+        dtype = tensor.dtype
+        small = _SMALL_ON_CPU if tensor.is_cpu else _SMALL_ON_DEVICE
         if dtype not in _PACKED_DTYPES or tensor.layout is not torch.strided or (size := tensor.nbytes) > small:
             packs.append([index])
             continue
         kind = dtype, tensor.get_device()
         pack, used = unfilled.get(kind, (None, 0))
         if pack is None or used + size > _PACK_BYTES:
-            pack, used = [], 0
+            pack = []
+            used = 0
             packs.append(pack)
         pack.append(index)
         unfilled[kind] = pack, used + size

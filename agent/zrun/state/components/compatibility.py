@@ -156,7 +156,8 @@ def _compare_optimizer(
 def _compare_fingerprints(here: Mapping[str, Any], saved: Mapping[str, Any]) -> list[Difference]:
     found: list[Difference] = []
     for key in sorted(here.keys() & saved.keys()):
-        before, now = saved[key], here[key]
+        before = saved[key]
+        now = here[key]
         if before == now or (key.startswith("total") and (before is None or now is None)):
             continue
         found.append(Difference(key, f"{key}: saved {before!r}, now {now!r}"))

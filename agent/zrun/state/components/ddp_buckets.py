@@ -138,7 +138,8 @@ def _plan_passes(counts: Mapping[str, int], order: Sequence[str]) -> list[list[s
 
 
 def _backward_zeros(ddp: DistributedDataParallel, order: Sequence[str]) -> None:
-    params, sparse = parameters(ddp), _sparse(ddp)
+    params = parameters(ddp)
+    sparse = _sparse(ddp)
     with torch.enable_grad():
         chain = torch.zeros((), requires_grad=True)
         for name in reversed(order):

@@ -45,10 +45,8 @@ def adapt(manifest: Manifest, train_state: TrainState) -> Manifest:
     """Return the manifest in the script's names and dtypes. One that zrun saved is returned unchanged."""
     if manifest.strategy != IMPORTED:
         return manifest
-    layout, models = (
-        train_state.layout(),
-        {component: index_module(model) for component, model in train_state.models.items()},
-    )
+    layout = train_state.layout()
+    models = {component: index_module(model) for component, model in train_state.models.items()}
     masters = [shard.name for shard in EngineState(models).master_shards() if shard.local.dtype == torch.float32]
     matcher = _Matcher(manifest, layout, {name.removeprefix("master/") for name in masters})
     for component, model in models.items():
@@ -98,7 +96,8 @@ class _Matcher:
             self.values[f"{prefix}{module}._extra_state"] = self.values.pop(name)
 
     def match_optimizer(self, component: str, settings: Mapping[str, Any]) -> None:
-        saved, wanted = self.values[component]["groups"], self._layout.groups[component]
+        saved = self.values[component]["groups"]
+        wanted = self._layout.groups[component]
         kind = self._layout.optimizers[component]
         groups = list(saved)
         for index, (group, names) in enumerate(zip(saved, wanted, strict=False)):
@@ -126,7 +125,8 @@ class _Matcher:
             if (entry := self.tensors.get(f"{component}/state/{key}/{field}")) is None:
                 continue
             name = f"{component}/{parameter}/{field}"
-            self.tensors[name], state[field] = entry, {"~tensor": name}
+            self.tensors[name] = entry
+            state[field] = {"~tensor": name}
             if entry.shape != shape and field in ("exp_avg", "momentum_buffer", "square_avg", "sum"):
                 return False
             if entry.shape == shape and field != "step":

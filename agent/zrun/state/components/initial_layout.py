@@ -129,7 +129,8 @@ class InitialLayout:
     ) -> None:
         # Keep the creation order: model.buffers() must yield the same sequence on all ranks.
         for name in dict.fromkeys([*source.values[component].get(INITIAL_SHAPES_KEY, ()), *model.buffers]):
-            full, buffer = f"{component}/{name}", model.buffers.get(name)
+            full = f"{component}/{name}"
+            buffer = model.buffers.get(name)
             if name in model.parameters:
                 continue
             if full in skip or (buffer is not None and (is_lazy(buffer) or is_wrapper(buffer))):
@@ -138,7 +139,8 @@ class InitialLayout:
                 if full not in self._began:  # left by a newer checkpoint that failed to load
                     model.put(name, None)
                 continue
-            shape, dtype = source.shape(full), source.dtype(full)
+            shape = source.shape(full)
+            dtype = source.dtype(full)
             if buffer is not None and (is_sharded(buffer) or _shape(buffer) == (dtype, shape)):
                 continue
             device = placement.find_device(source, full)

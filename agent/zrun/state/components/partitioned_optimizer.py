@@ -101,7 +101,8 @@ class PartitionedOptimizerState(OptimizerState):
             shards += [Shard.whole(name, one.detach()) for name, one in tensors.items()]
             return
         for segment in partition.segments:
-            key, tensors = self._key(segment), {}
+            key = self._key(segment)
+            tensors = {}
             values[key] = encode(dict(state), key, tensors)
             for name, one in tensors.items():
                 shards += shards_of(name, one, segment) if one.dim() else [Shard.whole(name, one.detach())]

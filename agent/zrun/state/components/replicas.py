@@ -41,7 +41,8 @@ class Replicas:
         self, consensus: Consensus, on_divergence: Callable[[list[Divergence]], None], writers: range | None = None
     ) -> None:
         self.consensus = consensus
-        self._on_divergence, self._writers = on_divergence, writers
+        self._on_divergence = on_divergence
+        self._writers = writers
         self._layout: list[Any] | None = None
         self._comparison = Comparison([], [], {}, [])
         self._groups: dict[str, tuple[str, list[int]]] = {}
@@ -99,7 +100,8 @@ class Replicas:
     def _check_weights(self, shards: Sequence[Shard], weights: Collection[str], sums: Mapping[int, str]) -> None:
         diverged: list[Divergence] = []
         for index, checksum in sums.items():
-            shard, groups = shards[index], self._comparison.groups[index]
+            shard = shards[index]
+            groups = self._comparison.groups[index]
             if shard.name not in weights or not groups:
                 continue
             if len(groups) == 1:

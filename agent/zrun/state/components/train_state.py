@@ -259,7 +259,8 @@ class TrainState:
         return found
 
     def _optimizer_states(self) -> list[OptimizerState]:
-        parameters, first_names = self._master_weights(), dict[int, str]()
+        parameters = self._master_weights()
+        first_names = dict[int, str]()
         parameters |= {name: p for name, p in self.parameters().items() if first_names.setdefault(id(p), name) == name}
         synced = {f"{component}/{name}" for component, model in self._newest.items() for name in model.synced}
 
@@ -270,7 +271,8 @@ class TrainState:
         for name, optimizer in with_nested(self.optimizers).items():
             if name in self.optimizers or not any(_forwards(optimizer, one.optimizer) for one in states):
                 began = self._groups.setdefault(name, get_groups(optimizer))
-                groups, weights = self._engines.partitions(optimizer), self._engines.weights
+                groups = self._engines.partitions(optimizer)
+                weights = self._engines.weights
                 states.append(
                     OptimizerState(name, optimizer, parameters, copies, began)
                     if groups is None

@@ -309,7 +309,8 @@ class Loader:
         """Plan the first batch after `after` that is not quarantined. Return None if the data is exhausted."""
         if self._place is None:
             raise UsageError("this Loader is not attached to a rank", "pass it to Session(data=loader)")
-        batches, skipped = self._batches(), []
+        batches = self._batches()
+        skipped = []
         while True:
             after += 1
             span = batches.span(after)
@@ -396,7 +397,8 @@ class Loader:
         stream = DistributedStream(self.dataset, config, self._ordinal_done, self._ended)
         for batch_id, skipped, micro, weights, samples, ended, digest in DataLoader(stream, batch_size=None, **options):
             self.digest = crc32(b"%d" % digest, self.digest)
-            self._ordinal_done, self._ended = batch_id.ordinal, ended
+            self._ordinal_done = batch_id.ordinal
+            self._ended = ended
             yield self._share(batch_id, micro, weights, samples, skipped)
 
     def _share(

@@ -18,7 +18,8 @@ class OrderState:
     """
 
     def __init__(self, loader: Any, source: Any, wrappers: Sequence[Any] = ()) -> None:
-        self._loader, self._source = loader, source
+        self._loader = loader
+        self._source = source
         self._wrappers = [(wrapper, _integers(wrapper)) for wrapper in wrappers]
         dataset = getattr(loader, "dataset", None)
         self._excluded = None if dataset is source else dataset

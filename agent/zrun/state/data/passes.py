@@ -154,7 +154,8 @@ class IndexedPass:
     def _requests(self, order: Iterator[Any]) -> Iterator[Any]:
         requests, self._unread = tee(self._remaining(order))
         self._next = next(self._unread, None)
-        own, self._sampled = find_seeders(self._base.dataset, self._base.collate_fn), True
+        own = find_seeders(self._base.dataset, self._base.collate_fn)
+        self._sampled = True
         self._requested.clear()
         self.current = self._next and self._next[1]
         while True:
@@ -173,7 +174,8 @@ class IndexedPass:
 
     def _remaining(self, order: Iterator[Any]) -> Iterator[tuple[int, Any]]:
         """Draw the order at once, so that it depends neither on prefetching nor on the steps in between."""
-        plan, length = self._plan, length_of(self._sampler)
+        plan = self._plan
+        length = length_of(self._sampler)
         limit = _CHUNK + (length if length is not None and length <= _MAX_DRAWN_BATCHES else 0)
         order = (list(indices) if type(indices) is list else indices for indices in order)  # a list may be reused
         drawn = deque(islice(order, limit))
@@ -199,7 +201,8 @@ def start_workers(loader: Any) -> None:
 
 class _SamplerProxy:
     def __init__(self, sampler: Any, iterate: Callable[[], Iterator[Any]]) -> None:
-        self._wrapped, self._iterate = sampler, iterate
+        self._wrapped = sampler
+        self._iterate = iterate
 
     def __iter__(self) -> Iterator[Any]:
         return self._iterate()

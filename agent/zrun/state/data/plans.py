@@ -82,6 +82,7 @@ class CachedShuffle:
         of, first, block = self._block
         if of != epoch or not (first <= start and start + count <= first + len(block)):
             length = min(max(_BLOCK_SIZE, count), self.size - start)
-            first, block = start, compute_samples(Order(self.size, self._seed, epoch), start, length)
+            first = start
+            block = compute_samples(Order(self.size, self._seed, epoch), start, length)
             self._block = (epoch, first, block)
         return block[start - first : start - first + count]

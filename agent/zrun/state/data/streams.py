@@ -67,11 +67,14 @@ class DistributedStream(IterableDataset[StreamShare]):
                 yield self._share(batch_id, skipped, samples, ended)
 
     def _batches(self) -> Iterator[tuple[BatchId, list[BatchId], list[Any], Ended]]:
-        config, ordinal, ended = self._config, self._ordinal, [*self._ended]
+        config = self._config
+        ordinal = self._ordinal
+        ended = [*self._ended]
         skipped: list[BatchId] = []
         stream: _Lookahead | None = None
         while config.max_epochs is None or len(ended) < config.max_epochs:
-            epoch, done = len(ended), ordinal - sum(batches for batches, _ in ended)
+            epoch = len(ended)
+            done = ordinal - sum(batches for batches, _ in ended)
             start = done * config.global_batch
             name = config.name(epoch, ordinal + 1, range(start, start + config.global_batch))
             if name.is_in(config.quarantined):
@@ -84,11 +87,13 @@ class DistributedStream(IterableDataset[StreamShare]):
                 if not done:
                     _refuse_too_short(len(samples), epoch, config.global_batch)
                     return
-                ended, stream = [*ended, [done, start + len(samples)]], None
+                ended = [*ended, [done, start + len(samples)]]
+                stream = None
                 continue
             ordinal += 1
             if stream.over():
-                ended, stream = [*ended, [done + 1, start + len(samples)]], None
+                ended = [*ended, [done + 1, start + len(samples)]]
+                stream = None
             yield name, skipped, samples, ended
             skipped = []
 

@@ -65,7 +65,8 @@ def claim(directory: StoragePath, job: str, attempt: int, resumed_from: int) -> 
     Raises OSError, or CheckpointError if this attempt, a newer one or another run has already claimed the directory.
     """
     existing = reads.retry(partial(read_owners, directory))
-    owner, newest = _owner(existing), max(existing, default=0)
+    owner = _owner(existing)
+    newest = max(existing, default=0)
     if owner not in {job, None}:
         raise CheckpointError(
             f"another run, {owner}, has claimed {directory}",
@@ -77,7 +78,8 @@ def claim(directory: StoragePath, job: str, attempt: int, resumed_from: int) -> 
         raise CheckpointError(f"attempt {number} is not the newest: attempt {newest} has claimed {directory}")
     store = get_storage(directory)
     token = FencingToken(job, number, resumed_from, 0, by=secrets.token_hex(8))
-    guarded, late = True, False
+    guarded = True
+    late = False
     try:
         guarded = _create(claim_file(directory, number), token.text())
     except FileExistsError:
@@ -115,7 +117,8 @@ def renew(directory: StoragePath, token: FencingToken) -> bool:
     Raises OSError, or CheckpointError if the directory has a new owner or is now on another file system. The latter
     means that a mount is gone, and saving would fill its mount point.
     """
-    path, store = claim_file(directory, token.attempt), get_storage(directory)
+    path = claim_file(directory, token.attempt)
+    store = get_storage(directory)
     if not store.exists(path) and store.identity(directory) != token.device:
         raise CheckpointError(
             f"cannot write, the file system is gone: {directory} is now on a different one "

@@ -40,7 +40,8 @@ def begin(directory: StoragePath, step: int, attempt: int, warn: Callable[[str],
 
 def publish(prefix: StoragePath, manifest: Manifest, warn: Callable[[str], None]) -> StoragePath:
     """Write the manifest, then delete older checkpoints of the same step. Raises OSError."""
-    store, directory = get_storage(prefix), prefix.parent
+    store = get_storage(prefix)
+    directory = prefix.parent
     reached("manifest")
     if not has_manifest(prefix):  # otherwise another node has committed the same files
         store.write(prefix / MANIFEST, manifest.to_json().encode())

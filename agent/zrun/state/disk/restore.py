@@ -234,7 +234,9 @@ class Restorer:
         return reason
 
     def _load(self, path: StoragePath, train_state: TrainState, fingerprint: dict[str, Any]) -> _Outcome:
-        manifest, failure, mismatches = None, None, []
+        manifest = None
+        failure = None
+        mismatches = []
         trouble = 0
         try:
             stored = manifests.read_outline(path, rank=self._consensus.rank)

@@ -113,7 +113,8 @@ class DiskSaver:
             elif fits:
                 tensors = self._buffers.copy(shards)
             else:
-                tensors, staged.live = {index: dense(shard.local) for index, shard in shards.items()}, True
+                tensors = {index: dense(shard.local) for index, shard in shards.items()}
+                staged.live = True
             for index, source in shards.items():
                 if (listed := stored_as(describe_shard(source), names[index])) is None:
                     continue
@@ -134,7 +135,8 @@ class DiskSaver:
         self.doing = "is waiting for the other ranks"
         failed = self.back.problems(staged.problem)
         _raise_if({rank: [None, CheckpointError.code, text, ""] for rank, text in failed.items()})
-        parts, progress = Parts(self.back), staged.progress
+        parts = Parts(self.back)
+        progress = staged.progress
         values = collect_values(parts, [staged.values], progress.strategy)
         catalog = collect_catalog(parts, [staged.listed])
         sizes = parts.collect([sum(shard.bytes for shard in staged.shards.values())])

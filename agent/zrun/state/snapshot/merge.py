@@ -105,7 +105,8 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
     """Collective. Return the snapshot `key` of a merged index, or on every rank the reason why it is incomplete."""
     if key not in index.worlds:
         return "no node holds it"
-    parts, problem = Parts(consensus, index.worlds[key]), None
+    parts = Parts(consensus, index.worlds[key])
+    problem = None
     own: dict[int, RankSnapshot] = {}
     try:
         own = {rank: index.part(key, rank) for rank in parts.own}
@@ -157,7 +158,8 @@ class SnapshotReader(CheckpointReader):
 
     def _chunks(self, name: str, shard: Shard) -> list[Chunk]:
         """Prefer this rank's old part to a replica's. It is usually local, and no node has to serve all ranks."""
-        catalog, old = self.manifest.catalog, self._rank % self.manifest.world_size
+        catalog = self.manifest.catalog
+        old = self._rank % self.manifest.world_size
         if isinstance(self._snapshot, GatheredSnapshot) and catalog is not None:
             stored = self._snapshot.part(old).by_place.get((shard.name, shard.offsets, tuple(shard.local.shape)))
             if stored is not None and (self.same_world or not catalog.own(shard.name, old)):

@@ -47,7 +47,8 @@ def read_header(file: OpenFile, name: str, seal: str) -> SlotHeader:
 
 
 def read_range(file: OpenFile, start: int, end: int) -> bytes:
-    data, at = bytearray(end - start), 0
+    data = bytearray(end - start)
+    at = 0
     while at < len(data) and (got := file.read_into(memoryview(data)[at : at + file.block], start + at)):
         at += got
     return bytes(data[:at])

@@ -39,7 +39,9 @@ class SnapshotRestorer:
     """One restore from memory. All ranks must create it and call its methods."""
 
     def __init__(self, consensus: Consensus, job: str, warn: Callable[[str], None], gathered: Gathered) -> None:
-        self._consensus, self._job, self._warn = consensus, job, warn
+        self._consensus = consensus
+        self._job = job
+        self._warn = warn
         self._node = this_node(consensus.world_size)
         self._first = consensus.rank == self._node.ranks.start
         """Whether this rank reports for its node."""

@@ -253,7 +253,8 @@ def _seal(
     side: SideCopy | None = None,
     threads: int = 1,
 ) -> None:
-    started, started_at = time.thread_time(), time.perf_counter()
+    started = time.thread_time()
+    started_at = time.perf_counter()
     try:
         with ThreadPoolExecutor(threads, "zrun-digest") as pool:
             spread: Spread = pool.map if threads > 1 and snapshot.bytes >= _SEALED_IN_THREADS else map

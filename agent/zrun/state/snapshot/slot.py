@@ -146,7 +146,9 @@ class Slot:
         os.truncate(self.path, self._size)
         if layout != self._layout:
             self.copies = [self._buffer.view(span[0], tensor) for span, tensor in zip(spans, tensors, strict=True)]
-            self._layout, self._spans, self._fingerprints = layout, spans, {}
+            self._layout = layout
+            self._spans = spans
+            self._fingerprints = {}
 
     def fill(
         self,
@@ -192,8 +194,12 @@ class Slot:
 
     def release(self) -> None:
         """Unmap and unpin the memory, whose content stays."""
-        self._buffer, self._layout, self._spans, self.copies = None, [], [], []
-        self.digests, self._fingerprints = {}, {}
+        self._buffer = None
+        self._layout = []
+        self._spans = []
+        self.copies = []
+        self.digests = {}
+        self._fingerprints = {}
 
     def _fits(self, size: int) -> bool:
         """Whether the mapping can stay. It is far too large once the snapshots omit a base model."""

@@ -99,7 +99,9 @@ def find_families(patterns: Sequence[Any], places: Sequence[Any]) -> tuple[list[
 
 
 def _holders(ranks: list[int], kind: Any, places: Sequence[Any], index: int, unit: int) -> Iterator[Holder]:
-    dtype, shape, tag = kind[0], tuple(kind[1]), kind[2]
+    dtype = kind[0]
+    shape = tuple(kind[1])
+    tag = kind[2]
     for rank in ranks:
         offsets, local = places[rank][index]
         yield Holder(Piece(rank, tuple(offsets), tuple(local)), dtype, shape, tag, unit)

@@ -140,7 +140,8 @@ def _check_for(source: StoredRange) -> digests.SplitCheck:
 
 
 def _read_part(source: StoredRange, into: torch.Tensor, part: digests.Part) -> None:
-    view, at = view_of(into)[: part.end], part.start
+    view = view_of(into)[: part.end]
+    at = part.start
     while at < part.end:
         got = source.file.read_into(view[at : at + source.file.block], source.start + at)
         if got == 0:

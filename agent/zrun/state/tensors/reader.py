@@ -170,7 +170,8 @@ class CheckpointReader:
 
     def _chunks(self, name: str, shard: Shard) -> list[Chunk]:
         """Chunks of the stored tensor `name`, among them all that overlap the shard."""
-        catalog, listed = self.manifest.catalog, self.manifest.tensors[name].chunks
+        catalog = self.manifest.catalog
+        listed = self.manifest.tensors[name].chunks
         if listed or catalog is None:
             return listed
         if name in catalog.shared:
@@ -260,13 +261,15 @@ def _copy_overlap(
     chunk: Chunk, dtype: torch.dtype, shard: Shard, overlap: list[tuple[int, int]], data: torch.Tensor
 ) -> None:
     """Copy the part of a chunk's bytes that belongs to the shard."""
-    staged, target = data.view(dtype).view(chunk.shape), shard.local.detach()
+    staged = data.view(dtype).view(chunk.shape)
+    target = shard.local.detach()
     for axis, (begin, end) in enumerate(overlap):
         staged = staged.narrow(axis, begin - chunk.offsets[axis], end - begin)
         target = target.narrow(axis, begin - shard.offsets[axis], end - begin)
     for axis, stride in enumerate(target.stride()):
         if stride == 0 and target.shape[axis] > 1:  # expanded: all elements on this axis share memory
-            staged, target = staged.narrow(axis, 0, 1), target.narrow(axis, 0, 1)
+            staged = staged.narrow(axis, 0, 1)
+            target = target.narrow(axis, 0, 1)
     with torch.no_grad():
         target.copy_(staged)
 
@@ -282,7 +285,8 @@ def _overlap(chunk: Chunk, shard: Shard) -> list[tuple[int, int]] | None:
         return None
     shared: list[tuple[int, int]] = []
     for at, size, mine, length in zip(chunk.offsets, chunk.shape, shard.offsets, shard.local.shape, strict=True):
-        begin, end = max(at, mine), min(at + size, mine + length)
+        begin = max(at, mine)
+        end = min(at + size, mine + length)
         if begin >= end:
             return None
         shared.append((begin, end))

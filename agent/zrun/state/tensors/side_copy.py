@@ -79,7 +79,10 @@ class SideCopy:
     """How many copies of this process were found intact. `zrun doctor --gpu` reports it."""
 
     def __init__(self, device: torch.device, stream: Any, pairs: Sequence[Pair], names: Sequence[str]) -> None:
-        self._device, self._stream, self._pairs, self._names = device, stream, pairs, names
+        self._device = device
+        self._stream = stream
+        self._pairs = pairs
+        self._names = names
         sources = [source for _, source in pairs]
         self._addresses = [source.data_ptr() for source in sources]
         self._packs = find_packs(sources)

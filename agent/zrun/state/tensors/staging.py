@@ -54,7 +54,8 @@ class StagingBuffers:
     """Reusable host buffers, filled by up to `cores` threads. Each copy overwrites the previous one."""
 
     def __init__(self, cores: int = 1, unpinned_copies: int = _UNPINNED_COPIES) -> None:
-        self._threads, self._unpinned_copies = copy_threads(cores), unpinned_copies
+        self._threads = copy_threads(cores)
+        self._unpinned_copies = unpinned_copies
         self._copies = 0
         self._unpinned: list[torch.Tensor] = []
         self._slots: dict[tuple[str, int], torch.Tensor] = {}
@@ -81,7 +82,11 @@ class StagingBuffers:
 
     def release(self) -> None:
         """Free the buffers."""
-        self._slots, self._unpinned, self._buffers, self._copies, self.bytes = {}, [], [], 0, 0
+        self._slots = {}
+        self._unpinned = []
+        self._buffers = []
+        self._copies = 0
+        self.bytes = 0
         allowance.report_staged(0)
 
     def _places(self, shards: Mapping[int, Shard]) -> dict[int, torch.Tensor]:

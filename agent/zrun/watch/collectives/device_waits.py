@@ -59,7 +59,8 @@ class DeviceWaits:
     """
 
     def __init__(self, patches: Patches, rank: RankContext) -> None:
-        self._patches, self._rank = patches, rank
+        self._patches = patches
+        self._rank = rank
         self._guard = Guard("measuring the GPU's waits", self._disable)
         self._device: torch.device | None = None
         self._next_at = 0
@@ -112,7 +113,8 @@ class DeviceWaits:
                 self._next_at = step + EVERY_STEPS
         elif not self._used:
             self._stream, self._thread = torch.cuda.current_stream(self._device), threading.get_ident()
-            self._depth, self._cost_s = 0, 0.0
+            self._depth = 0
+            self._cost_s = 0.0
             self._record()
         elif self._events[self._used - 1].query():
             self._read(step)
@@ -154,7 +156,8 @@ class DeviceWaits:
         self._used += 1
 
     def _abandon(self) -> None:
-        self._stream, self._used = None, 0
+        self._stream = None
+        self._used = 0
 
     def _disable(self, warning: str) -> None:
         self._abandon()

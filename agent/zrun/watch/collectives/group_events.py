@@ -44,7 +44,8 @@ class GroupReporter:
             timeouts = self.timeouts.of(group)
             if self._reported.get(name) != timeouts:
                 self._reported[name] = timeouts
-                code, whole = zlib.crc32(name.encode()), group.size() == self._rank.world_size
+                code = zlib.crc32(name.encode())
+                whole = group.size() == self._rank.world_size
                 self._rank.note(
                     RankEventKind.GROUP,
                     code=code,
@@ -54,4 +55,5 @@ class GroupReporter:
                     limit_s=timeouts[1],
                     libraries=self.timeouts.libraries.get(name, []),
                 )
-        self._count, self._checked_at = len(groups), now
+        self._count = len(groups)
+        self._checked_at = now

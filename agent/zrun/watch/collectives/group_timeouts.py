@@ -52,7 +52,8 @@ class GroupTimeouts:
         return actual, self._replaced.get(actual, actual)
 
     def _choose(self, default: timedelta) -> timedelta:
-        default_s, settings = default.total_seconds(), self._settings
+        default_s = default.total_seconds()
+        settings = self._settings
         if settings.longest_wait_s is None:  # only torch will end a hang
             return timedelta(seconds=settings.collective_s or default_s)
         seconds = round(max(settings.longest_wait_s, self._longest_s, default_s) + _MARGIN_S)

@@ -55,7 +55,8 @@ class DeviceMonitor:
             heartbeat.put_device_status(None)
 
     def _sample(self, heartbeat: HeartbeatWriter, module: Any) -> None:
-        host_moved_at, now = heartbeat.host_moved_at(), time.monotonic()
+        host_moved_at = heartbeat.host_moved_at()
+        now = time.monotonic()
         positions = self._markers.positions()
         if positions is None:
             self._status = None

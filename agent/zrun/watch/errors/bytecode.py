@@ -214,7 +214,9 @@ class FlowAnalysis:
     """Analyzes how `error` propagates through one function."""
 
     def __init__(self, code: CodeType, names: Names, error: BaseException) -> None:
-        self._function, self._names, self._error = disassemble(code), names, error
+        self._function = disassemble(code)
+        self._names = names
+        self._error = error
 
     def raised_at(self, offset: int, how: Propagation) -> Propagation:
         """Analyze an exception raised at `offset`. `how` says whether another exception may have replaced it."""
@@ -234,7 +236,8 @@ class FlowAnalysis:
     def taken_by_c(self, offset: int, called: CodeType, how: Propagation) -> bool:
         """Return whether the interpreter may consume the exception, as hasattr and the iteration protocols do."""
         number = self._function.number_at(offset)
-        current_op, another = self._function.code[number].opname, how is Propagation.ANOTHER
+        current_op = self._function.code[number].opname
+        another = how is Propagation.ANOTHER
         if called.co_name == "__next__" and another:
             return True
         if called.co_name == "__getitem__" and (another or isinstance(self._error, IndexError)):
@@ -299,7 +302,8 @@ class FlowAnalysis:
         """Yield the body of an except clause if it matches, the next clause if not, and both if unknown."""
         code = self._function.code
         past = self._after_jump(number)
-        body, next_clause = (past, how), (self._function.number_from(int(code[past - 1].argval)), how)
+        body = (past, how)
+        next_clause = (self._function.number_from(int(code[past - 1].argval)), how)
         if how is Propagation.ITSELF:
             wanted = evaluate(code, number - 1, self._names)
             if _is_clause(wanted):
@@ -322,7 +326,8 @@ class FlowAnalysis:
 
     def _exit_propagates(self, number: int) -> bool:
         """Return whether the `__exit__` that this WITH_EXCEPT_START calls is certain to return a false value."""
-        code, handler = self._function.code, self._function.code[number - 1].offset
+        code = self._function.code
+        handler = self._function.code[number - 1].offset
         begins = [entry.start for entry in self._function.handlers if entry.target == handler]
         if not begins:
             return False

@@ -35,13 +35,15 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 class _Recorder:
     def __init__(self, rank: RankContext, script: CodeType) -> None:
-        self._rank, self._script = rank, script
+        self._rank = rank
+        self._script = script
         self._main = threading.main_thread().ident or 0
         self._analyzed: set[tuple[CodeType, int, type]] = set()
         """Handlers are analyzed once, since a script may run the same one in every step."""
 
     def record(self, error: BaseException) -> None:
-        rank, trace = self._rank, error.__traceback__
+        rank = self._rank
+        trace = error.__traceback__
         if trace is None or rank.over or rank.child or threading.get_ident() != self._main:
             return
         if isinstance(error, unwinding.FOR_CONTROL) or not report.is_failure(error):

@@ -70,7 +70,8 @@ def predict_safely(error: BaseException, thread: int, script: CodeType) -> Outco
 
 def _analyze_stack(error: BaseException, innermost: FrameType | None, script: CodeType) -> Outcome:
     trace = error.__traceback__
-    frame, called = innermost, None
+    frame = innermost
+    called = None
     while trace is not None and frame is not None and frame is not trace.tb_frame:
         frame, called = frame.f_back, frame
     if trace is None or frame is None:

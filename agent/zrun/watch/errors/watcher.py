@@ -92,7 +92,8 @@ class Watcher:
         if error is not None and self._rank.phase()[1] == DEBUGGER_PHASE:
             error = None  # a breakpoint in an except clause: the rank must live until the user continues
         seen = 0 if error is None else report.serial_of(error)
-        fresh, self._last = seen != self._last, seen
+        fresh = seen != self._last
+        self._last = seen
         self._wait_s = _AGAIN_S if fresh and seen else _EVERY_S
         if fresh:
             return

@@ -134,7 +134,8 @@ def split_at_pieces(target: torch.Tensor, source: torch.Tensor) -> list[tuple[to
     if target.data_ptr() % PIECE_BYTES + target.nbytes <= PIECE_BYTES:
         return [(target, source)]
     bounds = [offset // target.element_size() for offset in _piece_bounds(target)]
-    flat_target, flat_source = target.view(-1), source.reshape(-1)
+    flat_target = target.view(-1)
+    flat_source = source.reshape(-1)
     return [(flat_target[start:end], flat_source[start:end]) for start, end in pairwise(bounds)]
 
 

@@ -45,7 +45,9 @@ def version_of(value: Any) -> int:
 def checksum(tensor: torch.Tensor) -> int:
     """Checksum of every element of a dense tensor. Synchronizes with its device."""
     host = tensor if tensor.is_cpu and tensor.is_contiguous() else tensor.detach().cpu().contiguous()
-    start, size, total = host.data_ptr(), host.nbytes, 0
+    start = host.data_ptr()
+    size = host.nbytes
+    total = 0
     for offset in range(0, size, _CHUNK_BYTES):
         total = crc32(ctypes.string_at(start + offset, min(_CHUNK_BYTES, size - offset)), total)
     return total

@@ -81,7 +81,8 @@ def make_shard(name: str, tensor: torch.Tensor, copies: Replication) -> Shard:
 def _placement_of(name: str, tensor: Any) -> _Placement:
     """Remembered while the DTensor's spec lives, because asking the mesh costs more than the rest of a snapshot."""
     spec = tensor._spec  # noqa: SLF001 - no public name
-    key, layout = id(spec), (tensor.shape, spec.placements, id(spec.mesh))
+    key = id(spec)
+    layout = (tensor.shape, spec.placements, id(spec.mesh))
     known = _known_placements.get(key)
     if known is None or known[0] != layout:
         if any(placement.is_partial() for placement in tensor.placements):
@@ -133,7 +134,8 @@ def _copies(ranks: int) -> Replication:
 def _offsets(name: str, tensor: Any, mesh_shape: tuple[int, ...]) -> tuple[int, ...]:
     if any(getattr(placement, "split_factor", 1) > 1 for placement in tensor.placements):
         return _strided_offsets(name, tensor)
-    mesh, shape = tensor.device_mesh, tensor.shape
+    mesh = tensor.device_mesh
+    shape = tensor.shape
     layout = shape, tuple(tensor.placements), mesh_shape, tuple(mesh.get_coordinate() or ())
     if layout not in _known_offsets:
         from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
@@ -148,12 +150,14 @@ def _strided_offsets(name: str, tensor: Any) -> tuple[int, ...]:
 
     The inner mesh dimension was split first, so this rank has one contiguous part of its tensor-parallel shard.
     """
-    begin, size = [0] * tensor.dim(), [int(length) for length in tensor.shape]
+    begin = [0] * tensor.dim()
+    size = [int(length) for length in tensor.shape]
     cuts = [(i, placement) for i, placement in enumerate(tensor.placements) if hasattr(placement, "dim")]
     strided = [cut for cut in cuts if getattr(cut[1], "split_factor", 1) > 1]
     for mesh_dim, placement in [cut for cut in cuts if cut not in strided] + strided[::-1]:
         axis = placement.dim
-        pieces, place = tensor.device_mesh.size(mesh_dim), tensor.device_mesh.get_local_rank(mesh_dim)
+        pieces = tensor.device_mesh.size(mesh_dim)
+        place = tensor.device_mesh.get_local_rank(mesh_dim)
         step = -(-size[axis] // pieces)
         first = min(place * step, size[axis])
         begin[axis], size[axis] = begin[axis] + first, min(step, size[axis] - first)

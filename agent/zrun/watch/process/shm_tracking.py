@@ -25,7 +25,8 @@ PLACE: Final = Path("/dev/shm")  # noqa: S108 - the kernel's own place for share
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    folder, guard = Path(env.get(env.SHM_DIR)), Guard("shared memory tracking", rank.warn)
+    folder = Path(env.get(env.SHM_DIR))
+    guard = Guard("shared memory tracking", rank.warn)
     patches.observe("shm_open", functools.partial(_shm_open, folder), guard)
     patches.listen(guard.wrap(functools.partial(_before_bind, folder)))
 

@@ -51,9 +51,11 @@ def subtrees(ranks: range) -> list[range]:
 
 def neighbours(rank: int, world_size: int) -> tuple[int | None, list[range]]:
     """A rank's parent, and the trees of its children."""
-    parent, ranks = None, range(world_size)
+    parent = None
+    ranks = range(world_size)
     while ranks.start != rank:
-        parent, ranks = ranks.start, next(tree for tree in subtrees(ranks) if rank in tree)
+        parent = ranks.start
+        ranks = next(tree for tree in subtrees(ranks) if rank in tree)
     return parent, subtrees(ranks)
 
 
@@ -216,7 +218,8 @@ def _gloo() -> Any:
 
 def _options() -> Any:
     """Options with which all edges share one listening socket. The public constructor opens one for each."""
-    gloo, interface = _gloo(), env.get("GLOO_SOCKET_IFNAME").partition(",")[0]
+    gloo = _gloo()
+    interface = env.get("GLOO_SOCKET_IFNAME").partition(",")[0]
     device = gloo.create_device(interface=interface) if len(interface) > 1 else gloo.create_default_device()
     options = gloo._Options()  # noqa: SLF001
     options._devices, options._threads, options._timeout = [device], 1, _CONNECT_TIMEOUT  # noqa: SLF001

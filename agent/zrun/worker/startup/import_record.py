@@ -90,7 +90,8 @@ class ProcessState:
             self._libraries.append(str(args[0]))
 
     def variables(self) -> Variables:
-        now, before = env.snapshot(), self._environment
+        now = env.snapshot()
+        before = self._environment
         changed = {name for name, _ in now.items() ^ before.items() if not name.startswith("ZRUN_")}
         return {name: now.get(name) for name in sorted(changed)}
 
@@ -130,7 +131,8 @@ class ImportRecorder:
     """A finder that finds nothing, and a poller that writes what it has seen. Create it right before the script."""
 
     def __init__(self, rank: RankContext, path: Path) -> None:
-        self._rank, self._path = rank, path
+        self._rank = rank
+        self._path = path
         self._state = ProcessState(own_modules.script_dir())
         self._imports: list[tuple[Import, list[str]]] = []
         """Each outermost import, with the modules that it imported in turn."""

@@ -90,8 +90,12 @@ class Preload:
 
         Once `must_stop` returns True, the remaining libraries are left to the script.
         """
-        record, state, environment = ImportRecord.read(self._record), ProcessState(None), env.snapshot()
-        path, finders, diverged = [*sys.path], [*sys.meta_path], False
+        record = ImportRecord.read(self._record)
+        state = ProcessState(None)
+        environment = env.snapshot()
+        path = [*sys.path]
+        finders = [*sys.meta_path]
+        diverged = False
         for recorded in record.imports:
             package = recorded.module.partition(".")[0]
             if recorded.module in sys.modules:
@@ -117,7 +121,9 @@ class Preload:
         self._finders = [(index, one) for index, one in enumerate(sys.meta_path) if one not in finders]
 
     def _import(self, name: str, own: Collection[str] = ()) -> None:
-        before, threads, generators = env.snapshot(), threading.active_count(), seeds.generator_states()
+        before = env.snapshot()
+        threads = threading.active_count()
+        generators = seeds.generator_states()
         self._lookups.own = own
         sys.meta_path.insert(0, self._lookups)
         with env.record_reads(self._read), contextlib.suppress(Exception):  # it will fail again in the script
@@ -170,7 +176,8 @@ class Preload:
         return True
 
     def _warn_of_variables(self, rank: RankContext, now: Variables) -> None:
-        read, self._read = self._read - self._variables.keys(), set()
+        read = self._read - self._variables.keys()
+        self._read = set()
         then = ImportRecord.read(self._record).variables
         if then is not None and (names := sorted({name for name, _ in now.items() ^ then.items()} & read)):
             rank.warn(

@@ -33,7 +33,8 @@ class _Release:
 
 def release_at_teardown() -> None:
     """Call from the last exit handler."""
-    script, unused = sys.modules.get("__main__"), ModuleType("unused")
+    script = sys.modules.get("__main__")
+    unused = ModuleType("unused")
     if type(script) is ModuleType and sys.getrefcount(vars(script)) > sys.getrefcount(vars(unused)):
         vars(script)[_NAME] = _Release(script)
         sys.modules["__main__"] = sys.modules.pop("__main__")  # Python clears the last module first

@@ -38,7 +38,8 @@ def imports_package(
     listed = set(pending)
     for count, file in enumerate(pending):  # grows while it is read
         for name in _imports(file) if count < _MAX_FILES else ():
-            top, level = name.partition(".")[0], len(name) - len(name.lstrip("."))
+            top = name.partition(".")[0]
+            level = len(name) - len(name.lstrip("."))
             if top in wanted:
                 return True
             if top == "torch":  # on PYTHONPATH it looks local, and would use up all the files and seconds of each start

@@ -37,7 +37,8 @@ class _Seeder:
     """Seeds Python and NumPy differently on each rank, and torch with `seed` itself."""
 
     def __init__(self, rank: RankContext, seed: int) -> None:
-        self._rank, self._seed = rank, seed
+        self._rank = rank
+        self._seed = seed
         self._seeded: dict[str, tuple[Any, object]] = {}
         """Each generator's module, and what identifies the seed that it got here."""
 
@@ -66,7 +67,8 @@ def _identify(name: str, module: Any) -> object:
 def seed_script(rank: RankContext, arguments: list[str]) -> None:
     """Seed for the script or `-m` module in `arguments`. Call once sys.path is the script's."""
     seed = int(env.get(env.SEED) or rank.settings.seed)
-    guard, seeded = Guard("detection of zrun imports", rank.warn), bool(seed or rank.settings.seed_explicit)
+    guard = Guard("detection of zrun imports", rank.warn)
+    seeded = bool(seed or rank.settings.seed_explicit)
     if seeded or guard.wrap(imports_zrun)(arguments, sys.path):
         seeder = _Seeder(rank, seed)
     else:

@@ -40,7 +40,8 @@ def fit_to_allocation(spec: JobSpec) -> JobSpec:
             "in the batch script, run `exec zrun launch --on slurm FILE` without srun",
         )
     slurm_job.gpus_from_tasks()  # refuse an unusable layout before a run is created
-    count, most = slurm_job.node_count(), spec.nodes_max + spec.placement.spares
+    count = slurm_job.node_count()
+    most = spec.nodes_max + spec.placement.spares
     if 0 < count < spec.nodes_min:
         text = f"the job needs {spec.nodes_min} nodes, but this Slurm allocation has {count}"
         raise UsageError(

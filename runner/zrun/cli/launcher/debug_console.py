@@ -86,7 +86,8 @@ class DebugConsole:
         lines, newline, current.unshown = current.unshown.rpartition("\n")
         text = lines + newline
         if current.request and current.unshown:
-            text, current.unshown = f"{text}[rank {current.rank}] {current.unshown}", ""
+            text = f"{text}[rank {current.rank}] {current.unshown}"
+            current.unshown = ""
         before_output()
         print(text, end="", file=self._output, flush=True)
         if current.request and (line := self._read_line()) is not None:

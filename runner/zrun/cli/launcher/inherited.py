@@ -125,7 +125,8 @@ def _check_world_size(given: Mapping[str, str], nodes: tuple[int, int], nproc: A
 
 def _check_affinity(nproc: Any) -> Iterator[str]:
     """Warn if the shell's CPU affinity is too narrow. As under torchrun, ranks inherit it unchanged."""
-    here, machine = len(os.sched_getaffinity(0)), os.cpu_count() or 1
+    here = len(os.sched_getaffinity(0))
+    machine = os.cpu_count() or 1
     if isinstance(nproc, int) and here < min(nproc, machine):
         yield (
             f"warning: this shell may use {here} of {machine} CPUs (taskset or scheduler binding), which all {nproc} "

@@ -223,7 +223,8 @@ def _follow(
     another job or journal, this node's ranks have no peers left, and the agent must end them.
     """
     received: set[int] = set()
-    checked_at, missed = time.monotonic(), 0
+    checked_at = time.monotonic()
+    missed = 0
     while agent.poll() is None:
         for number in signals.wait(0.1):
             if task is not None and number == signal.SIGTERM:
@@ -278,7 +279,8 @@ def _wait_for_job(
     spec: JobSpec, rendezvous: Rendezvous, runs_dir: Path, node: str, observer: RunObserver
 ) -> _Job | None:
     """Return the first node's job once it is live, or None if the first node has passed this launch over."""
-    deadline, locked_out_at = time.monotonic() + rendezvous.timeout_s, None
+    deadline = time.monotonic() + rendezvous.timeout_s
+    locked_out_at = None
     explain_at = time.monotonic() + _EXPLAIN_S
     while not observer.is_passed_over():
         answers: list[str] = []

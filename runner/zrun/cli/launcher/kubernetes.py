@@ -131,7 +131,8 @@ class Submitter:
 
     def watch(self) -> int:
         """On the other pods: return only if the run, which this pod has seen live, gave up waiting for a pod."""
-        own, was_live = None, False
+        own = None
+        was_live = False
         while True:
             with suppress(ZrunError, OSError):
                 own = own or self._own_run(runs.find_runs(self.parent, self.spec.name))
@@ -189,7 +190,8 @@ class Submitter:
 
     def _wait_until_resumable(self, run: RunFolder) -> bool:
         """Wait for another workload's run to end, and return whether to resume it. Its pods may still be saving."""
-        seen_at, abandoned = time.monotonic(), False
+        seen_at = time.monotonic()
+        abandoned = False
         if self._state(run) not in FINAL:
             console.say(f"zrun: {run.job} is live in another workload; waiting until that one is deleted")
         while (state := self._state(run)) not in FINAL:

@@ -53,7 +53,8 @@ class Display:
         return bool(new)
 
     def show_line(self, line: Line, style: str | None = None) -> None:
-        rank, message = line.get("rank", "?"), full_text(line)
+        rank = line.get("rank", "?")
+        message = full_text(line)
         if message.startswith(_RANK_WARNING):
             self.notice(f"warning: rank {rank}: {message.removeprefix(_RANK_WARNING)}")
             return

@@ -59,7 +59,8 @@ class Progress:
     def clear(self) -> None:
         if self._in_place and self._shown:
             self._write("\r\x1b[K")
-            self._shown, self._bar_until = "", 0.0
+            self._shown = ""
+            self._bar_until = 0.0
 
     def _write(self, text: str) -> None:
         try:

@@ -62,7 +62,8 @@ class RankLines:
                     yield from follower.read()
             if not later:
                 return
-            self._attempt, self._followers = later[0], {}
+            self._attempt = later[0]
+            self._followers = {}
 
     def _follow_new_ranks(self, *, at_end: bool = False) -> None:
         for rank in self._ranks.find(self._folder, self._attempt):

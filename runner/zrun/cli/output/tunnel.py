@@ -8,7 +8,9 @@ from zrun.core import env
 
 def tunnel_advice(address: str) -> list[str]:
     """Return the line to print, if any. An https address is meant to be reached directly."""
-    url, here, login = urlsplit(address), socket.gethostname(), env.get("SLURM_SUBMIT_HOST")
+    url = urlsplit(address)
+    here = socket.gethostname()
+    login = env.get("SLURM_SUBMIT_HOST")
     if url.scheme != "http" or not url.port or not (login or env.get("SSH_CONNECTION")):
         return []
     command = f"to open it from your own machine: ssh -L {url.port}:{url.netloc}"

@@ -22,7 +22,8 @@ HINT: Final = "create a new join token with `zrun token --join`"
 
 class Admission:
     def __init__(self, cluster: Cluster, keys: Keys) -> None:
-        self._cluster, self._keys = cluster, keys
+        self._cluster = cluster
+        self._keys = keys
 
     async def invite(self, valid_s: float) -> str:
         """Create a token that admits one node, once, within `valid_s` seconds."""

@@ -132,7 +132,10 @@ def join(cluster: Cluster, hello: Hello) -> Link:
     else:
         seen.take(None)  # its previous report may be stale
     cluster.table.nodes[hello.node] = seen
-    seen.connected, seen.closed, seen.closed_because, seen.died = True, None, "", None
+    seen.connected = True
+    seen.closed = None
+    seen.closed_because = ""
+    seen.died = None
     cluster.log.info("agent connected", node=hello.node, boot=hello.boot, why="hello")
     return link
 
@@ -141,14 +144,16 @@ async def _serve(cluster: Cluster, socket: WebSocket, link: Link) -> None:
     """Serve a connection until the agent disconnects, sends an invalid frame or stops reading."""
     reader = asyncio.create_task(_read(cluster, socket, link))
     writer = asyncio.create_task(_write(socket, link))
-    why, code = "its connection ended", GOING_AWAY
+    why = "its connection ended"
+    code = GOING_AWAY
     try:
         await asyncio.wait({reader, writer}, return_when=asyncio.FIRST_COMPLETED)
         error = reader.exception() if reader.done() and not reader.cancelled() else None
         if isinstance(error, WebSocketDisconnect):
             pass
         elif isinstance(error, ProtocolError | ValueError):
-            why, code = f"invalid frame: {error}", BAD_FRAME
+            why = f"invalid frame: {error}"
+            code = BAD_FRAME
             cluster.log.warning("agent dropped", node=link.node, why=why)
         elif error is not None:
             why = "the coordinator could not process this agent's report"
@@ -156,7 +161,8 @@ async def _serve(cluster: Cluster, socket: WebSocket, link: Link) -> None:
                 "agent report failed", node=link.node, why=f"{type(error).__name__}: {error}", exc_info=error
             )
         elif link.closed_because:
-            why, code = link.closed_because, TRY_AGAIN_LATER
+            why = link.closed_because
+            code = TRY_AGAIN_LATER
     finally:
         reader.cancel()
         link.close(why)

@@ -86,11 +86,13 @@ class DashboardFeed:
 
     def _block(self, job: JobRecord, name: str) -> NodeRows:
         """Return a node's rows for the latest attempt, or the last known rows if the job has ended."""
-        seen, attempt = self._cluster.table.nodes.get(name), job.state.attempt
+        seen = self._cluster.table.nodes.get(name)
+        attempt = job.state.attempt
         planned = _planned(job, name)
         if seen is None:
             return NodeRows(name, b"", silent=True, planned=planned)
-        latest, last = seen.job(job.id), seen.last(job.id)
+        latest = seen.job(job.id)
+        last = seen.last(job.id)
         rows = latest.rows if latest is not None and latest.attempt == attempt else b""
         if not rows and last is not None and last.attempt == attempt and (job.state.over or not seen.connected):
             rows = last.rows
@@ -100,7 +102,8 @@ class DashboardFeed:
 
     def _node(self, job: JobRecord, name: str) -> NodeHealth:
         """Return a node's state and resources. `faults` counts recent faults attributed to it."""
-        cluster, now = self._cluster, self._cluster.clock.now()
+        cluster = self._cluster
+        now = self._cluster.clock.now()
         seen = cluster.table.nodes.get(name)
         conduct = cluster.roster.conduct.get(name)
         latest = seen.job(job.id) if seen is not None else None

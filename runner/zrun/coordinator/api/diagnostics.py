@@ -41,7 +41,8 @@ class Diagnostics:
     async def ask(self, python: str, workdir: str, folder: str, within_s: float) -> PendingRequest:
         """Waits until all have answered, or for `within_s`."""
         self._last += 1
-        number, one = self._last, PendingRequest(set(self._cluster.links))
+        number = self._last
+        one = PendingRequest(set(self._cluster.links))
         self._rounds[number] = one
         try:
             for link in list(self._cluster.links.values()):

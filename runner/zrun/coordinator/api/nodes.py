@@ -62,7 +62,8 @@ def lease_router(cluster: Cluster) -> APIRouter:
 
 
 def _describe_node(cluster: ClusterState, seen: NodeEntry) -> ClusterNode:
-    now, vitals = cluster.clock.now(), seen.vitals
+    now = cluster.clock.now()
+    vitals = seen.vitals
     conduct = cluster.roster.conduct.get(seen.node)
     closed = cluster.closed(seen)
     away = "" if seen.connected else seen.closed_because or "no report since the coordinator started"
@@ -83,7 +84,8 @@ def _describe_node(cluster: ClusterState, seen: NodeEntry) -> ClusterNode:
 
 def renew_lease(cluster: ClusterState, job: str, node: str, boot: str) -> bool:
     """Extend a stalled agent's lease for its shim. False if the job may already be continuing without the node."""
-    record, seen = cluster.live.get(job), cluster.table.nodes.get(node)
+    record = cluster.live.get(job)
+    seen = cluster.table.nodes.get(node)
     heard = record.journaled.heard.get(node) if record is not None else None
     if seen is None or heard is None or not seen.boot == heard.boot == boot:
         return False

@@ -13,7 +13,8 @@ class Dispatcher:
 
     def acknowledge(self, node: str) -> None:
         """Acknowledge the node's latest report."""
-        link, seen = self._state.links.get(node), self._state.table.nodes[node]
+        link = self._state.links.get(node)
+        seen = self._state.table.nodes[node]
         if link is not None and seen.serial:
             link.send(Ack(seen.boot, seen.serial))
         self._state.book.acked(node, self._state.clock.now())

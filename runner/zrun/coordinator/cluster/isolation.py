@@ -10,7 +10,8 @@ class JobErrorGuard:
     """Logs each job's first consecutive exception under the event name `what`."""
 
     def __init__(self, log: FilteringBoundLogger, what: str) -> None:
-        self._log, self._what = log, what
+        self._log = log
+        self._what = what
         self._failing: set[str] = set()
 
     @contextlib.contextmanager

@@ -184,7 +184,8 @@ class EventPipeline:
         seen = [self._state.table.nodes[node] for node in nodes if node in self._state.table.nodes]
         lines = {}
         for one in seen:
-            phases, standings = one.phase_names(job.id), one.standings(job.id)
+            phases = one.phase_names(job.id)
+            standings = one.standings(job.id)
             for row in one.last_rows(job.id, attempt):
                 text = describe_rank(row, phases.get(row.rank, ""), standings.get(row.rank, ()))
                 lines[row.rank] = f"{text}, node {one.node}\n"

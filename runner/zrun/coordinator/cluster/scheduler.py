@@ -66,8 +66,10 @@ class Scheduler:
             self._rest_until = now + PAUSE_FACTOR * (now - began) if len(self._cluster.table.nodes) > 100 else 0.0
 
     def _claim(self, job: JobRecord) -> ResourceRequest:
-        spec, state = job.spec, job.state
-        need, most = spec.resources if self.counted else WHOLE_NODE, max(spec.nodes_min, spec.nodes_max)
+        spec = job.spec
+        state = job.state
+        need = spec.resources if self.counted else WHOLE_NODE
+        most = max(spec.nodes_min, spec.nodes_max)
         on = occupied_nodes(state)
         spoiled = frozenset(node for node in on if state.nodes[node].stuck)
         return ResourceRequest(
@@ -84,7 +86,8 @@ class Scheduler:
         )
 
     def _unwanted(self, job: JobRecord, node: str) -> str:
-        seen, member = self._cluster.table.nodes[node], job.state.nodes.get(node)
+        seen = self._cluster.table.nodes[node]
+        member = job.state.nodes.get(node)
         if member is not None and member.unfit and member.boot == seen.boot:
             return f"could not start this job: {member.unfit}"
         if member is not None and member.excluded and member.boot == seen.boot:

@@ -108,7 +108,8 @@ class JobRecord:
 
     def summary(self) -> JobSummary:
         """Return the job's row in the job list."""
-        job, now = self.state, self._clock.now()
+        job = self.state
+        now = self._clock.now()
         durations = [(one.ended_at or job.ended_at or now) - one.ordered_at for one in job.attempts]
         return {
             **self.views.summary(),
@@ -168,7 +169,9 @@ class JobRecord:
             self.clock_from = math.inf
         if isinstance(entry.event, Command) and entry.event.what == "relaunched":  # its attempt may be running
             self.clock_from = max(self.clock_from, parse_timestamp(entry.wall))
-        before, incidents, spec = self.state.attempt, len(self.state.incidents), self.spec
+        before = self.state.attempt
+        incidents = len(self.state.incidents)
+        spec = self.spec
         try:
             actions = self.machine.handle(entry.event, entry.n, entry.at)
         except Exception as error:  # training and other jobs must continue

@@ -206,7 +206,8 @@ def _find_last_event(path: Path) -> tuple[int, int]:
             continue
         if last and number != last:
             break
-        last, count = number, count + 1
+        last = number
+        count = count + 1
     return last, count
 
 

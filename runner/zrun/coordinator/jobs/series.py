@@ -118,7 +118,8 @@ class Series:
         self._is_saving = row.phase is Phase.SAVE
         if not row.step or (attempt, row.step) == self._sampled_step:
             return
-        self._sampled_step, values = (attempt, row.step), {}
+        self._sampled_step = (attempt, row.step)
+        values = {}
         if attempt > self._sent_attempt:
             numbers = {str(name): float(value) for name, value in metrics.items() if isinstance(value, int | float)}
             values = self._charted({name: Summary.of(value) for name, value in numbers.items()})
@@ -182,7 +183,8 @@ class Series:
     def save(self, now: float, *, over: bool) -> None:
         """Write the file periodically, and when the job finishes."""
         if self._changed and (over or now - self._saved_at >= SAVE_EVERY_S):
-            self._saved_at, self._changed = now, False
+            self._saved_at = now
+            self._changed = False
             text = json.dumps(self.to_dict(), separators=(",", ":"))
             self._file_writer.put(self._folder.root, self._folder.root / FILE, text)
 
@@ -213,7 +215,8 @@ class Series:
         return {**dict.fromkeys([_STEP_TIME, *self._names]), **means, **axes}
 
     def _touch(self) -> None:
-        self._changed, self._dict = True, None
+        self._changed = True
+        self._dict = None
 
     def _take_loss(self, attempt: int, loss: LastLoss) -> None:
         known, before = self._loss or (0, None)
@@ -307,7 +310,8 @@ def _from_columns(columns: Columns, axis: str) -> Iterator[Point]:
         row = {name: float(cell) for name, cell in zip(columns, cells, strict=True) if cell is not None}
         point = Point(int(row["attempt"]), row[axis], row["at_s"])
         for name in names:
-            mean, non_finite = row.get(name), int(row.get(name + _NON_FINITE, 0))
+            mean = row.get(name)
+            non_finite = int(row.get(name + _NON_FINITE, 0))
             if mean is not None:
                 point.values[name] = Summary(
                     1, mean, row.get(name + _MIN, mean), row.get(name + _MAX, mean), non_finite

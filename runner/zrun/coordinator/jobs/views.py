@@ -152,7 +152,8 @@ class JobViews:
 
     def _with_timestamps(self, view: _Dated) -> _Dated:
         """Fill in the journal's timestamps. The view may list only the latest attempts and incidents."""
-        attempts, incidents = view["attempts"], view["incidents"]
+        attempts = view["attempts"]
+        incidents = view["incidents"]
         for attempt, record in zip(attempts, self._job.attempts[-len(attempts) or None :], strict=True):
             attempt["at"] = self.walls.get(record.ordered_at, attempt["at"])
         for incident in incidents:  # by id: the view omits healthy pauses
@@ -170,7 +171,8 @@ class JobViews:
 
     def _first_steps(self) -> dict[str, Any] | None:
         """Return first-step measurements, from the previous attempt until all nodes have reported new ones."""
-        current, known = self._job.current, self._measured
+        current = self._job.current
+        known = self._measured
         if current is None or (known is not None and known.get("attempt") == current.number):
             return known
         result = []
@@ -183,8 +185,10 @@ class JobViews:
         return self._measured
 
     def _node(self, seen: NodeEntry, now: float) -> LiveNode:
-        job, attempt = self._job.job, self._job.attempt
-        report, last = seen.job(job), seen.last(job)
+        job = self._job.job
+        attempt = self._job.attempt
+        report = seen.job(job)
+        last = seen.last(job)
         over = self._job.over
         timed = last if over else report
         return LiveNode(

@@ -29,7 +29,8 @@ class LeaseFile:
 
         If the `guarded` file disappears along with the lease, both were deleted and nobody has taken over.
         """
-        self._path, self._guarded = path, guarded
+        self._path = path
+        self._guarded = guarded
         self._own = f"{socket.gethostname()} {os.getpid()} {secrets.token_hex(8)}"
         self._beat_s = lease_s / BEATS
         self._on_lost = on_lost
@@ -69,7 +70,8 @@ class LeaseFile:
         return True
 
     def _wait_for_silence(self, lease_s: float) -> None:
-        seen, since = self._read(), time.monotonic()
+        seen = self._read()
+        since = time.monotonic()
         while time.monotonic() - since < lease_s:
             time.sleep(self._beat_s / 4)
             if (now := self._read()) != seen:

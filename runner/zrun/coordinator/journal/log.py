@@ -155,7 +155,8 @@ class Journal:
         packed = _encoder.encode(event)
         entry = Entry(self._next, job, at, current_timestamp(), event)
         self._next += 1
-        self.last_n, self.last_at = entry.n, at
+        self.last_n = entry.n
+        self.last_at = at
         self._waiting.put({"n": entry.n, "job": job, "at": at, "wall": entry.wall, "event": packed})
         return entry
 

@@ -103,7 +103,8 @@ class PostgresStore(Store):
         self._connection: sa.Connection | None = None
         self._own = Leader(secrets.token_hex(8))
         self._serving = ("", "")
-        self._seen, self._since = Leader(), 0.0
+        self._seen = Leader()
+        self._since = 0.0
 
     def try_to_lead(self) -> bool:
         """Try to become the leader. Raises SQLAlchemyError if unreachable, JournalError for another format."""
@@ -227,7 +228,8 @@ class PostgresStore(Store):
         """Record the leader's row, and return whether its heartbeat has stopped."""
         now = time.monotonic()
         if found != self._seen:
-            self._seen, self._since = found, now
+            self._seen = found
+            self._since = now
         return now - self._since > (FROZEN_S if found.address else REPLAY_S)
 
 

@@ -136,7 +136,8 @@ class SqliteStore(Store):
     errors = (sqlite3.Error, OSError)  # the second if the server of the lease is unreachable
 
     def __init__(self, path: Path, *, exclusive: bool = False) -> None:
-        self._path, self._exclusive = path, exclusive
+        self._path = path
+        self._exclusive = exclusive
         self._connection: sqlite3.Connection | None = None
         self.restore_wanted = threading.Event()
         """Set it if the file was deleted. The next `commit` or `beat` then writes it again."""

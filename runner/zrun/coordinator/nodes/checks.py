@@ -55,7 +55,8 @@ class NodeCheck:
         settings: CheckSettings,
         replaceable: Callable[[Collection[str]], bool] | None = None,
     ) -> None:
-        self._cluster, self._settings = cluster, settings
+        self._cluster = cluster
+        self._settings = settings
         self._nodes = {node.name: node for node in nodes}
         self._addresses = choose_addresses(nodes, settings.interface)
         self._check = Check(list(self._nodes), settings.timeout_s, cluster.clock.now(), replaceable)
@@ -66,7 +67,8 @@ class NodeCheck:
     def take(self, node: str, reply: Examined) -> None:
         if (reply.number, node) not in self._asked:
             return
-        test, now = self._tests[reply.number], self._cluster.clock.now()
+        test = self._tests[reply.number]
+        now = self._cluster.clock.now()
         if reply.check_reducing:
             test.reducing.setdefault(node, now)
         elif not reply.check_port:
@@ -87,11 +89,13 @@ class NodeCheck:
             self._ask(number, test.nodes[0], 0)
 
     def _ask(self, number: int, node: str, port: int) -> None:
-        pair, settings = self._tests[number].nodes, self._settings
+        pair = self._tests[number].nodes
+        settings = self._settings
         if (link := self._cluster.links.get(node)) is None:
             return
         addresses = self._addresses[pair[0]], self._addresses[pair[1]]
-        gpus, devices = min(map(self._count_gpus, pair)), self._nodes[node].devices
+        gpus = min(map(self._count_gpus, pair))
+        devices = self._nodes[node].devices
         check = PairCheck(addresses, settings.timeout_s, port, gpus, settings.job, devices, report_reducing=True)
         self._asked.add((number, node))
         link.send(Examine(number, settings.python, settings.workdir, check=check))
@@ -131,7 +135,8 @@ class NodeChecks:
 
     def poll_jobs(self) -> list[tuple[str, NodesChecked]]:
         """Start the checks that jobs wait for, drop abandoned ones, and return the events of finished ones."""
-        running, events = {}, []
+        running = {}
+        events = []
         for job in self._cluster.live.values():
             incident = incident_under_check(job.state)
             if incident is None and not nodes_under_start_check(job.state):
@@ -148,7 +153,8 @@ class NodeChecks:
 
     def poll_spares(self) -> list[tuple[str, SparesFailed]]:
         """Check each job's spares when due, and return the events of the checks that found a fault."""
-        now, events = self._cluster.clock.now(), []
+        now = self._cluster.clock.now()
+        events = []
         self._of_spares = {name: self._of_spares.get(name) or _SpareCheck() for name in self._cluster.live}
         for name, periodic in self._of_spares.items():
             job = self._cluster.live[name]

@@ -18,7 +18,8 @@ _LAST_PORT: Final = 65535
 
 async def probe_agent(cluster: ClusterState, seen: NodeEntry, remote_host: str) -> None:
     """Set `seen.died` if the agent's port refuses connections. `remote_host` is where its connection came from."""
-    report, closed = seen.report, seen.closed
+    report = seen.report
+    closed = seen.closed
     # Behind a proxy or NAT, the address that the agent reports may belong to another machine here.
     if (
         report is None

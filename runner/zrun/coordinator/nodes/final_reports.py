@@ -46,7 +46,8 @@ def _running_attempt(job: JobRecord) -> AttemptRecord | None:
 
 def _read(job: JobRecord, attempt: AttemptRecord) -> list[NodeReport]:
     """Return the final reports of all nodes, or none if any is missing."""
-    folder, reports = RunFolder(Path(job.state.run_dir)), []
+    folder = RunFolder(Path(job.state.run_dir))
+    reports = []
     for assignment in attempt.assignments:
         report = read_final_report(folder, assignment.node, assignment.boot, attempt.number)
         if report is None:

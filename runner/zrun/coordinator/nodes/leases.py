@@ -16,7 +16,9 @@ def review_leases(cluster: Cluster, job: JobRecord, quiet: AbstractSet[str]) -> 
 
     `quiet` must include every node that is absent from any job.
     """
-    current, table, restart = job.state.current, cluster.table.nodes, job.spec.restart
+    current = job.state.current
+    table = cluster.table.nodes
+    restart = job.spec.restart
     if current is None or current.down or len(current.assignments) == 1 or restart.fence == "lease":
         return []
     now = cluster.silence.now

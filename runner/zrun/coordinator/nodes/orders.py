@@ -219,7 +219,8 @@ class OrderBook:
             link.send(JobConfigs(new))
         link.send(link.peer_lists.shorten(order) if link.peer_lists else order)
         desired = self.nodes[link.node]
-        desired.sent_at, desired.lease_s = now, lease_s
+        desired.sent_at = now
+        desired.lease_s = lease_s
         desired.leased = any(
             (job_order.run is not None and job_order.run.lease is not Lease.NONE)
             or (desired.leased and job_order.ending is not None)  # the lease applies until the ranks are stopping

@@ -119,7 +119,8 @@ class EventSummary:
                 self.alive = event.attempt
                 self.running_since.clear()
             case ProgressVerified():
-                self.verified, self.verified_at = (event.attempt, event.step), at
+                self.verified = (event.attempt, event.step)
+                self.verified_at = at
             case CheckpointCommitted():
                 self.saved.add((event.attempt, event.step, event.tier))
             case ScriptSaved():
@@ -412,7 +413,8 @@ def _started(
 
 def _start_timings(job: str, table: NodeTable, assignment: Assignment, now: float) -> tuple[float | None, float | None]:
     """Return the longest restore and the time since the last one ended, each only if every node has reported it."""
-    restores, ages = [], []
+    restores = []
+    ages = []
     for seen in (table.nodes[node] for node in assignment.nodes):
         if seen.report is None or (report := seen.job(job)) is None or report.restored_at is None:
             return None, None

@@ -64,7 +64,8 @@ class NodeEntry:
     def report(self) -> NodeReport | None:
         """The latest report; None if the node is connected or known from the journal but has not reported."""
         if self._beat is not None and self._report is not None:
-            self._report, self._beat = join(self._report, unpack(self._beat)), None
+            self._report = join(self._report, unpack(self._beat))
+            self._beat = None
         return self._report
 
     def take(self, report: NodeReport | None) -> None:
@@ -72,7 +73,9 @@ class NodeEntry:
         for job, job_report in self.report.jobs.items() if self.report is not None else ():
             if job_report.rows:
                 self._last[job] = job_report
-        self._report, self._beat, self._cache = report, None, None
+        self._report = report
+        self._beat = None
+        self._cache = None
         self.serial = report.serial if report is not None else 0
 
     def reborn(self, boot: str, heard: float, came: float) -> "NodeEntry":
@@ -82,7 +85,9 @@ class NodeEntry:
 
     def take_beat(self, serial: int, beat: bytes) -> None:
         """Store a report in which only the heartbeat part changed."""
-        self.serial, self._beat, self._cache = serial, beat, None
+        self.serial = serial
+        self._beat = beat
+        self._cache = None
 
     def job(self, job: str) -> JobReport | None:
         return self.report.jobs.get(job) if self.report else None
@@ -184,7 +189,9 @@ class NodeTable:
         if seen is None or seen.boot != report.boot or report.serial <= seen.serial:
             return None
         seen.take(report)
-        seen.heard, seen.came, seen.silent = heard, came, False
+        seen.heard = heard
+        seen.came = came
+        seen.silent = False
         return seen
 
     def take_beat(self, node: str, serial: int, beat: bytes, heard: float, came: float) -> NodeEntry | None:
@@ -193,7 +200,9 @@ class NodeTable:
         if seen is None or not 0 < seen.serial < serial:
             return None
         seen.take_beat(serial, beat)
-        seen.heard, seen.came, seen.silent = heard, came, False
+        seen.heard = heard
+        seen.came = came
+        seen.silent = False
         return seen
 
     def rows(self, job: str, attempt: int, nodes: Iterable[str]) -> dict[str, list[RankRow]] | None:

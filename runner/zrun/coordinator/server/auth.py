@@ -168,7 +168,8 @@ def rate_limit_response(wait_s: int) -> Response:
 
 def _is_same_origin(headers: Headers, *, needed: bool) -> bool:
     """Return whether the request is same-origin. One without origin headers passes unless `needed` is set."""
-    site, origin = headers.get("sec-fetch-site"), headers.get("origin")
+    site = headers.get("sec-fetch-site")
+    origin = headers.get("origin")
     if site is not None:
         return site == "same-origin"
     if origin is not None:

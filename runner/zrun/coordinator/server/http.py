@@ -33,7 +33,8 @@ class Certificate:
     """Holds the server's SSL `context`. Raises UsageError if the files are unusable."""
 
     def __init__(self, cert: Path, key: Path) -> None:
-        self._cert, self._key = cert, key
+        self._cert = cert
+        self._key = key
         self.context = self._load()
 
     def reload(self) -> None:

@@ -26,10 +26,12 @@ class AuthRateLimiter:
 
     def record_failure(self, peer: str, what: str) -> int:
         """Record a failure. Return the seconds to wait, or 0 if the address is below the limit."""
-        now, place = self._clock(), _network(peer)
+        now = self._clock()
+        place = _network(peer)
         began, count = self._seen.pop(place, (now, 0))
         if now - began >= WINDOW_S:
-            began, count = now, 0
+            began = now
+            count = 0
         self._seen[place] = (began, count + 1)
         while len(self._seen) > _ADDRESSES:
             self._seen.popitem(last=False)

@@ -54,5 +54,6 @@ def logged_nccl_error(output: str) -> str:
 
 def summarize(message: str) -> str:
     """Return the first line, plus the "Last error" line in which NCCL gives the actual cause."""
-    first, cause = message.partition("\n")[0], _LAST_ERROR.search(message)
+    first = message.partition("\n")[0]
+    cause = _LAST_ERROR.search(message)
     return f"{first}; last error: {cause[1]}" if cause else first

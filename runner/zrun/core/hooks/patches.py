@@ -77,7 +77,8 @@ def is_disabled(feature: Feature, disabled: Collection[str]) -> bool:
 
 def is_on(name: str) -> bool:
     """Whether the feature is installed, or will be when its turn comes."""
-    feature, process = FEATURES[name], _current()
+    feature = FEATURES[name]
+    process = _current()
     return not (name in process.switched_off or is_disabled(feature, process.disabled)) and all(
         map(is_on, feature.needs)
     )
@@ -99,7 +100,8 @@ def warn_once(name: str, text: str) -> None:
 
 def acquire(name: str, module: ModuleType | None = None) -> "Patches | None":
     """Return the patches of a feature for `module`, by default its first one, or None if the feature is off."""
-    feature, disabled = FEATURES[name], _current().disabled
+    feature = FEATURES[name]
+    disabled = _current().disabled
     if not is_on(name):
         if feature.installer is None and is_disabled(feature, disabled):  # the script has asked for it
             switch_off(name, "of disable_hooks")
@@ -165,7 +167,8 @@ class _WatchedMethod:
     """Calls `choose` when the method is looked up. Unlike a wrapper, it appears in no stack or traceback."""
 
     def __init__(self, choose: Callable[[Any], Any], method: Any) -> None:
-        self._choose, self._method = dynamo.hidden(choose), method
+        self._choose = dynamo.hidden(choose)
+        self._method = method
 
     @dynamo.skipped
     def __get__(self, instance: object, owner: type | None = None) -> Any:

@@ -44,12 +44,14 @@ LOCAL: Final = frozenset(
 def kind_of(folder: Path) -> str:
     """Return the file system type, such as ext4 or nfs4, or "" if unknown."""
     real = folder.resolve()
-    best, kind = -1, ""
+    best = -1
+    kind = ""
     for line in read_or_empty(MOUNTS).splitlines():
         point, found = line.split()[1:3]
         point = point.replace(r"\040", " ")
         if real.is_relative_to(point) and len(point) >= best:  # a later mount hides an earlier one
-            best, kind = len(point), found
+            best = len(point)
+            kind = found
     return kind
 
 

@@ -98,7 +98,8 @@ def _own_cgroups(controller: str, proc: Path, cgroups: Path, pid: int | str = "s
     for line in read_or_empty(proc / str(pid) / "cgroup").splitlines():
         _, kinds, place = (*line.split(":", 2), "", "")[:3]
         if not kinds or controller in kinds.split(","):
-            root, inside = cgroups / controller if kinds else cgroups, Path(place.strip("/"))
+            root = cgroups / controller if kinds else cgroups
+            inside = Path(place.strip("/"))
             yield from ((root / around, bool(kinds)) for around in (inside, *inside.parents))
 
 

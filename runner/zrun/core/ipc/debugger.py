@@ -27,7 +27,8 @@ class DebugChannel:
 
     def __init__(self, run_dir: Path, attempt: int, rank: int, *, terminal: bool) -> None:
         stem = run_dir / "debug" / f"attempt-{attempt}-rank-{rank}"
-        output, commands = stem.with_suffix(".out"), stem.with_suffix(".in")
+        output = stem.with_suffix(".out")
+        commands = stem.with_suffix(".in")
         self._outgoing = commands if terminal else output
         self.receive = RankEventReader(output if terminal else commands).read
         make_folder(stem.parent)

@@ -118,7 +118,8 @@ class HeartbeatReader:
         done = self._u64(d.COLL_DONE)  # before the sequence: a collective in between then counts as entered
         entered = self._u64(d.COLL_SEQ)
         newest_slot = d.RING_AT + (entered % d.RING_SLOTS) * d.SLOT_SIZE
-        op, phase = m[d.COLL_OP], m[d.PHASE]
+        op = m[d.COLL_OP]
+        phase = m[d.PHASE]
         name = bytes(m[d.PHASE_NAME : d.PHASE_NAME + d.PHASE_NAME_LEN])
         return HeartbeatState(
             rank=rank,
@@ -179,7 +180,8 @@ class HeartbeatReader:
         return memory if memory.limit else None
 
     def _metrics(self) -> dict[str, Any]:
-        lock, size = self._u32(d.METRICS_LOCK), self._u32(d.METRICS_LEN)
+        lock = self._u32(d.METRICS_LOCK)
+        size = self._u32(d.METRICS_LEN)
         if not size or lock & 1 or size > d.METRICS_MAX:
             return {}
         raw = bytes(self._map[d.METRICS : d.METRICS + size])

@@ -91,7 +91,8 @@ class MessageCodec:
     """Signs and verifies the messages of one connection. Each is valid only at its position in the sequence."""
 
     def __init__(self, key: str, nonce: bytes) -> None:
-        self._key, self._nonce = key.encode(), nonce
+        self._key = key.encode()
+        self._nonce = nonce
         self._number = 0
 
     def encode(self, value: dict[str, Any]) -> bytes:
@@ -195,7 +196,8 @@ class PeerFile:
     """One file in a peer's memory, to be read like one of a checkpoint (zrun.core.storage.protocol.OpenFile)."""
 
     def __init__(self, memory: PeerMemory, name: str) -> None:
-        self._memory, self._name = memory, name
+        self._memory = memory
+        self._name = name
         self.bytes = memory.size(name)
         self.block = _BLOCK
 

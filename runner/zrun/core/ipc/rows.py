@@ -169,14 +169,19 @@ def count_completed(block: bytes) -> tuple[int, int]:
     """
     if len(block) % ROW.size:
         return 0, 0
-    least, ranks = None, 0
+    least = None
+    ranks = 0
     for row in ROW.iter_unpack(block):
-        step, phase, flags, op = row[2], row[12], row[14], row[15]
+        step = row[2]
+        phase = row[12]
+        flags = row[14]
+        op = row[15]
         if phase >= len(Phase) or op >= len(OPS):
             return 0, 0
         ended = flags & _FINISHED or phase == _DONE
         done = 0 if not flags & _STEPPING else step if ended else max(step - 1, 0)
-        least, ranks = done if least is None else min(least, done), ranks + 1
+        least = done if least is None else min(least, done)
+        ranks = ranks + 1
     return ranks, least or 0
 
 

@@ -143,7 +143,8 @@ class LocalDisk:
 
     def contents(self, place: StoragePath) -> tuple[int, float]:
         path = _path(place)
-        size, changed = 0, 0.0
+        size = 0
+        changed = 0.0
         for entry in (path, *path.rglob("*")):
             with contextlib.suppress(OSError):  # being written or deleted meanwhile
                 status = entry.lstat()

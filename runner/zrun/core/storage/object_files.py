@@ -29,7 +29,9 @@ class ObjectFile:
     """An open object. Small reads use cached windows, and large ones go directly to the store."""
 
     def __init__(self, place: StoragePath, size: int, fetch: Range) -> None:
-        self._place, self.bytes, self._fetch = place, size, fetch
+        self._place = place
+        self.bytes = size
+        self._fetch = fetch
         self.block = WINDOW
         self._windows: OrderedDict[int, bytes] = OrderedDict()
         self._lock = threading.Lock()
@@ -60,7 +62,9 @@ class ObjectFolder:
     """An open checkpoint prefix. `sizes` has its files' sizes from a listing."""
 
     def __init__(self, folder: StoragePath, sizes: Mapping[str, int], fetch: Range) -> None:
-        self._folder, self._sizes, self._fetch = folder, sizes, fetch
+        self._folder = folder
+        self._sizes = sizes
+        self._fetch = fetch
 
     def open(self, name: str) -> ObjectFile:
         if name not in self._sizes:

@@ -216,7 +216,8 @@ class ObjectStore:
         """
         if not hasattr(self._client, "call_s3"):
             return 0
-        call, gone = self._s3_caller(directory), 0
+        call = self._s3_caller(directory)
+        gone = 0
         prefix = f"{directory.key}/".partition("/")[2]
         for key, upload in list_uploads(call, prefix):
             if stale(key.removeprefix(prefix).partition("/")[0]):

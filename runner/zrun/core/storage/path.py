@@ -83,7 +83,8 @@ def find_url_problem(text: str) -> str:
     found = _URL.match(text)
     if found is None:
         return ""
-    scheme, rest = found[1], found[2]
+    scheme = found[1]
+    rest = found[2]
     if scheme == "file":
         return "" if rest.startswith("/") else f"a file URL needs three slashes: file:///{rest.lstrip('/')}"
     if scheme in _NO_STORES:

@@ -41,7 +41,8 @@ class ParallelUpload:
             done, self._in_flight = wait(self._in_flight, return_when=FIRST_COMPLETED)
             for part in done:
                 part.result()
-        body, self._buffer = bytes(self._buffer), bytearray()
+        body = bytes(self._buffer)
+        self._buffer = bytearray()
         part = self._pool.submit(self._call, "upload_part", PartNumber=len(self._parts) + 1, Body=body)
         self._parts.append(part)
         self._in_flight.add(part)

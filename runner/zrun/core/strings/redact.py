@@ -47,7 +47,8 @@ def _forms(value: str) -> Iterator[str]:
         yield _lower_escapes(text)
     for offset in range(3):  # each base64 alignment within a longer string, as in user:password
         text = base64.b64encode(b"\0" * offset + raw).decode()
-        begin, end = -(-8 * offset // 6), 8 * (offset + len(raw)) // 6
+        begin = -(-8 * offset // 6)
+        end = 8 * (offset + len(raw)) // 6
         yield from (text[begin:end], text[begin:end].translate(_URL_SAFE))
 
 

@@ -42,7 +42,8 @@ def shorten_strings(value: Any, longest: int) -> Any:
 
 
 def _cut(text: str, longest: int) -> str:
-    head, tail = text[: longest // 2], text[-(longest // 2) :]
+    head = text[: longest // 2]
+    tail = text[-(longest // 2) :]
     border = min(BORDER, longest // 4)
     spaces = [at for at, sign in enumerate(head[-border:]) if sign.isspace()]
     if spaces:

@@ -231,7 +231,8 @@ class HangDetector:
         if any(row.flags & (RowFlag.FAILED | RowFlag.ERROR_REPORT) for row in rows.values()):
             return []  # a rank's failure is already being reported, and it explains why the others wait
         self._update_history(rows, now)
-        names, standing = phase_names or {}, resolve_waits(rows, standings or {})
+        names = phase_names or {}
+        standing = resolve_waits(rows, standings or {})
         running = [row for _, row in sorted(rows.items()) if not row.has_finished]
         self._learn(running, resumed_step, names)
         seen = [
@@ -283,7 +284,8 @@ class HangDetector:
 
     def _learn(self, rows: Sequence[RankRow], resumed_step: int | None, names: Mapping[int, str]) -> None:
         """Learn durations from the slowest rank. Time under suspicion does not count as step time."""
-        longest, index = 0.0, 0
+        longest = 0.0
+        index = 0
         for row in rows:
             history = self._ranks[row.rank]
             if row.step and not history.first:
@@ -299,7 +301,8 @@ class HangDetector:
                 # The rank's last report may be one heartbeat old.
                 self.limits.record_phase(history.phase, history.phase_age_s + 1.0, history.own_phase)
             history.step, history.phase = row.step, row.phase
-            history.phase_age_s, history.own_phase = row.phase_age_s, own
+            history.phase_age_s = row.phase_age_s
+            history.own_phase = own
         if longest > 0:
             self.limits.record_step(longest, index)
 
@@ -348,7 +351,8 @@ class HangDetector:
                 events.append(self._withdraw(now))
             events.append(Suspended(self._attempt, stopped=True))
         elif self._suspended and any(s.row.state != "T" for s in alive):
-            self._suspended, self._resumed_at = False, now
+            self._suspended = False
+            self._resumed_at = now
             for history in self._ranks.values():
                 history.runs_since = now
             events.append(Suspended(self._attempt, stopped=False))
@@ -407,7 +411,8 @@ class HangDetector:
             return None
         gone = [ObservedRank(row, nodes.get(row.rank, ""), since, Limit("exit", window, "exit window")) for row in left]
         diagnosis = Diagnosis("early-exit", gone, seen)
-        place, who = collective_of(diagnosis) or _MEETING, format_ranks(s.rank for s in gone)
+        place = collective_of(diagnosis) or _MEETING
+        who = format_ranks(s.rank for s in gone)
         waiting = f"{len(seen)} of {len(rows)} ranks in {place}"
         text = f"{who} ended with code 0 before the others{format_details(gone)}; {waiting}"
         waits = (
@@ -588,7 +593,8 @@ class HangDetector:
             events.append(self._withdraw(now))
         before = self._active
         if suspicion is not None and (before is None or suspicion.sharper_than(before) or suspicion.changes(before)):
-            self._active, self._reported_at = suspicion, now
+            self._active = suspicion
+            self._reported_at = now
             events.append(suspicion.event)
         return events
 
@@ -605,7 +611,8 @@ class HangDetector:
 
     def _withdraw(self, now: float) -> Suspected:
         assert self._active is not None
-        event, self._active = self._active.event, None
+        event = self._active.event
+        self._active = None
         pause = event.blind_s + (now - self._reported_at)
         if event.kind not in {"stopped", "node-frozen", "early-exit", "slow"}:
             self.limits.record_pause(pause)

@@ -201,12 +201,16 @@ def _without_bystanders(group: Sequence[ObservedRank]) -> Sequence[ObservedRank]
 
 def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
     """Summarize a stall: `3 of 4 ranks in all_reduce #17; rank 2 missing (phase step, step 41, batch …)`."""
-    culprits, waiting, because = diagnosis.culprits, diagnosis.waiting, "; ".join(diagnosis.because)
+    culprits = diagnosis.culprits
+    waiting = diagnosis.waiting
+    because = "; ".join(diagnosis.because)
     who = format_ranks(s.rank for s in culprits)
     others = f"{len(_without_bystanders(waiting))} of {total} ranks"
     alike = who if len(culprits) != total else f"all {total} ranks" if total > 1 else "the only rank"
-    place, still = collective_of(diagnosis), f"{min(s.quiet_s for s in culprits):.1f} s"
-    each, first = format_details(culprits), format_details(culprits[:1])
+    place = collective_of(diagnosis)
+    still = f"{min(s.quiet_s for s in culprits):.1f} s"
+    each = format_details(culprits)
+    first = format_details(culprits[:1])
     sides = [s for s in (*culprits, *waiting) if s.rank in diagnosis.sides]
     each_side = format_details(sorted(sides, key=lambda s: s.rank) or culprits)
     match diagnosis.kind:

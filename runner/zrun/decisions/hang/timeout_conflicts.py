@@ -39,8 +39,10 @@ def check_collective_timeout(watchdog: Watchdog, limits: Sequence[Limit], patien
 
 def check_job_timeouts(spec: JobSpec) -> list[str]:
     """Return warnings for the conflicts that are visible in the job file alone."""
-    watchdog, found = spec.watchdog, []
-    step, first = watchdog.step_s, watchdog.first_step_s
+    watchdog = spec.watchdog
+    found = []
+    step = watchdog.step_s
+    first = watchdog.first_step_s
     if step is not None and first is not None and step > first:
         found.append(
             f"watchdog.step ({format_seconds(step)}) is longer than watchdog.first_step "

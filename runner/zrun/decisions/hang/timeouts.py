@@ -142,9 +142,12 @@ class Limits:
         """Return the step timeout before this attempt has typical timings, capped at `first_step`."""
         ceiling = _configured_limit("first_step", self._given.first_step_s).seconds
         if self._before_s:
-            slowest, least, source = max(self._before_s, self._before_warm_s), WARM_FLOOR_S, "an earlier attempt"
+            slowest = max(self._before_s, self._before_warm_s)
+            least = WARM_FLOOR_S
+            source = "an earlier attempt"
         elif self._first_s or self._warm_s:
-            slowest, source = max(self._first_s * warm, self._warm_s), "the first steps"
+            slowest = max(self._first_s * warm, self._warm_s)
+            source = "the first steps"
             least = FIRST_FLOOR_S if warm else WARM_FLOOR_S
         else:
             return Limit("step", ceiling, f"same as first_step until {WARM_UP} steps have completed")

@@ -71,7 +71,8 @@ class _WaitGraph:
     def reached(self, start: "_Position") -> frozenset[int]:
         """Return all ranks that this position waits for, directly or transitively."""
         found: set[int] = set()
-        known, ahead = {start}, [start]
+        known = {start}
+        ahead = [start]
         while ahead:
             fresh = set(self.behind[ahead.pop()]) - found
             found |= fresh
@@ -244,7 +245,8 @@ def _format_groups(found: Mapping[str, Sequence[int]]) -> str:
 
 def _describe_waits(culprits: Sequence[int], waits: _WaitGraph) -> tuple[str, ...]:
     """Return one line for each collective in which ranks wait for a culprit."""
-    named, blocked = set(culprits), dict[str, set[int]]()
+    named = set(culprits)
+    blocked = dict[str, set[int]]()
     for place, ranks in waits.behind.items():
         if named & set(ranks):
             for rank in (rank for rank, at in waits.place.items() if at == place):

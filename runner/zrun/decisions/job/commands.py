@@ -34,7 +34,8 @@ GUARD_S: Final = 5.0
 
 def handle_command(context: EventContext, command: Command) -> None:
     who = f" by {command.who}" if command.who else ""
-    spec, signal = context.spec, str(command.options.get("signal") or "TERM")
+    spec = context.spec
+    signal = str(command.options.get("signal") or "TERM")
     match command.what:
         case "stop":
             _request_stop(
@@ -254,7 +255,8 @@ def restart_gracefully(context: EventContext, within_s: float, why: str, hold_s:
 
 def _resume(context: EventContext, command: Command, who: str) -> None:
     """Resume a finished job, or apply a changed job file to an unfinished job from its next attempt on."""
-    job, before = context.job, context.spec
+    job = context.job
+    before = context.spec
     changed = _update_spec(context, command) | roll_back(context, command)
     if not job.over and not changed:
         context.record("command-ignored", what="resume", why=f"the job is still active: {job.state}")
@@ -273,7 +275,9 @@ def _resume(context: EventContext, command: Command, who: str) -> None:
     elif job.over:
         if job.stage is Stage.FAILED and job.policy >= Policy.V5:
             job.attempt_after_fix = job.attempt + 1
-        job.spent, job.timed_out, job.ended_at = BudgetUsage(), False, None
+        job.spent = BudgetUsage()
+        job.timed_out = False
+        job.ended_at = None
         context.transition(Stage.WAITING, f"resume requested{who}")
 
 
@@ -283,7 +287,8 @@ def _update_spec(context: EventContext, command: Command) -> bool:
     before = context.spec
     if spec == before:
         return False
-    old, new = spec_to_dict(before), spec_to_dict(spec)
+    old = spec_to_dict(before)
+    new = spec_to_dict(spec)
     context.job.spec = spec
     if spec.setup != before.setup:
         context.job.setup_done.clear()

@@ -49,7 +49,8 @@ def advance_settling(context: EventContext) -> None:
 def advance_ending(context: EventContext) -> None:
     """Move from ENDING to RETRYING or FAILED once all workers have exited."""
     job = context.job
-    attempt, incident = job.current, job.open_incident
+    attempt = job.current
+    incident = job.open_incident
     if attempt is None or incident is None:
         return
     up = describe_active_nodes(job)
@@ -68,7 +69,8 @@ def advance_ending(context: EventContext) -> None:
 def advance_stopping(context: EventContext) -> None:
     """Once all workers have exited, move from STOPPING to a final stage or from RENEWING to RETRYING."""
     job = context.job
-    attempt, request = job.current, job.pending_stop
+    attempt = job.current
+    request = job.pending_stop
     if attempt is None or request is None:
         return
     if not all_down(job):
@@ -113,7 +115,8 @@ def _close_attempt(context: EventContext, attempt: AttemptRecord, outcome: Outco
 
 
 def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Incident, decision: Decision) -> None:
-    job, verdict = context.job, incident.verdict
+    job = context.job
+    verdict = incident.verdict
     if verdict is None:
         return
     incident.decision, incident.hint = decision.reason, decision.hint

@@ -17,7 +17,8 @@ MAX_BAD_LOSSES: Final = 20
 
 def handle_bad_loss(context: EventContext, event: BadLossReported) -> None:
     """Nothing is decided: the script may recover by itself, and only the user knows what to change."""
-    job, loss = context.job, event.loss
+    job = context.job
+    loss = event.loss
     if is_rolled_back(job, event.attempt, loss.step):
         return
     if is_news(loss, job.bad_losses[-1].loss if job.bad_losses else None):
@@ -32,7 +33,9 @@ def handle_bad_loss(context: EventContext, event: BadLossReported) -> None:
 
 def roll_back(context: EventContext, command: Command) -> bool:
     """Apply the options `step` and `skip`, a list of batch ordinals, of a resume. Return whether it has a `step`."""
-    job, step, skip = context.job, command.options.get("step"), command.options.get("skip")
+    job = context.job
+    step = command.options.get("step")
+    skip = command.options.get("skip")
     if not isinstance(step, int) or step < 0:
         return False
     added = [any_batch_at(ordinal) for ordinal in skip if isinstance(ordinal, int)] if isinstance(skip, list) else []

@@ -104,7 +104,8 @@ from zrun.spec.job import spec_from_dict
 def grow(context: EventContext, step: int) -> None:
     """After the checkpoint of `step`, restart an elastic job if more nodes have become available."""
     job = context.job
-    current, spec = job.current, context.spec
+    current = job.current
+    spec = context.spec
     if current is None or job.stage is not Stage.RUNNING or len(current.assignments) >= spec.nodes_max:
         return
     if step <= (current.resumed_step or 0) or forbids_restarts(job) or required_nodes(job) is not None:

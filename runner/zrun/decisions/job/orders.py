@@ -35,7 +35,8 @@ def send_desired_states(context: EventContext, heard: str = "", last: DesiredSta
     `last` is the result of the previous call. While it is unchanged, only the reporting node is checked; otherwise a
     round of reports would take time quadratic in the number of nodes.
     """
-    job, key = context.job, desired_state_key(context.job)
+    job = context.job
+    key = desired_state_key(context.job)
     concerned = list(job.nodes.values()) if key != last else [job.nodes[heard]] if heard else []
     for node in concerned:
         order = derive_desired_state(job, node)

@@ -30,7 +30,8 @@ def handle_protection(context: EventContext, event: ProtectionReported) -> None:
 
 def handle_risk(context: EventContext, event: RiskReported) -> None:
     """Do not rely on the rank's ResumeRiskError: a script can catch it, and at exit it changes nothing."""
-    job, attempt = context.job, context.job.current
+    job = context.job
+    attempt = context.job.current
     ends_before_resume = event.risk.code in (ANOTHER_TRAINING, UNFINISHED_TRAINING)
     if not ends_before_resume and should_add(event.risk, job.resume_risks):
         job.resume_risks.append(event.risk)

@@ -43,7 +43,8 @@ SHORTAGE: Final = "shortage"
 
 def wait_for_more_nodes(context: EventContext, found: int) -> bool:
     """Return whether to wait for more than `found` nodes, which happens only before a launch's first attempt."""
-    job, most = context.job, context.spec.nodes_max
+    job = context.job
+    most = context.spec.nodes_max
     is_relaunch = job.policy >= Policy.V7 and job.current is not None and bool(job.current.missing_since_launch)
     if found >= most or (job.attempt > job.launched_after and not is_relaunch):
         context.cancel_timers(GATHER)
@@ -230,7 +231,8 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
 
 def _forget_skipped_checkpoints(context: EventContext, current: AttemptRecord) -> None:
     """A checkpoint that could not be resumed from no longer counts, unless this attempt has already replaced it."""
-    job, paths = context.job, {skipped.get("path") for skipped in current.skipped}
+    job = context.job
+    paths = {skipped.get("path") for skipped in current.skipped}
     job.checkpoints = [c for c in job.checkpoints if c.path not in paths or c.attempt >= current.number]
 
 
@@ -251,7 +253,8 @@ def _credit_previous_attempt(context: EventContext, current: AttemptRecord) -> N
 
 def record_recovery(context: EventContext, origin: str) -> None:
     """Close the incident that preceded the current attempt, and record its cost."""
-    incident, current = context.job.open_incident, context.job.current
+    incident = context.job.open_incident
+    current = context.job.current
     if incident is None or current is None or incident.attempt >= current.number:
         return
     _record_cost(context, incident, current)

@@ -155,7 +155,8 @@ def truncate_line(text: str) -> str:
     """Truncate text to its first line and to the maximum headline length."""
     first_line, _, more = text.partition("\n")
     if len(first_line) > _MAX_HEADLINE_LENGTH:
-        first_line, more = first_line[:_MAX_HEADLINE_LENGTH].rstrip(), "more"
+        first_line = first_line[:_MAX_HEADLINE_LENGTH].rstrip()
+        more = "more"
     return first_line + (" …" if more else "")
 
 

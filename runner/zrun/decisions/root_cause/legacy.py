@@ -27,7 +27,8 @@ def with_error_codes(event: RankEnded, policy: Policy) -> RankEnded:
 
 def upgrade_failure(failure: dict[str, Any]) -> dict[str, Any]:
     """Always sets a code, so that newer classification rules do not apply to the failure."""
-    message, exception = str(failure.get("message") or ""), str(failure.get("exception") or "")
+    message = str(failure.get("message") or "")
+    exception = str(failure.get("exception") or "")
     added: dict[str, Any] = {"code": failure.get("kind"), "failed_ranks": []}
     if failure.get("kind") in ("setup", "launch"):
         added["unreachable_nodes"] = re.findall(r"(?=node (\S+) )", message)

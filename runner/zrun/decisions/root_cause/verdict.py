@@ -179,7 +179,8 @@ def _secondary_only_verdict(ordered: Sequence[Failure]) -> Verdict:
     others = [f for f in ordered if f is not first]
 
     def blame_first(fault: FaultClass, *reasons: str) -> Verdict:
-        headline, key = format_headline(first), failure_signature(first)
+        headline = format_headline(first)
+        key = failure_signature(first)
         return Verdict(fault, first.rank, first.node, first, headline, reasons, _ranks(others), (first.rank,), key)
 
     if not is_collective_timeout(first):

@@ -51,7 +51,8 @@ def allocate(capacities: Sequence[NodeCapacity], claims: Sequence[ResourceReques
 
 class _Allocator:
     def __init__(self, capacities: Sequence[NodeCapacity], claims: Sequence[ResourceRequest]) -> None:
-        self._capacities, self._claims = capacities, claims
+        self._capacities = capacities
+        self._claims = claims
         self._left = {capacity.node: FreeCapacity.of(capacity) for capacity in capacities}
         for claim in claims:
             _deduct_occupied(claim, self._left)

@@ -173,7 +173,8 @@ class PairTest:
     result: PairResult | None = None
 
     def record(self, node: str, outcome: CheckOutcome, now: float) -> None:
-        self.outcomes[node], self.answered_at = outcome, now
+        self.outcomes[node] = outcome
+        self.answered_at = now
 
     def reducing_s(self, now: float) -> float | None:
         """Return how long both nodes have been in the all-reduce, which excludes their imports."""
@@ -212,7 +213,9 @@ class Check:
         now: float,
         can_replace: Callable[[Collection[str]], bool] | None = None,
     ) -> None:
-        self._nodes, self._timeout_s, self._can_replace = nodes, timeout_s, can_replace
+        self._nodes = nodes
+        self._timeout_s = timeout_s
+        self._can_replace = can_replace
         self._round = 0
         self.tests: list[PairTest] = []
         self._begin_round(first_round(nodes), now)

@@ -137,7 +137,8 @@ def group_rank_exits(job: Job, number: int) -> list[ExitGroup]:
 
 def rank_rows(job: Job, reports: LiveReports, first: int, count: int) -> list[PlacedRank]:
     """Return `count` ranks starting at `first`. Secondary failures are shown as absent, not failed."""
-    blamed, hung = _root_cause_ranks(job), hung_ranks(job)
+    blamed = _root_cause_ranks(job)
+    hung = hung_ranks(job)
     result = []
     for block, row in select_rows(reports.blocks, first, count):
         at = reports.standings(block.node).get(row.rank, ())

@@ -41,7 +41,8 @@ def _truncate(text: str) -> str:
 
 def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wall_clock) -> IncidentSummary:
     """One entry of the status object's `incidents`."""
-    verdict, suspected = incident.verdict, incident.suspected
+    verdict = incident.verdict
+    suspected = incident.suspected
     failure = verdict.failure if verdict is not None else None
     stall = _stall_of_culprit(incident)
     node = (verdict.node if verdict is not None else None) or (suspected.node if suspected else None)
@@ -116,7 +117,8 @@ def _after_step(failure: Failure) -> int | None:
 
 def incident_detail(job: Job, incident: Incident, wall_clock: WallClock = no_wall_clock) -> IncidentDetail:
     """Return the summary with all structured evidence: failures, roll call and lost nodes."""
-    verdict, suspected = incident.verdict, incident.suspected
+    verdict = incident.verdict
+    suspected = incident.suspected
     failure = verdict.failure if verdict is not None else None
     more: IncidentEvidence = truncate_strings(
         {
@@ -161,7 +163,8 @@ def _path_views(incident: Incident) -> list[dict[str, Any]]:
 
 def _stall_of_culprit(incident: Incident) -> Suspected | None:
     """Return the suspicion, unless the cause has turned out to be the failure of another rank."""
-    verdict, stall = incident.verdict, incident.suspected
+    verdict = incident.verdict
+    stall = incident.suspected
     is_of_others = verdict is not None and stall is not None and verdict.rank not in {None, *stall.ranks}
     return None if is_of_others else stall
 

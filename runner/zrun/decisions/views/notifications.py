@@ -91,10 +91,12 @@ def _restarted(job: Job, previous: AttemptRecord, attempt: AttemptRecord) -> Not
     """Report a restart once training has resumed, so that the fault's cost is known."""
     step = attempt.resumed_step
     at = "" if step is None else f" at step {step}" if step else " from the beginning"
-    why, facts = f" ({attempt.cause or 'launched again'})", dict[str, Any](attempt=attempt.number, step=step)
+    why = f" ({attempt.cause or 'launched again'})"
+    facts = dict[str, Any](attempt=attempt.number, step=step)
     if before := [one for one in job.incidents if one.attempt == previous.number and not one.suspicion]:
         incident = before[-1]
-        why, recovered_s = f" after {incident.headline}", incident.recovered_s
+        why = f" after {incident.headline}"
+        recovered_s = incident.recovered_s
         facts |= {"recovered_s": recovered_s and round(recovered_s, 1), "steps_lost": incident.steps_lost}
         facts["cost"] = itemize_cost(incident_cost(job, incident)) or None
     skipped = "".join(f"; {describe_skipped(one)}" for one in attempt.quarantined if one not in previous.quarantined)
@@ -104,7 +106,8 @@ def _restarted(job: Job, previous: AttemptRecord, attempt: AttemptRecord) -> Not
 
 def _end(job: Job, ended_at: float) -> Notification:
     """Report the result. The key includes the time, because a resumed job ends again."""
-    word, text = job.state.value.lower(), _cut(f"{job.job} {job.state}: {job.reason}")
+    word = job.state.value.lower()
+    text = _cut(f"{job.job} {job.state}: {job.reason}")
     facts: dict[str, Any] = {"attempt": job.attempt, "step": job.best_step or None}
     if (number := fatal_incident(job)) is not None:
         incident = incident_summary(job, job.incidents[number - 1])

@@ -93,7 +93,8 @@ def ranks_view(
     known = rows["rank"] < LARGEST_WORLD
     rows = rows[known]
     size = max(world, int(rows["rank"].max()) + 1 if len(rows) else 0)
-    cells, waits = np.zeros(size, "u1"), np.zeros(size, "u1")
+    cells = np.zeros(size, "u1")
+    waits = np.zeros(size, "u1")
     here = _cells(rows, over=over)
     silent = np.repeat([block.silent for block in blocks], [block.count for block in blocks])[known]
     here[silent.astype(bool) & (here < Cell.FAILED)] = Cell.SILENT

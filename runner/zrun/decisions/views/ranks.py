@@ -60,7 +60,8 @@ class Pace:
 
 def rank_ranges(blocks: Sequence[NodeRows]) -> list[tuple[int, int]]:
     """Return (first rank, rank count) per node, using the planned count until the node reports."""
-    found, first = [], 0
+    found = []
+    first = 0
     for block in blocks:
         reported = int.from_bytes(block.rows[:4], "little") if block.count else LARGEST_WORLD
         first = reported if reported < LARGEST_WORLD else first

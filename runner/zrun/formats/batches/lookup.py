@@ -78,7 +78,8 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
             f"{run.job} has no record of {asked}",
             "only the newest batches of each attempt are kept, and a running job's record is a few seconds behind",
         )
-    newest, first = versions[0], versions[0]["ranks"][0]["batch"]
+    newest = versions[0]
+    first = versions[0]["ranks"][0]["batch"]
     place = None if names_content(first) else _parse_id(first)
     step = step or max((used for attempt, used in uses if attempt == newest["attempt"]), default=None)
     return {

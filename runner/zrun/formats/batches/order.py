@@ -39,7 +39,8 @@ class Order:
 
     def permute(self, place: Any) -> Any:
         """Apply the network once to an int or a tensor. The result may be `size` or more."""
-        left, right = place >> self._right_bits, place & self._right_mask
+        left = place >> self._right_bits
+        right = place & self._right_mask
         for turn in range(_ROUNDS):
             left = left ^ (_mix(right, self._keys[2 * turn]) & self._left_mask)
             right = right ^ (_mix(left, self._keys[2 * turn + 1]) & self._right_mask)

@@ -59,7 +59,8 @@ class RecordWriter:
     """
 
     def __init__(self, folder: Path, rank: int, *, may_stall: bool = False) -> None:
-        self._folder, self._rank = folder, rank
+        self._folder = folder
+        self._rank = rank
         self._number = self._size = 0
         self._file = KeptFile()
         self._may_stall = may_stall
@@ -108,7 +109,8 @@ class RecordWriter:
         with suppress(OSError):
             if self._size >= SEGMENT_BYTES:
                 self._file.close()
-                self._number, self._size = self._number + 1, 0
+                self._number = self._number + 1
+                self._size = 0
                 segment_path(self._folder, self._rank, self._number - KEPT_SEGMENTS).unlink(missing_ok=True)
             if not self._file.is_open():
                 self._file = KeptFile(open_append(segment_path(self._folder, self._rank, self._number)))
@@ -145,7 +147,8 @@ class RankRecord:
             self.steps[int(line["step"])] = self.steps.pop(line["was"])
             self.passes[line["step"]] = self.passes.pop(line["was"])
             return
-        batch, parts = str(line["batch"]), [*map(str, line["parts"])] if "parts" in line else []
+        batch = str(line["batch"])
+        parts = [*map(str, line["parts"])] if "parts" in line else []
         if parts or isinstance(line.get("samples"), list):
             self._contents[batch] = {"parts": parts} if parts else {"samples": line["samples"]}
         elif "stream" in line:

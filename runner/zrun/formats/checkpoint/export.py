@@ -218,15 +218,20 @@ def _move(move: _Move, source: OpenFile, advance: Advance) -> None:
     chunk = move.chunk
     check = Check(chunk.digest)
     runs = _runs(move.tensor, chunk)
-    at, target, left = chunk.start, 0, 0
+    at = chunk.start
+    target = 0
+    left = 0
     for block in read_blocks(source, chunk.start, chunk.end):
         check.update(block)
-        at, rest = at + len(block), block
+        at = at + len(block)
+        rest = block
         while len(rest):
             if not left:
                 target, left = next(runs)
             done = os.pwrite(move.target, rest[:left], move.at + target)
-            rest, target, left = rest[done:], target + done, left - done
+            rest = rest[done:]
+            target = target + done
+            left = left - done
         advance(len(block))
     if at < chunk.end:
         raise DamagedError(f"{chunk.file} ends at byte {at}")

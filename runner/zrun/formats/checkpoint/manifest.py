@@ -379,7 +379,8 @@ def _marker_path(folder: StoragePath, step: int) -> StoragePath:
 
 def _damaged(directory: StoragePath) -> dict[int, dict[str, Any]]:
     """Return the damage markers by step. A marker does not apply to a later save of the same step."""
-    place, store = directory / CONTROL / "damaged", get_storage(directory)
+    place = directory / CONTROL / "damaged"
+    store = get_storage(directory)
     found: dict[int, dict[str, Any]] = {}
     for name in store.files(place):
         if match := _DAMAGED.fullmatch(name):
@@ -397,7 +398,8 @@ def scan(directory: StoragePath, *, tensors: bool = True) -> list[CheckpointInfo
     folders = [(name, parse_step(name)) for name in get_storage(directory).folders(directory)]
     if not folders:
         return []
-    claimed, marks = claims(directory), _damaged(directory)
+    claimed = claims(directory)
+    marks = _damaged(directory)
     found = [
         _inspect(directory / name, step, claimed, marks, tensors=tensors) for name, step in folders if step is not None
     ]

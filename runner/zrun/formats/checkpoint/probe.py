@@ -27,7 +27,8 @@ _AGAIN_S: Final = 0.3
 
 
 def _scan(place: StoragePath) -> dict[str, Any]:
-    store, own = get_storage(place), place / CONTROL / f"looked-{secrets.token_hex(6)}"
+    store = get_storage(place)
+    own = place / CONTROL / f"looked-{secrets.token_hex(6)}"
     made = [one.manifest for one in scan(place, tensors=False) if one.manifest]
     store.write(own, b"here\n")
     store.remove(own)

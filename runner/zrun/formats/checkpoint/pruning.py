@@ -50,7 +50,8 @@ def plan_pruning(
     directory: StoragePath, found: Sequence[CheckpointInfo], keep: RetentionPolicy, *, damaged_too: bool = False
 ) -> list[RetentionDecision]:
     """Apply the retention policy, taking pins, readers, claims and added files into account. Raises OSError."""
-    claimed, store = claims(directory), get_storage(directory)
+    claimed = claims(directory)
+    store = get_storage(directory)
     needed = ProtectedSteps(
         pinned=pins.pinned(directory, found),
         being_read={f.step for f in found if f.manifest is not None and store.being_read(f.path)},

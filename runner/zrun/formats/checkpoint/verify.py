@@ -188,7 +188,8 @@ def _batch_chunks(chunks: list[Piece]) -> Iterator[list[Piece]]:
         size += piece[2].end - piece[2].start
         if size >= _BATCH_BYTES:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
     yield batch
 
 

@@ -154,7 +154,8 @@ def from_first_error(path: Path, count: int, keep: Keep = lambda _: True) -> lis
 def _find_error_offsets(file: Any) -> Iterator[int]:
     """Yield the offsets of lines that may be errors, using a block search."""
     signs = _SPACED if b'": ' in file.readline() else _COMPACT
-    at, rest = 0, b""
+    at = 0
+    rest = b""
     while True:
         file.seek(at + len(rest))
         block = rest + file.read(_SEARCHED)
@@ -166,4 +167,5 @@ def _find_error_offsets(file: Any) -> Iterator[int]:
             found = min(places)
             yield at + block.rfind(b"\n", 0, found) + 1
             begin = block.find(b"\n", found) + 1
-        at, rest = at + whole, block[whole:]
+        at = at + whole
+        rest = block[whole:]

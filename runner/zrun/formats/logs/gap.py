@@ -57,7 +57,8 @@ def gap_line(beside: dict[str, Any], at: int, resumes: int) -> tuple[bytes, Gap]
 
 def find_gap(handle: int, size: int) -> Gap:
     """Find the gap in an open log. Script output cannot imitate it, since its quotes are escaped. Raises OSError."""
-    at, overlap = 0, len(_KEY) + _WIDTH + 2
+    at = 0
+    overlap = len(_KEY) + _WIDTH + 2
     farthest = size // 4 + _MARGIN
     while at < farthest:
         block = os.pread(handle, _BLOCK + overlap, at)

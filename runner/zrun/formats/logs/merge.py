@@ -111,7 +111,8 @@ def first_error(
     """
     for attempt in attempts:
         there = wanted.of(logs_files.ranks(folder, attempt))
-        causes, logs = [rank for rank in there if (attempt, rank) in named], partial(folder.rank_log, attempt)
+        causes = [rank for rank in there if (attempt, rank) in named]
+        logs = partial(folder.rank_log, attempt)
         lines = _from_earliest_error(map(logs, causes), count, wanted)
         if causes and not lines and not _from_earliest_error(map(logs, causes), 1, Filter()):
             lines = logs_files.tail(logs(causes[0]), min(count, _BEFORE_EXIT), wanted.takes)
@@ -144,7 +145,9 @@ class Follower:
 
         With `newer`, later attempts are followed too. Raises ValueError for an invalid cursor.
         """
-        self._folder, self._wanted, self._newer = folder, wanted, newer
+        self._folder = folder
+        self._wanted = wanted
+        self._newer = newer
         self._files: dict[int, dict[int, FileFollower]] = {}
         if cursor:
             self._resume(cursor)

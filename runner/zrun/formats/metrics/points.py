@@ -34,7 +34,8 @@ class Summary:
     def __add__(self, other: "Summary") -> "Summary":
         count = self.count + other.count
         mean = self.mean * (self.count / count) + other.mean * (other.count / count) if count else 0.0
-        low, high = min(self.low, other.low), max(self.high, other.high)
+        low = min(self.low, other.low)
+        high = max(self.high, other.high)
         return Summary(count, mean, low, high, self.non_finite + other.non_finite)
 
 
@@ -77,6 +78,7 @@ class Points:
     def _merge(self, attempt: int, x: float, at: float, values: Mapping[str, Summary]) -> None:
         point = self._points.setdefault((attempt, int(x // self.width)), Point(attempt, x, at))
         if x > point.x:
-            point.x, point.at = x, at
+            point.x = x
+            point.at = at
         for name, summary in values.items():
             point.values[name] = point.values[name] + summary if name in point.values else summary

@@ -41,7 +41,9 @@ class Holds(IntFlag):
 
 def contents_of(value: object, trained: set[tuple[int, ...]]) -> Holds:
     """`trained` has the shapes of the trained tensors, which a copy on the host or in another dtype has too."""
-    found, shapes, queue = Holds(0), set(), list[Any]([value])
+    found = Holds(0)
+    shapes = set()
+    queue = list[Any]([value])
     for one in queue:  # grows during the iteration
         if "param_groups" in (one if isinstance(one, dict) else getattr(one, "__dict__", ())):
             found |= Holds.OPTIMIZER

@@ -83,7 +83,8 @@ def replay(entries: Sequence[Entry]) -> list[Save]:
                 owner.layout.discard(path)
 
     for entry in entries:
-        event, key = entry["event"], SaveId(entry["attempt"], entry.get("step", 0))
+        event = entry["event"]
+        key = SaveId(entry["attempt"], entry.get("step", 0))
         if event in ("written", "made") and entry.get("step") and not entry.get("setup"):
             save = saves.setdefault(key, Save(key, world_size=sizes.get(key.attempt)))
             save.writers.add(entry["rank"])

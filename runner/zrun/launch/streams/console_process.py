@@ -42,7 +42,8 @@ class ConsoleProcess:
         merged = identify_file(console.STDOUT) == identify_file(console.STDERR)
         self._greeting = json.dumps(layout.channels(set(filter(os.isatty, NAMES)), merged=merged)).encode()
         self._router = Router(layout, merged=merged)
-        self._listener, self._control = listener, control
+        self._listener = listener
+        self._control = control
         self._selector = selectors.DefaultSelector()
         self._shims: dict[socket.socket, bytearray] = {}
         self._requests = b""
@@ -79,7 +80,8 @@ class ConsoleProcess:
         with contextlib.suppress(OSError):  # it has already gone
             if console.is_same_user(shim):
                 socket.send_fds(shim, [self._greeting], [0, 1, 2])
-                self._shims[shim], self._paused = bytearray(), False
+                self._shims[shim] = bytearray()
+                self._paused = False
                 self._selector.register(shim, selectors.EVENT_READ, partial(self._read_shim, shim))
                 return
         shim.close()

@@ -39,7 +39,8 @@ class Router:
     """
 
     def __init__(self, layout: Layout, *, merged: bool) -> None:
-        self._layout, self._merged = layout, merged
+        self._layout = layout
+        self._merged = merged
         self._terminals = {stream for stream in NAMES if os.isatty(stream)}
         self._pending: dict[Source, _Pending] = {}
         self._files: dict[str, int] = {}
@@ -82,7 +83,8 @@ class Router:
             self.route(source, b"")
         for descriptor in self._files.values():
             os.close(descriptor)
-        self._pending, self._files = {}, {}
+        self._pending = {}
+        self._files = {}
 
     def _end_line(self, source: Source) -> None:
         """End the line that the script has left unfinished, as a progress bar does."""
@@ -101,11 +103,13 @@ class Router:
             self._tee(source, data, final=final)
 
     def _tee(self, source: Source, data: bytes, *, final: bool) -> None:
-        pending, prefix = self._pending[source], self._layout.prefix_of(source)
+        pending = self._pending[source]
+        prefix = self._layout.prefix_of(source)
         *ended, pending.line = (pending.line + pending.decoder.decode(data, final)).split("\n")
         lines = [f"{line}\n" for line in ended]
         if pending.line and (final or len(pending.line) > _LONGEST_LINE):
-            lines, pending.line = [*lines, pending.line], ""
+            lines = [*lines, pending.line]
+            pending.line = ""
         self._write(source.stream, _encode(prefix, lines))
         if wanted := self._layout.filters.get(NAMES[source.stream]):
             matching = [line for line in lines if any(text in line for text in wanted)]

@@ -169,7 +169,8 @@ class Supervisor(Supervision[Child]):
         if self.failed:
             self.coordinator.signal(self.ends_coordinator)
         self.agent.signal(signal.SIGTERM)
-        session, coordinator = (self.agent.pid, self.agent.started), self.coordinator
+        session = (self.agent.pid, self.agent.started)
+        coordinator = self.coordinator
         if not self._wait_until(lambda: not self.agent.pid and not self.coordinator.pid, AGENT_LEAVES_S):
             for pid, started in (session, (coordinator.pid, coordinator.started)):
                 if pid:

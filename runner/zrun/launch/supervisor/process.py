@@ -78,7 +78,9 @@ class Child:
         """Record an exit and schedule the restart. `code` is None for an adopted process."""
         if self._process is not None and code is not None:
             self._process.returncode = code  # reaped here, not by subprocess
-        self.pid, self._process, self.last_exit = 0, None, code
+        self.pid = 0
+        self._process = None
+        self.last_exit = code
         self.deaths += 1
         lived_s = now - self.born
         stable = lived_s >= short_s and not crash_loop.crashed(code, lived_s)

@@ -183,7 +183,8 @@ def is_running(job: SlurmJob) -> bool | None:
 
 def step() -> str:
     """Return JOB.STEP if srun started this command as a task, which Slurm will not start again. Else return ""."""
-    job, number = from_env(), env.get("SLURM_STEP_ID")
+    job = from_env()
+    number = env.get("SLURM_STEP_ID")
     return f"{job.id}.{number}" if job and number and not _is_interactive() else ""
 
 

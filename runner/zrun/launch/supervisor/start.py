@@ -130,7 +130,8 @@ def explain_failure(folder: RunFolder) -> str:
     program = supervisor["failed_program"] or "coordinator"
     lines = last_lines(log_path(folder, program), 8)
     if not failed and not lines:
-        program, lines = "supervisor", last_lines(folder.supervisor_log, 8)
+        program = "supervisor"
+        lines = last_lines(folder.supervisor_log, 8)
     text = failed or "the supervisor ended before the coordinator answered"
     shown = "\n".join(f"    {format_for_display(line)}" for line in lines)
     return text + (f"; the end of {program}.log:\n{shown}" if lines else "")

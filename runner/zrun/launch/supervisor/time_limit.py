@@ -64,7 +64,9 @@ class TimeLimitWatch:
 
     def look(self) -> None:
         """Ask for a save if it is time. If Slurm does not answer, the last known end holds."""
-        left_s, now, wait_s = slurm_job.seconds_left(), time.monotonic(), math.inf
+        left_s = slurm_job.seconds_left()
+        now = time.monotonic()
+        wait_s = math.inf
         self._end = self._end if left_s is None else now + left_s
         if self._end < math.inf:
             with suppress(ZrunError):  # the coordinator is starting, or the job has ended
@@ -73,7 +75,8 @@ class TimeLimitWatch:
         self.due = now + max(POLL_S[0], min(wait_s, abs(self._end - now) / 10, POLL_S[1] / (5 if unknown else 1)))
 
     def _save_if_due(self, now: float) -> float:
-        job, left_s = self._folder.job, self._end - now
+        job = self._folder.job
+        left_s = self._end - now
         with Target(job, "", self._folder).client(timeout_s=slurm_job.URGENT_S) as client:
             status = decode_status(client.status(job))
             asked_left_s = self._end - self._asked_at.get(status["attempt"], -math.inf)

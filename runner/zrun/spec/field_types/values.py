@@ -184,7 +184,8 @@ def _backoff(text: str) -> Backoff:
 
 
 def _show_backoff(value: Backoff) -> str:
-    low, high = units.show_duration(value.min_s), units.show_duration(value.max_s)
+    low = units.show_duration(value.min_s)
+    high = units.show_duration(value.max_s)
     return low if low == high else f"{low}..{high}"
 
 
@@ -290,7 +291,8 @@ def _hook_name(text: str) -> str:
     if text in names or text in table.RETIRED:
         return text
     # `torch.save` and `Trainer.train` are known by the module that defines them.
-    first, last = text.partition(".")[0], text.rpartition(".")[2]
+    first = text.partition(".")[0]
+    last = text.rpartition(".")[2]
     longer = [name for name in names if name.endswith(f".{last}") and first in name.split(".")]
     hint = f"did you mean {longer[0]}?" if longer else suggest_closest(text, names)
     raise Wrong(f"{quoted(text)} is not the name of a hook or a feature", hint)

@@ -26,7 +26,8 @@ _HANDLED: Final = ("config_file", "multi_gpu", "use_deepspeed", "training_script
 def translate(result: Translation, words: list[str]) -> None:
     """Translate the words after `accelerate launch`. Raises Wrong."""
     answer = _ask_accelerate(result, words)
-    options, given = answer["options"], answer["given"]
+    options = answer["options"]
+    given = answer["given"]
     for name in _HOSTS:
         if options.get(name):
             raise Wrong(f"Accelerate's {name} is not supported", "remove it, and use placement.hosts")
@@ -53,8 +54,10 @@ def translate(result: Translation, words: list[str]) -> None:
 
 
 def _translate_size(result: Translation, answer: dict[str, Any]) -> None:
-    options, given = answer["options"], answer["given"]
-    processes, machines = options["num_processes"] or 0, options["num_machines"] or 1
+    options = answer["options"]
+    given = answer["given"]
+    processes = options["num_processes"] or 0
+    machines = options["num_machines"] or 1
     if machines > 1 or "num_machines" in given:
         result.set("nodes", str(machines), "--num_machines" if "num_machines" in given else "")
     if processes % machines:

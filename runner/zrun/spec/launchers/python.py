@@ -21,14 +21,18 @@ def translate(result: Translation) -> None:
     if python not in ("python", "python3"):
         result.set("python", python, quoted(python))
         result.python = str(result.workdir / python) if "/" in python else python
-    flags, warnings, module = "", [], False
+    flags = ""
+    warnings = []
+    module = False
     while words and words[0].startswith("-") and not module:
         word = words.pop(0)
-        letter, value = word[1:2], word[2:]
+        letter = word[1:2]
+        value = word[2:]
         if letter in ("m", "W", "X") and not value and words:
             value = words.pop(0)
         if letter == "m" and value:
-            words, module = [value, *words], True
+            words = [value, *words]
+            module = True
         elif letter == "W":
             warnings.append(value)
             result.set("env.PYTHONWARNINGS", ",".join(warnings), "python -W")

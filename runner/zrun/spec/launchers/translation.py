@@ -88,7 +88,8 @@ class OptionParser:
 
     def parse(self, words: list[str]) -> tuple[list[tuple[str, str]], list[str]]:
         """Return the (name, value) pairs and the remaining words. A flag's value is "1". Raises Wrong."""
-        options, rest = [], list(words)
+        options = []
+        rest = list(words)
         while rest and rest[0].startswith("-"):
             if (word := rest.pop(0)) == "--":
                 break

@@ -40,7 +40,8 @@ def change_directory(result: Translation) -> None:
 def translate(result: Translation) -> None:
     """Remove `TOOL run` and its options from the command. Raises Wrong."""
     tool, _, *rest = result.run
-    name, words = tool.rpartition("/")[2], [tool, "run"]
+    name = tool.rpartition("/")[2]
+    words = [tool, "run"]
     while rest and rest[0].startswith("-") and rest[0] not in ("-m", "--module"):
         if (word := rest.pop(0)) == "--":
             break

@@ -33,7 +33,9 @@ def _read(path: Path, known: Mapping[str, str]) -> dict[str, str]:
         raise UsageError(f"--env-file {path} cannot be read: {reason}") from None
     values: dict[str, str] = {}
     for entry in parse_stream(io.StringIO(text)):
-        written, name, value = entry.original.string, entry.key, entry.value
+        written = entry.original.string
+        name = entry.key
+        value = entry.value
         if name is None and not entry.error:
             continue
         if name is None or value is None or "\0" in value or not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII):

@@ -41,7 +41,8 @@ class Variables:
         """Like `resolve`, but raise Wrong if there is no value."""
         if (value := self.resolve(reference)) is not None:
             return value
-        name, shown = reference["plain"] or reference["braced"], quoted(reference[0])
+        name = reference["plain"] or reference["braced"]
+        shown = quoted(reference[0])
         if name in self._secrets or env.is_reserved(name):
             why = "it is a secret" if name in self._secrets else "zrun sets it when a rank starts"
             raise Wrong(f"{shown} is not expanded, because {why}", "read it from the environment in the script")

@@ -33,7 +33,8 @@ class DeepSpeedAdapter(EngineAdapter):
         self.wrapped = None if self._wrapper is None else "module"
 
     def unsupported(self) -> str | None:
-        engine, wrapper = self.engine, self._wrapper
+        engine = self.engine
+        wrapper = self._wrapper
         features = [(name, getattr(engine, method)()) for method, name in _SCHEDULES.items() if hasattr(engine, method)]
         features.append(("a 1-bit optimizer", ".onebit." in type(engine.basic_optimizer).__module__))
         if wrapper is not None:
@@ -69,7 +70,8 @@ class DeepSpeedAdapter(EngineAdapter):
         return self.engine.lr_scheduler
 
     def state_dict(self) -> dict[str, Any]:
-        scale, scaler = self._loss_scale(), self._autocast_scaler()
+        scale = self._loss_scale()
+        scaler = self._autocast_scaler()
         return {
             "counters": {name: getattr(self.engine, name) for name in _COUNTERS},
             "accumulation_steps": self.engine.gradient_accumulation_steps(),
@@ -119,9 +121,11 @@ class DeepSpeedAdapter(EngineAdapter):
 
 def _concatenated(tensor: Any, parameters: Sequence[Any], rank: int = 0, padding: Sequence[int] = ()) -> Partition:
     """Part `rank` of the concatenated parameters, which are split into parts of equal size."""
-    segments, position = [], -rank * tensor.numel()
+    segments = []
+    position = -rank * tensor.numel()
     for parameter, gap in zip(parameters, padding or [0] * len(parameters), strict=True):
-        begin, end = max(position, 0), min(position + parameter.numel(), tensor.numel())
+        begin = max(position, 0)
+        end = min(position + parameter.numel(), tensor.numel())
         segments.append(Segment(parameter, parameter.shape, begin - position, max(0, end - begin), begin))
         position += parameter.numel() + gap
     return Partition(tensor, segments)
@@ -129,7 +133,8 @@ def _concatenated(tensor: Any, parameters: Sequence[Any], rank: int = 0, padding
 
 def _stage3_partition(tensor: Any, parameters: Sequence[Any]) -> Partition:
     """Stage 3 splits each parameter by itself, and concatenates the rank's parts."""
-    segments, offset = [], 0
+    segments = []
+    offset = 0
     for parameter in parameters:
         size = parameter.ds_tensor.ds_numel
         start = size * dist.get_rank(parameter.ds_process_group)

@@ -84,7 +84,8 @@ class Fsdp1Adapter(EngineAdapter):
             self._handle._use_sharded_views()
 
     def after_load(self) -> None:
-        flat, handle = self._flat, self._handle
+        flat = self._flat
+        handle = self._handle
         if flat is None:
             return
         if flat._params is None:

@@ -28,7 +28,8 @@ def shards_of(name: str, tensor: torch.Tensor, segment: Segment) -> list[Shard]:
     flat = plain.permute(_memory_order(plain.stride())).view(-1)
     order = _memory_order(segment.strides) if segment.strides else list(range(len(shape)))
     back = [order.index(axis) for axis in range(len(shape))]
-    shards, at = [], segment.offset
+    shards = []
+    at = segment.offset
     for offsets, sizes in _boxes(tuple(shape[axis] for axis in order), segment.start, segment.start + segment.length):
         local = flat.narrow(0, at, math.prod(sizes)).view(sizes).permute(back)
         shards.append(Shard(name, shape, tuple(offsets[axis] for axis in back), local, Replication.OWN))

@@ -82,7 +82,8 @@ def doctor(
     if file is not None:
         from zrun.cli.job_options import load_with_env_files
 
-        job, run_dir = load_with_env_files(file, env_files), run_dir or file.absolute().parent / "runs"
+        job = load_with_env_files(file, env_files)
+        run_dir = run_dir or file.absolute().parent / "runs"
     folder = "" if run_dir is None and (nodes or coordinator) else str((run_dir or Path("runs")).absolute())
     if gpu:
         return _check_gpus(job, folder, overrides, as_json=as_json)
@@ -99,7 +100,8 @@ def doctor(
     else:
         from zrun.agent.launch.probe import probe_node
 
-        facts, silent = {"": probe_node(python or default_python(), workdir or ".", folder)}, []
+        facts = {"": probe_node(python or default_python(), workdir or ".", folder)}
+        silent = []
     found = [one for node, fact in facts.items() for one in judge_node(node, fact)]
     found += compare_nodes(facts) if nodes or coordinator else []
     found += [

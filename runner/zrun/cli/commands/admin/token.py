@@ -74,10 +74,14 @@ def token(
     if output is not None:
         raise UsageError("--output needs --workload", "redirect the output instead")
     if directory is not None:
-        source, found, only = {"dir": str(directory)}, make_token(directory), job or ""
+        source = {"dir": str(directory)}
+        found = make_token(directory)
+        only = job or ""
     else:
         target = find(job)
-        source, found, only = {"job": target.job}, _read_admin_token(target), target.job
+        source = {"job": target.job}
+        found = _read_admin_token(target)
+        only = target.job
     if scope != Scope.ADMIN:
         found = _derive_scoped(found, Scope(scope), only, valid)
     elif valid:
@@ -115,7 +119,8 @@ def _create_join_token(directory: Path | None, address: str, valid_s: float, as_
 
     if directory is not None:
         folder = RunFolder(directory)
-        address, known = read_address(folder) or "", read_token(folder)
+        address = read_address(folder) or ""
+        known = read_token(folder)
     else:
         known = token_from_env()
     if not address:

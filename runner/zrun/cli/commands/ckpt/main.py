@@ -195,7 +195,8 @@ def _record_verification(one: CheckpointInfo, problems: list[str]) -> None:
 
 def _rows(directory: StoragePath) -> list[dict[str, Any]]:
     found = manifest.scan(directory)
-    pinned, store = pins.pinned(directory, found), get_storage(directory)
+    pinned = pins.pinned(directory, found)
+    store = get_storage(directory)
     return [
         {
             **to_row(one),

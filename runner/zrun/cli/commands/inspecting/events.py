@@ -59,7 +59,8 @@ def _story_formatter() -> Callable[[dict[str, Any]], str]:
 def format_record(record: dict[str, Any]) -> str:
     """`12:00:01.123  #41 because #40  RankEnded  node=a attempt=1`."""
     at = str(record.get("ts") or record.get("at") or "")
-    number, because = record.get("n"), record.get("because")
+    number = record.get("n")
+    because = record.get("because")
     which = f"#{number}" if number is not None else ""
     cause = f"because #{because}" if because and isinstance(because, int) else ""
     parts = (at, f"{which} {cause}".strip(), record_name(record), console.clean(format_fields(record)))

@@ -81,7 +81,8 @@ def _write_json_lines(records: Iterator[Record]) -> None:
 def _write_csv(select: Callable[[], Iterator[Record]]) -> None:
     """The first pass finds the columns. A running job may add a metric before the second, which ends the export."""
     names = dict.fromkeys(name for record in select() for name in record.values)
-    taken, head = {*_FIXED, *names}, []
+    taken = {*_FIXED, *names}
+    head = []
     for name in names:
         title = name
         while name in _FIXED and title in taken:

@@ -73,13 +73,15 @@ class _WithCommand(click.Command):
     """Treats everything after its own arguments as the value of --run."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        at, has_file = 0, False
+        at = 0
+        has_file = False
         while at < len(args):
             word = args[at]
             if word.partition("=")[0] in ("--name", "--run", "--json", "--help", "-h"):
                 at += 2 if word in ("--name", "--run") else 1
             elif not has_file and _is_job_file(word, args[at + 1 :]):
-                at, has_file = at + 1, True
+                at = at + 1
+                has_file = True
             else:
                 args = [*args[:at], "--run", shlex.join(args[at + (word == "--") :])]
                 break

@@ -29,7 +29,8 @@ def drain_nodes(context: EventContext) -> None:
     job = context.job
     if job.stage is not Stage.RUNNING or job.current is None or job.open_incident is not None or forbids_restarts(job):
         return
-    unhealthy, slow = _unhealthy(job), _slow(job)
+    unhealthy = _unhealthy(job)
+    slow = _slow(job)
     if not (unhealthy or slow) or len(find_replacements(job)) < max(1, len(unhealthy)):
         return
     if unhealthy:
@@ -40,7 +41,8 @@ def drain_nodes(context: EventContext) -> None:
         incident.decision = f"saving, then continuing without {node}"
         context.update_incident(incident)
     else:
-        node, why = slow[0].node, job.current.slow[slow[0].node]
+        node = slow[0].node
+        why = job.current.slow[slow[0].node]
         job.spent.replaced_stragglers[slow[0].node_rank] = node
     exclude(context, node, why)
     restart_gracefully(context, context.spec.stop_grace_s, f"replacing {node}: {why}")

@@ -45,14 +45,16 @@ def strike_nodes(context: EventContext, incident: Incident) -> None:
     if job.policy >= Policy.V4 and job.current is not None and job.current.end_unseen:
         lost = []  # every process was lost at once, which points to no node
     crashed = [one.node for one in incident.failures if one.code == ErrorCode.SHIM_DIED]
-    broken, why = find_broken_nodes(incident), f"incident {incident.number} of {job.job}"
+    broken = find_broken_nodes(incident)
+    why = f"incident {incident.number} of {job.job}"
     for node in dict.fromkeys([*broken, *lost, *crashed]):
         context.actions.append(StrikeNode(node, why, context.number, hardware=node in broken))
 
 
 def is_unexplained_hang(job: Job, attempt: AttemptRecord, incident: Incident) -> bool:
     """Return whether several nodes hung and nothing points to one of them or to the script."""
-    verdict, suspected = incident.verdict, incident.suspected
+    verdict = incident.verdict
+    suspected = incident.suspected
     if (
         job.policy < Policy.V2
         or len(attempt.assignments) == 1

@@ -56,7 +56,10 @@ def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
         context.set_reason(f"{node.name} reconnected")
     if node.excused:
         _await_reconnects(context)
-    node.heard_at, node.fresh, node.silent, node.gone = context.now, True, False, ""
+    node.heard_at = context.now
+    node.fresh = True
+    node.silent = False
+    node.gone = ""
     node.fenced = False
     context.cancel_timers(LEASE + event.node)
     current = context.job.current
@@ -278,7 +281,8 @@ def all_members(job: Job, question: str, holds: Callable[[Member], bool]) -> boo
     """
     if job.current is None:
         return True
-    nodes, laggards = job.current.nodes, job.current.index.laggards
+    nodes = job.current.nodes
+    laggards = job.current.index.laggards
     first = laggards.get(question, 0)
     for rank in chain(range(first, len(nodes)), range(first)):
         if not holds(job.nodes[nodes[rank]]):

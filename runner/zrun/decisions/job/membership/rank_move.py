@@ -26,7 +26,8 @@ def propose_move(job: Job, incident: Incident) -> RankMove | None:
         return None
     before, attempt = job.attempts[-2:]
     earlier = job.incidents[before.incident - 1] if before.incident is not None else None
-    verdict, node = incident.verdict, _sole_culprit(incident)
+    verdict = incident.verdict
+    node = _sole_culprit(incident)
     if earlier is None or earlier.verdict is None or verdict is None or node is None:
         return None
     if growth_of(verdict) is not None:
@@ -54,7 +55,8 @@ def check_failure_followed(context: EventContext, verdict: Verdict) -> None:
 
 def check_failure_stayed(context: EventContext) -> None:
     """Blame the node once the job has completed the failing step without it."""
-    job, move = context.job, context.job.spent.move
+    job = context.job
+    move = context.job.spent.move
     if move is None or move.resolved or not move.reproducible or job.best_step < move.step:
         return
     move.resolved = True

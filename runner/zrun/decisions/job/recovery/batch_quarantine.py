@@ -38,7 +38,8 @@ class QuarantineDecision:
 
 def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> QuarantineDecision | None:
     """Return the quarantine decision, or None if no batch is implicated. Does not modify the job."""
-    failure, spec = verdict.failure, job.spec
+    failure = verdict.failure
+    spec = job.spec
     bad_loss = failure is not None and failure.code == ErrorCode.BAD_LOSS
     if bad_loss and spec is not None and spec.data.on_bad_loss == "stop":
         return QuarantineDecision("data.on_bad_loss is stop", hint=_BAD_LOSS_HINT)
@@ -209,7 +210,8 @@ def _passed_quarantined_step(job: Job, failure: Failure) -> bool:
     Skipping a batch does not change the step number. A failure in a later step proves completion, as does any later
     attempt that is known to have reached the step.
     """
-    step, since = job.spent.poison_step, job.spent.poison_attempt
+    step = job.spent.poison_step
+    since = job.spent.poison_attempt
     return (failure.step or 0) > step or any(a.number > since and a.completed >= step for a in job.attempts)
 
 

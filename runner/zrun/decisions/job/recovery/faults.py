@@ -138,7 +138,8 @@ def handle_node_lost(context: EventContext, node: Member) -> None:
 
 def handle_leases_extended(context: EventContext, event: LeasesExtended) -> None:
     """Record which leases are extended. A silent node whose extension has ended is lost now."""
-    job, current = context.job, context.job.current
+    job = context.job
+    current = context.job.current
     if current is None or event.attempt != current.number or current.down:
         return
     before, current.extended = current.extended, frozenset(event.nodes)
@@ -388,7 +389,8 @@ def _confirm_incident(context: EventContext, failures: Sequence[Failure], lost_n
     if incident is None:
         incident = context.open_incident(verdict.fault, headline)
     incident.suspicion, incident.fault, incident.headline, incident.verdict = False, verdict.fault, headline, verdict
-    incident.failures, incident.lost_nodes = list(failures), lost_nodes
+    incident.failures = list(failures)
+    incident.lost_nodes = lost_nodes
     context.update_incident(incident)
     return incident
 
@@ -440,7 +442,8 @@ def _adopt(current: AttemptRecord, node: Member) -> None:
 
 
 def _close_false_alarm(context: EventContext, event: Suspected) -> None:
-    job, pause = context.job, event.blind_s
+    job = context.job
+    pause = event.blind_s
     if event.kind != "slow":  # a slow rank never paused
         job.pauses += 1
         job.longest_pause_s = max(job.longest_pause_s, pause)

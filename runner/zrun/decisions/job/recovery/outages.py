@@ -80,7 +80,8 @@ def decide_wait(job: Job, attempt: AttemptRecord, incident: Incident) -> Wait | 
     """Return how to go on after an outage has ended `attempt`, or None if the ordinary rules apply."""
     if incident.fault is not FaultClass.OUTAGE or job.spec is None:
         return None
-    limit_s, lasted_s = job.spec.restart.outage_wait_s, _duration_s(job, incident)
+    limit_s = job.spec.restart.outage_wait_s
+    lasted_s = _duration_s(job, incident)
     if lasted_s >= limit_s:
         return None
     bounds = job.spec.restart.backoff.get(FaultClass.OUTAGE, DEFAULT_DELAY)

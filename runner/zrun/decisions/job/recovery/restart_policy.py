@@ -125,7 +125,8 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
 
 
 def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
-    verdict, spec = incident.verdict, job.spec
+    verdict = incident.verdict
+    spec = job.spec
     if verdict is None or spec is None:
         raise AssertionError("no decision without a verdict")
     if attempt.missing_since_launch and (forbids_restarts(job) or spec.restart.policy == "never"):
@@ -228,7 +229,8 @@ def _decide_for_hardware(job: Job, attempt: AttemptRecord, broken: tuple[str, ..
     Replacement is free only if the nodes confirm the fault. Otherwise an error that occurs everywhere could put a whole
     cluster in quarantine.
     """
-    names, replaceable = ", ".join(broken), can_continue_without(job, broken)
+    names = ", ".join(broken)
+    replaceable = can_continue_without(job, broken)
     if replaceable and all(job.nodes[node].hardware_problem for node in broken):
         return Decision(restart=True, reason=f"continuing without {names}", exclude=broken)
     decision = _decide_by_budget(job, attempt, FaultClass.HARDWARE, "")
@@ -349,7 +351,8 @@ def _decide_for_batch(job: Job, poison: QuarantineDecision, verdict: Verdict) ->
     if rule is not None and rule.do == "fail":
         cause = ", ".join(map(label_of, poison.entries))
         return Decision(restart=False, reason=f"{cause} caused the failure, and restart.rules say fail for {rule.what}")
-    spent, limit = job.spent.by_class.get(FaultClass.POISON, 0), budget_limit(job, FaultClass.POISON)
+    spent = job.spent.by_class.get(FaultClass.POISON, 0)
+    limit = budget_limit(job, FaultClass.POISON)
     if limit is not None and spent >= limit:
         return Decision(
             restart=False, reason=f"{poison.reason}, but restart.budgets.poison allows only {limit} restarts"
@@ -360,7 +363,8 @@ def _decide_for_batch(job: Job, poison: QuarantineDecision, verdict: Verdict) ->
 def _decide_by_budget(job: Job, attempt: AttemptRecord, fault: FaultClass, prefix: str) -> Decision:
     if fault is FaultClass.OUTAGE:  # the wait for it is over
         fault = FaultClass.CRASH
-    spec, limit = job.spec, budget_limit(job, fault)
+    spec = job.spec
+    limit = budget_limit(job, fault)
     restart = spec.restart if spec is not None else Restart()
     used = job.spent.by_class.get(fault, 0)
     # Ranks that disagree use the budget of their symptom, but none of them has crashed.

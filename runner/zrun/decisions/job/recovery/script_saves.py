@@ -67,7 +67,8 @@ def handle_script_save(context: EventContext, event: ScriptSaved) -> None:
 
 def hold_s(context: EventContext, within_s: float) -> float:
     """Return how long to wait for the next save: 0 unless it is due within half of the time that is left."""
-    job, last = context.job, context.job.script_save
+    job = context.job
+    last = context.job.script_save
     if last is None or last.attempt != job.attempt or not last.save.next_s:
         return 0.0
     wait_s = job.script_saved_at + _LATENESS * last.save.next_s + _REPORT_S - context.now
