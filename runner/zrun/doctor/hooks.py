@@ -3,8 +3,9 @@
 from collections.abc import Collection, Iterator
 from typing import Any, Final
 
+from zrun.core.hooks.layers import Layer
 from zrun.core.hooks.patches import is_disabled
-from zrun.core.hooks.table import FEATURES, SUPPORTED, Feature, Layer
+from zrun.core.hooks.table import FEATURES, SUPPORTED, Feature
 
 _INTRODUCTION: Final = """\
 # Hooks
