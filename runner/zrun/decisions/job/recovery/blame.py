@@ -35,7 +35,7 @@ INFRASTRUCTURE_FAULTS: Final = frozenset(
     {FaultClass.NODE, FaultClass.PREEMPTION, FaultClass.MEMBERSHIP, FaultClass.HARDWARE}
 )
 """Infrastructure faults, which say nothing about whether the job itself works."""
-_SHORT_BATCH_HINT: Final = "make the code accept a short last batch, or leave it out with the DataLoader's drop_last"
+_SHORT_BATCH_HINT: Final = "if the last batch's size is the cause, make the code accept it, or set drop_last"
 
 
 class Culprit(Enum):
