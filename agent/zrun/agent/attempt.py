@@ -50,6 +50,9 @@ LOADER_GONE: Final = re.compile(
 class Attempt:
     """The open files and monitors of one attempt.
 
+    It is created before the ranks start. The agent then polls it for heartbeats and events, and a rank with urgent news
+    writes to the wake-up socket, which calls `on_wake`. Stacks are sampled by at most one background task at a time.
+
     `world` counts the ranks on all nodes. Raises LaunchError if a heartbeat block or the socket cannot be opened.
     """
 
@@ -65,6 +68,7 @@ class Attempt:
         storage: RunStorage,
     ) -> None:
         self.paths, self.ranks, self.disks = paths, ranks, _output_dirs(paths, spec)
+
         steps = LogSteps(spec.watchdog.log_pattern)
         try:
             self.heartbeats = HeartbeatMonitor(paths.shm_dir, ranks, time.monotonic(), steps)
@@ -73,11 +77,13 @@ class Attempt:
         except (OSError, ValueError) as error:
             why = describe_error(error, paths.shm_dir) if isinstance(error, OSError) else str(error)
             raise LaunchError(f"{why}: cannot use the attempt's shared memory") from error
+
         cap_bytes = cap_per_rank(spec.logs.max_size_bytes, world)
         self.logs = AttemptLogs(paths, ranks, cap_bytes, warn, redactor, steps, storage.thread)
         self._storage = storage
         self.heartbeats.activity.storage_may_block = partial(storage.may_block, self.disks)
         self.logs.communicator_errors = CommunicatorErrors(spec.env)
+
         self.memory = MemoryWatch(time.time())
         self.growth = GrowthMonitor(paths.node, spec.max_duration_s, warn)
         self.idle_start = IdleStart()
@@ -85,14 +91,17 @@ class Attempt:
         self.profiles = Profiles(paths.spool_dir, self._request_profile)
         self._redactor = redactor
         self._log_bytes = spec.logs.max_size_bytes
+
         self.added_ranks: list[int] = []
-        """Those that Lightning's rank 0 has started."""
+        """The ranks that Lightning's rank 0 has started."""
         self.group_heartbeats: dict[int, HeartbeatMonitor] = {}
-        """Those of each process group that the script has started, by its number."""
+        """The monitor of each process group that the script has started, by the group's number."""
         self.reported_group = 0
+        """The number of the group that takes the script's place in the reports, or 0."""
         self._logged_ranks = list(ranks)
         self._event_readers: dict[int, RankEventReader] = {}
         self._follow_files(ranks)
+
         self._on_wake = on_wake
         self._sampling: asyncio.Task[None] | None = None
         asyncio.get_running_loop().add_reader(self._wake, self._drain_wakeups)
@@ -135,6 +144,7 @@ class Attempt:
             self.logs.add_ranks([rank], cap_per_rank(self._log_bytes, size))
 
     def keep_groups(self, numbers: list[int]) -> None:
+        """Close the monitors of all groups that are not in `numbers`."""
         for number in self.group_heartbeats.keys() - numbers:
             self.group_heartbeats.pop(number).close()
 
@@ -164,8 +174,8 @@ class Attempt:
     def read_events(self, rank: int) -> list[RankEvent]:
         """Return the rank's new events, with node-level facts added to error reports."""
         reader = self._event_readers.get(rank)
-        found = cast("list[RankEvent]", reader.read()) if reader is not None else []
-        return [event | self._node_facts(rank, event) for event in found]
+        events = cast("list[RankEvent]", reader.read()) if reader is not None else []
+        return [event | self._node_facts(rank, event) for event in events]
 
     def _node_facts(self, rank: int, event: RankEvent) -> RankEvent:
         """Return extra fields for an error report: whether the child it mentions was OOM-killed, and what ran out."""
@@ -183,7 +193,7 @@ class Attempt:
     def _resample_suspects(self, living: Sequence[WorkerRecord]) -> None:
         """Resample the stacks of suspected ranks that have made no progress since their last sample."""
         due = self.watched.stack_activity.due(
-            {s.rank: s.heartbeat for s in living if s.heartbeat is not None}, time.monotonic()
+            {worker.rank: worker.heartbeat for worker in living if worker.heartbeat is not None}, time.monotonic()
         )
         if due and (self._sampling is None or self._sampling.done()):
             chosen = self.targets(worker for worker in living if worker.rank in due)
@@ -200,11 +210,15 @@ class Attempt:
         """Take the stacks of ranks that stand idle before their first step."""
         if not self._spec.watchdog.enabled or (self._sampling is not None and not self._sampling.done()):
             return
+
         beats = [worker.heartbeat for worker in living if worker.heartbeat is not None]
         ranks = []
         if not self.reported_group and len(beats) == len(living) and all(map(is_before_steps, beats)):
             working = self.watched.working()
-            ranks = [StartingRank(one.rank, place_of(one), one.rank in working, one.in_collective) for one in beats]
+            ranks = [
+                StartingRank(beat.rank, place_of(beat), beat.rank in working, beat.in_collective) for beat in beats
+            ]
+
         if idle := self.idle_start.look(ranks, time.monotonic()):
             chosen = self.targets(worker for worker in living if worker.rank in idle)
             self._sampling = asyncio.get_running_loop().create_task(self._name_idle_ranks(chosen))
@@ -218,6 +232,7 @@ class Attempt:
             self.idle_start.name(calls | {rank: format_call(line, calls.get(rank)) for rank, line in lines.items()})
 
     def targets(self, workers: Iterable[WorkerRecord]) -> list[DumpTarget]:
+        """Prepare for a dump of these ranks' stacks, and return what is needed to take each."""
         self.logs.poll()
         self.watched.activity.expect_dumps(time.monotonic())
         return [
@@ -234,8 +249,13 @@ class Attempt:
         """Write stacks and flight recorder dumps to `into` and return the stacks by rank. Raises OSError."""
         targets = self.targets(wanted)
         now = time.monotonic()
-        responsive = {s.worker.rank: s.worker.pid for s in targets if s.worker.pid and s.worker.is_responsive(now)}
+        responsive = {
+            target.worker.rank: target.worker.pid
+            for target in targets
+            if target.worker.pid and target.worker.is_responsive(now)
+        }
         workers = {target.worker.rank: target.worker for target in targets}
+
         with self._storage.staged(into) as staging:
             stacks, _ = await asyncio.gather(
                 monitor_stacks.collect(targets, staging, node, now, self._redactor()),
@@ -248,6 +268,7 @@ class Attempt:
                     lambda rank: workers[rank].fatal_error is not None,
                 ),
             )
+
         self._storage.thread.post(partial(flight_recorder.copy_torch_dumps, self.paths.torchrun_dir, into))
         self.watched.stack_activity.record(stacks.own, self.watched.read(), time.monotonic())
         return stacks

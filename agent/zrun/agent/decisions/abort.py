@@ -1,4 +1,8 @@
-"""After a fault, ranks abort their device communicators before they are killed (watch/device/abort.py). Pure."""
+"""Decides when ranks abort their device communicators, such as NCCL's.
+
+After a fault, the surviving ranks may have collectives on their GPUs that can never finish. So the kill waits up to
+ABORT_S for the ranks to abort them. The ranks' side is in watch/device/abort.py.
+"""
 
 from typing import Final
 
@@ -11,7 +15,7 @@ ABORT_S: Final = 1.5
 
 
 def drive_abort(state: NodeState, ending: Ending | None) -> None:
-    """Ask as soon as the order arrives, so that the ranks of all nodes are parked before any of them aborts."""
+    """Ask for the abort as soon as the order arrives, so that all nodes pause their scripts before any rank aborts."""
     record = state.record
     after_fault = ending is not None and ending.how == End.KILL and ending.keep
     if after_fault and record.abort_until is None and not record.killing and _has_communicators(state):

@@ -67,9 +67,11 @@ class WriteControlBlocks:
 
 @dataclass(frozen=True, slots=True)
 class SignalRanks:
+    """Send a signal to these ranks."""
+
     ranks: list[int]
     signal: str
-    """Without SIG, such as TERM."""
+    """The signal's name without SIG, such as TERM."""
     why: str
 
 
@@ -128,6 +130,8 @@ class HurryStandbys:
 
 @dataclass(frozen=True, slots=True)
 class DropStandbys:
+    """End the standbys."""
+
     why: str
 
 
@@ -148,6 +152,8 @@ class CancelPersist:
 
 @dataclass(frozen=True, slots=True)
 class DeleteCheckpoints:
+    """Delete the checkpoints of these steps, which a job no longer needs once it has succeeded."""
+
     steps: list[int]
 
 

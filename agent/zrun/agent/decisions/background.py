@@ -1,6 +1,7 @@
-"""Decides when to start standbys.
+"""Decides when to start and drop standbys.
 
-They start once training has, on a spare node, and again after one is lost. They need room in the memory budget.
+A standby is a process that does a rank's imports in advance, so that a restart need not wait for them. Standbys start
+once training is under way or the node is a spare, and again after one is lost. They need room in the memory budget.
 """
 
 from typing import Final
@@ -23,12 +24,14 @@ def drive_standbys(state: NodeState) -> None:
     if state.host_memory.standbys_given_up and (state.standbys_requested or state.spare_requested):
         forget(state)
         state.out.append(DropStandbys("training needs their memory"))
+
     if state.doing != Doing.RUNNING:
         return
     if record.running_since is None:
         record.running_since = state.now
     if not state.standby_bytes or state.standbys_requested or not _may_try(state):
         return
+
     workers = record.ranks.values()
     stepping = all(
         worker.alive and worker.heartbeat is not None and worker.heartbeat.completed > 0 for worker in workers

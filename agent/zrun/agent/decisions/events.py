@@ -69,7 +69,7 @@ class SpecChanged:
 
 @dataclass(frozen=True, slots=True)
 class HostMemoryChanged:
-    """What the memory budget has room for, and whether memory is being freed, which a launch waits for."""
+    """The memory budget has changed its answer about standbys, or about freeing memory, which a launch waits for."""
 
     standbys_fit: bool = True
     standbys_given_up: bool = False
@@ -147,6 +147,8 @@ class StandbyLost:
 
 @dataclass(frozen=True, slots=True)
 class TorchrunExited:
+    """torchrun has exited. `address_in_use` means that its rendezvous port was taken."""
+
     exit_code: int | None
     signal: str | None
     unix: float
@@ -175,7 +177,7 @@ class MemberJoined:
 
 @dataclass(frozen=True, slots=True)
 class MembersRead:
-    """The latest heartbeat of every rank of such a group."""
+    """The latest heartbeat of every rank of a group that the script has started."""
 
     group: int
     heartbeats: dict[int, HeartbeatState]
@@ -183,7 +185,7 @@ class MembersRead:
 
 @dataclass(frozen=True, slots=True)
 class CommandSeen:
-    """A command that the script waits for beside such a group is still running."""
+    """A command that the script waits for is still running. It could signal the ranks of this group."""
 
     group: int
     unix: float
@@ -191,7 +193,7 @@ class CommandSeen:
 
 @dataclass(frozen=True, slots=True)
 class MemberExited:
-    """A rank of such a group has exited. If its status is not known yet, a second event may bring it."""
+    """A rank that the script has started has exited. If its status is not known yet, a second event may bring it."""
 
     exit: RankExited
 

@@ -1,4 +1,8 @@
-"""Tells which resource a failure can have run out of, and blames the growth of that resource for it."""
+"""Connects a rank's failure to a leak or a shortage that explains it.
+
+A rank that runs out of memory, files or /dev/shm fails at an arbitrary line, often with a misleading error. So
+`blame_growth` compares the error with the symptoms of each resource that was near its limit (growth.py).
+"""
 
 import re
 from dataclasses import replace
@@ -11,7 +15,7 @@ from zrun.core.diagnosis.growth import Growth, Resource
 _NO_MEMORY: Final = r"MemoryError|(?:can't|cannot|unable to) allocate|bad_alloc|out of memory|failed to map segment"
 _SHM_FULL: Final = r"(?:/dev/shm|</torch_|shared memory).*no space left"
 _WORKER_BUS_ERROR: Final = r"DataLoader worker.*bus error|insufficient shared memory"
-"""torch blames shared memory for each one, but a mapped file that is cut short causes them too."""
+"""torch blames shared memory for every bus error in a worker, but a truncated mapped file causes them too."""
 _SMALL_SHM: Final = 1 << 30
 _SYMPTOMS: Final = {
     Resource.OPEN_FILES: r"too many open files|\bEMFILE\b|received 0 items of ancdata",
@@ -21,7 +25,7 @@ _SYMPTOMS: Final = {
     Resource.MAPPINGS: rf"{_NO_MEMORY}|can't start new thread",
 }
 _KILLED: Final = re.compile(r"SIGKILL|killed by signal: Killed|exited unexpectedly")
-"""Without the kernel's count, a kill may still be for memory: by Slurm, earlyoom or systemd-oomd."""
+"""A kill that the kernel has not counted as an OOM kill may still be for memory: by Slurm, earlyoom or systemd-oomd."""
 _DISGUISED: Final = frozenset({Resource.OPEN_FILES, Resource.SHM, Resource.ADDRESS_SPACE, Resource.MAPPINGS})
 """A lack of these fails a call, which libraries turn into any error. A worker that cannot send its batch even hangs."""
 
@@ -37,15 +41,16 @@ class Shortages(TypedDict, total=False):
 
 
 def blame_growth(failure: Failure, shortages: Shortages) -> Failure:
-    """Add the first of the suspects that fits the failure. The data that the rank was reading is then innocent."""
+    """Return the failure with the shortages that explain it, and then without blame on the data that was being read."""
     if (limit := shortages.get("open_files_limit")) and _lacks(Resource.OPEN_FILES, failure):
         failure = replace(_without_data(failure), open_files_limit=limit)
     if (size := shortages.get("shm_bytes")) and _has_filled_shm(failure, size):
         failure = replace(_without_data(failure), measurements={**failure.measurements, "shm_bytes": size})
     if held := shortages.get("workers_bytes"):
         failure = replace(failure, measurements={**failure.measurements, "workers_bytes": held})
+
     suspects = map(Growth.from_dict, shortages.get("suspects", ()))
-    growth = next((one for one in suspects if _explains(one, failure)), None)
+    growth = next((suspect for suspect in suspects if _explains(suspect, failure)), None)
     return failure if growth is None else replace(_without_data(failure), growth=growth)
 
 
@@ -77,6 +82,7 @@ def _lacks(resource: Resource, failure: Failure) -> bool:
 
 
 def _explains(growth: Growth, failure: Failure) -> bool:
+    """Whether this growth can have caused the failure."""
     if failure.kind in {FailureKind.PREEMPTED, FailureKind.EARLY}:
         return False
     if growth.exhausted and growth.resource in _DISGUISED:
@@ -89,5 +95,5 @@ def _explains(growth: Growth, failure: Failure) -> bool:
 
 
 def _text_of(failure: Failure) -> str:
-    said = [failure.exception, failure.message] if failure.exception else [failure.signal, *failure.last_lines[-8:]]
-    return " ".join(filter(None, said))
+    parts = [failure.exception, failure.message] if failure.exception else [failure.signal, *failure.last_lines[-8:]]
+    return " ".join(filter(None, parts))

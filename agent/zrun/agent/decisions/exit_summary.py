@@ -29,6 +29,7 @@ def last_line(worker: WorkerRecord, failure: Failure | None, why: str, *, over: 
         return "ended by zrun: the script finished but the process did not exit"
     if failure is None:
         return ""
+
     if failure.kind in {FailureKind.RAISED, FailureKind.EXITED, FailureKind.OOM} and ended_by_us(worker):
         meanwhile = f"it {failure.noticed}" if failure.noticed else "its cleanup was still running"
         return f"ended by zrun while {meanwhile}{because}"
@@ -38,5 +39,6 @@ def last_line(worker: WorkerRecord, failure: Failure | None, why: str, *, over: 
         return f"killed by {failure.signal}, not by zrun"
     if worker.error_report is None and worker.exit_code:
         return f"exited with code {worker.exit_code}, not ended by zrun"
-    own = why.startswith((f"rank {worker.rank}:", "ranks "))
-    return f"exited on its own; the attempt ended because of {why}" if over and why and not own else ""
+
+    is_root_cause = why.startswith((f"rank {worker.rank}:", "ranks "))
+    return f"exited on its own; the attempt ended because of {why}" if over and why and not is_root_cause else ""

@@ -22,9 +22,10 @@ def drive_snapshot(state: NodeState, ending: Ending | None) -> None:
     failed = state.doing == Doing.FAILED or (ending is not None and ending.keep and state.doing == Doing.RUNNING)
     if not failed or record.snapshot_until is not None or record.killing:
         return
-    able = [worker for worker in record.living if worker.can_snapshot]
-    record.snapshot_until = state.now + TIMEOUT_S if able else state.now
-    if able:
+
+    snapshot_workers = [worker for worker in record.living if worker.can_snapshot]
+    record.snapshot_until = state.now + TIMEOUT_S if snapshot_workers else state.now
+    if snapshot_workers:
         record.ask = StopProposal(StopKind.HOLD, record.next_sequence(), 0)
         state.out.append(WriteControlBlocks(record.ask, TIMEOUT_S, "the attempt failed; finish a snapshot in progress"))
 

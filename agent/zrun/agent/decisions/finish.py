@@ -21,6 +21,7 @@ from zrun.wire.order import End, Ending
 from zrun.wire.report import Doing
 
 WINDOW_S: Final = 5.0
+"""How long the other ranks get to end too, after one has exited with code 0."""
 SLACK_S: Final = 0.25
 """Peers notice an unannounced exit up to this long before the agent does."""
 
@@ -44,7 +45,10 @@ def was_needed(left: WorkerRecord, workers: list[WorkerRecord], failures: list[F
 
 
 def _all_steps_done(workers: list[WorkerRecord]) -> bool:
-    return all(s.heartbeat is not None and s.heartbeat.completed == s.heartbeat.total_steps > 0 for s in workers)
+    return all(
+        worker.heartbeat is not None and worker.heartbeat.completed == worker.heartbeat.total_steps > 0
+        for worker in workers
+    )
 
 
 def premature_at(ended: WorkerRecord, alive: list[WorkerRecord], exit_s: float) -> float:
@@ -69,10 +73,11 @@ def premature_at(ended: WorkerRecord, alive: list[WorkerRecord], exit_s: float) 
 
 
 EVIDENCE_S: Final = 4.0
+"""How long the kill of a lingering process waits for its stacks."""
 LEAVING_S: Final = 0.3
 """Time for a rank to exit with a final error report, once its exception is certain to be uncaught."""
 IDLE_CLEANUP_S: Final = 1.5
-"""Longer than the agent needs to see work in a process."""
+"""How long a rank that has raised may be idle before its kill. The agent needs less than this to see work."""
 LONGEST_CLEANUP_S: Final = 10.0
 LONGEST_SAVE_S: Final = 300.0
 """How long the kill after a fault waits for a healthy rank to finish the script's own save."""
@@ -88,6 +93,7 @@ def early_exit_deadlines(state: NodeState) -> list[tuple[WorkerRecord, float]]:
         return []
     if all(worker.finished_at is not None for worker in record.living):
         return []  # the others have finished too and are only slow to exit
+
     times = [
         (worker, premature_at(worker, record.living, state.exit_s))
         for worker in record.workers.values()
@@ -114,9 +120,14 @@ def linger_at(state: NodeState) -> float | None:
         return None
     if not all(worker.finished or worker.finished_at is not None for worker in record.workers.values()):
         return None
-    began = max(worker.finished_at or worker.ended_at or 0.0 for worker in record.workers.values())
-    began = max(began, *(worker.worked_at for worker in record.living))
-    return began + state.exit_s + (EVIDENCE_S if record.linger_dump_requested and not record.linger_dump_done else 0.0)
+
+    idle_since = max(worker.finished_at or worker.ended_at or 0.0 for worker in record.workers.values())
+    idle_since = max(idle_since, *(worker.worked_at for worker in record.living))
+    return (
+        idle_since
+        + state.exit_s
+        + (EVIDENCE_S if record.linger_dump_requested and not record.linger_dump_done else 0.0)
+    )
 
 
 def cleanup_deadline(state: NodeState, ending: Ending | None) -> float | None:
@@ -180,12 +191,13 @@ def _has_failed(state: NodeState, group: SpawnedGroup) -> bool:
 
 
 def _warn_of_casualty(state: NodeState, group: SpawnedGroup) -> None:
+    """Warn of the first rank that failed in a group whose script has carried on regardless."""
     failures = [failure_of(child, state.node, job_failing=False, why="") for child in group.casualties]
     first = min(filter(None, failures), key=lambda failure: (failure.signal is None, failure.at), default=None)
     if first is None or (group.sent_signals and weigh(first) is Weight.ECHO):
         return
-    what = f"raised {first.exception} at {first.where}" if first.exception else f"died of {first.signal}"
-    state.record.warn(f"rank {first.rank} {what}, and the script that had started it went on")
+    outcome = f"raised {first.exception} at {first.where}" if first.exception else f"died of {first.signal}"
+    state.record.warn(f"rank {first.rank} {outcome}, and the script that had started it went on")
 
 
 def drive_phase(state: NodeState) -> None:
@@ -193,6 +205,7 @@ def drive_phase(state: NodeState) -> None:
     for worker, at in unwind_deadlines(state):
         if state.now >= at:  # do not wait for cleanup code, which may be blocked
             worker.error_report = worker.candidate
+
     if state.doing in (*ACTIVE_STATES, Doing.FAILED):
         _mark_premature_exits(state)
     if state.doing not in (Doing.SETUP, *ACTIVE_STATES):
@@ -201,6 +214,7 @@ def drive_phase(state: NodeState) -> None:
         if (report := worker.error_report) and report.get("exception"):
             what = f"rank {worker.rank} raised {report['exception']} at {report.get('where') or 'an unknown line'}"
             state.record.warn(f"{what}; the job ends once its process has exited")
+
     for worker, at in early_exit_deadlines(state):
         worker.early = state.now >= at
     if state.failures(failing=False):
@@ -229,6 +243,7 @@ def drive_end_of_ranks(state: NodeState) -> None:
             f"the script has finished, but the process of {format_ranks(worker.rank for worker in record.living)} is "
             f"idle and has not exited; zrun ends it after {state.exit_s:g} s without work (watchdog.exit sets the wait)"
         )
+
     if state.doing in (*ACTIVE_STATES, Doing.FAILED) and record.all_ended and not record.swept:
         state.kill("all ranks have ended")
     if state.doing in ACTIVE_STATES and record.all_ended and record.swept:
@@ -236,11 +251,13 @@ def drive_end_of_ranks(state: NodeState) -> None:
 
 
 def _end_lingering(state: NodeState) -> None:
+    """Ask for the lingering processes' stacks on the first call, and kill them on the next."""
     record = state.record
     if not record.linger_dump_requested:
         record.linger_dump_requested = True
         state.out.append(Collect(0, "the script finished but the process did not exit"))
         return
+
     for worker in record.living:
         worker.lingered = True
         record.warn(

@@ -1,4 +1,9 @@
-"""Decides whether a job's use of memory, files or /dev/shm is growing towards a limit."""
+"""Decides whether a job's use of memory, files or /dev/shm is growing towards a limit.
+
+A leak ends a job hours after it began, with an error that does not point to it. monitor/growth.py therefore passes
+samples to a GrowthDetector, which warns in advance and names suspects after a failure. A resource's *room* is what is
+left of its limit, and a *holder* is a process, or a kind of process, that uses it.
+"""
 
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
@@ -15,13 +20,15 @@ WARN_SHARE_IN_WORKERS: Final = 2 / 3
 BLAME_SHARE: Final = 1 / 3
 """The share that makes it the likely cause once the resource has run out."""
 _NO_ROOM: Final = 0.03
+"""With at most this share of its limit left, a resource counts as used up."""
 _NO_GROWTH: Final = 0.01
-"""Both are shares of a limit."""
+"""A change by less than this share of the limit is no growth."""
 _WARN_PARTS: Final = 6
 _BLAME_PARTS: Final = 4
+"""The number of parts into which a window is split. Its floor must rise from each part to the next (trend.py)."""
 _WARN_AFTER_S: Final = 8.0
 _WARN_POINTS: Final = 18
-"""With fewer, noise alone may rise from each part to the next."""
+"""The fewest points in a window for a warning. With fewer, noise alone may rise from each part to the next."""
 _OVERSHOOT: Final = 3.0
 """Growth that slows down gets a warning only if it is still expected to take this many times its room."""
 _LEAST_COST: Final = 0.75
@@ -63,6 +70,8 @@ class Sample(NamedTuple):
 
 @dataclass(slots=True)
 class _Watched:
+    """The history of one limit: the total that counts against it, and each holder's share of that."""
+
     latest: Reading
     track: Track = field(default_factory=Track)
     shares: dict[Holder, Track] = field(default_factory=dict)
@@ -70,8 +79,8 @@ class _Watched:
     def add(self, sample: Sample, reading: Reading) -> None:
         self.latest = reading
         track = self.track
-        stays = len(track.times) > 2 and all(self.is_stuck_at_limit(point, reading.used) for point in (-2, -1))
-        if stays and reading.room <= _NO_ROOM * reading.limit:
+        is_stuck = len(track.times) > 2 and all(self.is_stuck_at_limit(point, reading.used) for point in (-2, -1))
+        if is_stuck and reading.room <= _NO_ROOM * reading.limit:
             track.times[-1] = sample.at  # more points would push the growth that led here into the coarse past
             return
         track.add(sample.at, sample.step, reading.used, reading.room)
@@ -114,31 +123,34 @@ class GrowthDetector:
 
         `total_steps` is 0 if the job's length is unknown, which counts as endless. `ends_in_s` is the time limit.
         """
-        found = []
+        warnings = []
         for (resource, _), watched in self._watched.items():
             if resource not in self._warned and (growth := self._forecast(watched, total_steps, ends_in_s)):
                 self._warned.add(resource)
-                found.append(growth)
-        return found
+                warnings.append(growth)
+        return warnings
 
     def suspects(self, rank: int, now: float, *, in_step: bool) -> list[Growth]:
         """Return the growth that can have made this rank fail just now, the nearest to its limit first."""
-        own = [one for (_, holder), one in self._watched.items() if holder is None or holder.rank == rank]
-        found = [growth for watched in own if (growth := self._look_back(watched, now, in_step=in_step))]
-        return sorted(found, key=lambda growth: growth.room / growth.limit)
+        relevant = [watched for (_, holder), watched in self._watched.items() if holder is None or holder.rank == rank]
+        suspects = [growth for watched in relevant if (growth := self._look_back(watched, now, in_step=in_step))]
+        return sorted(suspects, key=lambda growth: growth.room / growth.limit)
 
     def _forecast(self, watched: _Watched, total_steps: int, ends_in_s: float) -> Growth | None:
+        """Return the growth to warn of, from the longest window that justifies a warning."""
         track = watched.track
         last = len(track.times) - 1
-        least = max(_NO_ROOM * watched.latest.limit, WARN_SHARE * min(track.room))
-        for trend in track.trends(last, _WARN_PARTS, least):
+        least_growth = max(_NO_ROOM * watched.latest.limit, WARN_SHARE * min(track.room))
+        for trend in track.trends(last, _WARN_PARTS, least_growth):
             room = min(track.room[last], trend.first_room - trend.taken)
             if trend.to_come < _OVERSHOOT * track.room[last]:
                 return None  # shorter windows show less of the curve
+
             is_free = trend.room_per_s < _LEAST_COST * trend.per_s
             is_brief = trend.lasted_s < _WARN_AFTER_S or trend.last - trend.first < _WARN_POINTS
             if is_brief or is_free or not _spans_steps(track, trend):
                 continue
+
             growth = self._describe(watched, trend, room, _WARN_PARTS)
             in_workers = growth.role is Role.LOADER
             if trend.taken < (WARN_SHARE_IN_WORKERS if in_workers else WARN_SHARE) * trend.first_room:
@@ -150,19 +162,23 @@ class GrowthDetector:
         return None
 
     def _look_back(self, watched: _Watched, now: float, *, in_step: bool) -> Growth | None:
+        """Return the growth that led to the recent moment with the least room, if it is large enough to blame."""
         track = watched.track
         limit = watched.latest.limit
         recent = range(bisect_left(track.times, now - _DYING_S), len(track.times))
         if not recent:
             return None
+
         last = min(reversed(recent), key=track.room.__getitem__)
         room = track.room[last]
         final = track.used[last]
         while last and watched.is_stuck_at_limit(last - 1, final):
             last -= 1
+
         for trend in track.trends(last, _BLAME_PARTS, _NO_GROWTH * limit):
             outside_steps = not in_step and trend.lasted_s >= _STEPLESS_S
             if trend.taken >= BLAME_SHARE * trend.first_room and (outside_steps or _spans_steps(track, trend)):
+                # The last of the room may have gone between two samples.
                 unseen = trend.per_s * (track.times[last] - track.times[last - 1]) * 2
                 growth = self._describe(watched, trend, room, _BLAME_PARTS)
                 return replace(growth, exhausted=room <= max(_NO_ROOM * limit, unseen))
@@ -191,12 +207,13 @@ def _find_growers(shares: Mapping[Holder, Track], trend: Trend, parts: int) -> l
     rises = {holder: track.rise(trend.began, trend.ended, parts) for holder, track in shares.items()}
     if sum(rises.values()) < BLAME_SHARE * trend.taken:
         return []
-    first = max(rises, key=rises.__getitem__)
-    alike = [holder for holder, rise in rises.items() if holder.role is first.role and rise >= rises[first] / 2]
+    largest = max(rises, key=rises.__getitem__)
+    alike = [holder for holder, rise in rises.items() if holder.role is largest.role and rise >= rises[largest] / 2]
     return sorted(alike, key=rises.__getitem__, reverse=True)
 
 
 def _spans_steps(track: Track, trend: Trend) -> bool:
+    """Whether training made steps in both halves of the trend's window."""
     middle = track.steps[bisect_left(track.times, trend.began + trend.lasted_s / 2)]
     return track.steps[trend.first] + _LEAST_STEPS <= middle <= track.steps[trend.last] - _LEAST_STEPS
 

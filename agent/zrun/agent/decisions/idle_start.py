@@ -20,11 +20,13 @@ _MAX_PLACES: Final = 3
 
 
 class StartingRank(NamedTuple):
+    """What the agent sees of one rank before its first step."""
+
     rank: int
     place: object
-    """Changes with any progress."""
+    """A value that changes whenever the rank makes progress."""
     works: bool
-    """It or a child uses the CPU, moves data or prints."""
+    """Whether the rank or a child uses the CPU, moves data or prints."""
     waits_for_peers: bool
 
 
@@ -51,23 +53,25 @@ class IdleStart:
 
     def look(self, ranks: Sequence[StartingRank], now: float) -> list[int]:
         """Return the ranks whose stacks are wanted. `ranks` is empty unless all are watched and before their steps."""
-        free = [one for one in ranks if not one.waits_for_peers]
-        places = [one.place for one in ranks]
-        if not free or places != self._places or any(one.works for one in free):
+        unblocked = [starter for starter in ranks if not starter.waits_for_peers]
+        places = [starter.place for starter in ranks]
+        if not unblocked or places != self._places or any(starter.works for starter in unblocked):
             self._places = places
             self._since = now
             self._asked = False
             if self.findings and not self.findings[0].over:
                 self.findings = [replace(self.findings[0], over=True)]
+
         if self._asked or now - self._since < IDLE_S:
             return []
         self._asked = True
-        return [one.rank for one in free]
+        return [starter.rank for starter in unblocked]
 
     def name(self, lines: Mapping[int, str]) -> None:
-        """Take the line of each idle rank that has one."""
+        """Create the finding from the idle ranks' source lines, unless the ranks have moved since `look` asked."""
         if not self._asked or not lines:
             return
+
         by_line = {line: [rank for rank in lines if lines[rank] == line] for line in lines.values()}
         (line, ranks), *others = [*by_line.items()][:_MAX_PLACES]
         text = f"before the first step, {format_ranks_with(ranks, 'has', 'have')} been idle for {IDLE_S:g} s at {line}"

@@ -1,4 +1,8 @@
-"""Finds evidence in the ranks' heartbeats that all nodes of an attempt still work together."""
+"""Finds evidence in the ranks' heartbeats that all nodes of an attempt still work together.
+
+A node that cannot reach the coordinator must normally stop before its lease ends. A completed collective of all ranks
+shows that the node has not been replaced, so partition.py lets it renew the lease.
+"""
 
 import math
 from collections.abc import Iterable
@@ -17,7 +21,7 @@ class JointProgress:
 
     def __init__(self) -> None:
         self.at = -math.inf
-        """In monotonic time."""
+        """The monotonic time at which the latest completed collective of all ranks was entered."""
         self._pending: dict[int, tuple[int, float]] = {}
         """Rank -> the sequence number and entry time of such a collective."""
 

@@ -37,12 +37,12 @@ class Use(StrEnum):
 _OUTLIVE_RANKS: Final = frozenset({Use.SNAPSHOTS, Use.MIRRORS})
 _KEEP_SHARE: Final = 0.9
 _RESERVE_SHARE: Final = 0.05
-"""Of `Reading.limit`."""
+"""The reserve, which must always stay free, as a share of `Reading.limit`."""
 _MIN_RESERVE: Final = 1 << 30
 """A script can allocate this much before the agent has noticed and freed anything, however small the node."""
 _MAX_RESERVE: Final = 8 << 30
 _NEGLIGIBLE_SHARE: Final = 0.01
-"""Of the ranks' peak."""
+"""A use below this share of the ranks' peak is always allowed."""
 FREE_WITHIN_S: Final = 2.0
 REMEMBER_S: Final = 3600.0
 """How long a shortage limits growth. Otherwise each evaluation could make zrun free and allocate everything again."""
@@ -96,16 +96,18 @@ class MemoryBudget:
         self._setup_peaks[local_rank] = max(size, self._setup_peaks.get(local_rank, 0))
 
     def decide(self, reading: Reading, now: float) -> Limits:
-        setup = sum(self._setup_peaks.values())
-        self._peak = max(self._peak, setup, reading.ranks or 0)
+        """Apply the rules at the top of this module to a reading."""
+        setup_peak = sum(self._setup_peaks.values())
+        self._peak = max(self._peak, setup_peak, reading.ranks or 0)
         negligible = int(_NEGLIGIBLE_SHARE * self._peak)
         reserve = min(_MAX_RESERVE, max(_MIN_RESERVE, _RESERVE_SHARE * reading.limit)) / reading.nodes
         self._state = reading.state or self._state
         state = self._state // reading.nodes
+
         pool = reading.free // reading.nodes + sum(reading.held.values())
         stuck = {use for use, (at, size) in self._stuck_at.items() if now >= at and reading.held.get(use, 0) >= size}
-        lowest = min(pool, self._short_pool) if now < self._short_until else pool
-        for_setup = 0 if reading.ranks is None else max(0, setup - reading.ranks)
+        lowest_pool = min(pool, self._short_pool) if now < self._short_until else pool
+        for_setup = 0 if reading.ranks is None else max(0, setup_peak - reading.ranks)
 
         allowed: dict[Use, int] = {}
         given_up: list[Use] = []
@@ -115,36 +117,45 @@ class MemoryBudget:
             held = reading.held.get(use, 0)
             usable = pool - sum(reading.held[other] for other in stuck - {use})
             to_keep = _keepable(usable, reserve) - kept
-            to_grow = _allocatable(lowest, reserve, state) - planned
+            to_grow = _allocatable(lowest_pool, reserve, state) - planned
+
             if not why and held > max(negligible, to_keep):
                 why = f"only {reading.free >> 20} MiB of host memory are free"
-                self._short_pool, self._short_until = lowest, now + REMEMBER_S
+                self._short_pool, self._short_until = lowest_pool, now + REMEMBER_S
+
             if use in _OUTLIVE_RANKS:
-                to_grow = min(to_grow, _allocatable(lowest - for_setup, reserve) - lasting)
+                to_grow = min(to_grow, _allocatable(lowest_pool - for_setup, reserve) - lasting)
             crowds_setup = use in _OUTLIVE_RANKS and held > _keepable(pool - for_setup, reserve) - lasting
             if why or (crowds_setup and for_setup and held > negligible):
                 allowed[use] = negligible
                 given_up += [use] if held > negligible else []
                 continue
+
             allowed[use] = max(held, negligible, int(to_grow))
             expected = max(held, min(allowed[use], 2 * reading.snapshot)) if use is Use.SNAPSHOTS else held
             kept = kept + held
             planned = planned + expected
             lasting += expected if use in _OUTLIVE_RANKS else 0
+
         self._stuck_at = {use: self._watch_freeing(use, reading.held[use], now) for use in given_up}
         if given_up and not why:
-            why = f"a restart needs {setup >> 20} MiB of host memory for the script's set-up"
-        for_state = max(self._state, reading.nodes * int(lowest - 2 * reserve - _allocatable(lowest, reserve, state)))
+            why = f"a restart needs {setup_peak >> 20} MiB of host memory for the script's set-up"
+        for_state = max(
+            self._state, reading.nodes * int(lowest_pool - 2 * reserve - _allocatable(lowest_pool, reserve, state))
+        )
         return Limits(allowed, tuple(given_up), why if given_up else "", negligible, for_state)
 
     def _watch_freeing(self, use: Use, held: int, now: float) -> tuple[float, int]:
+        """Return the entry for `_stuck_at`. Its deadline starts over whenever the use has shrunk."""
         before = self._stuck_at.get(use)
         return before if before is not None and held >= before[1] else (now + FREE_WITHIN_S, held)
 
 
 def _keepable(pool: float, reserve: float) -> float:
+    """Return how much of the pool zrun may go on holding."""
     return min(_KEEP_SHARE * pool, pool - reserve)
 
 
 def _allocatable(pool: float, reserve: float, state: int = 0) -> float:
+    """Return up to how much of the pool zrun may allocate."""
     return min(MAX_SHARE * pool, pool - 2 * reserve - state)

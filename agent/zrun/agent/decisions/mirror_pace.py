@@ -1,4 +1,7 @@
-"""Decides when a node copies its neighbour's snapshot, and how long the ranks' next snapshot waits for that."""
+"""Decides when a node copies its neighbour's snapshot, and how long the ranks' next snapshot waits for that.
+
+The copy is called a mirror. It lets the job resume from memory after the neighbour is lost.
+"""
 
 import math
 from collections import deque

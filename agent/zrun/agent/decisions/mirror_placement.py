@@ -1,4 +1,4 @@
-"""Decides which node holds the mirror of which. Pure.
+"""Decides which node holds each node's mirror, the copy of its snapshot that survives the loss of its host.
 
 A mirror is always on another host. The nodes form a ring in which those of a host are adjacent, and each mirror lies as
 many places ahead as the largest host has nodes. So each node holds one mirror, unless a host has more than half of the

@@ -27,7 +27,11 @@ COLLECT_BEFORE_KILL_S: Final = 0.8
 
 
 class NodeMachine:
-    """The state machine of one job, for one incarnation of the agent."""
+    """The state machine of one job, for one incarnation of the agent.
+
+    Each event is handled in two passes. `_apply` records it in the NodeState. `_drive` then asks each topic's module
+    for what is due, whatever the event was. Both append their actions to `state.out`, which `handle` returns.
+    """
 
     def __init__(self, job: str, node: str, limits: e.SpecChanged, *, has_gpus: bool = False) -> None:
         self.state = NodeState(job, node, **asdict(limits))
@@ -57,6 +61,7 @@ class NodeMachine:
             due.append(record.setup_until)
         if record.lost_launch is not None:
             due.append(record.lost_until)
+
         waits = (
             finish.linger_at(state),
             finish.cleanup_deadline(state, stop.wanted_ending(state)),
@@ -74,10 +79,12 @@ class NodeMachine:
         finish.drive_groups(state)
         finish.drive_phase(state)
         finish.drive_end_of_ranks(state)
+
         ending = stop.wanted_ending(state)
         fault_snapshot.drive_snapshot(state, ending)
         abort.drive_abort(state, ending)
         background.drive_hurry(state, ending)
+
         if ending is not None and ending.how == End.KILL and state.collecting and not state.collect_shortened:
             state.collect_shortened = True
             state.collect_until = min(state.collect_until, state.now + COLLECT_BEFORE_KILL_S)
@@ -85,6 +92,7 @@ class NodeMachine:
         busy = busy or finish.cleanup_deadline(state, ending) is not None
         if ending is not None and (not busy or state.leave or state.record.cut_off):
             stop.drive_ending(state, ending)
+
         stop.drive_save(state)
         exit_summary.drive_last_lines(state)
         background.drive_standbys(state)
@@ -121,6 +129,7 @@ class NodeMachine:
                 state.setup_s = setup_s
                 state.exit_s = exit_s
                 state.standby_bytes = standby_bytes
+
             case e.HostMemoryChanged():
                 state.host_memory = event
             case e.GpusReady(attempt):
@@ -131,6 +140,7 @@ class NodeMachine:
                     state.record.node_failure = problem
             case e.LaunchRefused(failure):
                 self._launch_refused(failure)
+
             case e.Launched(ranks, port):
                 state.record.port = port
                 background.reset_after_launch(state)
@@ -144,6 +154,7 @@ class NodeMachine:
                 self._heartbeats_read(heartbeats)
             case e.RankEventRead(rank, note):
                 state.record.apply_rank_event(rank, note, state.now)
+
             case e.MemberJoined():
                 state.record.add_member(event, state.now)
             case e.MembersRead(group, heartbeats):
@@ -152,6 +163,7 @@ class NodeMachine:
                 state.record.command_seen(group, unix)
             case e.MemberExited():
                 state.record.member_exited(event.exit, state.now)
+
             case e.Signalled(ranks, unix):
                 self._signalled(ranks, unix)
             case e.TorchrunExited():
@@ -163,6 +175,7 @@ class NodeMachine:
                 self._cleanup_finished()
             case e.StuckProcessExited(left, removed):
                 state.record_cleanup(left, removed)
+
             case e.PreemptRequested():
                 state.term_seen = True
             case e.GracefulShutdown(within_s, why):
@@ -174,6 +187,7 @@ class NodeMachine:
                 stop.cut_off(state, why, unix)
             case e.NoticeRead(text):
                 state.record.record_notice(text)
+
             case e.StandbyReady() | e.StandbyLost():
                 background.handle_standby_event(state, event)
             case e.SnapshotPersisted(result):
@@ -214,6 +228,7 @@ class NodeMachine:
         snapshots.forget_snapshots(state)
         if state.doing == Doing.IDLE:
             return
+
         if not finish.all_succeeded(state):
             if state.doing in (Doing.SETUP, *finish.ACTIVE_STATES):
                 self._signalled([worker.rank for worker in state.record.living], event.unix)
@@ -228,6 +243,7 @@ class NodeMachine:
                     last_lines=list(event.last_lines),
                 )
             stop.begin_ending(state, Ending(End.KILL, 0.0, "the shim died"))
+
         if self._shim_deaths < MAX_SHIM_DEATHS:
             if orphans:  # not killed yet, because the cleanup reads which shared memory they have mapped
                 state.out.append(SignalRanks(orphans, "STOP", "without a shim, their further output would be lost"))
@@ -298,11 +314,13 @@ class NodeMachine:
         record.torchrun = False
         record.swept = True
         snapshots.track_snapshots(state)
+
         for worker in (*record.workers.values(), *record.living_children):
             if worker.alive:  # the shim never saw this rank start, or missed its exit
                 worker.ended_at = state.now
                 worker.signalled_unix = worker.signalled_unix or 0.0
                 worker.ended_unix = max(worker.ended_unix, worker.signalled_unix)
+
         if state.doing == Doing.STOPPING:
             state.transition(Doing.IDLE)
         elif record.relaunching and state.doing == Doing.STARTING:
@@ -314,14 +332,15 @@ class NodeMachine:
         state = self.state
         if state.collecting and state.now >= state.collect_until:
             self._collect_ended(e.CollectEnded(state.collecting))
-        wanted = state.order.collect if state.order else 0
-        if wanted > max(state.collected, state.collecting):
-            state.collecting = wanted
+        incident = state.order.collect if state.order else 0
+        if incident > max(state.collected, state.collecting):
+            state.collecting = incident
             state.collect_shortened = False
             state.collect_until = state.now + COLLECT_LIMIT_S
-            state.out.append(Collect(wanted, f"evidence for incident {wanted}"))
+            state.out.append(Collect(incident, f"evidence for incident {incident}"))
 
     def _drive_begin(self) -> None:
+        """Have an idle node release the job, begin an attempt or serve as a spare. Then advance any start."""
         state = self.state
         order = self.state.order
         if state.doing == Doing.IDLE and order is not None and not state.leave:

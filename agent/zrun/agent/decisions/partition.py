@@ -70,18 +70,25 @@ def report_interval_s(quiet_s: float, lease_s: float) -> float:
 
 
 class PartitionDetector:
-    """Tracks one agent's contact with the coordinator and its peers. `now` is monotonic time."""
+    """Tracks one agent's contact with the coordinator and its peers. `now` is monotonic time.
+
+    The agent calls `tick` regularly, which advances `elapsed`, a clock that leaves out the agent's own stalls. `sent`
+    and `acked` record when the newest acknowledged report was sent, which is when the lease began. During an outage,
+    `answered` records the peers' replies, and `assess` draws the conclusion.
+    """
 
     def __init__(self, now: float) -> None:
         self._last = now
         self.elapsed = 0.0
         self._contact = 0.0
+        """When the last acknowledged report was sent, on the `elapsed` clock."""
         self._lease_began = now
         """`_contact` in monotonic time, which includes stalls."""
         self._sent: dict[int, tuple[float, float]] = {}
+        """When each report was sent, by serial number: on the `elapsed` clock, and in monotonic time."""
         self._peers: dict[tuple[str, str], _Peer] = {}
         self._lease_s = 0.0
-        """As of the peers' last reply."""
+        """The length of the lease, as of the peers' last reply."""
         self._leaving_since = math.inf
 
     def tick(self, now: float) -> None:
@@ -114,6 +121,7 @@ class PartitionDetector:
         if known is None:
             self._peers[job, peer] = _Peer(self.elapsed, last_contact, self._contact if in_touch else None)
             return
+
         known.answered, known.last_contact = self.elapsed, max(known.last_contact, last_contact)
         if not in_touch:
             known.connected_since = None

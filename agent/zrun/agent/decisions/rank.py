@@ -43,7 +43,11 @@ NOTHING_FOUND: Final = PostMortem()
 
 @dataclass(slots=True)
 class WorkerRecord:
-    """One rank in one attempt. Times ending in `_at` are monotonic; `_unix` times are for display and ordering."""
+    """One rank in one attempt. Times ending in `_at` are monotonic; `_unix` times are for display and ordering.
+
+    The node machine fills it from the rank's heartbeats, events and exit. An exception first arrives as a *candidate*,
+    while it still unwinds the stack. It then either moves to `caught`, or is followed by the final `error_report`.
+    """
 
     rank: int
     pid: int = 0
@@ -134,7 +138,7 @@ class WorkerRecord:
         return self.error_report or (None if self.catching else self.fresh_candidate())
 
     def record_group(self, note: RankEvent) -> None:
-        """A timeout that zrun has chosen differs from the one that the group would have under torchrun."""
+        """Remember a process group's timeout if it is the script's own, which means the same as under torchrun."""
         seconds = float(note.get("timeout_s") or 0.0)
         if seconds and seconds == note.get("limit_s") and (self.own_timeout is None or seconds < self.own_timeout[0]):
             self.own_timeout = (seconds, list(note.get("libraries") or []))
@@ -238,14 +242,18 @@ def failure_of(worker: WorkerRecord, node: str, *, job_failing: bool, why: str) 
     report = worker.error_report or in_flight or _thread_error(worker)
     if report is not None and _precedes_signal(worker, float(report.get("at") or 0.0)) and not worker.lingered:
         return _build_failure(worker, node, _classify_report(report, worker), float(report["at"]), report, None)
+
     if worker.early:
         at = worker.left_unix or worker.over_unix or worker.ended_unix
         return _build_failure(
             worker, node, FailureKind.EARLY, at, {}, "exited with code 0 before the other ranks finished"
         )
     if worker.lingered and worker.in_save and ended_by_us(worker):
-        what = "its last save had stalled and is incomplete: zrun ended the process"
-        return _build_failure(worker, node, FailureKind.HUNG, worker.ended_unix, {"code": ErrorCode.SAVE_CUT_OFF}, what)
+        reason = "its last save had stalled and is incomplete: zrun ended the process"
+        return _build_failure(
+            worker, node, FailureKind.HUNG, worker.ended_unix, {"code": ErrorCode.SAVE_CUT_OFF}, reason
+        )
+
     if worker.alive or worker.lingered:
         return None
     kind, message = _classify_exit(worker, why)
@@ -272,6 +280,7 @@ def _describe_context(worker: WorkerRecord, report: RankEvent) -> str | None:
             if worker.catching and report is worker.candidate
             else None
         )
+
     if (event := worker.if_current_step(worker.thread)) is not None:
         return _describe_exception(f"had lost its thread {event.get('thread') or '(unnamed)'} to", event)
     if _killed_in_handler(worker) and (handled := worker.fresh_candidate()) is not None:
@@ -281,8 +290,8 @@ def _describe_context(worker: WorkerRecord, report: RankEvent) -> str | None:
 
 
 def _describe_exception(how: str, event: RankEvent) -> str:
-    what = ": ".join(str(event[key]) for key in ("exception", "message") if event.get(key)) or "an exit"
-    return f"{how} {what}" + (f" ({event['where']})" if event.get("where") else "")
+    error = ": ".join(str(event[key]) for key in ("exception", "message") if event.get(key)) or "an exit"
+    return f"{how} {error}" + (f" ({event['where']})" if event.get("where") else "")
 
 
 def _precedes_signal(worker: WorkerRecord, at: float) -> bool:
@@ -323,27 +332,28 @@ def _classify_exit(worker: WorkerRecord, why: str) -> tuple[FailureKind | None, 
 
 def _measurements(worker: WorkerRecord, report: RankEvent, *, uses_stack: bool) -> Measurements:
     """With `uses_stack`, the failure's location is that of the latest stack, and not of an exception."""
-    found = report.get("measurements", Measurements()).copy()
+    measurements = report.get("measurements", Measurements()).copy()
     if uses_stack and worker.call:
-        found["inside"] = worker.call
+        measurements["inside"] = worker.call
     if uses_stack and worker.working:
-        found["working"] = True
+        measurements["working"] = True
     if worker.own_timeout is not None:
-        found["timeout_s"], found["timeout_libraries"] = worker.own_timeout
-    return found
+        measurements["timeout_s"], measurements["timeout_libraries"] = worker.own_timeout
+    return measurements
 
 
 def _build_failure(
     worker: WorkerRecord, node: str, kind: FailureKind, at: float, report: RankEvent, message: str | None
 ) -> Failure:
     heartbeat = worker.heartbeat
-    inside = (
+    collective = (
         f"{heartbeat.coll_op} #{heartbeat.coll_seq}"
         if heartbeat and (heartbeat.in_collective or heartbeat.device_stalled)
         else None
     )
     batch = str(heartbeat.batch) if heartbeat is not None and heartbeat.batch is not None else None
     phase = None if heartbeat is None else (heartbeat.phase_name or heartbeat.phase.label)
+
     code = worker.exit_code
     signal = worker.signal
     if ended_by_us(worker):
@@ -352,6 +362,7 @@ def _build_failure(
         code, signal = 0, None  # even if the process had not exited yet
     if code is None and signal is None and report:
         code = report.get("exit_code") or (1 if report.get("exception") else None)
+
     noticed = _describe_context(worker, report)
     failure = Failure(
         rank=worker.rank,
@@ -367,7 +378,7 @@ def _build_failure(
         step=report.get("step") or (heartbeat.step if heartbeat and heartbeat.step else None),
         batch=report.get("batch") or batch,
         phase=report.get("phase") or phase,
-        collective=report.get("collective") or inside,
+        collective=report.get("collective") or collective,
         pid=worker.pid or None,
         noticed=noticed,
         last_lines=shorten_strings(worker.last_lines[-50:], LONGEST_LINE),
@@ -391,6 +402,7 @@ def _build_failure(
         measurements=_measurements(worker, report, uses_stack=bool(noticed or not report.get("where"))),
         outage=report.get("outage"),
     )
+
     if report.get("in_worker"):  # the rank's own line and batch are only where it has noticed the worker's death
         failure = replace(failure, where=report.get("where"), batch=report.get("batch"))
     if failure.code == ErrorCode.BAD_LOSS:  # every rank raises it, also for the samples of another

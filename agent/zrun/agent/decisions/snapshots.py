@@ -53,7 +53,7 @@ def drive_persist(state: NodeState) -> None:
 
 
 def _is_write_untried(state: NodeState) -> bool:
-    """Ranks that have stopped at a common step have also saved it."""
+    """Whether nothing has tried to put the state on disk. Ranks that have stopped at a common step have saved it."""
     record = state.record
     return not record.is_writing and record.write_result is None and record.stopped_at is None
 
@@ -103,14 +103,14 @@ def is_persisting(state: NodeState) -> bool:
 
 
 def holds_requeue(state: NodeState) -> bool:
-    """Whether this node writes a snapshot, or would after the loss of the first node."""
+    """Whether a requeue should wait, because this node writes a snapshot, or would after the loss of the first node."""
     if state.leave or state.released or state.doing is Doing.FINISHED or not has_snapshot(state):
         return False
     return state.doing is not Doing.IDLE or state.record.is_writing or _is_write_untried(state)
 
 
 def has_snapshot(state: NodeState) -> bool:
-    """Whether a local rank has taken one, in this attempt or an earlier one."""
+    """Whether a local rank has taken a snapshot, in this attempt or an earlier one."""
     heartbeats = (worker.heartbeat for worker in state.record.workers.values())
     return state.snapshot is not None or any(heartbeat and heartbeat.memory_step for heartbeat in heartbeats)
 
@@ -127,6 +127,6 @@ def forget_snapshots(state: NodeState) -> None:
 
 
 def drive_disposal(state: NodeState, order: JobOrder) -> None:
-    """Called once, as the job is released."""
+    """Delete the disposable checkpoints of a job that has succeeded. Called once, as the job is released."""
     if order.succeeded and state.record.disposable:
         state.out.append(DeleteCheckpoints(state.record.disposable))

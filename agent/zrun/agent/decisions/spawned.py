@@ -31,7 +31,12 @@ _OWN_SIGNALS: Final = frozenset({"SIGABRT", "SIGALRM", "SIGINT"})
 
 @dataclass(slots=True)
 class SpawnedGroup:
-    """The processes that have met at one rendezvous. `script` is among the `members` if it is their rank 0."""
+    """The processes that have met at one rendezvous. `script` is among the `members` if it is their rank 0.
+
+    `apply_event` records the signals and commands with which the script may have ended or paused a member. From them,
+    `record_exit` tells a kill from outside apart from the script's own doing. The other methods answer whether the
+    group hangs or has failed.
+    """
 
     number: int
     rendezvous: str
@@ -43,9 +48,9 @@ class SpawnedGroup:
     left: set[int] = field(default_factory=set)
     """The ranks that have destroyed the group."""
     sent_signals: set[str] = field(default_factory=set)
-    """Those with which the script has ended any member."""
+    """The signals with which the script has ended any member."""
     other_signals: set[str] = field(default_factory=set)
-    """Those that the script has probably sent as messages, or to other processes."""
+    """The signals that the script has probably sent as messages, or to other processes."""
     killed: set[int] = field(default_factory=set)
     """The ranks that have died of a signal that the script has not sent."""
     self_killed: set[int] = field(default_factory=set)
@@ -58,7 +63,7 @@ class SpawnedGroup:
     commands_until_unix: float = 0.0
     """The latest period in which commands of the script are known to have run."""
     has_failed: bool = False
-    """The members' ends explain that of the attempt."""
+    """Whether the members' failures, and not the script's, explain the end of the attempt."""
     has_successor: bool = False
     """A later group is running, such as an evaluation's. The script may be waiting for that one."""
 
@@ -111,6 +116,7 @@ class SpawnedGroup:
             case RankEventKind.COMMAND_STARTED if self.is_complete:
                 self.record_command(note["at"])
                 self.awaited_command_unix = note["at"] if note.get("waits") else None
+
             case RankEventKind.SIGNAL_SENT if note["name"] in _PAUSING_SIGNALS:
                 self.paused_at.update(dict.fromkeys(self._receivers(note["pid"]), now))
             case RankEventKind.SIGNAL_SENT if note["name"] == "SIGCONT":
@@ -125,6 +131,7 @@ class SpawnedGroup:
                 self.other_signals.add(note["name"])
 
     def _receivers(self, pid: int) -> list[int]:
+        """Return the ranks that a signal to `pid` may have reached. For 0, that is all children."""
         return [child.rank for child in self.children if pid in (0, child.pid)]
 
     def record_command(self, unix: float) -> None:
@@ -157,7 +164,9 @@ class SpawnedGroup:
             return True
         if len(active) == self.size and all(map(_is_in_collective, active)):
             return False
+
         if not all(map(last_step, self.members.values())):
+            # Before all members train, only a script that itself trains and waits for them shows a hang.
             return not (self.includes_script and last_step(self.script) and _is_waiting(self.script))
         if self.includes_script or (self._holds_up_script and not self.has_successor):
             return False
@@ -206,6 +215,7 @@ class SpawnedGroup:
         ]
         if not failed:
             return False
+
         times = [child.raised_at or child.ended_at or now for child in failed]
         times += [member.heartbeat.coll_entered_at for member in self.active if member.heartbeat is not None]
         return now >= max(times) + STRANDED_S

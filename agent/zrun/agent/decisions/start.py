@@ -15,6 +15,7 @@ from zrun.wire.order import LaunchPlan
 from zrun.wire.report import Doing
 
 LAUNCHES: Final = 3
+"""How often an attempt is launched while its rendezvous port turns out to be in use."""
 NEW_PORT_S: Final = 5.0
 """How long to wait for a new port after a store error, since another program may have taken the old one."""
 STORE_ERRORS: Final = (
@@ -89,6 +90,7 @@ def drive_start(state: NodeState) -> None:
 
 
 def _drive_torchrun(state: NodeState) -> None:
+    """Launch the ranks, once memory is free, the store's port is known and checkpoint.dir has been checked."""
     record = state.record
     plan = plan_of(state)
     if state.host_memory.freeing:
@@ -105,6 +107,7 @@ def _drive_torchrun(state: NodeState) -> None:
             record.dir_check_requested = True
             state.out.append(CheckSharedDir(plan, f"all nodes of attempt {record.attempt} must share checkpoint.dir"))
         return
+
     where = f", its store is at {plan.master_addr}:{plan.master_port}" if plan.node_rank else ""
     record.launches = record.launches + 1
     record.torchrun = True
@@ -113,29 +116,37 @@ def _drive_torchrun(state: NodeState) -> None:
 
 
 def torchrun_exited(state: NodeState, event: e.TorchrunExited) -> None:
+    """Launch again if the port was in use. Otherwise fail the attempt, unless the ranks have exited before torchrun."""
     record = state.record
     record.torchrun = False
     if record.killing or state.doing not in (Doing.STARTING, Doing.RUNNING):
         return
-    nobody = not any(worker.pid for worker in record.workers.values())
-    if not nobody and not record.living:
+    no_rank_started = not any(worker.pid for worker in record.workers.values())
+    if not no_rank_started and not record.living:
         return
-    if nobody and event.address_in_use and record.launches < LAUNCHES:
+
+    if no_rank_started and event.address_in_use and record.launches < LAUNCHES:
         record.launches += 1
         record.torchrun = True
         why = f"the port was in use: launch {record.launches} of {LAUNCHES}"
         state.out.append(StartTorchrun(plan_of(state), record.launches, why))
         return
-    what = "torchrun exited before starting any rank" if nobody else "torchrun exited while its ranks were running"
-    what += f" ({event.signal or f'code {event.exit_code}'})"
-    if nobody and event.address_in_use:
-        what = f"the rendezvous port was in use in all {LAUNCHES} launches"
-    kind = FailureKind.LAUNCH if nobody else FailureKind.SIGNALED if event.signal else FailureKind.EXITED
+    message = (
+        "torchrun exited before starting any rank"
+        if no_rank_started
+        else "torchrun exited while its ranks were running"
+    )
+    message += f" ({event.signal or f'code {event.exit_code}'})"
+    if no_rank_started and event.address_in_use:
+        message = f"the rendezvous port was in use in all {LAUNCHES} launches"
+    kind = FailureKind.LAUNCH if no_rank_started else FailureKind.SIGNALED if event.signal else FailureKind.EXITED
+
     plan = plan_of(state)
-    lost_store = nobody and plan.node_rank > 0 and _has_store_error(event.last_lines)
+    lost_store = no_rank_started and plan.node_rank > 0 and _has_store_error(event.last_lines)
     if lost_store:
         kind = FailureKind.EXITED
-        what = f"{what}: its TCPStore at {plan.master_addr}:{plan.master_port} failed"
+        message = f"{message}: its TCPStore at {plan.master_addr}:{plan.master_port} failed"
+
     failure = Failure(
         rank=-1,
         node=state.node,
@@ -144,7 +155,7 @@ def torchrun_exited(state: NodeState, event: e.TorchrunExited) -> None:
         at=event.unix,
         exit_code=event.exit_code,
         signal=event.signal,
-        message=what,
+        message=message,
         last_lines=event.last_lines,
     )
     if lost_store:

@@ -36,12 +36,17 @@ MAX_WARNINGS: Final = 20
 
 @dataclass(slots=True)
 class AttemptRecord:
-    """The plan, ranks and progress of one attempt on this node. Times are monotonic."""
+    """The plan, ranks and progress of one attempt on this node. Times are monotonic.
+
+    Each attempt begins with a new record. Its methods store what the ranks report, and the `drive_*` functions of this
+    package note in it what they have already asked for.
+    """
 
     attempt: int = 0
     plan: LaunchPlan | None = None
     workers: dict[int, WorkerRecord] = field(default_factory=dict)
     """One entry per local rank, created at launch."""
+
     setup_running: bool = False
     setup_until: float | None = None
     """The setup deadline; None if there is none or it has already fired."""
@@ -60,6 +65,7 @@ class AttemptRecord:
     lost_launch: Failure | None = None
     """A launch that could not reach the store. It becomes a failure at `lost_until` unless the port changes."""
     lost_until: float = 0.0
+
     node_failure: Failure | None = None
     """A failure of the node, launch or setup rather than of a rank."""
     cut_off: str = ""
@@ -67,16 +73,22 @@ class AttemptRecord:
     notice: str = ""
     """The scheduler's eviction notice, if any."""
     failed_at: float | None = None
+
     ending: Ending | None = None
     ending_since: float = 0.0
     ending_until: float = 0.0
     termed_at: float | None = None
+    """When the ranks got the signal to end. They are killed at `kill_at`."""
     kill_at: float = 0.0
     killing: bool = False
+    """Whether the shim has been asked to kill the job's processes, and has not finished yet."""
     swept: bool = False
+    """Whether that cleanup has finished."""
     linger_dump_requested: bool = False
     linger_dump_done: bool = False
+
     ask: StopProposal | None = None
+    """The latest request that was written to the ranks' control blocks."""
     sequence: int = 0
     saving: bool = False
     common: CommonAnswer | None = None
@@ -84,6 +96,7 @@ class AttemptRecord:
     common_taken: int = 0
     """The sequence number of the proposal that is in the control blocks."""
     saved_at: int | None = None
+
     resumed_step: int | None = None
     resumed_from: str | None = None
     resumed_tier: str = ""
@@ -102,6 +115,7 @@ class AttemptRecord:
     appended: dict[str, int | None] = field(default_factory=dict)
     """The size of each data file when a rank first opened it for appending; None if a rank had emptied it."""
     warnings: list[str] = field(default_factory=list)
+
     abort_until: float | None = None
     """Set once the ranks were asked to abort their communicators."""
     collective_limit_s: float = 0.0
@@ -109,11 +123,13 @@ class AttemptRecord:
     running_since: float | None = None
     snapshot_until: float | None = None
     """The deadline for ranks to finish their snapshots after a fault."""
+
     is_writing: bool = False
     """Whether the snapshot's writer is running, after this attempt's ranks have gone."""
     write_until: float | None = None
     """Its deadline, unless the coordinator has ordered the write and keeps the time."""
     write_result: Persisted | None = None
+
     groups: list[SpawnedGroup] = field(default_factory=list)
     """The process groups that the script has started, until they expire."""
     group_count: int = 0
@@ -209,7 +225,7 @@ class AttemptRecord:
         """Whether all ranks have exited, including when torchrun exited before starting them all."""
         if not self.launches or self.living or self.relaunching or self.lost_launch is not None:
             return False
-        return not self.torchrun or (bool(self.workers) and all(not s.alive for s in self.workers.values()))
+        return not self.torchrun or (bool(self.workers) and all(not worker.alive for worker in self.workers.values()))
 
     @property
     def stopped_at(self) -> int | None:
@@ -238,6 +254,7 @@ class AttemptRecord:
             worker.exit_code = 0  # the sandbox hides exit statuses, but the rank itself reported success
         worker.last_lines, worker.notice = event.last_lines, self.notice
         worker.after, worker.where = event.after, event.after.where or worker.where
+
         done = Flag.FINISHED | Flag.THREADS_JOINED in worker.flags
         if event.signal in _CRASH_SIGNALS and done and worker.signalled_unix is None:
             # C++ libraries may abort during interpreter teardown, when the script's work is already done.
@@ -273,6 +290,7 @@ class AttemptRecord:
                 worker.synchronized = note
             case RankEventKind.THREAD_ENDED:
                 worker.thread = note
+
             case RankEventKind.SESSION:
                 self._take_session(note)
                 worker.record_restore(note)
@@ -302,6 +320,7 @@ class AttemptRecord:
                 details = {key: note.get(key) for key in ("step", "error", "path", "disk_full")}
                 self.save_failures = [*self.save_failures, {**details, "rank": rank}][-MAX_WARNINGS:]
                 self._end_save(int(note.get("step") or 0), saved=False)
+
             case RankEventKind.FINISHED if not note.get("exit_code"):
                 worker.over_unix = float(note["at"])
                 if worker.candidate is not None:
@@ -310,6 +329,7 @@ class AttemptRecord:
                 worker.record_snapshot_event(note)
             case RankEventKind.STOPPED_AT:
                 worker.stopped_at = int(cast("int", note["step"]))
+
             case RankEventKind.GROUP:
                 worker.groups.add(code := int(note.get("code") or 0))
                 (worker.whole_groups.add if note.get("whole") else worker.whole_groups.discard)(code)
@@ -324,6 +344,7 @@ class AttemptRecord:
                 worker.bound = [*worker.bound, int(note.get("inode") or 0)][-MAX_FILES:]
             case RankEventKind.APPENDS:
                 self._take_append(note)
+
             case RankEventKind.MEASURED:
                 worker.measured = {name: note.get(name) for name in FIELDS}
             case RankEventKind.RESUME_RISK if should_add(risk := parse_risk(note), self.resume_risks):
@@ -339,6 +360,7 @@ class AttemptRecord:
                 self.warn(f"rank {rank}: {note.get('message')}")
 
     def _take_bad_loss(self, loss: BadLoss) -> None:
+        """Keep the attempt's first bad loss and its latest."""
         if is_news(loss, self.bad_losses[-1] if self.bad_losses else None):
             self.bad_losses = [*self.bad_losses[:1], loss]
 
@@ -363,7 +385,7 @@ class AttemptRecord:
             self.resumed_step = int(note.get("resumed_step") or 0)
             self.resumed_from, self.resumed_tier = note.get("checkpoint"), str(note.get("tier") or "")
             self.skipped = [
-                {"path": str(s.get("path")), "reason": str(s.get("reason"))} for s in note.get("skipped") or []
+                {"path": str(save.get("path")), "reason": str(save.get("reason"))} for save in note.get("skipped") or []
             ]
         self.total_steps = int(note.get("total_steps") or self.total_steps)
 
@@ -449,39 +471,49 @@ class NodeState:
         self.setup_s = setup_s
         self.standby_bytes = standby_bytes
         """The memory limit per standby; 0 disables standbys."""
+
         self.standbys_requested = False
         self.standbys_hurried = False
         self.spare_requested = False
         """Whether standbys were requested for this node as a spare."""
         self.standby_tries = 0
         self.host_memory = HostMemoryChanged()
+
         self.now = 0.0
         self.doing = Doing.IDLE
         self.seen = 0
+        """The newest attempt that this node has begun or need not begin. Only a later one is started."""
         self.record = AttemptRecord()
         self.order: JobOrder | None = None
         self.shim_ready = False
         self.shim_requested = False
+
         self.collecting = 0
+        """The incident whose diagnostics are being collected, or 0."""
         self.collect_until = 0.0
         self.collect_shortened = False
         """Whether the diagnostics deadline was shortened because a kill is pending."""
         self.collected = 0
+
         self.save_taken = 0
+        """The number of the latest save request that was taken up. `persist_taken` is the same for snapshot writes."""
         self.snapshot: MemoryCopy | None = None
         """The newest one that a local rank has taken in any attempt."""
         self.outlook = OutlookChanged()
         self.persist_taken = 0
         self.persisted: Persisted | None = None
+
         self.term_seen = False
         self.left_behind: list[str] = []
         """What the last cleanup could not kill or remove."""
         self.removed: list[str] = []
         """Leftover resources removed since the latest attempt began."""
         self.leave = ""
+        """Why the agent is exiting at once, or ""."""
         self.alone: Ending | None = None
         """How to stop when the node shuts down without a coordinator."""
         self.released = False
+
         self.out: list[NodeAction] = []
         self._history: list[str] = []
 
@@ -548,6 +580,7 @@ class NodeState:
             return False
         if record.failed_at is None or self.now >= record.failed_at + SETTLE_S:
             return True
+
         first = self.failures()[:1]
         if first and first[0].kind == FailureKind.SIGNALED:  # a kill is conclusive, whatever peers report later
             return self.now >= record.failed_at + KILLED_SETTLE_S

@@ -21,7 +21,7 @@ IDLE_TERM_S: Final = 5.0
 """Time from SIGTERM to SIGKILL if the order specifies none."""
 LAST_GRACE_S: Final = 1.0
 _LEFT_WAITING_S: Final = 30.0
-"""As long as torchrun gives ranks after a signal."""
+"""How long ranks may wait for a peer that its signal handler has ended. torchrun gives ranks as long after a signal."""
 _OBEYS: Final = Flag.STOPS_AT_STEP | Flag.HANDED_OVER
 SAVE_WAIT_S: Final = 60.0
 """How long a rank waits at the save step for confirmation that all ranks have seen the request."""
@@ -33,12 +33,15 @@ def wanted_ending(state: NodeState) -> Ending | None:
     record = state.record
     if state.doing == Doing.IDLE:
         return None
+
+    # The node's own reasons come before the coordinator's order.
     if state.leave:
         return Ending(End.KILL, 0.0, state.leave)
     if record.cut_off:
         return Ending(End.KILL, 0.0, record.cut_off)
     if state.alone is not None and state.doing != Doing.FINISHED and (order is None or order.ending is None):
         return state.alone
+
     if order is None:
         return record.ending
     if order.release:
@@ -75,11 +78,13 @@ def begin_ending(state: NodeState, ending: Ending) -> None:
 
 
 def drive_ending(state: NodeState, ending: Ending) -> None:
+    """Take the next step of a stop: negotiate a common step, signal the ranks, or kill them."""
     record = state.record
     if record.ending != ending or state.doing != Doing.STOPPING:
         begin_ending(state, ending)
     if record.killing:
         return
+
     living = record.living
     if ending.how == End.KILL or not living or _handlers_are_done(state):
         state.kill(ending.why)
@@ -112,34 +117,38 @@ def _handlers_are_done(state: NodeState) -> bool:
 
 
 def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
+    """Signal the ranks to end, and set the time at which they are killed."""
     record = state.record
     rest = max(record.ending_until - state.now, LAST_GRACE_S)
     record.termed_at, record.kill_at = state.now, state.now + rest
     # A rank treats SIGTERM as a preemption unless its control block shows that zrun sent it.
     record.ask = StopProposal(StopKind.END, record.next_sequence(), 0)
     state.out.append(WriteControlBlocks(record.ask, rest, ending.why))
+
     saves = all(Flag.STOPS_AT_STEP in worker.flags or worker.stopped_at is not None for worker in living)
     name = "TERM" if saves else ending.signal
     if name not in ("TERM", "INT") and all(Flag.WARNED in worker.flags for worker in living):
-        name = "CONT"  # their handler must not run twice. This has no effect, but that their exit is no failure.
+        # Their handler must not run twice. SIGCONT does nothing, but makes their exit count as caused by zrun.
+        name = "CONT"
     state.out.append(SignalRanks([worker.rank for worker in living], name, ending.why))
 
 
 def drive_stop(state: NodeState, kind: StopKind, within_s: float, why: str) -> None:
     """Advance the single-node protocol of zrun.decisions.stop_step."""
     record = state.record
-    places = [
+    positions = [
         RankPosition(worker.heartbeat.step, worker.heartbeat.ack_seq)
         for worker in record.workers.values()
         if worker.alive and worker.heartbeat is not None and Flag.STOPPED_SAFE not in worker.flags
     ]
-    if not places:
+    if not positions:
         return
+
     before = record.ask
     if before is None or before.kind != kind:
-        record.ask = propose(places, kind, record.next_sequence())
+        record.ask = propose(positions, kind, record.next_sequence())
     else:
-        record.ask = advance_proposal(before, places)
+        record.ask = advance_proposal(before, positions)
     if record.ask != before:
         record.sequence = record.ask.sequence
         write_request(state, record.ask, within_s, why)
@@ -155,6 +164,7 @@ def drive_save(state: NodeState) -> None:
         if wanted_ending(state) is None:  # otherwise the common step is for a stop that awaits diagnostics
             drive_common(state, StopKind.SAVE, SAVE_WAIT_S, "a save was requested")
         return
+
     if wanted > state.save_taken and not record.saving:
         state.save_taken = wanted
         record.saving = True

@@ -29,31 +29,44 @@ def write_request(state: NodeState, ask: StopProposal, within_s: float, why: str
 def drive_common(state: NodeState, kind: StopKind, within_s: float, why: str) -> None:
     """Write any new proposal to the control blocks and reply to it if no reply was sent yet."""
     record = state.record
-    wanted = state.order.common if state.order is not None else None
-    workers = [s for s in record.workers.values() if s.alive and s.heartbeat and Flag.STOPPED_SAFE not in s.flags]
-    if wanted is None or not workers:
+    proposal = state.order.common if state.order is not None else None
+    workers = [
+        worker
+        for worker in record.workers.values()
+        if worker.alive and worker.heartbeat and Flag.STOPPED_SAFE not in worker.flags
+    ]
+    if proposal is None or not workers:
         return
-    answered = record.common is not None and record.common.sequence >= wanted.sequence
-    if not wanted.step:
+
+    answered = record.common is not None and record.common.sequence >= proposal.sequence
+    # The coordinator opens without a step, to learn the earliest one of each node.
+    if not proposal.step:
         if not answered:
-            record.common = CommonAnswer(wanted.sequence, _soonest(workers, wanted.raised), agreed=False)
+            record.common = CommonAnswer(proposal.sequence, _soonest(workers, proposal.raised), agreed=False)
         return
+
     before = record.ask
-    if record.common_taken != wanted.sequence or before is None or before.kind != kind:
-        record.common_taken = wanted.sequence
-        record.ask = StopProposal(kind, record.next_sequence(), wanted.step)
-    elif wanted.confirmed and not before.confirmed:
+    if record.common_taken != proposal.sequence or before is None or before.kind != kind:
+        record.common_taken = proposal.sequence
+        record.ask = StopProposal(kind, record.next_sequence(), proposal.step)
+    elif proposal.confirmed and not before.confirmed:
         record.ask = replace(before, confirmed=True)
     if record.ask is not None and record.ask != before:
         write_request(state, record.ask, within_s, why)
+
     if not answered and record.ask is not None:
-        _answer(state, record.ask, workers, wanted.sequence, wanted.raised)
+        _answer(state, record.ask, workers, proposal.sequence, proposal.raised)
 
 
 def _answer(state: NodeState, ask: StopProposal, workers: list[WorkerRecord], sequence: int, raised: int) -> None:
     """Accept once every rank has acknowledged the step, or propose a later one if a rank has passed it."""
     after = advance_proposal(
-        ask, [RankPosition(s.heartbeat.step, s.heartbeat.ack_seq) for s in workers if s.heartbeat is not None]
+        ask,
+        [
+            RankPosition(worker.heartbeat.step, worker.heartbeat.ack_seq)
+            for worker in workers
+            if worker.heartbeat is not None
+        ],
     )
     if after.confirmed:
         state.record.common = CommonAnswer(sequence, ask.step, agreed=True)
@@ -62,8 +75,11 @@ def _answer(state: NodeState, ask: StopProposal, workers: list[WorkerRecord], se
 
 
 def _soonest(workers: list[WorkerRecord], raised: int) -> int:
-    """Return the earliest step that no rank will reach before the request does."""
+    """Return the earliest step that no rank will reach before the request does.
+
+    `raised` counts the proposals that came too late. Each doubles the margin.
+    """
     heartbeats = [worker.heartbeat for worker in workers if worker.heartbeat is not None]
-    pace = max(min((heartbeat.step_s for heartbeat in heartbeats if heartbeat.step_s > 0), default=TRIP_S), 1e-4)
-    ahead = min(int(TRIP_S * 2 ** min(raised, 10) / pace), MAX_MARGIN)
+    step_s = max(min((heartbeat.step_s for heartbeat in heartbeats if heartbeat.step_s > 0), default=TRIP_S), 1e-4)
+    ahead = min(int(TRIP_S * 2 ** min(raised, 10) / step_s), MAX_MARGIN)
     return max(heartbeat.step for heartbeat in heartbeats) + 1 + ahead

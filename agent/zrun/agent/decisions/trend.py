@@ -1,4 +1,8 @@
-"""Finds steady growth in a series of samples."""
+"""Finds steady growth in a series of samples, for the leak detector in growth.py.
+
+A job's use of memory is noisy, so a line through its samples would mislead. Instead, a window of time is split into
+equal parts, and the lowest sample of each part, its *floor*, must lie above that of the part before.
+"""
 
 import math
 from bisect import bisect_left
@@ -93,11 +97,13 @@ class Track:
         bounds = self._split(began, ended, parts)
         if len(set(bounds)) < len(bounds):
             return None  # a part has no sample
+
         floors = [min(self.used[start:end]) for start, end in pairwise(bounds)]
         rises = [after - before for before, after in pairwise(floors)]
         average = sum(rises) / len(rises)
         if average <= 0 or min(rises) < _LEAST_PACE * average:
             return None
+
         part_s = (ended - began) / parts
         per_s = average / part_s
         room_lost = max(self.room[first : bounds[1]]) - max(self.room[bounds[-2] : last + 1])
@@ -118,6 +124,7 @@ class Track:
                 merged.steps.append(step)
                 merged.used.append(used)
                 merged.room.append(room)
+
         self.times = merged.times
         self.steps = merged.steps
         self.used = merged.used

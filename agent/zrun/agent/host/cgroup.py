@@ -81,21 +81,24 @@ def own_folders() -> list[Path]:
     """Return this process's cgroup directories in the usable hierarchies, v2 first."""
     mounts = [line.split() for line in read_or_empty(Path("/proc/self/mountinfo")).splitlines()]
     groups = [line.split(":", 2) for line in read_or_empty(Path("/proc/self/cgroup")).splitlines()]
-    found: list[Path] = []
+    folders: list[Path] = []
+    # cgroup v2 is listed without a controller's name.
     for kind in ("", *V1_HIERARCHIES):
         for _, controllers, path in groups:
             if kind in controllers.split(","):
-                found += [place for mount in mounts if (place := _locate_in_mount(mount, kind, path)) is not None]
-    return list(dict.fromkeys(found))
+                folders += [place for mount in mounts if (place := _locate_in_mount(mount, kind, path)) is not None]
+    return list(dict.fromkeys(folders))
 
 
 def _locate_in_mount(mount: list[str], kind: str, path: str) -> Path | None:
     """Return the directory of cgroup `path` in this mount, or None if the mount does not show it."""
-    after = mount.index("-")
+    # In a line of mountinfo, "-" ends a variable number of optional fields.
+    separator = mount.index("-")
     root = mount[3]
     point = mount[4]
-    fstype = mount[after + 1]
-    options = mount[after + 3]
+    fstype = mount[separator + 1]
+    options = mount[separator + 3]
+
     fits = fstype == "cgroup" and kind in options.split(",") if kind else fstype == "cgroup2"
     if not fits or ".." in Path(path).parts or not Path(path).is_relative_to(root):
         return None

@@ -23,7 +23,7 @@ _MEMORY_SLACK_BYTES: Final = 1 << 30
 
 
 class GpuSample(msgspec.Struct, frozen=True):
-    """`problem` concerns the driver as a whole."""
+    """One reading of all GPUs. `problem` concerns the driver as a whole."""
 
     gpus: tuple[GpuReading, ...] = ()
     problem: str = ""
@@ -37,8 +37,8 @@ class GpuSample(msgspec.Struct, frozen=True):
 
 def read_once() -> GpuSample:
     """Take one sample, blocking. Raises subprocess.TimeoutExpired."""
-    done = subprocess.run(READER, input="\n", capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    return next(filter(None, map(_parse, done.stdout.splitlines())), GpuSample())
+    process = subprocess.run(READER, input="\n", capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    return next(filter(None, map(_parse, process.stdout.splitlines())), GpuSample())
 
 
 def _parse(line: str) -> GpuSample | None:
@@ -49,7 +49,11 @@ def _parse(line: str) -> GpuSample | None:
 
 
 class GpuMonitor:
-    """`sample` is the latest reading. `changed` is called when its problems change."""
+    """Samples the GPUs through a child process, so that a hung driver cannot block the agent.
+
+    Each newline that is written to the child asks for one sample, which comes back as a line of JSON. `sample` is the
+    latest reading, and `changed` is called when its problems change.
+    """
 
     def __init__(self, changed: Callable[[], None]) -> None:
         self.sample = GpuSample()

@@ -35,10 +35,10 @@ class CountError(Exception):
 def query(*options: str) -> list[str]:
     """Return the lines that nvidia-smi prints, or none without a driver. Slow."""
     try:
-        done = subprocess.run(["nvidia-smi", *options], capture_output=True, text=True, timeout=20, check=False)
+        process = subprocess.run(["nvidia-smi", *options], capture_output=True, text=True, timeout=20, check=False)
     except (OSError, subprocess.TimeoutExpired):
         return []
-    return done.stdout.splitlines()
+    return process.stdout.splitlines()
 
 
 def installed() -> list[str]:
@@ -54,6 +54,7 @@ def count_visible(listing: Sequence[str], selection: str | None) -> int:
     gpus = [line for line in listing if line.startswith("GPU ")]
     if selection is None:
         return len(gpus)
+
     selected: list[str] = []
     for entry in map(str.strip, selection.split(",")):
         if index := re.match(r"\+?(\d+)", entry):
@@ -80,7 +81,7 @@ def count_with_torch(python: str, environment: Mapping[str, str], workdir: str, 
     """
     command = [python, "-c", _COUNT, "accelerator" if any_kind else "cuda"]
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             command,
             env=environment,
             cwd=workdir,
@@ -94,7 +95,8 @@ def count_with_torch(python: str, environment: Mapping[str, str], workdir: str, 
         raise CountError(str(error)) from error
     except subprocess.TimeoutExpired:
         raise CountError(f"no answer within {_TORCH_S:.0f} s") from None
-    if answer := re.search(r"^devices: (\d+)$", done.stdout, re.MULTILINE):
+
+    if answer := re.search(r"^devices: (\d+)$", process.stdout, re.MULTILINE):
         return int(answer[1])
-    last_line = done.stderr.strip().rpartition("\n")[2]
-    raise CountError(last_line or f"exit code {done.returncode}")
+    last_line = process.stderr.strip().rpartition("\n")[2]
+    raise CountError(last_line or f"exit code {process.returncode}")

@@ -15,7 +15,7 @@ from zrun.wire.report import Vitals
 
 
 class HardwareMonitor:
-    """`gpus` is None on a node without NVIDIA's tools."""
+    """Runs the hardware checks in the background. `gpus` is None on a node without NVIDIA's tools."""
 
     def __init__(self, changed: Callable[[], None]) -> None:
         self.gpus = GpuMonitor(changed) if shutil.which("nvidia-smi") else None
@@ -26,6 +26,7 @@ class HardwareMonitor:
         await asyncio.gather(*(part.run() for part in (self.gpus, self.command) if part), return_exceptions=True)
 
     def add_to(self, vitals: Vitals) -> Vitals:
+        """Return `vitals` with the latest results of the checks."""
         sample = self.gpus.sample if self.gpus else GpuSample()
         problem = "; ".join(filter(None, [*sample.problems, self.command.problem]))
         return replace(

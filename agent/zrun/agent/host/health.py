@@ -26,23 +26,23 @@ def full_disks(places: Iterable[Path], file_without_space: str | None = None) ->
 
     If a rank knows the file for which there was no space, only that file's disk is described.
     """
-    found: list[str] = []
+    descriptions: list[str] = []
 
     def search() -> None:
         with suppress(OSError):
             if file_without_space is None:
-                found.extend(_find_full_disks(places))
+                descriptions.extend(_find_full_disks(places))
             else:
-                found.append(_describe_disk_of(Path(file_without_space)))
+                descriptions.append(_describe_disk_of(Path(file_without_space)))
 
     thread = threading.Thread(target=search, name="zrun-disks", daemon=True)
     thread.start()
     thread.join(LIMIT_S)
-    return list(found)
+    return list(descriptions)
 
 
 def _describe_disk_of(file: Path) -> str:
-    """It may show free space, under a quota or after the writer has removed its file."""
+    """Describe the disk of a failed write. It may show free space, under a quota or once the file is removed."""
     disks = _find_full_disks([file]) or [f"{_mount_point(file)} (or a quota there)"]
     return f"{disks[0]}, while writing {file}"
 
@@ -56,6 +56,7 @@ def _find_full_disks(places: Iterable[Path]) -> list[str]:
             mount = _mount_point(place)  # the write that failed may have gone to any folder on it
         except OSError:
             continue
+
         free = disk.f_bavail * disk.f_frsize
         size = disk.f_blocks * disk.f_frsize
         if size and free < MIN_FREE_BYTES:

@@ -25,7 +25,10 @@ async def run_health_command(command: str) -> str:
 
 
 class HealthCommand:
-    """`problem` is the latest result. `changed` is called when the node becomes healthy or unhealthy."""
+    """Runs the command in a loop, and keeps its result in `problem`.
+
+    `changed` is called when the node becomes healthy or unhealthy.
+    """
 
     def __init__(self, command: str, changed: Callable[[], None]) -> None:
         self.problem = ""

@@ -39,8 +39,8 @@ def reports_exit_status() -> bool:
     """Whether `ProcessStat.exit_status` can be trusted. gVisor always reports 0, which would hide a crash."""
     with subprocess.Popen([sys.executable, "-S", "-c", "raise SystemExit(7)"]) as probe:
         os.waitid(os.P_PID, probe.pid, os.WEXITED | os.WNOWAIT)
-        found = procfs.read_stat(probe.pid)
-    return found is not None and found.exit_status != 0
+        stat = procfs.read_stat(probe.pid)
+    return stat is not None and stat.exit_status != 0
 
 
 def creation_time(path: Path) -> float:
@@ -49,6 +49,7 @@ def creation_time(path: Path) -> float:
     statx = getattr(_libc, "statx", None)
     if statx is not None:
         statx(_AT_FDCWD, os.fsencode(path), _AT_SYMLINK_NOFOLLOW, _STATX_BTIME, buffer)
+    # The struct begins with a mask of the fields that the kernel has filled.
     if int.from_bytes(buffer.raw[:4], sys.byteorder) & _STATX_BTIME:
         seconds = int.from_bytes(buffer.raw[_BTIME_OFFSET : _BTIME_OFFSET + 8], sys.byteorder, signed=True)
         return seconds + int.from_bytes(buffer.raw[_BTIME_OFFSET + 8 : _BTIME_OFFSET + 12], sys.byteorder) / 1e9
@@ -60,7 +61,7 @@ def creation_time(path: Path) -> float:
 
 def shared_writable(pid: int) -> set[FileId]:
     """Return the files that the process has mapped shared and writable."""
-    return {_file_id(found) for found in _WRITABLE_SHARED.finditer(read_proc(pid, "maps"))}
+    return {_file_id(mapping) for mapping in _WRITABLE_SHARED.finditer(read_proc(pid, "maps"))}
 
 
 def find_in_use(places: Iterable[FileId], waiting: Callable[[], None]) -> set[FileId]:
@@ -70,16 +71,16 @@ def find_in_use(places: Iterable[FileId], waiting: Callable[[], None]) -> set[Fi
     """
     wanted = set(places)
     needles = [b" %d " % inode for _, inode in wanted]
-    found: set[FileId] = set()
+    in_use: set[FileId] = set()
     for pid in procfs.pids():
-        if wanted <= found:
+        if wanted <= in_use:
             break
         waiting()
         maps = read_proc(pid, "maps")
         if any(needle in maps for needle in needles):  # about 100 times faster than parsing every line
-            found |= wanted & {_file_id(mapping) for mapping in _MAPPED.finditer(maps)}
-        found |= wanted & _open_files(pid)
-    return found
+            in_use |= wanted & {_file_id(mapping) for mapping in _MAPPED.finditer(maps)}
+        in_use |= wanted & _open_files(pid)
+    return in_use
 
 
 def _file_id(mapping: re.Match[bytes]) -> FileId:
@@ -88,27 +89,28 @@ def _file_id(mapping: re.Match[bytes]) -> FileId:
 
 
 def _open_files(pid: int) -> set[FileId]:
-    found: set[FileId] = set()
+    files: set[FileId] = set()
     for path in procfs.list_or_empty(procfs.PROC / str(pid) / "fd"):
         with suppress(OSError):  # closed meanwhile
             status = path.stat()
-            found.add((status.st_dev, status.st_ino))
-    return found
+            files.add((status.st_dev, status.st_ino))
+    return files
 
 
 def unix_sockets(folder: re.Pattern[str], below: Iterable[Path]) -> dict[int, Path]:
     """Map socket inodes to their directories, for direct subdirectories of `below` whose name matches `folder`."""
     lines = read_or_empty(Path("/proc/net/unix")).splitlines()[1:]
     places = set(below)
-    found: dict[int, Path] = {}
+    folders: dict[int, Path] = {}
     for line in lines:
+        # The last two of the eight columns are the inode and the path, which an unbound socket lacks.
         fields = line.split(None, 7)
         if len(fields) < 8 or not fields[7].startswith("/"):
             continue
         place = Path(fields[7]).parent
         if place.parent in places and folder.fullmatch(place.name):
-            found[int(fields[6])] = place
-    return found
+            folders[int(fields[6])] = place
+    return folders
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +120,7 @@ class SystemVSegment:
     id: int
     size: int
     creator: int
-    """Pid."""
+    """The pid of the process that created it."""
     attached: int
     uid: int
     changed: float

@@ -28,6 +28,7 @@ class LocalFolder:
         candidates = [Path(place, f"zrun-spool-{job}-{digest}") for place in (env.get("TMPDIR"), *_PLACES) if place]
         candidates = [path for path in candidates if path.is_absolute() and not is_network(path.parent)]
         self.path = next(filter(_is_private, candidates), None) or next(filter(_create, candidates), None)
+
         self._handle: int | None = None
         if self.path is not None:
             with contextlib.suppress(OSError):  # it works without the lock

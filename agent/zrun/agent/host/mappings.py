@@ -54,6 +54,7 @@ def inherited_share(pid: int, maps: bytes) -> float | None:
     windows = sum(end - start for start, end in ranges) // window
     # Fixed addresses keep the estimate steady. An odd multiple avoids always hitting the start of aligned arenas.
     stride = window * (1 << (windows // _WINDOWS).bit_length() | 1)
+
     flags = bytearray()
     try:
         with (PROC / str(pid) / "pagemap").open("rb", buffering=0) as file:
@@ -66,6 +67,7 @@ def inherited_share(pid: int, maps: bytes) -> float | None:
                         flags += entries[_ENTRY_BYTES - 1 :: _ENTRY_BYTES]
     except OSError:
         return None
+
     shared = flags.count(_SHARED_PAGE)
     present = shared + flags.count(_OWN_PAGE)
     return shared / present if present else None

@@ -18,18 +18,18 @@ NCCL: Final = "NCCL_SOCKET_IFNAME"
 
 def networks() -> dict[str, str]:
     """Map each interface to its address and prefix. Prefers IPv4 and skips link-local addresses."""
-    found: dict[str, str] = {}
+    interfaces: dict[str, str] = {}
     for name, addresses in psutil.net_if_addrs().items():
         candidates = [
-            _with_prefix(one.address, one.netmask)
+            _with_prefix(entry.address, entry.netmask)
             for family in (socket.AF_INET, socket.AF_INET6)
-            for one in addresses
-            if one.family == family
+            for entry in addresses
+            if entry.family == family
         ]
         usable = [text for text in candidates if text and not ipaddress.ip_interface(text).is_link_local]
         if usable:
-            found[name] = usable[0]
-    return found
+            interfaces[name] = usable[0]
+    return interfaces
 
 
 def choose_address(address: str, known: Mapping[str, str], variables: Mapping[str, str]) -> str:
@@ -53,8 +53,10 @@ def choose_address(address: str, known: Mapping[str, str], variables: Mapping[st
 def _match(selection: str, names: Collection[str]) -> list[str]:
     """Return the interfaces that a list in NCCL's syntax selects: prefixes, or exact names after `=`."""
     exact = selection.startswith("=")
-    wanted = filter(None, selection.removeprefix("=").split(","))
-    return [name for one in wanted for name in names if name == one or (not exact and name.startswith(one))]
+    patterns = filter(None, selection.removeprefix("=").split(","))
+    return [
+        name for pattern in patterns for name in names if name == pattern or (not exact and name.startswith(pattern))
+    ]
 
 
 def rank_variables(plan: LaunchPlan, known: Mapping[str, str], *, explicit: bool = False) -> dict[str, str]:
