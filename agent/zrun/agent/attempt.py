@@ -67,7 +67,9 @@ class Attempt:
         redactor: Callable[[], Redactor],
         storage: RunStorage,
     ) -> None:
-        self.paths, self.ranks, self.disks = paths, ranks, _output_dirs(paths, spec)
+        self.paths = paths
+        self.ranks = ranks
+        self.disks = _output_dirs(paths, spec)
 
         steps = LogSteps(spec.watchdog.log_pattern)
         try:
@@ -79,7 +81,7 @@ class Attempt:
             raise LaunchError(f"{why}: cannot use the attempt's shared memory") from error
 
         cap_bytes = cap_per_rank(spec.logs.max_size_bytes, world)
-        self.logs = AttemptLogs(paths, ranks, cap_bytes, warn, redactor, steps, storage.thread)
+        self.logs = AttemptLogs(paths, ranks, cap_bytes, warn, redactor, steps=steps, storage=storage.thread)
         self._storage = storage
         self.heartbeats.activity.storage_may_block = partial(storage.may_block, self.disks)
         self.logs.communicator_errors = CommunicatorErrors(spec.env)

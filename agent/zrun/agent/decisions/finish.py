@@ -54,22 +54,30 @@ def _all_steps_done(workers: list[WorkerRecord]) -> bool:
 def premature_at(ended: WorkerRecord, alive: list[WorkerRecord], exit_s: float) -> float:
     """Return when the exit of `ended` counts as premature, or infinity if no other rank needs it."""
     assert ended.ended_at is not None
-    waiting = [s.heartbeat.coll_entered_at for s in alive if s.heartbeat is not None and s.heartbeat.in_collective]
-    leaving = all(worker.phase in {Phase.EXIT, Phase.DONE} for worker in alive)
-    alone = Flag.STOPS_AT_STEP not in ended.flags or leaving or _all_steps_done([ended, *alive])
-    if Flag.REPLACED in ended.flags or (not waiting and alone and all(Flag.RECORDER in s.flags for s in alive)):
+    if Flag.REPLACED in ended.flags:
+        return math.inf
+
+    heartbeats = [worker.heartbeat for worker in alive if worker.heartbeat is not None]
+    waiting_since = [heartbeat.coll_entered_at for heartbeat in heartbeats if heartbeat.in_collective]
+    others_are_exiting = all(worker.phase in {Phase.EXIT, Phase.DONE} for worker in alive)
+    may_end_alone = Flag.STOPS_AT_STEP not in ended.flags or others_are_exiting or _all_steps_done([ended, *alive])
+    waits_are_visible = all(Flag.RECORDER in worker.flags for worker in alive)
+    if not waiting_since and may_end_alone and waits_are_visible:
         return math.inf  # independent ranks may exit at any time, and one may write files for hours
-    if leaving:
+    if others_are_exiting:
         return ended.ended_at + exit_s
-    if waiting:
-        return max(ended.ended_at, min(waiting)) + WINDOW_S
+    if waiting_since:
+        return max(ended.ended_at, min(waiting_since)) + WINDOW_S
     if Flag.FINISHED not in ended.flags:
         return ended.ended_at + WINDOW_S  # os._exit(0), or a signal handler that exits 0: the script did not finish
-    # Without a Session, the heartbeat shows the next step as soon as one completes.
-    ahead = Flag.STOPS_AT_STEP not in ended.flags
-    behind = max(ended.heartbeat.completed + ahead, ended.heartbeat.step) if ended.heartbeat is not None else 0
-    further = any(worker.heartbeat is not None and worker.heartbeat.step > behind for worker in alive)
-    return ended.ended_at + (WINDOW_S if further else exit_s)
+
+    last_step = 0
+    if ended.heartbeat is not None:
+        # Without a Session, the heartbeat shows the next step as soon as one completes.
+        lead = 0 if Flag.STOPS_AT_STEP in ended.flags else 1
+        last_step = max(ended.heartbeat.completed + lead, ended.heartbeat.step)
+    others_went_on = any(heartbeat.step > last_step for heartbeat in heartbeats)
+    return ended.ended_at + (WINDOW_S if others_went_on else exit_s)
 
 
 EVIDENCE_S: Final = 4.0
@@ -138,16 +146,19 @@ def cleanup_deadline(state: NodeState, ending: Ending | None) -> float | None:
     """
     if ending is None or ending.how != End.KILL or not ending.keep or state.record.killing:
         return None
+
+    record = state.record
     times = [
         min(max(worker.raised_at, worker.worked_at) + IDLE_CLEANUP_S, worker.raised_at + LONGEST_CLEANUP_S)
-        for worker in state.record.living
+        for worker in record.living
         if worker.raised_at is not None
     ]
-    times += [
-        min(beat.beat_at + _SILENT_SAVE_S, (state.record.snapshot_until or state.now) + LONGEST_SAVE_S)
-        for worker in (*state.record.living, *state.record.living_children)
-        if (beat := worker.heartbeat) and Flag.SAVING in beat.flags and not beat.in_collective and not worker.raised_at
-    ]
+
+    save_deadline = (record.snapshot_until or state.now) + LONGEST_SAVE_S
+    for worker in (*record.living, *record.living_children):
+        heartbeat = worker.heartbeat
+        if heartbeat and Flag.SAVING in heartbeat.flags and not heartbeat.in_collective and not worker.raised_at:
+            times.append(min(heartbeat.beat_at + _SILENT_SAVE_S, save_deadline))
     return max((at for at in times if state.now < at), default=None)
 
 
@@ -210,10 +221,8 @@ def drive_phase(state: NodeState) -> None:
         _mark_premature_exits(state)
     if state.doing not in (Doing.SETUP, *ACTIVE_STATES):
         return
-    for worker in state.record.living if state.observing else []:
-        if (report := worker.error_report) and report.get("exception"):
-            what = f"rank {worker.rank} raised {report['exception']} at {report.get('where') or 'an unknown line'}"
-            state.record.warn(f"{what}; the job ends once its process has exited")
+    if state.observing:
+        _warn_of_exceptions(state)
 
     for worker, at in early_exit_deadlines(state):
         worker.early = state.now >= at
@@ -224,11 +233,22 @@ def drive_phase(state: NodeState) -> None:
         state.transition(Doing.RUNNING)
 
 
+def _warn_of_exceptions(state: NodeState) -> None:
+    """Name the ranks that have raised but are still alive. An observed job fails only once they exit."""
+    for worker in state.record.living:
+        report = worker.error_report
+        if report and report.get("exception"):
+            error = f"rank {worker.rank} raised {report['exception']} at {report.get('where') or 'an unknown line'}"
+            state.record.warn(f"{error}; the job ends once its process has exited")
+
+
 def _mark_premature_exits(state: NodeState) -> None:
     """After a failure, mark the ranks whose earlier exit with code 0 may have caused it."""
     workers = list(state.record.accountable.values())
     failures = state.failures(failing=False)
-    for worker in workers if failures else []:
+    if not failures:
+        return
+    for worker in workers:
         worker.early = worker.early or was_needed(worker, workers, failures)
 
 

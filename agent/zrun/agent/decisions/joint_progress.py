@@ -29,8 +29,10 @@ class JointProgress:
         for worker in workers:
             if (heartbeat := worker.heartbeat) is None:
                 continue
-            pending = self._pending.get(worker.rank)
-            if pending is not None and heartbeat.coll_done >= pending[0]:
-                self.at = max(self.at, self._pending.pop(worker.rank)[1])
+            if worker.rank in self._pending:
+                sequence, entered_at = self._pending[worker.rank]
+                if heartbeat.coll_done >= sequence:
+                    del self._pending[worker.rank]
+                    self.at = max(self.at, entered_at)
             if heartbeat.coll_group in worker.whole_groups and heartbeat.coll_op not in POINT_TO_POINT:
                 self._pending.setdefault(worker.rank, (heartbeat.coll_seq, heartbeat.coll_entered_at))

@@ -89,7 +89,8 @@ class MemoryBudget:
         self._peak = self._state = 0
         self._stuck_at: dict[Use, tuple[float, int]] = {}
         """For each use that is given up: when it counts as stuck unless it holds less than this many bytes."""
-        self._short_pool, self._short_until = 0, float("-inf")
+        self._short_pool = 0
+        self._short_until = float("-inf")
 
     def record_setup(self, local_rank: int, size: int) -> None:
         """Record what a rank uses before its first step. Peaks are added up: they may coincide next time."""
@@ -112,7 +113,9 @@ class MemoryBudget:
         allowed: dict[Use, int] = {}
         given_up: list[Use] = []
         why = "the job has run out of host memory" if self.after_oom else ""
-        kept = planned = lasting = 0
+        kept = 0  # what the more valuable uses hold now
+        planned = 0  # what they are expected to grow to
+        lasting = 0  # the part of `planned` that outlives the ranks
         for use in Use:
             held = reading.held.get(use, 0)
             usable = pool - sum(reading.held[other] for other in stuck - {use})
@@ -121,28 +124,30 @@ class MemoryBudget:
 
             if not why and held > max(negligible, to_keep):
                 why = f"only {reading.free >> 20} MiB of host memory are free"
-                self._short_pool, self._short_until = lowest_pool, now + REMEMBER_S
+                self._short_pool = lowest_pool
+                self._short_until = now + REMEMBER_S
 
             if use in _OUTLIVE_RANKS:
                 to_grow = min(to_grow, _allocatable(lowest_pool - for_setup, reserve) - lasting)
             crowds_setup = use in _OUTLIVE_RANKS and held > _keepable(pool - for_setup, reserve) - lasting
             if why or (crowds_setup and for_setup and held > negligible):
                 allowed[use] = negligible
-                given_up += [use] if held > negligible else []
+                if held > negligible:
+                    given_up.append(use)
                 continue
 
             allowed[use] = max(held, negligible, int(to_grow))
             expected = max(held, min(allowed[use], 2 * reading.snapshot)) if use is Use.SNAPSHOTS else held
-            kept = kept + held
-            planned = planned + expected
-            lasting += expected if use in _OUTLIVE_RANKS else 0
+            kept += held
+            planned += expected
+            if use in _OUTLIVE_RANKS:
+                lasting += expected
 
         self._stuck_at = {use: self._watch_freeing(use, reading.held[use], now) for use in given_up}
         if given_up and not why:
             why = f"a restart needs {setup_peak >> 20} MiB of host memory for the script's set-up"
-        for_state = max(
-            self._state, reading.nodes * int(lowest_pool - 2 * reserve - _allocatable(lowest_pool, reserve, state))
-        )
+        unallocated = lowest_pool - 2 * reserve - _allocatable(lowest_pool, reserve, state)
+        for_state = max(self._state, reading.nodes * int(unallocated))
         return Limits(allowed, tuple(given_up), why if given_up else "", negligible, for_state)
 
     def _watch_freeing(self, use: Use, held: int, now: float) -> tuple[float, int]:

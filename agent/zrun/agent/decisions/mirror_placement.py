@@ -20,7 +20,8 @@ def place_mirrors(peers: Sequence[Peer]) -> dict[int, int]:
         return {}
 
     ring = [node for nodes in by_host.values() for node in nodes]
-    largest_host = set(max(by_host.values(), key=len))
+    most_nodes = max(by_host.values(), key=len)
+    largest_host = set(most_nodes)
     substitutes = cycle(node for node in ring if node not in largest_host)
 
     holders = {}

@@ -45,8 +45,10 @@ class NodeMachine:
         state.out = []
         self._apply(event)
         self._drive()
-        out, state.out = state.out, []
-        return out
+
+        actions = state.out
+        state.out = []
+        return actions
 
     def deadline(self) -> float | None:
         """Return when TimeUp is due. Each value must use the same expression as the check that it triggers."""
@@ -88,9 +90,7 @@ class NodeMachine:
         if ending is not None and ending.how == End.KILL and state.collecting and not state.collect_shortened:
             state.collect_shortened = True
             state.collect_until = min(state.collect_until, state.now + COLLECT_BEFORE_KILL_S)
-        busy = state.collecting or fault_snapshot.is_pending(state) or abort.abort_deadline(state) is not None
-        busy = busy or finish.cleanup_deadline(state, ending) is not None
-        if ending is not None and (not busy or state.leave or state.record.cut_off):
+        if ending is not None and (state.leave or state.record.cut_off or not self._delays_ending(ending)):
             stop.drive_ending(state, ending)
 
         stop.drive_save(state)
@@ -99,6 +99,16 @@ class NodeMachine:
         self._drive_begin()
         if state.doing == Doing.IDLE:
             snapshots.drive_persist(state)
+
+    def _delays_ending(self, ending: Ending) -> bool:
+        """Whether the ranks must live on for diagnostics, a snapshot, the abort of communicators or their cleanup."""
+        state = self.state
+        return (
+            bool(state.collecting)
+            or fault_snapshot.is_pending(state)
+            or abort.abort_deadline(state) is not None
+            or finish.cleanup_deadline(state, ending) is not None
+        )
 
     # -- events ----------------------------------------------------------------------------------------------------
 
@@ -289,7 +299,8 @@ class NodeMachine:
     def _signalled(self, ranks: list[int], unix: float) -> None:
         record = self.state.record
         for worker in (*map(record.worker, ranks), *record.living_children):  # a signal for the script reaches them
-            worker.signalled_unix = unix if worker.signalled_unix is None else worker.signalled_unix
+            if worker.signalled_unix is None:
+                worker.signalled_unix = unix
 
     def _collect_ended(self, event: e.CollectEnded) -> None:
         state = self.state

@@ -104,10 +104,14 @@ class PartitionDetector:
         self._sent[serial] = (self.elapsed, self._last)
 
     def acked(self, serial: int) -> None:
-        at = self._sent.get(serial)
-        if at is None or at[0] < self._contact:
+        if serial not in self._sent:
             return
-        self._contact, self._lease_began = at
+        sent_elapsed, sent_at = self._sent[serial]
+        if sent_elapsed < self._contact:
+            return
+
+        self._contact = sent_elapsed
+        self._lease_began = sent_at
         self._sent = {number: sent for number, sent in self._sent.items() if number >= serial}
         # When a link heals, the oldest report is acknowledged first. Until a recent one is, the outage is not over.
         if self.quiet_s < CONCLUSIVE * self._lease_s:
@@ -115,14 +119,16 @@ class PartitionDetector:
 
     def answered(self, job: str, peer: str, age_s: float, lease_s: float) -> None:
         """Record a peer's reply that its last contact with the coordinator was `age_s` ago."""
-        self._lease_s, last_contact = lease_s, self.elapsed - age_s
+        self._lease_s = lease_s
+        last_contact = self.elapsed - age_s
         in_touch = age_s < DECIDE * lease_s
         known = self._peers.get((job, peer))
         if known is None:
             self._peers[job, peer] = _Peer(self.elapsed, last_contact, self._contact if in_touch else None)
             return
 
-        known.answered, known.last_contact = self.elapsed, max(known.last_contact, last_contact)
+        known.answered = self.elapsed
+        known.last_contact = max(known.last_contact, last_contact)
         if not in_touch:
             known.connected_since = None
         elif known.connected_since is None:
@@ -141,7 +147,11 @@ class PartitionDetector:
             self.quiet_s >= CONCLUSIVE * lease_s
             and self._assess_outage(job, peers, lease_s).reading is Connectivity.COORDINATOR_AWAY
         )
-        return self._last if away else max(self._lease_began, joint_at if peers else -math.inf)
+        if away:
+            return self._last
+        if peers:
+            return max(self._lease_began, joint_at)
+        return self._lease_began
 
     def assess(self, job: str, peers: Sequence[str], lease_s: float, joint_at: float = -math.inf) -> Assessment:
         """Assess connectivity. `peers` are the attempt's other nodes; without any, an outage counts as a partition.

@@ -146,7 +146,8 @@ class WorkerRecord:
     def record_restore(self, note: RankEvent) -> None:
         """Record when a loop was ready for its first step. A script's own resume may be reported only at that step."""
         if "seconds" in note and self.restore_s is None:
-            self.restored_unix, self.restore_s = note.get("at"), note["seconds"]
+            self.restored_unix = note.get("at")
+            self.restore_s = note["seconds"]
         elif note.get("total_steps") and self.restored_unix is None:
             self.restored_unix = note.get("at")
 
@@ -182,12 +183,10 @@ class WorkerRecord:
     def fresh_candidate(self) -> RankEvent | None:
         """Return the exception in flight, unless the rank has since made progress, even inside its except clause."""
         done = self.heartbeat.coll_done if self.heartbeat is not None else 0
-        if (
-            self.catching
-            and self.collectives_at_error is not None
-            and done - self.collectives_at_error > _MAX_CLEANUP_COLLECTIVES
-        ):
-            return None
+        if self.catching and self.collectives_at_error is not None:
+            collectives_since_error = done - self.collectives_at_error
+            if collectives_since_error > _MAX_CLEANUP_COLLECTIVES:
+                return None
         return self.if_current_step(self.candidate)
 
     def record_heartbeat(self, heartbeat: HeartbeatState) -> None:
@@ -197,8 +196,10 @@ class WorkerRecord:
 
     def if_current_step(self, event: RankEvent | None) -> RankEvent | None:
         """Return the event unless the rank has since begun a later step."""
-        reached = int((event or {}).get("reached") or (event or {}).get("step") or 0)
-        if event is None or (self.heartbeat is not None and self.heartbeat.step > reached):
+        if event is None:
+            return None
+        reached = int(event.get("reached") or event.get("step") or 0)
+        if self.heartbeat is not None and self.heartbeat.step > reached:
             return None
         return event
 
@@ -221,7 +222,10 @@ class WorkerRecord:
 
     def handled(self) -> None:
         """The exception in flight was caught."""
-        self.caught, self.candidate, self.leaving_at, self.catching = self.candidate, None, None, False
+        self.caught = self.candidate
+        self.candidate = None
+        self.leaving_at = None
+        self.catching = False
 
 
 OOM_NAMES: Final = ("OutOfMemoryError", "MemoryError")
@@ -236,9 +240,10 @@ def failure_of(worker: WorkerRecord, node: str, *, job_failing: bool, why: str) 
     """
     if Flag.HANDED_OVER in worker.flags:
         return None  # the state is saved, and a handler may end its rank in any way, also before the peers expect it
-    in_flight = (
-        worker.fresh_candidate() if (job_failing or not worker.alive) and not _killed_in_handler(worker) else None
-    )
+
+    in_flight = None
+    if (job_failing or not worker.alive) and not _killed_in_handler(worker):
+        in_flight = worker.fresh_candidate()
     report = worker.error_report or in_flight or _thread_error(worker)
     if report is not None and _precedes_signal(worker, float(report.get("at") or 0.0)) and not worker.lingered:
         return _build_failure(worker, node, _classify_report(report, worker), float(report["at"]), report, None)
@@ -275,11 +280,9 @@ def _thread_error(worker: WorkerRecord) -> RankEvent | None:
 def _describe_context(worker: WorkerRecord, report: RankEvent) -> str | None:
     """Describe an exception that may explain a stall: one being handled, already caught, or raised in a thread."""
     if report:
-        return (
-            _describe_exception("was still handling", report)
-            if worker.catching and report is worker.candidate
-            else None
-        )
+        if worker.catching and report is worker.candidate:
+            return _describe_exception("was still handling", report)
+        return None
 
     if (event := worker.if_current_step(worker.thread)) is not None:
         return _describe_exception(f"had lost its thread {event.get('thread') or '(unnamed)'} to", event)
@@ -346,20 +349,23 @@ def _build_failure(
     worker: WorkerRecord, node: str, kind: FailureKind, at: float, report: RankEvent, message: str | None
 ) -> Failure:
     heartbeat = worker.heartbeat
-    collective = (
-        f"{heartbeat.coll_op} #{heartbeat.coll_seq}"
-        if heartbeat and (heartbeat.in_collective or heartbeat.device_stalled)
-        else None
-    )
-    batch = str(heartbeat.batch) if heartbeat is not None and heartbeat.batch is not None else None
-    phase = None if heartbeat is None else (heartbeat.phase_name or heartbeat.phase.label)
+    collective = None
+    batch = None
+    phase = None
+    if heartbeat is not None:
+        if heartbeat.in_collective or heartbeat.device_stalled:
+            collective = f"{heartbeat.coll_op} #{heartbeat.coll_seq}"
+        if heartbeat.batch is not None:
+            batch = str(heartbeat.batch)
+        phase = heartbeat.phase_name or heartbeat.phase.label
 
     code = worker.exit_code
     signal = worker.signal
     if ended_by_us(worker):
         code = signal = None
     if kind is FailureKind.EARLY:
-        code, signal = 0, None  # even if the process had not exited yet
+        code = 0  # even if the process had not exited yet
+        signal = None
     if code is None and signal is None and report:
         code = report.get("exit_code") or (1 if report.get("exception") else None)
 

@@ -44,7 +44,8 @@ def begin(state: NodeState, plan: LaunchPlan) -> None:
 def plan_changed(state: NodeState, plan: LaunchPlan) -> None:
     """Update the current attempt's store and peer addresses, and relaunch if the store's port has changed."""
     record = state.record
-    before, record.plan = record.plan, plan
+    before = record.plan
+    record.plan = plan
     moved = before is not None and plan.node_rank > 0 and before.master_port != plan.master_port
     if moved and record.launches and state.doing == Doing.STARTING:
         record.relaunching = True
@@ -70,7 +71,8 @@ def drive_lost(state: NodeState) -> None:
     """Fail a launch that could not reach the store, if no new port has arrived in time."""
     record = state.record
     if record.lost_launch is not None and state.now >= record.lost_until:
-        record.node_failure, record.lost_launch = record.lost_launch, None
+        record.node_failure = record.lost_launch
+        record.lost_launch = None
 
 
 def drive_start(state: NodeState) -> None:
@@ -100,7 +102,10 @@ def _drive_torchrun(state: NodeState) -> None:
             record.gpus_awaited = True
             state.out.append(AwaitGpuMemory(plan))
         return
-    if (record.launches and not record.relaunching) or (plan.node_rank and not plan.master_port):
+
+    is_launched = record.launches and not record.relaunching
+    awaits_port = plan.node_rank and not plan.master_port
+    if is_launched or awaits_port:
         return
     if plan.nnodes > 1 and not record.folder_shared:
         if not record.dir_check_requested:
@@ -131,15 +136,16 @@ def torchrun_exited(state: NodeState, event: e.TorchrunExited) -> None:
         why = f"the port was in use: launch {record.launches} of {LAUNCHES}"
         state.out.append(StartTorchrun(plan_of(state), record.launches, why))
         return
-    message = (
-        "torchrun exited before starting any rank"
-        if no_rank_started
-        else "torchrun exited while its ranks were running"
-    )
+
+    if no_rank_started:
+        kind = FailureKind.LAUNCH
+        message = "torchrun exited before starting any rank"
+    else:
+        kind = FailureKind.SIGNALED if event.signal else FailureKind.EXITED
+        message = "torchrun exited while its ranks were running"
     message += f" ({event.signal or f'code {event.exit_code}'})"
     if no_rank_started and event.address_in_use:
         message = f"the rendezvous port was in use in all {LAUNCHES} launches"
-    kind = FailureKind.LAUNCH if no_rank_started else FailureKind.SIGNALED if event.signal else FailureKind.EXITED
 
     plan = plan_of(state)
     lost_store = no_rank_started and plan.node_rank > 0 and _has_store_error(event.last_lines)
@@ -159,7 +165,8 @@ def torchrun_exited(state: NodeState, event: e.TorchrunExited) -> None:
         last_lines=event.last_lines,
     )
     if lost_store:
-        record.lost_launch, record.lost_until = failure, state.now + NEW_PORT_S
+        record.lost_launch = failure
+        record.lost_until = state.now + NEW_PORT_S
     else:
         record.node_failure = failure
 

@@ -194,8 +194,9 @@ class AttemptRecord:
 
     def members_read(self, number: int, heartbeats: dict[int, HeartbeatState]) -> None:
         for group in self.groups:
-            for child in group.children if group.number == number else ():
-                child.record_heartbeat(heartbeats[child.rank])
+            if group.number == number:
+                for child in group.children:
+                    child.record_heartbeat(heartbeats[child.rank])
 
     def command_seen(self, number: int, unix: float) -> None:
         for group in self.groups:
@@ -248,12 +249,17 @@ class AttemptRecord:
         self._record_exit(worker, event, now)
 
     def _record_exit(self, worker: WorkerRecord, event: RankExited, now: float) -> None:
-        worker.ended_at, worker.ended_unix = now, event.unix
-        worker.exit_code, worker.signal, worker.oom = event.exit_code, event.signal, event.oom
+        worker.ended_at = now
+        worker.ended_unix = event.unix
+        worker.exit_code = event.exit_code
+        worker.signal = event.signal
+        worker.oom = event.oom
         if event.exit_code is None and event.signal is None and Flag.FINISHED in worker.flags:
             worker.exit_code = 0  # the sandbox hides exit statuses, but the rank itself reported success
-        worker.last_lines, worker.notice = event.last_lines, self.notice
-        worker.after, worker.where = event.after, event.after.where or worker.where
+        worker.last_lines = event.last_lines
+        worker.notice = self.notice
+        worker.after = event.after
+        worker.where = event.after.where or worker.where
 
         done = Flag.FINISHED | Flag.THREADS_JOINED in worker.flags
         if event.signal in _CRASH_SIGNALS and done and worker.signalled_unix is None:
@@ -304,13 +310,13 @@ class AttemptRecord:
                 self._take_script_save(note)
             case RankEventKind.PROTECTION:
                 self.protection = Protection(
-                    str(note.get("saver")),
-                    str(note.get("loop")),
-                    note.get("has_loaded"),
-                    note.get("ranks", 0),
-                    tuple(note.get("global_batches", ())),
-                    note.get("reread_s", 0),
-                    tuple(note.get("missing", ())),
+                    saver=str(note.get("saver")),
+                    loop=str(note.get("loop")),
+                    has_loaded=note.get("has_loaded"),
+                    ranks=note.get("ranks", 0),
+                    global_batches=tuple(note.get("global_batches", ())),
+                    reread_s=note.get("reread_s", 0),
+                    missing=tuple(note.get("missing", ())),
                 )
             case RankEventKind.PRUNED:
                 self._take_pruned(note)
@@ -331,11 +337,7 @@ class AttemptRecord:
                 worker.stopped_at = int(cast("int", note["step"]))
 
             case RankEventKind.GROUP:
-                worker.groups.add(code := int(note.get("code") or 0))
-                (worker.whole_groups.add if note.get("whole") else worker.whole_groups.discard)(code)
-                worker.record_group(note)
-                self._take_timeout(float(note.get("timeout_s") or 0.0))
-                self.collective_limit_s = max(self.collective_limit_s, float(note.get("limit_s") or 0.0))
+                self._take_group(worker, note)
             case RankEventKind.PIPELINE_STAGE:
                 worker.stages.add(int(note.get("index") or 0))
             case RankEventKind.SHARDED_MODULE:
@@ -358,6 +360,18 @@ class AttemptRecord:
                 self._take_course(LossCourse(finite=True, save=save))
             case RankEventKind.WARNING:
                 self.warn(f"rank {rank}: {note.get('message')}")
+
+    def _take_group(self, worker: WorkerRecord, note: RankEvent) -> None:
+        code = int(note.get("code") or 0)
+        worker.groups.add(code)
+        if note.get("whole"):
+            worker.whole_groups.add(code)
+        else:
+            worker.whole_groups.discard(code)
+
+        worker.record_group(note)
+        self._take_timeout(float(note.get("timeout_s") or 0.0))
+        self.collective_limit_s = max(self.collective_limit_s, float(note.get("limit_s") or 0.0))
 
     def _take_bad_loss(self, loss: BadLoss) -> None:
         """Keep the attempt's first bad loss and its latest."""
@@ -383,7 +397,8 @@ class AttemptRecord:
     def _take_session(self, note: RankEvent) -> None:
         if self.resumed_step is None:
             self.resumed_step = int(note.get("resumed_step") or 0)
-            self.resumed_from, self.resumed_tier = note.get("checkpoint"), str(note.get("tier") or "")
+            self.resumed_from = note.get("checkpoint")
+            self.resumed_tier = str(note.get("tier") or "")
             self.skipped = [
                 {"path": str(save.get("path")), "reason": str(save.get("reason"))} for save in note.get("skipped") or []
             ]
@@ -543,15 +558,16 @@ class NodeState:
         record = self.record
         job_failing = record.failed_at is not None if failing is None else failing
         why = record.ending.why if record.ending else ""
-        found = [failure_of(s, self.node, job_failing=job_failing, why=why) for s in record.accountable.values()]
-        if (
-            self.observing
-            and not record.node_failure
-            and all(f is None or record.accountable[f.rank].alive for f in found)
-        ):
+        outcomes = [
+            failure_of(worker, self.node, job_failing=job_failing, why=why) for worker in record.accountable.values()
+        ]
+        failures = [failure for failure in outcomes if failure is not None]
+
+        if record.node_failure:
+            failures.insert(0, record.node_failure)
+        elif self.observing and all(record.accountable[failure.rank].alive for failure in failures):
             return []
-        every = [record.node_failure, *found] if record.node_failure else found
-        return sorted((f for f in every if f is not None), key=lambda f: f.at)
+        return sorted(failures, key=lambda failure: failure.at)
 
     @property
     def observing(self) -> bool:
@@ -571,12 +587,8 @@ class NodeState:
         False just after a failure, while an exception is still unwinding, and during the checkpoint.dir check.
         """
         record = self.record
-        if (
-            record.dir_check_requested
-            and not record.folder_shared
-            and record.node_failure is None
-            and not record.killing
-        ):
+        awaits_dir_check = record.dir_check_requested and not record.folder_shared
+        if awaits_dir_check and record.node_failure is None and not record.killing:
             return False
         if record.failed_at is None or self.now >= record.failed_at + SETTLE_S:
             return True

@@ -120,7 +120,8 @@ def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
     """Signal the ranks to end, and set the time at which they are killed."""
     record = state.record
     rest = max(record.ending_until - state.now, LAST_GRACE_S)
-    record.termed_at, record.kill_at = state.now, state.now + rest
+    record.termed_at = state.now
+    record.kill_at = state.now + rest
     # A rank treats SIGTERM as a preemption unless its control block shows that zrun sent it.
     record.ask = StopProposal(StopKind.END, record.next_sequence(), 0)
     state.out.append(WriteControlBlocks(record.ask, rest, ending.why))

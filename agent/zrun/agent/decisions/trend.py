@@ -110,7 +110,16 @@ class Track:
         room_per_s = room_lost / len(rises) / part_s
         # The last part is left out: a sudden peak there is an event of its own, and no sign of how much room there was.
         first_room = min(self.room[at] + per_s * (self.times[at] - began) for at in range(first, bounds[-2]))
-        return Trend(first, last, began, ended, per_s, _extrapolate(rises), room_per_s, first_room)
+        return Trend(
+            first=first,
+            last=last,
+            began=began,
+            ended=ended,
+            per_s=per_s,
+            to_come=_extrapolate(rises),
+            room_per_s=room_per_s,
+            first_room=first_room,
+        )
 
     def _merge_old_points(self) -> None:
         now = self.times[-1]

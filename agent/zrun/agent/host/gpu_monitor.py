@@ -119,6 +119,7 @@ class GpuMonitor:
             await asyncio.sleep(SAMPLE_S)
 
     def _publish(self, sample: GpuSample) -> None:
-        before, self.sample = self.sample, sample
+        before = self.sample
+        self.sample = sample
         if sample.problems != before.problems:
             self._changed()

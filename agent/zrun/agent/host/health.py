@@ -52,7 +52,8 @@ def _find_full_disks(places: Iterable[Path]) -> list[str]:
     for wanted in places:
         place = next((folder for folder in (wanted, *wanted.parents) if folder.exists()), wanted)
         try:
-            disk, device = os.statvfs(place), place.stat().st_dev
+            disk = os.statvfs(place)
+            device = place.stat().st_dev
             mount = _mount_point(place)  # the write that failed may have gone to any folder on it
         except OSError:
             continue

@@ -39,15 +39,23 @@ def choose_address(address: str, known: Mapping[str, str], variables: Mapping[st
     """
     own = {name: ipaddress.ip_interface(text).ip for name, text in known.items()}
     usable = {name: str(ip) for name, ip in own.items() if not ip.is_loopback and (ip.version == 6) == (":" in address)}
+
     gloo = variables.get(GLOO, "")
     nccl = variables.get(NCCL, "")
-    if nccl.startswith("^") and address not in (usable[name] for name in _match(nccl[1:], usable)):
-        nccl = ""  # an exclusion matters only if it concerns the present interface
-    chosen = _match(f"={gloo}", usable) or (
-        [name for name in usable if name not in _match(nccl[1:], usable)] if nccl[:1] == "^" else _match(nccl, usable)
-    )
+    chosen = _match(f"={gloo}", usable) or _chosen_for_nccl(nccl, usable, address)
     addresses = [usable[name] for name in chosen]
     return addresses[0] if addresses and address not in addresses else address
+
+
+def _chosen_for_nccl(selection: str, usable: Mapping[str, str], address: str) -> list[str]:
+    """Return the interfaces that NCCL_SOCKET_IFNAME asks for. After `^`, it lists those to avoid."""
+    if not selection.startswith("^"):
+        return _match(selection, usable)
+
+    excluded = _match(selection[1:], usable)
+    if address not in (usable[name] for name in excluded):
+        return []  # an exclusion matters only if it concerns the present interface
+    return [name for name in usable if name not in excluded]
 
 
 def _match(selection: str, names: Collection[str]) -> list[str]:
