@@ -44,7 +44,11 @@ _CONSEQUENCES: Final = {
 
 
 class HostMemory:
-    """Call `poll` on every iteration of the agent's loop, and before the state machine sees an order to run."""
+    """Keeps the memory that zrun holds for one job within the budget.
+
+    `poll` periodically measures each use, has the MemoryBudget decide new limits, and passes those on. Call it on every
+    iteration of the agent's loop, and before the state machine sees an order to run.
+    """
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self.zruns = ZrunMemory()
@@ -53,12 +57,14 @@ class HostMemory:
         self._limits = Limits()
         self._held = dict.fromkeys(Use, 0)
         self._recent = deque([self._held], int(_RECENT_S / READ_S))
+
         self._given_up: dict[Use, str] = {}
         """The reason for each use that was given up and has not come back."""
         self._standby_bytes = _STANDBY_BYTES
         self._own_ranks: Collection[int] = ()
         self._added_ranks: list[int] = []
-        """Their snapshots are this node's own, also until the next attempt has added them again."""
+        """The ranks that the script has started. Their snapshots count as this node's own between attempts too."""
+
         self._allocation = slurm_allocation()
         self._processes: list[int] = []
         self._read_at = self._listed_at = self._updated_at = float("-inf")
@@ -88,21 +94,27 @@ class HostMemory:
     def poll(
         self, state: NodeState, attempt: Attempt | None, shim_pid: int | None, standbys: Collection[int], now: float
     ) -> HostMemoryChanged:
-        """`attempt` is the latest one, even if it has ended. `standbys` are their pids."""
+        """Update and enforce the limits, and return what the state machine needs to know of them.
+
+        `attempt` is the latest one, even if it has ended. `standbys` are the standbys' pids.
+        """
         self._announce(state.node)  # one call late, so that a warning before a launch belongs to the new attempt
         if attempt is not None:
             self._added_ranks = attempt.added_ranks or self._added_ranks
             self._own_ranks = {*attempt.ranks, *self._added_ranks}
+
         self._watch_setup(state)
         if now >= self._read_at + READ_S:
             self._read_at = now
             if self._needs_update(state, now):
                 self._update(state, shim_pid, standbys, now)
             self._recent.append(self._held)
+
         if attempt is not None:
             for part, use in _OF_RANKS.items():
                 attempt.heartbeats.limit_memory(part, self.limit(use), wanted=use in self._limits.given_up)
             attempt.heartbeats.limit_memory(RankMemory.CONSOLIDATED, self._limits.for_state, wanted=False)
+
         standbys_need = self._standby_bytes * max(1, len(state.record.workers))
         return HostMemoryChanged(
             standbys_fit=not self._budget.after_oom and self.limit(Use.STANDBYS) >= standbys_need,
@@ -127,7 +139,7 @@ class HostMemory:
         for rank, paths in list_snapshot_files(f"/proc/{shim_pid}/fd" if shim_pid else "").items():
             files[Use.SNAPSHOTS if rank in self._own_ranks else Use.MIRRORS] += paths.values()
         heartbeats = [worker.heartbeat for worker in state.record.living if worker.heartbeat is not None]
-        ranks = _private_memory_of_ranks(state)
+        ranks_bytes = _private_memory_of_ranks(state)
 
         def measure() -> dict[Use, int]:
             return {use: sum(map(allocated_bytes, paths)) for use, paths in files.items()}
@@ -138,6 +150,7 @@ class HostMemory:
         after = measure()
         self._updated_at = now
         self._free = memory.free
+
         sizes = [private_memory(pid) or 0 for pid in standbys]
         self._standby_bytes = max([self._standby_bytes, *sizes])  # some may still be importing
         held = self._held = {use: max(before[use], after[use]) for use in files} | {
@@ -146,22 +159,28 @@ class HostMemory:
         }
         in_files = held[Use.SNAPSHOTS] + held[Use.MIRRORS]
         self.zruns = ZrunMemory(sum(held.values()), in_files if _are_in_shm(files) else 0)
+
         plan = state.record.plan
         nodes = 1 + len(plan.siblings()) if plan is not None else 1
         if 0 < self._allocation < memory.limit:  # no cgroup enforces it
             memory = min(memory, self._read_allocation(in_files, nodes, now))
-        ranks = None if ranks is None else max(0, ranks - held[Use.STAGING])
+
+        ranks_bytes = None if ranks_bytes is None else max(0, ranks_bytes - held[Use.STAGING])
         snapshot = sum(heartbeat.memory_bytes for heartbeat in heartbeats)
-        whole = max((heartbeat.state_bytes for heartbeat in heartbeats), default=0)
-        limits = self._limits = self._budget.decide(Reading(*memory, held, ranks, snapshot, whole, nodes), now)
+        state_bytes = max((heartbeat.state_bytes for heartbeat in heartbeats), default=0)
+        limits = self._limits = self._budget.decide(
+            Reading(*memory, held, ranks_bytes, snapshot, state_bytes, nodes), now
+        )
+
         unwanted = [path for use in reversed(limits.given_up) for path in files.get(use, ())]
         if unwanted and (self._freeing is None or self._freeing.done()):
             self._freeing = asyncio.get_running_loop().create_task(asyncio.to_thread(_free, unwanted))
 
     def _read_allocation(self, in_files: int, nodes: int, now: float) -> Memory:
-        """Pages that forked processes share count once for each of them, as in Slurm's own accounting.
+        """Estimate what is left of a Slurm allocation that no cgroup enforces.
 
-        Each of the host's `nodes` is taken to use as much as this one.
+        Pages that forked processes share count once for each of them, as in Slurm's own accounting. Each of the host's
+        `nodes` is taken to use as much as this one.
         """
         if now >= self._listed_at + _LIST_S:
             self._listed_at, self._processes = now, [os.getpid(), *descendants(os.getpid())]
@@ -169,6 +188,7 @@ class HostMemory:
         return Memory(max(0, self._allocation - nodes * used), self._allocation)
 
     def _announce(self, node: str) -> None:
+        """Warn once of each use that is given up."""
         limits = self._limits
         for use in reversed(Use):
             if use in limits.given_up and use not in self._given_up:
@@ -186,7 +206,7 @@ def _private_memory_of_ranks(state: NodeState) -> int | None:
 
 
 def _are_in_shm(files: dict[Use, list[str]]) -> bool:
-    """Without memfd, the snapshots' files are in /dev/shm."""
+    """Whether the snapshots' files are in /dev/shm, as on a system without memfd."""
     with suppress(OSError):
         for path in files[Use.SNAPSHOTS][:1] + files[Use.MIRRORS][:1]:
             return Path(path).readlink().is_relative_to(SHM)

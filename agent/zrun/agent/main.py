@@ -85,7 +85,7 @@ _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2
 
 
 class LivenessFile:
-    """Its modification time shows probes that the loop runs, and its content whether the coordinator is connected."""
+    """A file for liveness probes. Its age shows that the loop runs, and its text whether it has a coordinator."""
 
     def __init__(self, file: Path | None) -> None:
         self._file = file
@@ -105,7 +105,11 @@ class LivenessFile:
 
 @dataclass(frozen=True)
 class AgentConfig:
-    """Either `run_dir` (an embedded coordinator writes its address and token there) or `url` and `token_file`."""
+    """How the agent was started.
+
+    It finds the coordinator either through `run_dir`, where an embedded one writes its address and token, or through
+    `url` and `token_file`.
+    """
 
     url: str | None = None
     run_dir: Path | None = None
@@ -150,7 +154,14 @@ class AgentConfig:
 
 
 class Agent:
-    """One incarnation of a node's agent, identified by `boot`."""
+    """One incarnation of a node's agent, identified by `boot`.
+
+    It has a JobRunner for each job. `run` polls them in a loop, while the CoordinatorClient calls `_report` for what to
+    send and `_on_message` with what it receives.
+
+    SIGTERM sets `_leaving_at`, the time until which the jobs may save and stop. `end` sets `_exit_reason`, and kills
+    them at once. Either way, `run` returns only when all jobs are idle.
+    """
 
     def __init__(
         self, config: AgentConfig, log: FilteringBoundLogger, log_redactor: "LogRedactor | None" = None
@@ -159,6 +170,7 @@ class Agent:
         self.node = config.node or socket.gethostname()
         self.boot = new_incarnation_id()
         self._log = log.bind(node=self.node, boot=self.boot)
+
         self._jobs: dict[str, JobRunner] = {}
         self._orders: dict[str, JobOrder] = {}
         self._lease_s = 3.0
@@ -169,16 +181,20 @@ class Agent:
         self._starter = config.starter
         self._networks: dict[str, str] = {}
         self._keepalives = KeepaliveThread()
-        own = Credential(config.token_path, self.node)
-        self._credential = own
-        token = (lambda: config.given_token) if config.given_token else own.token
+
+        credential = Credential(config.token_path, self.node)
+        self._credential = credential
+        token = (lambda: config.given_token) if config.given_token else credential.token
         self._client = CoordinatorClient(config.address, token, self._hello, self._report, self._on_message, self._log)
         self._watches_stdin = bool(config.given_token)
         self._hung_up = False
         self._connected_at = time.monotonic()
         self._reachability = Reachability(self._log, alone=config.alone())
-        self._client.opened = lambda own: self._reachability.open(choose_address(own, networks(), env.snapshot()))
+        self._client.opened = lambda address: self._reachability.open(
+            choose_address(address, networks(), env.snapshot())
+        )
         self._client.fixed_address = config.url is not None
+
         self._health = HealthCheck()
         self._hardware = HardwareMonitor(self._client.changed)
         self._node_checks: dict[asyncio.Task[None], str] = {}
@@ -187,6 +203,7 @@ class Agent:
         self._notices = NoticeReader(self.node, config.notice_file)
         self._replies: list[Up] = []
         self._alive = LivenessFile(config.alive_file)
+
         self._command = NodeCommand.from_env()
         self._patience_s = self._command.patience_s if self._command else math.inf
         self._heard_at = time.monotonic()
@@ -194,9 +211,11 @@ class Agent:
         self._shares_allocation = env.get("SLURM_JOB_NUM_NODES", "1") != "1"
         self._own_env = env.without_own(env.snapshot()) if config.own_env else None
         self._referral = Referral(*config.refer) if config.refer else None
+
         self._leaving_at: float | None = None
         self._term_at = 0.0
         self._alone = False
+        """Whether the shutdown has given up waiting for the coordinator."""
         self._is_first_node_replaced = False
         self._link: asyncio.Task[None] | None = None
         self._exit_reason: str | None = None
@@ -211,6 +230,7 @@ class Agent:
         self._log.info("agent started", gpus=self._gpus)
         self._link = asyncio.create_task(self._client.run())
         hardware = asyncio.create_task(self._hardware.run())
+
         try:
             while not self._done():
                 self._poll()
@@ -243,6 +263,7 @@ class Agent:
         self._alive.tick(now, connected=self._client.connected)
         if self._leaving_at is not None and now >= self._leaving_at and self._exit_reason is None:
             self.end("the node's shutdown grace period expired")
+
         for name, job in list(self._jobs.items()):
             job.poll()
             self._notices.poll(job)
@@ -251,6 +272,7 @@ class Agent:
                 self._orders.pop(name, None)
                 self._spawn(job.close())
                 self._client.changed()  # an embedded coordinator waits for this before it exits
+
         self._refer_joining_nodes()
         self._check_partition()
         self._protect_snapshots(now)
@@ -259,6 +281,7 @@ class Agent:
         self._check_orphaned(now)
         self._stop_without_coordinator(now)
         self._replicator.poll(self._jobs.values())
+
         idle = all(job.idle for job in self._jobs.values())
         self._idle_since = (self._idle_since or now) if idle else None
         if idle and self._exit_reason is None and now - self._heard_at > self._patience_s:
@@ -288,11 +311,11 @@ class Agent:
         """During a shutdown without a coordinator (the host may be going down), save the jobs that need none."""
         if self._leaving_at is None or self._alone:
             return
-        left = self._leaving_at - now
-        if now - max(self._term_at, self._connected_at) >= min(COORDINATOR_WAIT_S, left / 4):
+        left_s = self._leaving_at - now
+        if now - max(self._term_at, self._connected_at) >= min(COORDINATOR_WAIT_S, left_s / 4):
             self._alone = True
             for job in self._jobs.values():
-                job.feed(e.GracefulShutdown(left, "the node is shutting down and the coordinator is unreachable"))
+                job.feed(e.GracefulShutdown(left_s, "the node is shutting down and the coordinator is unreachable"))
 
     def _check_partition(self) -> None:
         """Stop the jobs from which this node is partitioned, and exit if the partition lasts too long."""
@@ -390,6 +413,7 @@ class Agent:
             if self._term_at - before > DUPLICATE_SIGNAL_S:
                 self.end("received a second termination signal")
             return
+
         grace_s = max((job.spec.preempt.grace_s for job in self._jobs.values()), default=DEFAULT_GRACE_S)
         self._leaving_why = self._notices.newest(time.time())
         self._exit = Exit.PREEMPTED if self._requeue else self._exit
@@ -397,6 +421,7 @@ class Agent:
         self._leaving_at = time.monotonic() + grace_s
         self._reachability.reach.begin_leaving()
         self._idle_since = None
+
         for job in self._jobs.values():
             if not job.machine.state.has_peers:  # a multi-node job may continue without this node
                 job.feed(e.PreemptRequested())
@@ -429,6 +454,7 @@ class Agent:
             case JobConfigs(jobs):
                 for config in jobs:
                     self._apply_job_config(config)
+
             case Stacks(job, into, None) if job in self._jobs:
                 self._spawn(self._jobs[job].stacks(into))
             case Stacks(job, into, ProfileRequest() as request) if job in self._jobs:
@@ -439,6 +465,7 @@ class Agent:
                 task.add_done_callback(self._node_checks.pop)
             case Examine():
                 self._spawn(self._probe(message))
+
             case Goodbye(why):
                 self._log.error("the coordinator refused this agent", why=why)
                 self._exit = Exit.NOT_ALLOWED
@@ -470,21 +497,24 @@ class Agent:
             why = "the agent will need a new join token after a restart"
             self._log.warning("cannot store node credential", error=str(error), why=why)
 
-    async def _probe(self, asked: Examine) -> None:
+    async def _probe(self, request: Examine) -> None:
         """Probe the node for `zrun doctor`, in a thread so that heartbeats continue."""
-        python = asked.python or default_python()
-        place = asked.workdir or str(Path.cwd())
-        facts = await asyncio.to_thread(probe_node, python, place, asked.folder)
-        self._replies.append(Examined(asked.number, facts, time.time()))
+        python = request.python or default_python()
+        place = request.workdir or str(Path.cwd())
+        facts = await asyncio.to_thread(probe_node, python, place, request.folder)
+        self._replies.append(Examined(request.number, facts, time.time()))
         self._client.changed()
 
-    async def _check_node(self, asked: Examine, job: JobRunner | None) -> None:
+    async def _check_node(self, request: Examine, job: JobRunner | None) -> None:
         def reply(**fields: Any) -> None:
-            self._replies.append(Examined(asked.number, {}, time.time(), **fields))
+            self._replies.append(Examined(request.number, {}, time.time(), **fields))
             self._client.changed()
 
         outcome = await run_check(
-            asked, job.config if job else None, lambda port: reply(check_port=port), lambda: reply(check_reducing=True)
+            request,
+            job.config if job else None,
+            lambda port: reply(check_port=port),
+            lambda: reply(check_reducing=True),
         )
         self._log.info("node check finished", stage=outcome.stage, error=outcome.error)
         reply(check=outcome)
@@ -505,6 +535,7 @@ class Agent:
         if requires_lease(order) and self._reachability.reach.too_late(order.lease_s):
             self._log.warning("stale order ignored", serial=order.serial, why="the lease may have expired")
             return  # the coordinator resends it if it still applies
+
         self._order_serial, self._lease_s = order.serial, order.lease_s
         self._orders |= order.jobs
         self._refer_joining_nodes()
@@ -520,12 +551,14 @@ class Agent:
             else:
                 self.end(f"the first node was replaced, and now runs {config.job}")  # the node's command joins again
             return
+
         config = config.merge_binary() if self._command is None else self._command.apply(config.merge_binary())
         if self._own_env is not None:
-            webhooks = {one["url_secret"] for one in config.spec.get("notify", ())}  # ranks never see these
-            own = {name: value for name, value in self._own_env.items() if name not in webhooks}
-            config = msgspec.structs.replace(config, env=own)
+            webhooks = {target["url_secret"] for target in config.spec.get("notify", ())}  # ranks never see these
+            variables = {name: value for name, value in self._own_env.items() if name not in webhooks}
+            config = msgspec.structs.replace(config, env=variables)
         self._log_redactor.hide(config.secrets.values())
+
         known = self._jobs.get(config.job)
         try:
             if known is not None:
@@ -545,6 +578,7 @@ class Agent:
         except (msgspec.ValidationError, OSError) as error:
             self._log.error("cannot accept job", job=config.job, error=str(error))
             return
+
         self._jobs[config.job] = job
         if config.job in self._orders:
             job.apply_order(self._orders[config.job], self._lease_s)
@@ -556,7 +590,7 @@ class Agent:
 
     def _report(self) -> list[Up]:
         self._serial += 1
-        left = None if self._leaving_at is None else max(0.0, self._leaving_at - time.monotonic())
+        left_s = None if self._leaving_at is None else max(0.0, self._leaving_at - time.monotonic())
         report = NodeReport(
             node=self.node,
             boot=self.boot,
@@ -565,7 +599,7 @@ class Agent:
             jobs={name: job.report() for name, job in self._jobs.items()},
             vitals=self._hardware.add_to(vitals.read(self._gpus, self._health.check())),
             at=time.time(),
-            leaving_in_s=left,
+            leaving_in_s=left_s,
             leaving_why=self._leaving_why,
             address=self._reachability.address,
             peer_port=self._reachability.port.port,
@@ -574,8 +608,10 @@ class Agent:
             host=env.get("SLURMD_NODENAME"),
             quiet_s=self._reachability.reach.quiet_s,
         )
+
         self._reachability.reach.tick(time.monotonic())
         self._reachability.reach.sent(self._serial)
+
         lines: list[WarnLine] = []
         dropped = 0
         for job in self._jobs.values():
@@ -589,7 +625,7 @@ class Agent:
 
 
 def _stop_for_requeue(job: JobRunner) -> None:
-    """Ranks on one node can still save. On several, they would need the coordinator to agree on a step."""
+    """Stop a job before its requeue. It can save only on one node: several need the coordinator to agree on a step."""
     why = "Slurm has removed the first node from the job"
     if job.machine.state.has_peers:
         job.feed(e.Partitioned(why, time.time()))

@@ -3,6 +3,8 @@
 It prints a JSON line for each line on stdin and for each Xid that may be a hardware fault, and exits when stdin closes.
 It is a separate process because NVML calls can block forever on a broken GPU, and it stays alive because Xids are
 delivered only to current listeners.
+
+An Xid is a numbered error report of NVIDIA's driver.
 """
 
 import contextlib
@@ -102,17 +104,17 @@ class GpuReader:
 
     def poll_events(self) -> bool:
         """Record pending Xids, and return whether one may indicate a hardware fault."""
-        found = False
+        may_have_fault = False
         with contextlib.suppress(nvml.NVMLError):  # a timeout means that there are no more
             for _ in range(_MAX_EVENTS if self._events else 0):
                 event = nvml.nvmlEventSetWait_v2(self._events, 0)
                 index = self._by_address.get(_address(event.device))
                 if index is not None and event.eventData in HARDWARE_XIDS:
                     self._record_error(index, f"Xid {event.eventData} ({HARDWARE_XIDS[event.eventData]})")
-                    found = True
+                    may_have_fault = True
                 elif event.eventData in _NVLINK5_XIDS or event.eventData == _RECOVERY_CHANGED_XID:
-                    found = True  # the next reading has the driver's request
-        return found
+                    may_have_fault = True  # the next reading has the driver's request
+        return may_have_fault
 
     def read(self) -> list[list[Any]]:
         """Return the fields of a `GpuReading` for each GPU."""
@@ -120,11 +122,11 @@ class GpuReader:
 
     def read_throttling(self) -> dict[int, str]:
         """Return the reason for each GPU whose clock the driver has lowered."""
-        found = {}
+        reasons = {}
         for index in self._indices:
             with contextlib.suppress(nvml.NVMLError):  # `read` reports a lost GPU
-                found[index] = _find_throttling(nvml.nvmlDeviceGetHandleByIndex(index))
-        return {index: reason for index, reason in found.items() if reason}
+                reasons[index] = _find_throttling(nvml.nvmlDeviceGetHandleByIndex(index))
+        return {index: reason for index, reason in reasons.items() if reason}
 
     def _read_gpu(self, index: int) -> list[Any]:
         try:
@@ -142,11 +144,13 @@ class GpuReader:
 
     def _find_problem(self, index: int, handle: Any) -> str:
         rows = _query(nvml.nvmlDeviceGetRemappedRows, handle)
-        if rows and rows[3]:
+        if rows and rows[3]:  # the last of the four values says whether a remapping has failed
             return "row remapping failed"
+
         fields = _query(nvml.nvmlDeviceGetFieldValues, handle, [_RECOVERY_ACTION])
         if fields and fields[0].nvmlReturn == nvml.NVML_SUCCESS and fields[0].value.uiVal:
             return f"the driver requests a reset or reboot (recovery action {fields[0].value.uiVal})"
+
         kind = nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED
         if (count := _query(nvml.nvmlDeviceGetTotalEccErrors, handle, kind, nvml.NVML_VOLATILE_ECC)) is not None:
             if count > self._ecc_counts.get(index, count):
@@ -160,10 +164,11 @@ class GpuReader:
 
 
 def _find_throttling(handle: Any) -> str:
-    """Drivers before 535 have the query only under its old name."""
+    """Return why the driver has lowered the GPU's clock, or "" if it has not."""
     reasons = _query(nvml.nvmlDeviceGetCurrentClocksEventReasons, handle)
-    if reasons is None:
+    if reasons is None:  # drivers before 535 have the query only under its old name
         reasons = _query(nvml.nvmlDeviceGetCurrentClocksThrottleReasons, handle) or 0
+
     clock = _query(nvml.nvmlDeviceGetClockInfo, handle, nvml.NVML_CLOCK_SM)
     top = _query(nvml.nvmlDeviceGetMaxClockInfo, handle, nvml.NVML_CLOCK_SM)
     if not (clock and top and clock < _LOW_CLOCK * top):
@@ -191,6 +196,7 @@ def main() -> None:
         problem = f"the GPU driver is unusable: {error}" if error.value in _DRIVER_BROKEN else ""
         print(json.dumps({"problem": problem}), flush=True)
         return
+
     while True:
         asked = select.select([0], [], [], _EVENT_POLL_S)[0]
         if asked and not os.read(0, 4096):

@@ -50,7 +50,11 @@ class _Rank:
 
 
 class MemoryWatch:
-    """Watches the memory of one attempt's ranks on this node."""
+    """Watches the memory of one attempt's ranks on this node.
+
+    `sample` notes each rank's peak and cgroup while it lives, since neither can be read after its exit. It also records
+    when an OOM counter rose. `killed` later matches a death to such a rise.
+    """
 
     def __init__(self, unix: float, *, proc: Path = PROC, cgroups: Path = CGROUPS) -> None:
         self._proc = proc
@@ -75,8 +79,8 @@ class MemoryWatch:
 
     def usage(self, rank: int) -> tuple[int, int]:
         """Return the rank's peak resident bytes and its cgroup limit; 0 means unknown or unlimited."""
-        seen = self._ranks.get(rank, _Rank())
-        return seen.peak_bytes, seen.limit_bytes
+        record = self._ranks.get(rank, _Rank())
+        return record.peak_bytes, record.limit_bytes
 
     def explains_exit(self, rank: int, code: int | None, signal: str | None, at: float) -> bool:
         """Whether the rank's exit at `at` was an OOM kill, either of the rank or of a child that it propagates."""
@@ -86,9 +90,9 @@ class MemoryWatch:
         """Whether an OOM kill explains the death of the rank or its child at `at`. Consumes one counted kill."""
         self._rescan(unix)
         self._update_counters(unix)
-        seen = self._ranks.get(rank, _Rank())
-        window = WINDOW_S + seen.peak_bytes / FREES_BYTES_S
-        for file in self._counters([seen.places or self._here]):
+        record = self._ranks.get(rank, _Rank())
+        window = WINDOW_S + record.peak_bytes / FREES_BYTES_S
+        for file in self._counters([record.places or self._here]):
             for increment in reversed(self._increments.get(file, [])):
                 if increment.left and increment.after <= at + AHEAD_S and increment.by >= at - window:
                     increment.left -= 1
@@ -109,14 +113,14 @@ class MemoryWatch:
             rank.places = places
             rank.limit_bytes = _limit(places)
 
-    def _counters(self, of: Iterable[_Places]) -> list[Path]:
+    def _counters(self, processes: Iterable[_Places]) -> list[Path]:
         """Return the innermost counter of each hierarchy; outer ones also count unrelated kills."""
-        found = [file for places in of for dirs in places if (file := self._innermost(dirs)) is not None]
-        return list(dict.fromkeys(found)) or [self._proc / "vmstat"]
+        files = [file for places in processes for dirs in places if (file := self._innermost(dirs)) is not None]
+        return list(dict.fromkeys(files)) or [self._proc / "vmstat"]
 
     def _update_counters(self, unix: float) -> None:
         before, self._sampled_at = self._sampled_at, unix
-        for file in self._counters({self._here, *(seen.places for seen in self._ranks.values())}):
+        for file in self._counters({self._here, *(record.places for record in self._ranks.values())}):
             count = read_number(file, "oom_kill")
             known = self._counts.get(file)
             if known is not None and count > known:
@@ -132,7 +136,7 @@ class MemoryWatch:
 @lru_cache(maxsize=64)
 def _parse_cgroups(text: str, root: Path) -> _Places:
     """Return the visible directories that /proc/PID/cgroup names in the v2 hierarchy and the v1 memory controller."""
-    found: list[tuple[Path, ...]] = []
+    hierarchies: list[tuple[Path, ...]] = []
     for line in text.splitlines():
         _, controllers, path = (*line.split(":", 2), "", "")[:3]
         inside = Path(path.lstrip("/"))
@@ -142,8 +146,10 @@ def _parse_cgroups(text: str, root: Path) -> _Places:
         elif "memory" in controllers.split(","):
             tops = (root / "memory",)
         # Seen from inside a container the path may be the host's: then the mount itself is the cgroup.
-        found += [tuple(top / up for up in (inside, *inside.parents)) for top in tops if ".." not in inside.parts]
-    return tuple(found)
+        hierarchies += [
+            tuple(top / ancestor for ancestor in (inside, *inside.parents)) for top in tops if ".." not in inside.parts
+        ]
+    return tuple(hierarchies)
 
 
 def _innermost(folders: tuple[Path, ...]) -> Path | None:

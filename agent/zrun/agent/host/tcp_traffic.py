@@ -39,6 +39,7 @@ def tcp_bytes(ignored_port: int = 0) -> dict[int, int]:
 
 
 def _dump(family: int) -> Iterator[bytes]:
+    """Yield the kernel's message about each established connection."""
     request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << (_INET_DIAG_INFO - 1), _ESTABLISHED)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
         kernel.settimeout(0.1)
@@ -54,6 +55,7 @@ def _dump(family: int) -> Iterator[bytes]:
 
 
 def _transferred(message: bytes) -> int:
+    """Return the bytes sent and received, from the tcp_info among the message's attributes."""
     offset = _SOCKET.size
     while offset < len(message):
         length, kind = _ATTRIBUTE.unpack_from(message, offset)

@@ -1,4 +1,8 @@
-"""Measures the memory, files and shared memory of a job's ranks and their children, and the limits on them."""
+"""Measures the memory, files and shared memory of a job's ranks and their children, and the limits on them.
+
+The samples go to the leak detector in decisions/growth.py. A rank's *family* is its process and the descendants of
+that, such as loader workers.
+"""
 
 import os
 import re
@@ -81,26 +85,31 @@ class UsageMeter:
         self._max_mappings = int(read_or_empty(PROC / "sys/vm/max_map_count") or 0)
 
     def measure(self, ranks: Sequence[LiveRank], zruns: ZrunMemory, step: int, now: float) -> tuple[Sample, NodeUsage]:
+        """Return a sample for the leak detector, and a summary for the node's report."""
         rank_pids = {rank.pid for rank in ranks}
         families = {rank: family for rank in ranks if (family := _read_family(rank, rank_pids))}
         processes = [process for family in families.values() for process in family]
         if not processes:
             return Sample(now, step, []), NodeUsage()
-        self._discount_inherited([one for one in processes if one.holder.role is not Role.RANK], now)
+
+        self._discount_inherited([process for process in processes if process.holder.role is not Role.RANK], now)
         groups: dict[Holder, list[_Process]] = defaultdict(list)
         for process in processes:
             groups[process.holder].append(process)
+
         shm = _read_shm(groups, zruns)
         readings = [self._read_host_memory(list(families.values()), shm.used, zruns), shm]
         for holder, group in groups.items():
             readings += self._read_own_limits(holder, group)
         readings += [_read_gpu(rank.rank, rank.gpu) for rank in families if rank.gpu is not None]
-        pids = {holder: max(group, key=lambda one: one.private).pid for holder, group in groups.items()}
+
+        pids = {holder: max(group, key=lambda process: process.private).pid for holder, group in groups.items()}
         of_ranks = tuple(_summarize(rank, family) for rank, family in families.items())
         sample = Sample(now, step, [reading for reading in readings if reading.limit], pids)
         return sample, NodeUsage(of_ranks, shm.used, shm.limit)
 
     def _discount_inherited(self, children: Sequence[_Process], now: float) -> None:
+        """Subtract from each child's private memory what it still shares with its parent."""
         known = self._probes
         oldest = sorted((child.pid for child in children if child.pid in known), key=lambda pid: known[pid].at)
         due = oldest[:_PROBES_PER_SAMPLE]
@@ -121,10 +130,11 @@ class UsageMeter:
             for process in family:
                 shares[process.holder] += process.private
                 private += process.private
-            sharer = max(family, key=lambda one: one.shared)  # a rank and its workers mostly map the same pages
+            sharer = max(family, key=lambda process: process.shared)  # a rank and its workers mostly map the same pages
             shares[sharer.holder] += sharer.shared
             shared += sharer.shared
         used = private + max(shared, in_shm)  # a file in /dev/shm takes memory even if no rank has mapped it
+
         one_per_cgroup = {read_proc(rank.pid, "cgroup"): rank.pid for rank, *_ in families}
         free, limit = min(read_memory(pid=pid) for pid in one_per_cgroup.values())
         room = free + zruns.total
@@ -139,13 +149,15 @@ class UsageMeter:
 
     def _read_own_limits(self, holder: Holder, group: Sequence[_Process]) -> Iterator[Reading]:
         """Yield the limits that apply to each process, for the one that is nearest to it."""
-        one = _nearest_to_file_limit(group)
-        room = one.open_files_limit - one.open_files
-        yield Reading(Resource.OPEN_FILES, one.open_files, room, one.open_files_limit, "ulimit -n", holder)
-        one = min(group, key=lambda process: process.address_space_limit - process.address_space)
-        room = one.address_space_limit - one.address_space
-        used = one.address_space - one.zruns
-        yield Reading(Resource.ADDRESS_SPACE, used, room, one.address_space_limit, "ulimit -v", holder)
+        nearest = _nearest_to_file_limit(group)
+        room = nearest.open_files_limit - nearest.open_files
+        yield Reading(Resource.OPEN_FILES, nearest.open_files, room, nearest.open_files_limit, "ulimit -n", holder)
+
+        nearest = min(group, key=lambda process: process.address_space_limit - process.address_space)
+        room = nearest.address_space_limit - nearest.address_space
+        used = nearest.address_space - nearest.zruns
+        yield Reading(Resource.ADDRESS_SPACE, used, room, nearest.address_space_limit, "ulimit -v", holder)
+
         used = max(process.mapped.number for process in group)
         room = self._max_mappings - used
         yield Reading(Resource.MAPPINGS, used, room, self._max_mappings, "vm.max_map_count", holder)
@@ -170,6 +182,7 @@ def _read_process(rank: int, pid: int, *, is_rank: bool) -> _Process | None:
     open_files = _count_open_files(pid)
     if b"VmRSS" not in sizes or open_files is None:
         return None  # it is exiting, or another user's
+
     limits = {name: int(limit) for name, limit in _LIMITS.findall(read_proc(pid, "limits"))}
     role_of_child = Role.LOADER if status.startswith(_LOADER_NAME) else Role.CHILD
     return _Process(
@@ -193,7 +206,7 @@ def _count_open_files(pid: int) -> int | None:
 
 
 def _probe(child: _Process, before: _Probe | None, now: float) -> _Probe:
-    """Where the kernel hides the pages, all that a child had when it was first seen counts as inherited."""
+    """Estimate what a child has inherited. If the kernel hides its pages, that is all it had when first seen."""
     maps = mappings.read_maps(child.pid)
     share = mappings.inherited_share(child.pid, maps)
     if share is not None:

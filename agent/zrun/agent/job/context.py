@@ -30,7 +30,10 @@ _T = TypeVar("_T")
 
 
 class Job(ABC):
-    """One job on this node. Only the launcher sets `attempt`, which may have ended, and only the shim's link `shim`."""
+    """One job on this node, as the parts of its runner see it. JobRunner is the implementation.
+
+    `attempt` is the latest attempt, which may have ended, and only the Launcher sets it. Only the ShimLink sets `shim`.
+    """
 
     machine: NodeMachine
 
@@ -65,6 +68,7 @@ class Job(ABC):
         return AttemptPaths(storage.folder, self.config.job, self.node, attempt, self.boot, storage.local.path)
 
     def run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start a background task, which is cancelled when the job closes."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -72,8 +76,8 @@ class Job(ABC):
 
     async def on_storage(self, work: Callable[[], _T]) -> _T:
         """Return the result of `work`, which an attempt needs before it can start."""
-        waits = f"attempt {self.machine.state.record.attempt} waits for its storage to answer on {self.node}"
-        return await self.storage.run(work, partial(self.warn, waits))
+        warning = f"attempt {self.machine.state.record.attempt} waits for its storage to answer on {self.node}"
+        return await self.storage.run(work, partial(self.warn, warning))
 
     @abstractmethod
     def read_events(self, rank: int) -> None:
@@ -86,6 +90,7 @@ class Job(ABC):
         self.storage.post(drain)
 
     def tail(self, log: Path, start: int = 0) -> list[str]:
+        """Return the last lines of a log, redacted, or none while the storage stalls."""
         try:
             text = self.storage.thread.call(lambda: read_tail(log, start))
             return [self.redactor.text(line) for line in text.splitlines()[-50:]]

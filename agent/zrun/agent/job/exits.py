@@ -21,19 +21,23 @@ _FATAL_SIGNALS: Final = {"SIGSEGV", "SIGFPE", "SIGABRT", "SIGBUS", "SIGILL"}
 def describe_exit(
     job: Job, attempt: Attempt, worker: WorkerRecord, code: int | None, signal: str | None, at: float
 ) -> e.RankExited:
+    """Return the state machine's event for an exit. One that zrun has caused is not searched for a cause."""
     rank = worker.rank
     last_lines = attempt.logs.last_lines(rank)
     if not worker.booted and not last_lines:
         last_lines = job.tail(attempt.paths.torchrun_log)
-    by_us = worker.signalled_unix is not None
-    oom = not by_us and attempt.memory.explains_exit(rank, code, signal, at)
-    full = [] if by_us or code == 0 else full_disks(attempt.disks)
-    dumped = signal in _FATAL_SIGNALS and not by_us
+
+    ended_by_zrun = worker.signalled_unix is not None
+    oom = not ended_by_zrun and attempt.memory.explains_exit(rank, code, signal, at)
+    full = [] if ended_by_zrun or code == 0 else full_disks(attempt.disks)
+
+    dumped = signal in _FATAL_SIGNALS and not ended_by_zrun
     stack = fatal_stack(attempt.paths.spool_dir / f"rank-{rank}.stacks") if dumped else ""
     place = users_code(job.spec).in_stack(stack) if stack else None
     location = format_location(place, Path(job.spec.workdir)) if place is not None else None
     stack = job.redactor.text(shorten_strings(stack, _MAX_STACK_LENGTH))
-    held = None if by_us or code == 0 else job.memory.held_lately()
+
+    held = None if ended_by_zrun or code == 0 else job.memory.held_lately()
     shortages = attempt.growth.shortages(rank)
     after = PostMortem(*attempt.memory.usage(rank), tuple(full), stack, location, held, shortages)
     return e.RankExited(rank, worker.pid, code, signal, at, last_lines, oom, after)

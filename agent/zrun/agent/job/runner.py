@@ -56,6 +56,10 @@ _FRESH_S: Final = 0.5
 class JobRunner(Job):
     """Drives the state machine of one job from the agent's event loop.
 
+    Orders, the shim's messages and the findings of `poll` all reach the machine through `feed`. `_execute` carries out
+    the resulting actions; a slow one becomes a task that feeds its result later. `changed` is called when the
+    coordinator should get a report at once.
+
     Raises msgspec.ValidationError for a job config of another version, and OSError if the run directory is unusable.
     """
 
@@ -75,13 +79,15 @@ class JobRunner(Job):
         self.released = False
         self.missing_mirror = ""
         self.mirrored_step = 0
-        """For the report. The agent's SnapshotReplicator sets it."""
+        """The agent's SnapshotReplicator sets this and `missing_mirror`, for the report."""
+
         self._hardware = hardware
         self._changed = changed
         self._launcher = Launcher(self, gpus, hardware)
         self.writer = SnapshotWriter(self)
         self._link = ShimLink(self, self._launcher, self.writer, beats, starter)
         self.machine = NodeMachine(config.job, node, self._limits(), has_gpus=hardware.gpus is not None)
+
         self._events: deque[e.NodeEvent] = deque()
         self._feeding = False
         self._polled_at = time.monotonic()
@@ -129,6 +135,7 @@ class JobRunner(Job):
         self._events.append(event)
         if self._feeding:
             return
+
         self._feeding = True
         try:
             while self._events:
@@ -136,11 +143,12 @@ class JobRunner(Job):
                     self._execute(action)
         finally:
             self._feeding = False
+
         if self.attempt is not None:
             group = self.machine.state.record.spawned
             self.attempt.reported_group = group.number if group is not None else 0
-        if (now := urgent_fields(self.machine.state)) != self._urgent_fields:
-            self._urgent_fields = now
+        if (fields := urgent_fields(self.machine.state)) != self._urgent_fields:
+            self._urgent_fields = fields
             self._changed()
 
     def poll(self) -> None:
@@ -148,6 +156,7 @@ class JobRunner(Job):
         attempt = self._current_attempt()
         state = self.machine.state
         self.storage.poll()
+
         if attempt is not None and state.doing != Doing.IDLE:
             self.storage.restore(attempt.paths, min(attempt.ranks))
             attempt.logs.poll()
@@ -155,12 +164,14 @@ class JobRunner(Job):
             attempt.sample(state.record.living_ranks)
             if attempt.watched is not attempt.heartbeats:  # the script's work at its exit must still be seen
                 attempt.heartbeats.sample({script.rank: script.pid for script in state.record.living}, time.monotonic())
+
             heartbeats = attempt.heartbeats.read()  # first: no step may be seen before the events that precede it
             for rank in attempt.ranks:
                 self.read_events(rank)
             self.feed(e.HeartbeatsRead(heartbeats))
             added_ranks.follow_commands(self)
             attempt.growth.poll(state.record.living_ranks, self.memory.zruns, total_steps(state))
+
         self._poll_memory()
         due = self.machine.deadline()
         if (due is not None and time.monotonic() >= due) or not state.settled:
@@ -188,14 +199,15 @@ class JobRunner(Job):
             self.feed(room)
 
     def _current_attempt(self) -> Attempt | None:  # None while a new attempt is waiting to launch
-        here = self.attempt
-        return here if here and here.paths.attempt == self.machine.state.record.attempt else None
+        attempt = self.attempt
+        return attempt if attempt and attempt.paths.attempt == self.machine.state.record.attempt else None
 
     def report(self) -> JobReport:
         self._catch_up()
         if time.monotonic() > self._polled_at + _FRESH_S:
             self.poll()
         now = min(time.monotonic(), self._polled_at + _FRESH_S)
+
         standbys = self._launcher.ranks.standby_bytes()
         report = build_job_report(
             self.machine.state,
@@ -206,6 +218,7 @@ class JobRunner(Job):
             self.missing_mirror,
             self.mirrored_step,
         )
+
         if not self.redactor.active:
             return report
         hide = self.redactor.value
@@ -236,20 +249,20 @@ class JobRunner(Job):
     async def profile(self, request: ProfileRequest, into: str, send: Callable[[Profile], None]) -> None:
         """Have a rank record a profile into a subdirectory of the run, and send each state of the request."""
         attempt = self.attempt
-        asked = Profile(request.name, request.rank, self.node, "asked")
+        profile = Profile(request.name, request.rank, self.node, "asked")
 
         def is_alive() -> bool:
             living = (worker.rank for worker in self.machine.state.record.living_ranks)
             return self.attempt is attempt and request.rank in living
 
         if attempt is None or not is_alive():
-            result = msgspec.structs.replace(asked, state="failed", why="the rank is not running")
+            outcome = msgspec.structs.replace(profile, state="failed", why="the rank is not running")
         elif is_disabled(FEATURES["profiling"], self.spec.disable_hooks):
-            result = msgspec.structs.replace(asked, state="refused", why="disable_hooks has turned `profiling` off")
+            outcome = msgspec.structs.replace(profile, state="refused", why="disable_hooks has turned `profiling` off")
         else:
             folder = self.storage.folder.root / into
-            result = await attempt.profiles.take(asked, request.steps, folder, is_alive, send)
-        send(msgspec.structs.replace(result, why=self.redactor.text(result.why)))
+            outcome = await attempt.profiles.take(profile, request.steps, folder, is_alive, send)
+        send(msgspec.structs.replace(outcome, why=self.redactor.text(outcome.why)))
 
     async def close(self) -> None:
         """Have the shim kill any remaining processes, drain their output and delete unredacted files."""
@@ -283,6 +296,7 @@ class JobRunner(Job):
                 self.log.info("launching attempt", attempt=plan.attempt, launch=number, why=why)
                 launcher.close_attempt()
                 launcher.starting = self.run(launcher.start_ranks(plan))
+
             case a.WriteControlBlocks(ask, within_s, why):
                 self.log.info("stop request", kind=ask.kind.name, step=ask.step, confirmed=ask.confirmed, why=why)
                 if self.attempt is not None:
@@ -299,12 +313,14 @@ class JobRunner(Job):
             case a.KillAll(why):
                 self.log.info("kill all", why=why)
                 self._link.kill_all()
+
             case a.Collect(incident, why):
                 self.log.info("collect evidence", why=why)
                 self.run(self._collect(incident))
             case a.AppendRankLog(rank, text):
                 if self.attempt is not None:
                     self.attempt.logs.append_message(rank, f"[zrun: {text}]", "warning")
+
             case a.PrepareStandbys(why) if self.shim is not None:
                 self.log.info("preparing standbys", why=why)
                 launcher.ranks.prepare(self.shim)
@@ -320,6 +336,7 @@ class JobRunner(Job):
                 self.shim.drop_standbys()
             case a.PrepareStandbys() | a.PrepareSpare() | a.HurryStandbys() | a.DropStandbys():
                 pass  # the shim is lost
+
             case a.PersistSnapshot(plan, why):
                 self.log.info("writing the newest snapshot to disk", why=why)
                 self.writer.start(plan.node_rank, launcher.environment(plan, self.paths))
@@ -330,6 +347,7 @@ class JobRunner(Job):
                 self.log.info("deleting disposable checkpoints", steps=steps)
                 directory = parse_location(self.spec.checkpoint.dir, self.storage.folder.root)
                 self.storage.post(partial(pruning.remove_steps, directory, steps))
+
             case a.Release(why):
                 self.log.info("released", why=why)
                 self.released = True
@@ -365,10 +383,11 @@ class JobRunner(Job):
                 stacks = await attempt.collect_diagnostics(state.record.ranks.values(), into, self.node)
         except OSError as error:
             self.log.warning("cannot write diagnostics", incident=incident, error=str(error))
-        users = torchrun.users_code(self.spec)
-        places = monitor_stacks.user_lines(stacks, users, Path(self.spec.workdir))
-        loader_places = monitor_stacks.loader_lines(stacks, users, Path(self.spec.workdir))
-        calls = monitor_stacks.library_calls(stacks, users)
+
+        user_code = torchrun.users_code(self.spec)
+        places = monitor_stacks.user_lines(stacks, user_code, Path(self.spec.workdir))
+        loader_places = monitor_stacks.loader_lines(stacks, user_code, Path(self.spec.workdir))
+        calls = monitor_stacks.library_calls(stacks, user_code)
         self.feed(e.CollectEnded(incident, places, saving_ranks(stacks.own), loader_places, calls, working))
 
     def _limits(self) -> e.SpecChanged:

@@ -27,8 +27,9 @@ _REDACTED_FIELDS: Final = ("left", "removed", "holder")
 
 
 class ShimLink:
-    """A shim serves all attempts. It is "ready" once it holds the node's lock and has removed what an earlier one left.
+    """Connects one job's state machine to its shim.
 
+    A shim serves all attempts. It is "ready" once it holds the node's lock and has removed what an earlier one left.
     Spawns and kills are numbered, so that late answers to earlier ones are ignored. If the shim is "lost" before
     `close`, the launch and the standbys are lost with it, and the state machine decides whether to start another.
     """
@@ -72,10 +73,12 @@ class ShimLink:
         self.lease_s = lease_s
 
     def signal(self, ranks: list[int], number: int) -> None:
-        """Without a shim, the pids are still valid, because it had reaped none of these ranks a moment ago."""
+        """Send a signal to these ranks, through the shim if there is one."""
         if self._job.shim is not None:
             self._job.shim.signal(ranks, number)
             return
+
+        # The pids are still valid, because the lost shim had reaped none of these ranks a moment ago.
         for worker in self._job.machine.state.record.living:
             if worker.rank in ranks:
                 with suppress(OSError):
@@ -90,6 +93,7 @@ class ShimLink:
         if job.shim is None:
             job.feed(e.CleanupFinished([]))
             return
+
         self._kills += 1
         succeeded = bool(record.workers) and all(worker.exit_code == 0 for worker in record.workers.values())
         job.shim.kill(self._kills, name_strays=succeeded and (job.spec.torchrun is not None or job.spec.observe))
@@ -102,59 +106,64 @@ class ShimLink:
     def _on_message(self, raw: ShimMessage) -> None:
         job = self._job
         fields = {key: job.redactor.value(value) if key in _REDACTED_FIELDS else value for key, value in raw.items()}
-        line = cast("ShimMessage", fields)
+        message = cast("ShimMessage", fields)
         if removed := cast("list[str]", fields.get("removed", [])):
             job.log.warning("swept", count=len(removed), what=removed)
         if left := fields.get("left"):
             job.log.error("left behind", what=left)
-        match line["said"]:
+
+        match message["said"]:
             case "still":
-                job.log.error("unresponsive shim killed", for_s=line["for_s"])
+                job.log.error("unresponsive shim killed", for_s=message["for_s"])
             case "ready":
-                job.log.info("shim ready", processes_found_by=line["means"])
+                job.log.info("shim ready", processes_found_by=message["means"])
                 job.read_left_over()
-                job.feed(e.ShimReady(line["left"], line["removed"]))
-            case "ending" if line["stood_s"]:
-                job.feed(e.AgentStalled(line["stood_s"], line["at"]))
+                job.feed(e.ShimReady(message["left"], message["removed"]))
+            case "ending" if message["stood_s"]:
+                job.feed(e.AgentStalled(message["stood_s"], message["at"]))
+
             case "rank":
-                job.feed(e.RankSeen(line["rank"], line["pid"]))
-            case "rank-exited" if line["name"] == MEMBER:
+                job.feed(e.RankSeen(message["rank"], message["pid"]))
+            case "rank-exited" if message["name"] == MEMBER:
                 if job.attempt is not None:
-                    added_ranks.report_ended(job, job.attempt, line)
+                    added_ranks.report_ended(job, job.attempt, message)
             case "rank-exited":
-                self._rank_exited(line)
-            case "spawned" if line["name"] == snapshot_writer.NAME:
-                self._writer.spawned(line["id"], line["pid"])
-            case "exited" | "not-spawned" if job.shim is None or line["id"] != job.shim.spawned:
+                self._rank_exited(message)
+
+            case "spawned" if message["name"] == snapshot_writer.NAME:
+                self._writer.spawned(message["id"], message["pid"])
+            case "exited" | "not-spawned" if job.shim is None or message["id"] != job.shim.spawned:
                 pass  # refers to an earlier spawn
-            case "exited" if line["name"] == "torchrun":
+            case "exited" if message["name"] == "torchrun":
                 lines = job.tail(job.attempt.paths.torchrun_log) if job.attempt is not None else []
                 in_use = address_in_use("\n".join(lines))
-                job.feed(e.TorchrunExited(line["exit_code"], line["signal"], line["at"], in_use, lines))
-            case "exited" if line["name"] == snapshot_writer.NAME:
-                self._writer.ended(line)
+                job.feed(e.TorchrunExited(message["exit_code"], message["signal"], message["at"], in_use, lines))
+            case "exited" if message["name"] == snapshot_writer.NAME:
+                self._writer.ended(message)
             case "exited":
-                self._launcher.end_setup(line)
+                self._launcher.end_setup(message)
             case "not-spawned":
-                self._not_spawned(line)
-            case "swept" if line["id"] == self._kills:
-                if strays := line.get("strays"):
+                self._not_spawned(message)
+
+            case "swept" if message["id"] == self._kills:
+                if strays := message.get("strays"):
                     job.warn(f"killed what the script left running, which it must wait for: {'; '.join(strays[:5])}")
                 if job.attempt is not None:
                     job.attempt.logs.drain()
                     job.feed(e.HeartbeatsRead(job.attempt.heartbeats.read()))
                 if self._launcher.setup_timeout:  # no exit was seen; an unkillable process must not block the job
                     self._launcher.end_setup(None)
-                job.feed(e.CleanupFinished(line["left"], line["removed"]))
+                job.feed(e.CleanupFinished(message["left"], message["removed"]))
+
             case "standby-started" | "standby-ready" | "standby-gone" | "activated" | "not-activated":
-                self._on_standby_message(line)
+                self._on_standby_message(message)
             case "freed":
-                job.log.warning("unkillable process exited", still=line["left"])
-                job.feed(e.StuckProcessExited(line["left"], line["removed"]))
+                job.log.warning("unkillable process exited", still=message["left"])
+                job.feed(e.StuckProcessExited(message["left"], message["removed"]))
             case "output-problem":
-                job.warn(f"{line['problem']} on {job.node}")
+                job.warn(f"{message['problem']} on {job.node}")
             case "waiting":
-                job.warn(f"waiting for a previous agent's shim to release this node: {line['holder']}")
+                job.warn(f"waiting for a previous agent's shim to release this node: {message['holder']}")
             case "lost" if not self._closing:
                 job.shim = None
                 self._launcher.cancel()
@@ -162,44 +171,45 @@ class ShimLink:
                 logged = job.tail(self._log_file, self._log_start)
                 job.feed(e.ShimLost(time.time(), tuple(map(format_for_display, logged))))
 
-    def _on_standby_message(self, line: StandbyMessage) -> None:
+    def _on_standby_message(self, message: StandbyMessage) -> None:
         job = self._job
         ranks = self._launcher.ranks
-        if job.shim is None or line.get("id", job.shim.spawned) != job.shim.spawned:
+        if job.shim is None or message.get("id", job.shim.spawned) != job.shim.spawned:
             return  # refers to an earlier activation
         try:
-            event = ranks.handle_message(job.shim, line)
+            event = ranks.handle_message(job.shim, message)
         except (LaunchError, OSError) as error:
             event = e.LaunchRefused(job.failure(FailureKind.LAUNCH, error))
-        job.log.info("standbys", ready=sorted(ranks.standbys), why=line.get("error") or line["said"])
+        job.log.info("standbys", ready=sorted(ranks.standbys), why=message.get("error") or message["said"])
         if event is not None:
             job.feed(event)
 
-    def _rank_exited(self, line: RankExit) -> None:
+    def _rank_exited(self, message: RankExit) -> None:
         job = self._job
         attempt = self._job.attempt
-        rank = line["rank"]
-        code = line["exit_code"]
-        signal = line["signal"]
-        at = line["at"]
+        rank = message["rank"]
+        code = message["exit_code"]
+        signal = message["signal"]
+        at = message["at"]
         if attempt is None:
-            job.feed(e.RankExited(rank, line["pid"], code, signal, at, []))
+            job.feed(e.RankExited(rank, message["pid"], code, signal, at, []))
             return
+
         attempt.logs.drain([rank])
         job.read_events(rank)
         job.feed(e.HeartbeatsRead(attempt.heartbeats.read()))
         worker = job.machine.state.record.workers.get(rank) or WorkerRecord(rank)
-        job.feed(replace(describe_exit(job, attempt, worker, code, signal, at), pid=line["pid"]))
+        job.feed(replace(describe_exit(job, attempt, worker, code, signal, at), pid=message["pid"]))
 
-    def _not_spawned(self, line: SpawnFailed) -> None:
+    def _not_spawned(self, message: SpawnFailed) -> None:
         job = self._job
-        why = line["error"]
-        if line["errno"]:
-            why = describe_error(OSError(line["errno"], line["strerror"], line["path"]), job.storage.node_dir)
-        text = f"{why}: {line['name']} cannot be started"
-        if line["name"] == "setup":
+        why = message["error"]
+        if message["errno"]:
+            why = describe_error(OSError(message["errno"], message["strerror"], message["path"]), job.storage.node_dir)
+        text = f"{why}: {message['name']} cannot be started"
+        if message["name"] == "setup":
             job.feed(e.SetupEnded(job.failure(FailureKind.SETUP, text)))
-        elif line["name"] == snapshot_writer.NAME:
+        elif message["name"] == snapshot_writer.NAME:
             self._writer.failed(text)
         else:
             job.feed(e.LaunchRefused(job.failure(FailureKind.LAUNCH, text)))

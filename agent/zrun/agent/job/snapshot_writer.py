@@ -1,4 +1,7 @@
-"""Runs this node's writer of the job's newest snapshot (zrun.state.snapshot.persist), and reads its result."""
+"""Writes the job's newest snapshot to disk after its ranks have gone, so that their last steps are not lost.
+
+The work needs torch, so a separate process does it (zrun.state.snapshot.persist). decisions/snapshots.py says when.
+"""
 
 import contextlib
 import json
@@ -19,10 +22,11 @@ NAME: Final = SNAPSHOT_WRITER
 
 
 class SnapshotWriter:
-    """The shim starts it with the ranks' interpreter and environment, which may hold the storage's credentials.
+    """Starts the writer's process, and reports its result to the state machine.
 
-    Its output goes to node-local storage, because a full run directory is one of the errors that it has to report.
-    A cancelled writer is killed and forgotten, since on stalled storage it may take long to exit.
+    The shim starts it with the ranks' interpreter and environment, which may hold the storage's credentials. Its output
+    goes to node-local storage, because a full run directory is one of the errors that it has to report. A cancelled
+    writer is killed and forgotten, since on stalled storage it may take long to exit.
     """
 
     def __init__(self, job: Job) -> None:
@@ -61,6 +65,7 @@ class SnapshotWriter:
         self._pid = None
 
     def ended(self, exit_status: ProcessExit) -> None:
+        """Report the result, which the writer has printed as a line of JSON."""
         lines = self._job.tail(self._log)
         if exit_status["exit_code"] == 0:
             for line in reversed(lines):
@@ -74,7 +79,7 @@ class SnapshotWriter:
         self._report(Persisted(0, error=why))
 
     def _report(self, result: Persisted) -> None:
-        """The state machine knows which request, if any, the result answers."""
+        """Pass on the result, unless the writer was cancelled. The state machine matches it to a request."""
         if self._spawn_id is None:
             return
         self._spawn_id = None

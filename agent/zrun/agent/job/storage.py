@@ -31,10 +31,12 @@ class JobStorage(RunStorage):
         self.local = LocalFolder(config.job, self.node_dir)
         super().__init__(self.folder.root, self.local.path, warn)
         self.deletion = DeletionWatch(self.folder.root)
+
         self._node = node
         self._hold_renewed_at: float | None = None
         self._is_hold_own = False
         self.is_requeue_announced = False
+
         try:
             self.thread.call(partial(make_folder, self.node_dir))
             self.shim_was_here = self.thread.call(self.lock.exists)
@@ -46,7 +48,7 @@ class JobStorage(RunStorage):
             raise
 
     def restore(self, paths: AttemptPaths, first_rank: int) -> None:
-        """The ranks and standbys write to the node's directory, which the script may have deleted."""
+        """Recreate the attempt's directory if the script has deleted it, because the ranks and standbys write there."""
 
         def restore() -> bool:
             if not self.deletion.is_deleted(paths.attempt_dir, time.monotonic()):
@@ -67,14 +69,19 @@ class JobStorage(RunStorage):
         self.post(partial(output_folders.put_back_all, Ledger(self.node_dir, attempt, rank=0)))
 
     def hold_requeue(self, now: float, interval_s: float) -> None:
-        """Create the node's hold, or renew it after `interval_s`. This does not wait for the storage."""
+        """Ask that the Slurm job not be requeued while a snapshot is only in this node's memory.
+
+        The request is a file, the *hold*, which is renewed after `interval_s`. Whoever wants to requeue the job
+        announces that in the same file. This call does not wait for the storage.
+        """
         renewed_at = self._hold_renewed_at
         if renewed_at is not None and now < renewed_at + interval_s:
             return
 
         def renew() -> None:
             if not self._is_hold_own:
-                requeue_hold.release(self.folder, self._node)  # one of an earlier allocation has its announcement
+                # A hold from an earlier allocation would still carry the announcement of that one's requeue.
+                requeue_hold.release(self.folder, self._node)
                 self._is_hold_own = True
             self.is_requeue_announced |= requeue_hold.renew(self.folder, self._node)
 

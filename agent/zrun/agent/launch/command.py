@@ -1,4 +1,8 @@
-"""Describes a job's command to its rank, which then hosts the launches that it makes (worker/command/host.py)."""
+"""Prepares a job whose command may itself start a launcher, such as a shell script that calls torchrun.
+
+The command runs as a rank, and each launch that it makes becomes a job of its own (worker/command/host.py). Those jobs
+need this one's settings, which the rank gets as JSON in the variable ZRUN_COMMAND.
+"""
 
 import hashlib
 import json
@@ -40,28 +44,30 @@ _ZRUNS_VARIABLES: Final = ("PYTHONPATH", "PYTHONHOME", "XDG_STATE_HOME", env.DRI
 """A script may change these for the ranks, but zrun's own processes need them as they were."""
 
 
-def command_context(spec: JobSpec, runs: Path, given: Mapping[str, str]) -> CommandContext:
-    """Return what the launches of a command need to know. `given` is the environment in which it was typed."""
+def command_context(spec: JobSpec, runs: Path, typed_env: Mapping[str, str]) -> CommandContext:
+    """Return what the launches of a command need to know. `typed_env` is the environment in which it was typed."""
     fields = spec_to_dict(spec)
     if spec.launcher == "torchrun":  # this has the same effect, and lets a launch keep its own `launcher: exec`
         fields["standby"]["enabled"] = False
-    own = {name: env.snapshot().get(name) for name in _ZRUNS_VARIABLES}
+
+    own_variables = {name: env.snapshot().get(name) for name in _ZRUNS_VARIABLES}
     return CommandContext(
         words=spec.run,
         name=spec.name,
         workdir=spec.workdir,
         runs=str(runs),
         python=sys.executable,
-        own_variables=own | {name: given.get(name) if spec.torchrun else None for name in (env.TOKEN, env.TOKEN_FILE)},
-        typed_variables=env.fingerprints(given),
+        own_variables=own_variables
+        | {name: typed_env.get(name) if spec.torchrun else None for name in (env.TOKEN, env.TOKEN_FILE)},
+        typed_variables=env.fingerprints(typed_env),
         fields={name: fields[name] for name in INHERITED_FIELDS},
         options=dict(spec.torchrun.options) if spec.torchrun else {},
     )
 
 
-def describe_command(spec: JobSpec, plan: LaunchPlan, folder: RunFolder, job: str, given: Mapping[str, str]) -> str:
+def describe_command(spec: JobSpec, plan: LaunchPlan, folder: RunFolder, job: str, typed_env: Mapping[str, str]) -> str:
     """Return the value of ZRUN_COMMAND."""
-    context = replace(command_context(spec, folder.root.parent, given), job=job, is_job_file=spec.torchrun is None)
+    context = replace(command_context(spec, folder.root.parent, typed_env), job=job, is_job_file=spec.torchrun is None)
     if context.is_job_file and plan.attempt > 1:
         context.options["resume"] = ""
     if context.fields.pop("notify"):  # the command does not get the URLs, so its launches cannot have them either
@@ -71,19 +77,20 @@ def describe_command(spec: JobSpec, plan: LaunchPlan, folder: RunFolder, job: st
     if not spec.once_per_node and (spec.placement.spares or spec.nodes_min < spec.nodes_max):
         warning = "placement.spares and a range of nodes do not apply to this launch, which keeps its nodes"
         context = replace(context, launch_warning=warning)
+
     is_script = spec.run[0] == "-m" or spec.run[0].endswith(".py")
-    users = {name: given[name] for name in env.FROM_LAUNCHER if name in given}
-    told = {
+    user_variables = {name: typed_env[name] for name in env.FROM_LAUNCHER if name in typed_env}
+    description = {
         "context": context.to_json(),
         "is_program": spec.once_per_node or (context.is_job_file and not is_script),
         "is_typed": spec.is_typed_command,
-        "variables": users if spec.once_per_node else None,
-        "seeding": [name for name in ("PYTHONHASHSEED",) if spec.once_per_node and name not in given],
+        "variables": user_variables if spec.once_per_node else None,
+        "seeding": [name for name in ("PYTHONHASHSEED",) if spec.once_per_node and name not in typed_env],
     }
-    return json.dumps(told)
+    return json.dumps(description)
 
 
 def as_the_command_sees(variables: Mapping[str, str]) -> dict[str, str]:
     """Return the environment of a rank that runs once per node, with the user's values in place of the launcher's."""
-    users: dict[str, str] = json.loads(variables[env.COMMAND])["variables"]
-    return {name: value for name, value in variables.items() if name not in env.FROM_LAUNCHER} | users
+    user_variables: dict[str, str] = json.loads(variables[env.COMMAND])["variables"]
+    return {name: value for name, value in variables.items() if name not in env.FROM_LAUNCHER} | user_variables

@@ -25,21 +25,22 @@ async def check_peers(plan: LaunchPlan, lease_s: float) -> tuple[str, list[str]]
     """Return an error message and the unreachable nodes; both are empty if every node accepts connections."""
     within_s = max(TIMEOUT_S, _LEASES * lease_s)
     others = [peer for peer in _select_peers(plan) if peer.port]
-    found = await asyncio.gather(*(_try_connect(peer, within_s) for peer in others))
-    problems = [f"node {peer.node} at {peer.address} ({why})" for peer, why in zip(others, found, strict=True) if why]
+    errors = await asyncio.gather(*(_try_connect(peer, within_s) for peer in others))
+    problems = [f"node {peer.node} at {peer.address} ({why})" for peer, why in zip(others, errors, strict=True) if why]
     if not problems:
         return "", []
+
     message = (
         f"no connection to {format_list(problems, 3)} within {within_s:.0f} s; open all TCP ports between the "
         f"job's nodes in the firewall, or select another network with placement.interface"
     )
-    return message, [peer.node for peer, why in zip(others, found, strict=True) if why]
+    return message, [peer.node for peer, why in zip(others, errors, strict=True) if why]
 
 
 def _select_peers(plan: LaunchPlan) -> list[Peer]:
-    own = plan.node_rank
-    following = [*plan.peers[own + 1 :], *plan.peers[:own]][:_MAX_PEERS]
-    first = plan.peers[:1] if own else []
+    node_rank = plan.node_rank
+    following = [*plan.peers[node_rank + 1 :], *plan.peers[:node_rank]][:_MAX_PEERS]
+    first = plan.peers[:1] if node_rank else []
     return list(dict.fromkeys([*first, *following]))
 
 

@@ -31,8 +31,9 @@ _LOCKED_EXIT_CODE: Final = 7
 
 def probe_directory(folder: Path) -> dict[str, Any]:
     """Probe `folder` or its nearest existing ancestor. Raises OSError if it is not writable."""
-    place = next(one for one in (folder.absolute(), *folder.absolute().parents) if one.is_dir())
+    place = next(candidate for candidate in (folder.absolute(), *folder.absolute().parents) if candidate.is_dir())
     free = shutil.disk_usage(place).free
+
     handle, name = tempfile.mkstemp(prefix=".zrun-doctor-", dir=place)
     try:
         rate, synced_s = _measure_writes(handle, min(_MAX_BYTES, free // _SHARE))
@@ -40,6 +41,7 @@ def probe_directory(folder: Path) -> dict[str, Any]:
     finally:
         os.close(handle)
         Path(name).unlink()
+
     return {
         "folder": str(place),
         "free_bytes": free,
@@ -51,19 +53,20 @@ def probe_directory(folder: Path) -> dict[str, Any]:
     }
 
 
-def _measure_writes(handle: int, most: int) -> tuple[float, float]:
+def _measure_writes(handle: int, max_bytes: int) -> tuple[float, float]:
     """Return the durable write rate in bytes per second and the latency of a small fsync in seconds."""
-    chunk = os.urandom(max(1, min(_CHUNK, most)))
+    chunk = os.urandom(max(1, min(_CHUNK, max_bytes)))
     began = time.monotonic()
-    done = 0
-    while done < most and time.monotonic() - began < _DURATION_S:
-        done += os.write(handle, chunk)
+    written_bytes = 0
+    while written_bytes < max_bytes and time.monotonic() - began < _DURATION_S:
+        written_bytes += os.write(handle, chunk)
     os.fsync(handle)
-    took = time.monotonic() - began
+    write_s = time.monotonic() - began
+
     os.pwrite(handle, b"zrun", 0)
-    small = time.monotonic()
+    sync_began = time.monotonic()
     os.fsync(handle)
-    return done / took, time.monotonic() - small
+    return written_bytes / write_s, time.monotonic() - sync_began
 
 
 def _locks(handle: int, name: str, kind: str) -> bool:

@@ -1,4 +1,9 @@
-"""Runs this node's half of a pairwise node check, with one process per GPU."""
+"""Runs this node's half of a pairwise node check, with one process per GPU.
+
+To tell whether a node's hardware works, the coordinator has two nodes compute and all-reduce together. Each process
+runs worker/node_check.py and prints the stages that it reaches. The node whose request has no port hosts the store, and
+has the lower ranks.
+"""
 
 import asyncio
 import math
@@ -30,8 +35,9 @@ async def run_check(
     check = request.check
     if check is None or (check.job and config is None):
         return CheckOutcome("startup", "the agent does not know the job")
-    own = JobSpec("check", [], python=request.python or default_python(), workdir=request.workdir or ".")
-    spec = spec_from_dict(config.spec) if config else own
+
+    default_spec = JobSpec("check", [], python=request.python or default_python(), workdir=request.workdir or ".")
+    spec = spec_from_dict(config.spec) if config else default_spec
     try:
         variables = _environment(check, spec, config.env if config else env.snapshot())
         port = check.port or free_port()
@@ -39,15 +45,17 @@ async def run_check(
         return CheckOutcome("startup", str(error))
     if not check.port:
         report_port(port)
+
     script = torchrun.find_rank_packages()["worker"] / "node_check.py"
     count = check.gpus or 1
     limit_s = math.ceil(STARTUP_S + check.timeout_s) + 5
-    first = count if check.port else 0
+    first_rank = count if check.port else 0
     command = [torchrun.python_of(spec), str(script), check.addresses[0], str(port)]
     commands = [
-        [*command, *map(str, (first + local, 2 * count, local if check.gpus else -1, limit_s))]
+        [*command, *map(str, (first_rank + local, 2 * count, local if check.gpus else -1, limit_s))]
         for local in range(count)
     ]
+
     computing = count
 
     def on_reducing() -> None:
@@ -56,17 +64,17 @@ async def run_check(
         if not computing and check.report_reducing:
             report_reducing()
 
-    runs = (_run_process(one, variables, spec.workdir, check.timeout_s, on_reducing) for one in commands)
+    runs = (_run_process(argv, variables, spec.workdir, check.timeout_s, on_reducing) for argv in commands)
     outcomes = await asyncio.gather(*runs)
-    worst = min(outcomes, key=lambda one: one.progress)
+    worst = min(outcomes, key=lambda outcome: outcome.progress)
     problem = Redactor(config.secrets.values() if config else ()).text(worst.error)[:300]
-    return CheckOutcome(worst.stage, problem, max(one.bytes_per_s for one in outcomes))
+    return CheckOutcome(worst.stage, problem, max(outcome.bytes_per_s for outcome in outcomes))
 
 
-def _environment(check: PairCheck, spec: JobSpec, given: Mapping[str, str]) -> dict[str, str]:
+def _environment(check: PairCheck, spec: JobSpec, submitted_env: Mapping[str, str]) -> dict[str, str]:
     """Select the same devices and network as for the job's ranks."""
-    variables = env.without_launchers(given)[0] | env.without_launchers(spec.env, asked=True)[0]
-    if (selection := torchrun.device_selection(spec, given)) is not None:
+    variables = env.without_launchers(submitted_env)[0] | env.without_launchers(spec.env, asked=True)[0]
+    if (selection := torchrun.device_selection(spec, submitted_env)) is not None:
         variables[torchrun.GPUS] = selection
     variables |= torchrun.visible_devices_env(check.devices, env.get(torchrun.GPUS))
     peers = [Peer("", address) for address in check.addresses]
@@ -81,6 +89,7 @@ async def _run_process(
     last_line = error_line = ""
     bytes_per_s = 0
     cwd = workdir if await asyncio.to_thread(Path(workdir).is_dir) else None
+
     try:
         async with child_process(argv, variables, cwd) as child, asyncio.timeout(STARTUP_S) as limit:
             async for line in output_lines(child):
@@ -101,6 +110,7 @@ async def _run_process(
         error = f"no result within {STARTUP_S if stage == 'startup' else timeout_s:g} s"
     except (OSError, ValueError) as failure:
         error = str(failure)
+
     if stage == "done":
         return CheckOutcome(stage, "", bytes_per_s)
     if torchrun.address_in_use(error) or "out of memory" in error:

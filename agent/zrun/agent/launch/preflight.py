@@ -21,6 +21,7 @@ def check_script(spec: JobSpec, python: str) -> None:
         raise LaunchError(f"python {python} does not exist or is not executable", "correct or remove the python field")
     if not spec.run:
         raise LaunchError("run is empty", "run: train.py")
+
     script = spec.run[0]
     if script.startswith("-") or (spec.launcher == "exec" and "/" not in script):
         return  # a module, or a program on PATH: only the rank can resolve it
@@ -52,15 +53,15 @@ def resolve(program: str, workdir: Path) -> str | None:
 
 def check_resources(wanted: Resources, vitals: Vitals, run_dir: Path, shm: Path) -> None:
     """Raise a LaunchError that lists every insufficient resource."""
-    short: list[str] = []
+    shortages: list[str] = []
     if wanted.gpus is not None and vitals.gpus < wanted.gpus:
-        short.append(f"{wanted.gpus} GPUs requested, {vitals.gpus} available")
-    for name, asked, free in (
+        shortages.append(f"{wanted.gpus} GPUs requested, {vitals.gpus} available")
+    for name, requested, free in (
         ("memory", wanted.memory_bytes, vitals.memory_bytes),
         ("shared memory", wanted.shm_bytes, max(0, free_bytes(shm))),
         (f"disk under {run_dir}", wanted.disk_bytes, max(0, free_bytes(run_dir))),
     ):
-        if asked is not None and free < asked:
-            short.append(f"{name}: {format_size(asked)} requested, {format_size(free)} available")
-    if short:
-        raise LaunchError("this node is too small: " + "; ".join(short), "lower resources, or choose another node")
+        if requested is not None and free < requested:
+            shortages.append(f"{name}: {format_size(requested)} requested, {format_size(free)} available")
+    if shortages:
+        raise LaunchError("this node is too small: " + "; ".join(shortages), "lower resources, or choose another node")

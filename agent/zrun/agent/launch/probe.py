@@ -97,7 +97,7 @@ def _run_probe(probe: Callable[[], dict[str, Any]]) -> dict[str, Any]:
 
 def _torch(python: str, workdir: str) -> dict[str, Any]:
     """Import torch with the job's interpreter, in the job's working directory."""
-    done = subprocess.run(
+    process = subprocess.run(
         [python, "-c", _TORCH],
         capture_output=True,
         text=True,
@@ -106,12 +106,13 @@ def _torch(python: str, workdir: str) -> dict[str, Any]:
         check=False,
         cwd=workdir if Path(workdir).is_dir() else None,
     )
-    for line in reversed(done.stdout.splitlines()):
+
+    for line in reversed(process.stdout.splitlines()):
         if line.startswith("zrun-facts "):
-            found: dict[str, Any] = json.loads(line.partition(" ")[2])
-            return found
-    last_line = done.stderr.strip().splitlines()[-1:] or ["no output"]
-    return {"problem": f"exit code {done.returncode}: {last_line[0]}"}
+            facts: dict[str, Any] = json.loads(line.partition(" ")[2])
+            return facts
+    last_line = process.stderr.strip().splitlines()[-1:] or ["no output"]
+    return {"problem": f"exit code {process.returncode}: {last_line[0]}"}
 
 
 def _system() -> dict[str, Any]:
@@ -148,17 +149,18 @@ def _gpus() -> dict[str, Any]:
     """Query nvidia-smi. Without it, only list the device files."""
     program = shutil.which("nvidia-smi")
     if program is None:
-        return {"found": [], "devices": sorted(one.name for one in Path("/dev").glob("nvidia*"))}
-    done = subprocess.run(
+        return {"found": [], "devices": sorted(device.name for device in Path("/dev").glob("nvidia*"))}
+
+    process = subprocess.run(
         [program, f"--query-gpu={','.join(_GPU_FIELDS.values())}", "--format=csv,noheader,nounits"],
         capture_output=True,
         text=True,
         timeout=60,
         check=False,
     )
-    if done.returncode:
-        return {"found": [], "problem": (done.stdout or done.stderr).strip()[:300]}
-    rows = [[cell.strip() for cell in line.split(",")] for line in done.stdout.splitlines() if line.strip()]
+    if process.returncode:
+        return {"found": [], "problem": (process.stdout or process.stderr).strip()[:300]}
+    rows = [[cell.strip() for cell in line.split(",")] for line in process.stdout.splitlines() if line.strip()]
     return {"found": [dict(zip(_GPU_FIELDS, row, strict=True)) for row in rows if len(row) == len(_GPU_FIELDS)]}
 
 
@@ -168,6 +170,7 @@ def ptrace_facts() -> dict[str, Any]:
     libc = ctypes.CDLL(None, use_errno=True)
     libc.ptrace.argtypes = [ctypes.c_long, ctypes.c_long, ctypes.c_void_p, ctypes.c_void_p]
     libc.ptrace.restype = ctypes.c_long
+
     with subprocess.Popen(["sleep", "60"], stdin=subprocess.DEVNULL) as child:
         try:
             refused = libc.ptrace(_SEIZE, child.pid, None, None) != 0

@@ -148,7 +148,7 @@ class RankLauncher:
 
     @property
     def pids(self) -> list[int]:
-        """Those of all standbys, ready or not."""
+        """The pids of all standbys, ready or not."""
         return [*(self._importing | self._ready).values()]
 
     def standby_bytes(self) -> list[int]:
@@ -274,20 +274,20 @@ class RankLauncher:
 
     # --- the shim's answers
 
-    def handle_message(self, shim: ShimClient, line: StandbyMessage) -> e.NodeEvent | None:
+    def handle_message(self, shim: ShimClient, message: StandbyMessage) -> e.NodeEvent | None:
         """Handle a shim message about standbys and return the resulting event, if any. Raises OSError, LaunchError."""
-        match line["said"]:
+        match message["said"]:
             case "standby-started":
-                self._importing[line["rank"]] = line["pid"]
+                self._importing[message["rank"]] = message["pid"]
                 return None
             case "standby-ready":
-                return self._on_standby_ready(shim, line["rank"], line["pid"])
+                return self._on_standby_ready(shim, message["rank"], message["pid"])
             case "standby-gone":
-                return self._on_standby_gone(shim, line)
+                return self._on_standby_gone(shim, message)
             case "activated":
                 return self._on_activated()
             case "not-activated":
-                return self._on_failed_activation(shim, line["error"])
+                return self._on_failed_activation(shim, message["error"])
 
     def _on_standby_ready(self, shim: ShimClient, rank: int, pid: int) -> e.NodeEvent | None:
         self._ready[rank] = pid
@@ -324,9 +324,9 @@ class RankLauncher:
         self._replace_standbys(shim, launch)
         return None
 
-    def _on_standby_gone(self, shim: ShimClient, line: StandbyGone) -> e.NodeEvent | None:
-        rank = line["rank"]
-        left_out = line["left_out"]
+    def _on_standby_gone(self, shim: ShimClient, message: StandbyGone) -> e.NodeEvent | None:
+        rank = message["rank"]
+        left_out = message["left_out"]
         self._ready.pop(rank, None)
         self._importing.pop(rank, None)
         if left_out:
@@ -341,7 +341,7 @@ class RankLauncher:
 
         self._tries_left -= 1
         if self._tries_left <= 0:
-            return self._refuse(launch, f"rank {rank}: {left_out or line['why']}")
+            return self._refuse(launch, f"rank {rank}: {left_out or message['why']}")
         self._spawn_standbys(shim, launch, [rank], WANTED, NO_PRELOAD)
         return None
 
@@ -378,6 +378,7 @@ class RankLauncher:
             "TORCHELASTIC_ERROR_FILE": str(_error_file(launch, rank)),
             "TORCHELASTIC_SIGNALS_TO_HANDLE": "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
         }
+
         if launch.spec.joins_tasks:
             return launch.environment | {env.PLACE: json.dumps({name: variables[name] for name in env.TORCHRUN})}
         return {name: value for name, value in (variables | _late_variables(launch)).items() if value is not None}

@@ -28,6 +28,7 @@ _ENTER_FUNCTION: Final = (
     ENTER + '() { local pair; "$@" "$(command -pv sh)" -c \'command -p env -0 > "$0"\' "$_zrun_folder/inner" && '
     'while IFS= read -r -d "" pair; do export "$pair" || true; done < "$_zrun_folder/inner" 2>/dev/null; }'
 )
+"""A shell function that runs its arguments as a wrapper around `sh`, and exports the variables that `sh` gets."""
 _SHELL_FUNCTIONS: Final = {
     "conda": (
         r"conda\s+(?:de)?activate",
@@ -47,7 +48,10 @@ _SHELL_FUNCTIONS: Final = {
 
 
 class SetupEnvironment(msgspec.Struct, frozen=True):
-    """A secret within a value is replaced by its name between null characters, so that this can be stored."""
+    """The variables that the setup commands have set or removed, and the interpreter that they have selected.
+
+    A secret within a value is replaced by its name between null characters, so that this can be stored.
+    """
 
     variables: dict[str, str] = {}
     removed: list[str] = []
@@ -58,7 +62,7 @@ class SetupEnvironment(msgspec.Struct, frozen=True):
             return spec
 
         def reveal(value: str) -> str:
-            return re.sub(r"\0([^\0]*)\0", lambda found: secrets.get(found[1], ""), value)
+            return re.sub(r"\0([^\0]*)\0", lambda match: secrets.get(match[1], ""), value)
 
         variables = self.without_removed(spec.env) | {name: reveal(text) for name, text in self.variables.items()}
         return msgspec.structs.replace(spec, env=variables, python=self.python or spec.python)
@@ -71,10 +75,10 @@ def build_script(spec: JobSpec, folder: Path) -> str:
     """Return a bash script of the setup commands, at their own line numbers, that writes its variables to `folder`."""
     text = spec.setup or ""
     python = f"type -P {shlex.quote(spec.python)}" if spec.python else "type -P python || type -P python3"
-    found = f'{_PYTHON}="$({python})" {_TORCHRUN}="$(type -P torchrun)"'
+    programs = f'{_PYTHON}="$({python})" {_TORCHRUN}="$(type -P torchrun)"'
     prelude = [
         f"_zrun_folder={shlex.quote(str(folder))}",
-        f'_zrun_record() {{ {found} command -p env -0 > "$_zrun_folder/$1" || true; }} 2>/dev/null',
+        f'_zrun_record() {{ {programs} command -p env -0 > "$_zrun_folder/$1" || true; }} 2>/dev/null',
         _ENTER_FUNCTION,
         *(
             f"declare -F {name} >/dev/null || {{ {define}; }} 2>/dev/null"
@@ -84,7 +88,9 @@ def build_script(spec: JobSpec, folder: Path) -> str:
         "_zrun_record before",
         "trap '_zrun_record after' EXIT",
     ]
-    return f"{'; '.join(prelude)}; {text}\n\n_zrun_code=$?; _zrun_record after; exit $_zrun_code"  # they may set a trap
+
+    # The commands may replace the trap with their own, so the variables are also recorded after the last of them.
+    return f"{'; '.join(prelude)}; {text}\n\n_zrun_code=$?; _zrun_record after; exit $_zrun_code"
 
 
 def take_changes(folder: Path, spec: JobSpec, secrets: Mapping[str, str]) -> SetupEnvironment | None:
@@ -92,16 +98,19 @@ def take_changes(folder: Path, spec: JobSpec, secrets: Mapping[str, str]) -> Set
     before, after, _ = (_take(folder / name) for name in ("before", "after", "inner"))
     if not before or not after:
         return None
+
     changed = {name: value for name, value in after.items() if before.get(name) != value}
     python = None
     if changed.get(_PYTHON) and (spec.python or any(before.get(name) != after.get(name) for name in _SWITCHES_PYTHON)):
         python = str(Path(after.get("PWD", spec.workdir), changed[_PYTHON]))
+
     variables, _ = env.without_launchers({k: v for k, v in changed.items() if k not in _SHELLS_OWN}, asked=True)
     removed, _ = env.without_launchers(dict.fromkeys(before.keys() - after.keys() - _SHELLS_OWN, ""), asked=True)
     return SetupEnvironment({name: _hide(text, secrets) for name, text in variables.items()}, sorted(removed), python)
 
 
 def _take(file: Path) -> dict[str, str]:
+    """Read and delete a file with the output of `env -0`."""
     data = b""
     with contextlib.suppress(OSError):
         data = file.read_bytes()
@@ -114,4 +123,4 @@ def _hide(text: str, secrets: Mapping[str, str]) -> str:
     if not names:
         return text
     pattern = "|".join(map(re.escape, sorted(names, key=len, reverse=True)))
-    return re.sub(pattern, lambda found: f"\0{names[found[0]]}\0", text)
+    return re.sub(pattern, lambda match: f"\0{names[match[0]]}\0", text)

@@ -39,9 +39,12 @@ async def check_job(spec: JobSpec, paths: AttemptPaths, plan: LaunchPlan, enviro
         if env.UNSHARED_RUN_DIR in environment and place.is_relative_to(paths.folder.root):
             return ""  # the ranks keep their checkpoints on the first node (state/first_node.py)
         return await check_directory(place, paths.job, plan)
+
     name = marker_name(paths.job, plan)
-    act = ["leave", str(place), name] if plan.node_rank == 0 else ["seen", str(place), name, str(MARKER_TIMEOUT_S)]
-    argv = [python_of(spec), "-m", "zrun.formats.checkpoint.probe", *act]
+    arguments = (
+        ["leave", str(place), name] if plan.node_rank == 0 else ["seen", str(place), name, str(MARKER_TIMEOUT_S)]
+    )
+    argv = [python_of(spec), "-m", "zrun.formats.checkpoint.probe", *arguments]
     try:
         async with child_process(argv, environment, spec.workdir) as child, asyncio.timeout(_STORE_TIMEOUT_S):
             output = (await child.communicate())[0].decode("utf-8", "replace")
@@ -49,6 +52,7 @@ async def check_job(spec: JobSpec, paths: AttemptPaths, plan: LaunchPlan, enviro
         return f"checkpoint.dir {place} did not answer within {_STORE_TIMEOUT_S:.0f} s"
     except OSError as error:
         return f"cannot access checkpoint.dir {place}: {error.strerror or error}"
+
     answer = parse_result(output, output)
     if "error" in answer:
         return f"checkpoint.dir {place}: {answer['error']}" + (f" ({answer['hint']})" if answer["hint"] else "")
@@ -63,6 +67,7 @@ async def check_directory(directory: Path, job: str, plan: LaunchPlan) -> str:
     name = marker_name(job, plan)
     if plan.node_rank == 0:
         return await asyncio.to_thread(_write_marker, directory, name)
+
     retrying = AsyncRetrying(
         retry=retry_if_result(lambda exists: not exists),
         stop=stop_after_delay(MARKER_TIMEOUT_S),

@@ -61,16 +61,16 @@ def check_stdbuf(spec: JobSpec) -> None:
         )
 
 
-def line_buffering_env(given: Mapping[str, str]) -> dict[str, str]:
+def line_buffering_env(variables: Mapping[str, str]) -> dict[str, str]:
     """Return variables that line-buffer native programs, as stdbuf does. The job's own LD_PRELOAD is preserved.
 
     A C program that writes to a file otherwise buffers 4 KiB of output, which is lost if it is killed.
     """
-    found = find_stdbuf()
-    if found is None:
+    library = find_stdbuf()
+    if library is None:
         return {}
-    before = given.get("LD_PRELOAD", "")
-    return {"LD_PRELOAD": f"{before}:{found}" if before else found, "_STDBUF_O": "L", "_STDBUF_E": "L"}
+    preloaded = variables.get("LD_PRELOAD", "")
+    return {"LD_PRELOAD": f"{preloaded}:{library}" if preloaded else library, "_STDBUF_O": "L", "_STDBUF_E": "L"}
 
 
 RANK_PACKAGES: Final = ("core", "formats", "watch", "restart", "state", "capture", "worker", "integrations", "convert")
@@ -141,10 +141,10 @@ def visible_devices_env(devices: Sequence[int] | None, given: str) -> dict[str, 
     """Return the CUDA_VISIBLE_DEVICES that selects `devices`, which are indices into the agent's value `given`."""
     if devices is None:
         return {}
-    own = [name.strip() for name in given.split(",") if name.strip()]
-    if own and any(index >= len(own) for index in devices):
+    visible = [name.strip() for name in given.split(",") if name.strip()]
+    if visible and any(index >= len(visible) for index in devices):
         raise LaunchError(f"the job needs more GPUs than {GPUS}={given} allows", "lower resources.gpus")
-    return {GPUS: ",".join(own[index] if own else str(index) for index in devices)}
+    return {GPUS: ",".join(visible[index] if visible else str(index) for index in devices)}
 
 
 def device_selection(spec: JobSpec, submitted: Mapping[str, str]) -> str | None:
@@ -189,6 +189,7 @@ def store_port(spec: JobSpec, warn: Callable[[str], None]) -> int:
         return free_port()
     if is_free(form.port):
         return form.port
+
     taken = f"port {form.port} is held by {describe_holder(form.port) or 'another process, or is privileged'}"
     if form.port_required:
         raise LaunchError(taken, "choose another --master-port")
@@ -198,9 +199,9 @@ def store_port(spec: JobSpec, warn: Callable[[str], None]) -> int:
 
 
 def command(
-    spec: JobSpec, plan: LaunchPlan, job: str, nproc: int, port: int, own: Path, *, shadowed: bool = False
+    spec: JobSpec, plan: LaunchPlan, job: str, nproc: int, port: int, attempt_dir: Path, *, shadowed: bool = False
 ) -> list[str]:
-    """Build torchrun's command line. Its error files go to `own`, the attempt's directory, instead of /tmp.
+    """Build torchrun's command line. Its error files go to `attempt_dir` instead of /tmp.
 
     `shadowed` tells that the working directory has a file named like a standard module.
     """
@@ -230,7 +231,7 @@ def command(
         "--monitor-interval",  # torchrun's monitor would kill the survivors before the evidence is collected
         "3600",
         "--log-dir",
-        str(own / "torchrun"),
+        str(attempt_dir / "torchrun"),
         "-m",
         "--",  # otherwise argparse rejects script options that abbreviate several of torchrun's
         "zrun.worker",
@@ -242,21 +243,22 @@ def environment(
     spec: JobSpec,
     plan: LaunchPlan,
     paths: AttemptPaths,
-    given: Mapping[str, str],
+    submitted: Mapping[str, str],
     secrets: Mapping[str, str],
     shim: int | None = None,
 ) -> tuple[dict[str, str], list[str]]:
     """Return the environment for torchrun and the ranks, and the names of the launcher variables removed from it.
 
-    `given` is the submitter's environment. `shim` is the pid of the shim, which holds the snapshot files.
+    `submitted` is the submitter's environment. `shim` is the pid of the shim, which holds the snapshot files.
     """
-    variables, dropped = _inherit(spec, plan, paths.job, given)
-    own, refused = env.without_launchers(spec.env, asked=True)
-    variables |= {**own, **secrets} | ({"PYTHONUNBUFFERED": "1"} if spec.torchrun is None else {})
+    variables, dropped = _inherit(spec, plan, paths.job, submitted)
+    job_variables, refused = env.without_launchers(spec.env, asked=True)
+    variables |= {**job_variables, **secrets} | ({"PYTHONUNBUFFERED": "1"} if spec.torchrun is None else {})
     checkpoints = parse_location(spec.checkpoint.dir, paths.folder.root)
-    may_lack_zrun = spec.python is not None or python_of(spec) != sys.executable or "PYTHONPATH" in own
+    may_lack_zrun = spec.python is not None or python_of(spec) != sys.executable or "PYTHONPATH" in job_variables
     if spec.torchrun is None or may_lack_zrun:
         variables["PYTHONPATH"] = ":".join(filter(None, (variables.get("PYTHONPATH"), str(RANK_PATH))))
+
     variables |= {
         env.JOB: str(paths.job),
         env.NAME: spec.name,
@@ -271,7 +273,8 @@ def environment(
         env.MARK: paths.mark,
         env.SETTINGS: settings(spec, plan).to_json(),
     }
-    if (selection := device_selection(spec, given)) is not None:
+
+    if (selection := device_selection(spec, submitted)) is not None:
         variables[GPUS] = selection
     if not spec.observe:
         variables.setdefault("PYTHONHASHSEED", str(spec.seed % 2**32))  # sets keep their order across attempts
@@ -279,6 +282,7 @@ def environment(
     variables |= env.select((env.UNSHARED_RUN_DIR, env.LOG_DIR, env.DESCRIPTORS, env.IGNORED_SIGNALS))
     variables |= env.select((env.DRILL,))  # this agent was started for a drill
     variables = rank_variables(plan, networks(), explicit=spec.placement.interface != "auto") | variables
+
     if not variables.keys() & env.FLIGHT_DUMP_FILES:
         variables[env.FLIGHT_DUMP_FILES[0]] = str(torch_dump_dir(paths.torchrun_dir) / "rank_")
     if shim is not None:
@@ -286,14 +290,15 @@ def environment(
     if plan.nnodes > 1:
         variables[env.PEERS] = _describe_peers(plan).to_json()
     if plan.uneven:
-        here = plan.ranks_of(plan.node_rank, plan.nproc)
-        variables[env.NODE_RANKS] = f"{here.start}:{here.stop}"
+        node_ranks = plan.ranks_of(plan.node_rank, plan.nproc)
+        variables[env.NODE_RANKS] = f"{node_ranks.start}:{node_ranks.stop}"
+
     if spec.logs.line_buffered:
         variables |= line_buffering_env(variables)
     if spec.is_task:
         variables[env.TASK] = "1"
     if spec.may_launch:
-        variables[env.COMMAND] = describe_command(spec, plan, paths.folder, paths.job, {**given, **spec.env})
+        variables[env.COMMAND] = describe_command(spec, plan, paths.folder, paths.job, {**submitted, **spec.env})
     return variables, sorted({*dropped, *refused})
 
 
@@ -306,14 +311,19 @@ def _describe_peers(plan: LaunchPlan) -> Peers:
     return Peers(key_for(plan.key), nodes, siblings, sibling_ranks)
 
 
-def _inherit(spec: JobSpec, plan: LaunchPlan, job: str, given: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
+def _inherit(
+    spec: JobSpec, plan: LaunchPlan, job: str, submitted: Mapping[str, str]
+) -> tuple[dict[str, str], list[str]]:
     """Return the submitter's variables with zrun's defaults, and the names of those that the ranks do not get."""
     if spec.torchrun is None:
-        variables, dropped = env.without_launchers(given)
+        variables, dropped = env.without_launchers(submitted)
         return ({} if spec.observe else NCCL_DEFAULTS) | variables, dropped
     if spec.joins_tasks:
-        return env.without_own(given) | json.loads(env.get(env.INHERITED) or "{}"), []
-    variables = {name: value for name, value in env.without_own(given).items() if name not in env.TORCHRUN}
+        return env.without_own(submitted) | json.loads(env.get(env.INHERITED) or "{}"), []
+
+    variables = {name: value for name, value in env.without_own(submitted).items() if name not in env.TORCHRUN}
+    # The `late` variables bypass the torchrun that zrun starts, which would read or overwrite them. The rank's
+    # bootstrap sets them, and removes those that are None.
     late: dict[str, str | None] = {name: variables.pop(name) for name in list(variables) if name.startswith("PET_")}
     late |= _torchrun_variables(spec.torchrun, plan, job)
     defaults: dict[str, str | None] = {_NCCL_ERRORS: "1", **dict.fromkeys(spec.torchrun.no_defaults)}
@@ -396,6 +406,7 @@ def create_attempt_folder(paths: AttemptPaths, ranks: list[int]) -> AttemptPaths
             write_text(paths.folder.first_rank(paths.node, paths.attempt), f"{min(ranks)}\n")
     except OSError:
         paths = replace(paths, run_dir_writable=False)
+
     try:
         paths.torchrun_log.unlink(missing_ok=True)  # that of an earlier launch
         make_folder(paths.spool_dir)
@@ -418,20 +429,20 @@ def create_heartbeats(paths: AttemptPaths, ranks: list[int]) -> None:
 
 def find_rank_packages() -> dict[str, Path]:
     """Map each rank-side package to its directory."""
-    found = {package: importlib.util.find_spec(f"zrun.{package}") for package in RANK_PACKAGES}
+    specs = {package: importlib.util.find_spec(f"zrun.{package}") for package in RANK_PACKAGES}
     return {
         package: Path(spec.submodule_search_locations[0])
-        for package, spec in found.items()
+        for package, spec in specs.items()
         if spec is not None and spec.submodule_search_locations
     }
 
 
 def users_code(spec: JobSpec) -> UserCode:
     """Return a matcher for the user's own frames in a rank's stack."""
-    own = Path(spec.workdir)
+    script_dir = Path(spec.workdir)
     if spec.run and not spec.run[0].startswith("-"):
-        own = (own / spec.run[0]).parent
-    return UserCode((folder(own),), tuple(folder(place) for place in find_rank_packages().values()))
+        script_dir = (script_dir / spec.run[0]).parent
+    return UserCode((folder(script_dir),), tuple(folder(place) for place in find_rank_packages().values()))
 
 
 def address_in_use(text: str) -> bool:

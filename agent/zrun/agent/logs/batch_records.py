@@ -1,4 +1,8 @@
-"""Copies the ranks' records of their batches from the spool directory to the run directory."""
+"""Copies the ranks' records of their batches from the spool directory to the run directory.
+
+A rank writes them to numbered files, its *segments*, on node-local storage, so that slow shared storage cannot delay a
+step. Only the newest segments are kept.
+"""
 
 import os
 import time
@@ -14,13 +18,17 @@ COPY_EVERY_S: Final = 5.0
 
 
 class BatchRecords:
-    """Appends to each segment's copy what it lacks, so any agent can continue. The next copy repairs a failed one."""
+    """Copies one attempt's segments every few seconds.
+
+    Each round appends what a copy still lacks. So it repairs a failed round, and a restarted agent can continue.
+    """
 
     def __init__(self, source: Path, target: Path, storage: StorageThread | None) -> None:
         self._source = source
         self._target = target
         self._storage = storage
         self._copied: dict[tuple[int, int], int] = {}
+        """The bytes copied so far, by rank and segment number."""
         self._due_at = time.monotonic() + COPY_EVERY_S
 
     def poll(self) -> None:

@@ -37,7 +37,12 @@ STREAMS: Final = ((1, "stdout"), (2, "stderr"))
 
 
 class AttemptLogs:
-    """The logs of all local ranks. Disk errors are reported through the callback instead of being raised."""
+    """The logs of all local ranks.
+
+    Each rank has a Spool for its raw stdout and one for its stderr, which both write to its LogFile. `poll` advances
+    them in turn. Each converted block is also searched for steps and communicator errors, and its warnings and errors
+    wait for `take_alerts`. Disk errors are passed to `warn` instead of being raised.
+    """
 
     def __init__(
         self,
@@ -53,20 +58,24 @@ class AttemptLogs:
         self._paths = paths
         self._redactor = redactor
         self._storage = storage
+
         self._files: list[LogFile] = []
         self._tails: dict[int, deque[str]] = {}
         self._spools: dict[int, list[Spool]] = {}
         self._sinks: list[LogFile | DeferredLog] = []
         self._offset_files: dict[int, OffsetFile] = {}
         self._first = 0
+        """The position of the rank that the next poll serves first."""
         self.is_behind = False
         """The last poll has left output unread."""
+
         self._alerts: dict[bool, list[WarnLine]] = {True: [], False: []}
         """Warnings (True) and errors (False) are queued separately, so that neither crowds out the other."""
         self._steps = steps or LogSteps(None)
         self.communicator_errors = CommunicatorErrors({})
         self._dropped = 0
         self._last_error = ""
+
         self.metrics = MetricLog(paths, [], cap_bytes * len(ranks), warn, redactor, storage)
         self._batches = BatchRecords(paths.spool_dir, paths.folder.batch_records(paths.attempt), storage)
         self._first_rank = min(ranks, default=0)
@@ -78,6 +87,7 @@ class AttemptLogs:
         for log in self._files:
             log.cap = max(cap_bytes, SMALLEST_CAP)
         self.metrics.add_ranks(ranks)
+
         for rank in sorted(ranks):
             offsets = self._offset_files[rank] = OffsetFile(paths.spool_dir / f"rank-{rank}.offset")
             log = LogFile(paths.folder.rank_log(paths.attempt, rank), cap_bytes, offsets)
@@ -102,6 +112,7 @@ class AttemptLogs:
         """Process new output round-robin, so that one noisy rank cannot starve the others."""
         self._batches.poll()
         self.metrics.poll()
+
         order = list(self._spools)
         order = order[self._first :] + order[: self._first]
         self._first = (self._first + 1) % max(1, len(order))
@@ -152,13 +163,13 @@ class AttemptLogs:
         for offsets in self._offset_files.values():
             offsets.close()
 
-    def _for_each_spool(self, rank: int, what: Callable[[Spool], _T]) -> list[_T | int]:
-        """Apply `what` to each of the rank's spools. A disk error gives the result 0."""
-        return [self._guard(rank, spool, what) for spool in self._spools.get(rank, [])]
+    def _for_each_spool(self, rank: int, operation: Callable[[Spool], _T]) -> list[_T | int]:
+        """Apply `operation` to each of the rank's spools. A disk error gives the result 0."""
+        return [self._guard(rank, spool, operation) for spool in self._spools.get(rank, [])]
 
-    def _guard(self, rank: int, target: _S, what: Callable[[_S], _T]) -> _T | int:
+    def _guard(self, rank: int, target: _S, operation: Callable[[_S], _T]) -> _T | int:
         try:
-            return what(target)
+            return operation(target)
         except StorageStalledError:  # reported once it lasts
             return 0
         except OSError as error:  # a full disk must not end training: the rest waits in the spool
@@ -172,12 +183,12 @@ class AttemptLogs:
         self.communicator_errors.scan(rank, block.texts, time.monotonic())
         for alert in block.alerts:
             alerts = self._alerts[alert.level == "warning"]
-            some = alert.texts[: MAX_FORWARDED_LINES - len(alerts)]
+            texts = alert.texts[: MAX_FORWARDED_LINES - len(alerts)]
             alerts += [
                 WarnLine(self._job, self._attempt, rank, alert.at, alert.level, text[:MAX_FORWARDED_LENGTH])
-                for text in some
+                for text in texts
             ]
-            self._dropped += alert.count - len(some)
+            self._dropped += alert.count - len(texts)
 
 
 def cap_per_rank(max_size_bytes: int, ranks: int) -> int:
@@ -187,10 +198,10 @@ def cap_per_rank(max_size_bytes: int, ranks: int) -> int:
 
 def unread_attempts(node_folder: Path, before: int | None = None) -> list[tuple[int, list[int]]]:
     """List (attempt, ranks) that still have raw output, oldest first; with `before`, only earlier attempts."""
-    found: list[tuple[int, list[int]]] = []
+    attempts: list[tuple[int, list[int]]] = []
     for folder in node_folder.glob("attempt-*"):
         ranks = sorted({int(path.stem.removeprefix("rank-")) for path in folder.glob("rank-*") if path.suffix in _RAW})
         number = folder.name.removeprefix("attempt-")
         if ranks and number.isdigit() and (before is None or int(number) < before):
-            found.append((int(number), ranks))
-    return sorted(found)
+            attempts.append((int(number), ranks))
+    return sorted(attempts)

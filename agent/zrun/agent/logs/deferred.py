@@ -18,6 +18,7 @@ class DeferredLog:
         self._log = log
         self._storage = storage
         self._late: tuple[Future[None], list[bytes]] | None = None
+        """The append that has not succeeded yet, and its data."""
         self.cap = log.cap
 
     @property
@@ -30,7 +31,7 @@ class DeferredLog:
 
     @property
     def identity(self) -> tuple[int, int]:
-        """Unknown while an append is late, so that a later agent does not cut it off."""
+        """The log's inode and size. Both are 0 while an append is late, so that a later agent does not cut it off."""
         return self._log.identity if self._late is None else (0, 0)
 
     def open(self) -> None:

@@ -28,7 +28,11 @@ MAX_WAITING: Final = 8 << 20
 
 
 class _RankSpool:
-    """`read` is how far this agent has read, and `stored` how much is in the run directory. Only that is on disk."""
+    """The file to which one rank appends its metrics.
+
+    `read` is how far this agent has read it, and `stored` how much of it has reached the run directory. A restarted
+    agent continues from `stored`, which is kept in a second file.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path, self._offset_file = path, path.with_suffix(".metrics-offset")
@@ -88,15 +92,18 @@ class MetricLog:
         self._warn = warn
         self._redactor = redactor
         self._storage = storage
+
         self._spool_dir = paths.spool_dir
         self._spools: dict[int, _RankSpool] = {}
         self.add_ranks(ranks)
+
         self._waiting = bytearray()
         self._writing: tuple[Future[int], int, dict[int, int]] | None = None
         """The append in progress: the file's size afterwards, its length, and the spool offsets that it covers."""
         self._written_at = -math.inf
         self._file_bytes = 0
         self._warned: set[str] = set()
+
         self._points = Points()
         self._charted: set[str] = set()
         self._omitted = False
@@ -138,21 +145,21 @@ class MetricLog:
 
     def _read(self) -> bool:
         """Read one block of each rank, and return whether there was any."""
-        found = False
+        has_read = False
         redactor = self._redactor()
         for rank, spool in self._spools.items():
             lines = spool.new_lines() if len(self._waiting) < MAX_WAITING else []
-            found |= bool(lines)
-            stored = bool(lines) and self._is_stored(rank)
+            has_read |= bool(lines)
+            is_stored = bool(lines) and self._is_stored(rank)
             for line in lines:
                 if (record := Record.parse(line)) is None:
                     continue
                 if redactor.active:
                     record = replace(record, values=redactor.value(record.values))
-                if stored:
+                if is_stored:
                     self._waiting += record.to_line() if redactor.active else line
                 self._summarize(record)
-        return found
+        return has_read
 
     def _is_stored(self, rank: int) -> bool:
         lowest = next(number for number, spool in self._spools.items() if spool.read)
@@ -185,6 +192,7 @@ class MetricLog:
         offsets = {rank: spool.read for rank, spool in self._spools.items()}
         if not self._waiting:
             return False
+
         self._written_at = time.monotonic()
         work = partial(_append, self._file, bytes(self._waiting))
         try:
@@ -207,6 +215,7 @@ class MetricLog:
         if (error := future.exception()) is not None:
             self._report_failure(error)
             return False
+
         self._file_bytes = future.result()
         del self._waiting[:length]
         for rank, offset in offsets.items():
@@ -224,7 +233,7 @@ class MetricLog:
 
 
 def _append(path: Path, lines: bytes) -> int:
-    """Runs on the storage thread. Raises OSError."""
+    """Append the lines, and return the file's new size. Runs on the storage thread. Raises OSError."""
     try:
         return append_lines(path, lines)
     except FileNotFoundError:

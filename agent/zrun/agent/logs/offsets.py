@@ -46,8 +46,8 @@ class OffsetFile:
 
     def committed(self, inode: int) -> int | None:
         """Return the last recorded size of the log, or None if the record is for another inode."""
-        known, size = self._log
-        return size if known == inode else None
+        recorded_inode, size = self._log
+        return size if recorded_inode == inode else None
 
     def record_log(self, inode: int, size: int) -> None:
         """Record that the log was replaced, or got a line that came from neither stream."""
@@ -87,6 +87,7 @@ class OffsetFile:
             return
         if len(data) != _LOG.size + _STREAM.size * len(STREAMS):
             return
+
         inode, size = _LOG.unpack_from(data)
         self._log = (inode, size)
         for number, stream in enumerate(STREAMS):

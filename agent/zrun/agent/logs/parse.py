@@ -117,6 +117,7 @@ _KEYWORDS: Final = (
 _CAPITALS: Final = frozenset(b"ABCDEFGHIJKLMNOPQRSTUVWXYZ")
 _DROPPED: Final = bytes(byte for byte in range(256) if byte not in _CAPITALS)
 _WORDS_ALONE: Final = bytes(byte if re.match(rb"[\w\n]", bytes([byte])) else 32 for byte in range(256))
+"""A translation table that turns every byte but word characters and newlines into a space."""
 _SEARCH_LIMIT: Final = 4096
 """How many characters of a line are searched for keywords. A very long line is data."""
 
@@ -132,22 +133,28 @@ def level_of(text: str) -> str:
 
 def levels_of(data: bytes, text: str) -> str | list[str]:
     """Return one level for all lines of `text`, or one per line. `text` ends with a newline; `data` is its UTF-8."""
-    left = data.translate(None, _DROPPED)
-    keywords = [(keyword.decode(), level) for short, keyword, level in _KEYWORDS if short in left and keyword in data]
+    capitals = data.translate(None, _DROPPED)
+    keywords = [
+        (keyword.decode(), level)
+        for prefilter, keyword, level in _KEYWORDS
+        if prefilter in capitals and keyword in data
+    ]
     if not keywords:
         return "info"
+
     lines = text[:-1].split("\n")
     if "\r" in text:
         lines = [_visible_text(line) for line in lines]
     if _has_a_long_line(data):
         lines = [line[:_SEARCH_LIMIT] for line in lines]
+
     levels = ["info"] * len(lines)
     for keyword, level in keywords:
         matches = _match_keyword(keyword, lines)
         if all(matches):
             levels = [level] * len(lines)
         else:
-            levels = [level if has else before for before, has in zip(levels, matches, strict=True)]
+            levels = [level if is_match else before for before, is_match in zip(levels, matches, strict=True)]
     return levels[0] if levels.count(levels[0]) == len(levels) else levels
 
 
@@ -161,14 +168,17 @@ def _match_keyword(keyword: str, lines: list[str]) -> list[bool]:
         return [keyword in line for line in lines]
     if keyword not in _WORDS:
         return [keyword in line and _begins_with(keyword, line) for line in lines]
+
     word, *others = _WORDS[keyword]
     matches = [word in line for line in lines]  # as most loggers write it
     if all(matches):
         return matches
-    alone = " \n ".join(["", *lines, ""]).encode().translate(_WORDS_ALONE).decode("ascii").split("\n")[1:-1]
-    matches = [word in line for line in alone]
+
+    # Turn punctuation into spaces and pad each line, so that "[ERROR]" matches too. One pass serves all lines.
+    spaced_lines = " \n ".join(["", *lines, ""]).encode().translate(_WORDS_ALONE).decode("ascii").split("\n")[1:-1]
+    matches = [word in line for line in spaced_lines]
     for other in others:
-        matches = [has or other in line for has, line in zip(matches, alone, strict=True)]
+        matches = [is_match or other in line for is_match, line in zip(matches, spaced_lines, strict=True)]
     return matches
 
 
@@ -214,9 +224,9 @@ def parse_line(raw: bytes) -> ParsedLine:
     r"""Parse a line given without its newline. Invalid UTF-8 bytes become \xNN."""
     text = raw.decode("utf-8", "backslashreplace")
     if text.startswith("{") and text.endswith("}"):
-        found = _parse_json(text)
-        if found is not None:
-            record, fields = found
+        json_line = _parse_json(text)
+        if json_line is not None:
+            record, fields = json_line
             message = record.text() or text
             return ParsedLine(record.named_level() or level_of(message), message, fields)
     return ParsedLine(level_of(text), text)

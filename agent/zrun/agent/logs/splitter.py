@@ -1,6 +1,8 @@
 """Splits a rank's raw output into redacted JSON lines, taking step, batch and time from the embedded markers.
 
-Plain text is encoded in bulk where possible, and the rest line by line.
+The agent may read output long after it was printed. So the output carries *markers*, delimited by the byte 0x1e, which
+say to which step the following lines belong (formats/logs/marks.py). Plain text between them is encoded in bulk where
+possible, and the rest line by line.
 """
 
 import json
@@ -64,15 +66,17 @@ class ConvertedBlock:
         self.texts.append(chunk.text)
         if isinstance(chunk.levels, str) and chunk.levels not in ALERT_LEVELS:
             return
+
         if isinstance(chunk.levels, str):
             count = chunk.text.count("\n")
             texts = chunk.text.split("\n", MAX_ALERT_LINES)
             self.alerts.append(Alert(self.newest, chunk.levels, texts[: min(count, MAX_ALERT_LINES)], count))
             return
+
         texts = chunk.text[:-1].split("\n")
         for level in sorted(ALERT_LEVELS.intersection(chunk.levels)):
-            of_it = [text for text, its in zip(texts, chunk.levels, strict=True) if its == level]
-            self.alerts.append(Alert(self.newest, level, of_it[:MAX_ALERT_LINES], len(of_it)))
+            alert_texts = [text for text, line_level in zip(texts, chunk.levels, strict=True) if line_level == level]
+            self.alerts.append(Alert(self.newest, level, alert_texts[:MAX_ALERT_LINES], len(alert_texts)))
 
 
 class LineSplitter:
@@ -119,6 +123,7 @@ class LineSplitter:
         """Convert only the latest update of a progress bar. `data` ends with a carriage return and has no newline."""
         block = ConvertedBlock(newest=newest if newest - at < _CLOCK_SET_BACK_S else at)
         block.newest = max(block.newest, at)
+
         text, marks = strip_marks(data)
         state = text.rstrip(b"\r").rpartition(b"\r")[2]
         if state and not self.cutting:
@@ -142,22 +147,23 @@ class LineSplitter:
 
     def _stretches(self, data: bytes) -> Iterator[tuple[int, int, float]]:
         """Yield (begin, end, latest timestamp) for each run of unmarked lines and for each line with a marker."""
-        at = 0
+        offset = 0
         if self.cutting:
-            at = data.find(b"\n") + 1 or len(data)
-            yield 0, at, math.inf
-        while at < len(data):
-            found = data.find(b"\x1e", at)
-            if found < 0:
-                yield at, len(data), math.inf
+            offset = data.find(b"\n") + 1 or len(data)
+            yield 0, offset, math.inf
+        while offset < len(data):
+            mark_start = data.find(b"\x1e", offset)
+            if mark_start < 0:
+                yield offset, len(data), math.inf
                 return
-            line = data.rfind(b"\n", at, found) + 1 or at
-            mark = mark_at(data, found)
+
+            line_start = data.rfind(b"\n", offset, mark_start) + 1 or offset
+            mark = mark_at(data, mark_start)
             until = mark.at if mark is not None else math.inf
-            if line > at:
-                yield at, line, until
-            at = data.find(b"\n", found) + 1 or len(data)
-            yield line, at, until
+            if line_start > offset:
+                yield offset, line_start, until
+            offset = data.find(b"\n", mark_start) + 1 or len(data)
+            yield line_start, offset, until
 
     def _convert_lines(self, data: bytes, redactor: Redactor, block: ConvertedBlock, size: int = PIECE) -> None:
         """Convert complete lines without markers."""
@@ -187,6 +193,7 @@ class LineSplitter:
         text, marks = strip_marks(line)
         if marks and line.startswith(b"\x1e"):
             self.step, self.batch = marks[-1].step or None, marks[-1].batch or None
+
         if self.cutting:
             self.cutting = not (whole or ended)
         elif text or not marks:

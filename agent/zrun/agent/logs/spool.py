@@ -32,7 +32,11 @@ _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
 
 class Spool:
-    """One stream of one rank. Methods raise OSError if the log cannot be written; the next poll retries."""
+    """One stream of one rank.
+
+    Each round reads a block at `_offset`, converts its complete lines, appends them to the log, and only then records
+    the new offset. Methods raise OSError if the log cannot be written, and the next poll repeats the round.
+    """
 
     def __init__(
         self,
@@ -55,11 +59,13 @@ class Spool:
         self._tail = tail
         self._on_block = on_block
         self._stream = place.stream
-        begun = offsets.position(place.stream)
-        self._splitter = LineSplitter(place, begun.step, begun.batch)
-        self._splitter.cutting = begun.cutting
-        self._offset = begun.offset
+
+        position = offsets.position(place.stream)
+        self._splitter = LineSplitter(place, position.step, position.batch)
+        self._splitter.cutting = position.cutting
+        self._offset = position.offset
         self._punched = self._offset - self._offset % HOLE
+
         self._file: int | None = None
         self._more = False
         self._left_out = 0
@@ -95,9 +101,12 @@ class Spool:
         return True
 
     def _convert_next(self, *, final: bool) -> bool:
+        """Convert the next block, and return whether there was one. With `final`, a last line needs no newline."""
         data, at = self._read()
         if not data:
             return False
+
+        # Take whole lines if there are any. Otherwise take the last line, a progress bar, or part of an overlong line.
         used = data.rfind(b"\n") + 1
         bar = 0 if used or final else self._bar(data)
         if not used:
@@ -106,6 +115,7 @@ class Spool:
             used = len(data) - partial_marker_length(data)
         if not used:
             return False
+
         self._bar_since = None
         self._sink.open()
         if used < len(data):
@@ -116,6 +126,7 @@ class Spool:
         else:
             whole = final or data.endswith(b"\n")
             converted = self._splitter.convert(data, at, self._redactor(), whole=whole, newest=self._sink.newest)
+
         try:
             if converted.parts:
                 self._sink.append(converted.parts)
@@ -143,6 +154,7 @@ class Spool:
         if size <= self._offset:
             self._up_to_date = True
             return b"", 0.0
+
         assert self._file is not None
         data = os.pread(self._file, min(BLOCK, size - self._offset), self._offset)
         if len(data) == BLOCK and b"\n" not in data:
@@ -156,10 +168,10 @@ class Spool:
                 self._file = os.open(self._source, os.O_RDWR | os.O_CLOEXEC)
             except FileNotFoundError:
                 return 0, 0.0
-        facts = os.fstat(self._file)
-        if facts.st_size < self._offset:  # a rank that writes to the file itself has truncated it
+        status = os.fstat(self._file)
+        if status.st_size < self._offset:  # a rank that writes to the file itself has truncated it
             self._offset = self._punched = 0
-        return facts.st_size, facts.st_mtime
+        return status.st_size, status.st_mtime
 
     def _skip(self) -> None:
         """Skip output that the size cap would discard anyway. This bounds the spool while the log is unwritable."""
@@ -173,12 +185,13 @@ class Spool:
 
     def _skip_to_tail(self, size: int) -> None:
         assert self._file is not None
-        land = size - self._sink.cap // 4
-        block = os.pread(self._file, CHUNK, land)
+        tail_start = size - self._sink.cap // 4
+        block = os.pread(self._file, CHUNK, tail_start)
         end = block.find(b"\n") + 1
-        _, marks = strip_marks(os.pread(self._file, CHUNK, max(0, land - CHUNK)) + block[:end])
+        _, marks = strip_marks(os.pread(self._file, CHUNK, max(0, tail_start - CHUNK)) + block[:end])
+
         splitter = self._splitter
-        left_out = land + end - self._offset
+        left_out = tail_start + end - self._offset
         if marks:
             splitter.step, splitter.batch = marks[-1].step or None, marks[-1].batch or None
         self._left_out += left_out

@@ -53,6 +53,7 @@ class LogFile:
         size = sum(map(len, parts))
         if self._size and self._size + size > self.cap * 2 // 3:
             self._try_shorten()
+
         assert self._fd is not None
         try:
             for first in range(0, len(parts), _PARTS_AT_ONCE):
@@ -70,19 +71,23 @@ class LogFile:
     def _open(self, gap: Gap | None = None) -> None:
         make_folder(self._path.parent)
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
-        facts = os.fstat(self._fd)
-        self._inode, self._size = facts.st_ino, facts.st_size
-        noted = self._offsets.committed(self._inode)
-        if noted is not None and noted < self._size:  # unrecorded lines from a crashed agent are converted again
-            self._cut_at(noted)
+        status = os.fstat(self._fd)
+        self._inode, self._size = status.st_ino, status.st_size
+
+        recorded_size = self._offsets.committed(self._inode)
+        if (
+            recorded_size is not None and recorded_size < self._size
+        ):  # unrecorded lines from a crashed agent are converted again
+            self._cut_at(recorded_size)
         end = os.pread(self._fd, LARGEST_PIECE, max(0, self._size - LARGEST_PIECE))
-        broken = len(end) - (end.rfind(b"\n") + 1)
-        if broken and (broken < len(end) or len(end) == self._size):  # an agent died in the middle of a line
-            self._cut_at(self._size - broken)
-        if noted is None:
+        torn_bytes = len(end) - (end.rfind(b"\n") + 1)
+        if torn_bytes and (torn_bytes < len(end) or len(end) == self._size):  # an agent died in the middle of a line
+            self._cut_at(self._size - torn_bytes)
+
+        if recorded_size is None:
             self._offsets.record_log(*self.identity)
         self._gap = find_gap(self._fd, self._size) if gap is None else gap
-        self.newest = max(self.newest, _time_of(end[: len(end) - broken]))
+        self.newest = max(self.newest, _time_of(end[: len(end) - torn_bytes]))
 
     def _cut_at(self, size: int) -> None:
         assert self._fd is not None
@@ -98,14 +103,16 @@ class LogFile:
                 temporary.unlink(missing_ok=True)
 
     def _shorten(self, temporary: Path) -> None:
+        """Replace the log by its first lines, up to 1/12 of the cap, a gap marker, and its last ones, up to 1/4."""
         assert self._fd is not None
         head = self._line_end(self.cap // 12)
         tail = max(0, self._size - self.cap // 4)
         head = min(head, self._gap.at) if self._gap.bytes else head
-        found = os.pread(self._fd, LARGEST_PIECE, tail).find(b"\n")
-        tail = tail + found + 1 if found >= 0 else self._size
+        newline = os.pread(self._fd, LARGEST_PIECE, tail).find(b"\n")
+        tail = tail + newline + 1 if newline >= 0 else self._size
         if head >= tail:
             return
+
         note, gap = gap_line(self._beside(tail), head, tail + self._gap.bytes)
         temporary.unlink(missing_ok=True)
         into = open_append(temporary)
@@ -115,6 +122,7 @@ class LogFile:
             _copy(self._fd, tail, self._size, into)
         finally:
             os.close(into)
+
         temporary.replace(self._path)
         self.close()
         self._open(gap)
@@ -123,8 +131,8 @@ class LogFile:
         """Return the last line end at or before `at`, or 0 if none is within LARGEST_PIECE."""
         assert self._fd is not None
         window = min(at, LARGEST_PIECE)
-        found = os.pread(self._fd, window, at - window).rfind(b"\n")
-        return at - window + found + 1 if found >= 0 else 0
+        newline = os.pread(self._fd, window, at - window).rfind(b"\n")
+        return at - window + newline + 1 if newline >= 0 else 0
 
     def _beside(self, tail: int) -> dict[str, Any]:
         """Return the first line after the gap, which supplies the gap marker's rank, step and time."""
