@@ -88,7 +88,8 @@ class HostMemory:
 
     def expect_launch(self, *, after_oom: bool) -> None:
         """Make the next `poll` take a new reading."""
-        self._budget.after_oom, self._read_at = after_oom, float("-inf")
+        self._budget.after_oom = after_oom
+        self._read_at = float("-inf")
         self._updated_at = float("-inf")
 
     def poll(
@@ -165,12 +166,20 @@ class HostMemory:
         if 0 < self._allocation < memory.limit:  # no cgroup enforces it
             memory = min(memory, self._read_allocation(in_files, nodes, now))
 
-        ranks_bytes = None if ranks_bytes is None else max(0, ranks_bytes - held[Use.STAGING])
+        if ranks_bytes is not None:
+            ranks_bytes = max(0, ranks_bytes - held[Use.STAGING])
         snapshot = sum(heartbeat.memory_bytes for heartbeat in heartbeats)
         state_bytes = max((heartbeat.state_bytes for heartbeat in heartbeats), default=0)
-        limits = self._limits = self._budget.decide(
-            Reading(*memory, held, ranks_bytes, snapshot, state_bytes, nodes), now
+        reading = Reading(
+            free=memory.free,
+            limit=memory.limit,
+            held=held,
+            ranks=ranks_bytes,
+            snapshot=snapshot,
+            state=state_bytes,
+            nodes=nodes,
         )
+        limits = self._limits = self._budget.decide(reading, now)
 
         unwanted = [path for use in reversed(limits.given_up) for path in files.get(use, ())]
         if unwanted and (self._freeing is None or self._freeing.done()):
@@ -183,7 +192,8 @@ class HostMemory:
         `nodes` is taken to use as much as this one.
         """
         if now >= self._listed_at + _LIST_S:
-            self._listed_at, self._processes = now, [os.getpid(), *descendants(os.getpid())]
+            self._listed_at = now
+            self._processes = [os.getpid(), *descendants(os.getpid())]
         used = in_files + sum(private_memory(pid) or 0 for pid in self._processes)
         return Memory(max(0, self._allocation - nodes * used), self._allocation)
 

@@ -361,14 +361,13 @@ class Agent:
         """Give each shim what it needs to renew the lease if this process stalls."""
         endpoint = Endpoint(url=self._client.url, token=self._client.token, node=self.node)
         for job in self._jobs.values():
-            if job.shim is not None:
-                began = self._reachability.lease_began(job.machine.state)
-                state = (
-                    None
-                    if began is None
-                    else LeaseState(lease_s=max(self._lease_s, 1.0), began=began, endpoint=endpoint)
-                )
-                job.shim.share_lease(state)
+            if job.shim is None:
+                continue
+            began = self._reachability.lease_began(job.machine.state)
+            lease = None
+            if began is not None:
+                lease = LeaseState(lease_s=max(self._lease_s, 1.0), began=began, endpoint=endpoint)
+            job.shim.share_lease(lease)
 
     def _done(self) -> bool:
         if self._idle_since is None:
@@ -408,7 +407,8 @@ class Agent:
 
     def _on_term(self) -> None:
         """Begin a graceful shutdown: jobs save and stop within their grace period. A second signal kills them."""
-        before, self._term_at = self._term_at, time.monotonic()
+        before = self._term_at
+        self._term_at = time.monotonic()
         if self._leaving_at is not None:
             if self._term_at - before > DUPLICATE_SIGNAL_S:
                 self.end("received a second termination signal")
@@ -416,7 +416,8 @@ class Agent:
 
         grace_s = max((job.spec.preempt.grace_s for job in self._jobs.values()), default=DEFAULT_GRACE_S)
         self._leaving_why = self._notices.newest(time.time())
-        self._exit = Exit.PREEMPTED if self._requeue else self._exit
+        if self._requeue:
+            self._exit = Exit.PREEMPTED
         self._log.warning("node shutting down", within_s=grace_s, why=self._leaving_why or "TERM")
         self._leaving_at = time.monotonic() + grace_s
         self._reachability.reach.begin_leaving()
@@ -536,7 +537,8 @@ class Agent:
             self._log.warning("stale order ignored", serial=order.serial, why="the lease may have expired")
             return  # the coordinator resends it if it still applies
 
-        self._order_serial, self._lease_s = order.serial, order.lease_s
+        self._order_serial = order.serial
+        self._lease_s = order.lease_s
         self._orders |= order.jobs
         self._refer_joining_nodes()
         for name, desired in order.jobs.items():
@@ -552,7 +554,9 @@ class Agent:
                 self.end(f"the first node was replaced, and now runs {config.job}")  # the node's command joins again
             return
 
-        config = config.merge_binary() if self._command is None else self._command.apply(config.merge_binary())
+        config = config.merge_binary()
+        if self._command is not None:
+            config = self._command.apply(config)
         if self._own_env is not None:
             webhooks = {target["url_secret"] for target in config.spec.get("notify", ())}  # ranks never see these
             variables = {name: value for name, value in self._own_env.items() if name not in webhooks}
@@ -566,14 +570,14 @@ class Agent:
                 return
             job = JobRunner(
                 config,
-                self.node,
-                self.boot,
-                self._gpus,
-                self._hardware,
-                self._keepalives,
-                self._client.changed,
-                self._log,
-                self._starter,
+                node=self.node,
+                boot=self.boot,
+                gpus=self._gpus,
+                hardware=self._hardware,
+                beats=self._keepalives,
+                changed=self._client.changed,
+                log=self._log,
+                starter=self._starter,
             )
         except (msgspec.ValidationError, OSError) as error:
             self._log.error("cannot accept job", job=config.job, error=str(error))
@@ -615,13 +619,16 @@ class Agent:
         lines: list[WarnLine] = []
         dropped = 0
         for job in self._jobs.values():
-            alerts, more = job.take_alerts()
-            lines = lines + alerts
-            dropped = dropped + more
-        asked, self._replies = self._replies, []
+            alerts, dropped_alerts = job.take_alerts()
+            lines += alerts
+            dropped += dropped_alerts
+
+        messages = self._replies
+        self._replies = []
         charts = [data for job in self._jobs.values() if (data := job.take_chart_data()) is not None]
-        # The report comes last, because it may end the job.
-        return [*asked, Lines(lines, dropped, charts), report] if lines or dropped or charts else [*asked, report]
+        if lines or dropped or charts:
+            messages.append(Lines(lines, dropped, charts))
+        return [*messages, report]  # the report comes last, because it may end the job
 
 
 def _stop_for_requeue(job: JobRunner) -> None:

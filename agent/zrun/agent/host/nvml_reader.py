@@ -96,7 +96,11 @@ class GpuReader:
         self._by_address: dict[int | None, int] = {}
         self._ecc_counts: dict[int, int] = {}
         self._errors: dict[int, tuple[float, str]] = {}
-        for index in self._indices if self._events else ():
+        if self._events:
+            self._listen_for_xids()
+
+    def _listen_for_xids(self) -> None:
+        for index in self._indices:
             with contextlib.suppress(nvml.NVMLError):
                 handle = nvml.nvmlDeviceGetHandleByIndex(index)
                 self._by_address[_address(handle)] = index
@@ -131,10 +135,8 @@ class GpuReader:
     def _read_gpu(self, index: int) -> list[Any]:
         try:
             handle = nvml.nvmlDeviceGetHandleByIndex(index)
-            rates, memory = (
-                _query(nvml.nvmlDeviceGetUtilizationRates, handle),
-                _query(nvml.nvmlDeviceGetMemoryInfo, handle),
-            )
+            rates = _query(nvml.nvmlDeviceGetUtilizationRates, handle)
+            memory = _query(nvml.nvmlDeviceGetMemoryInfo, handle)
             problem = self._find_problem(index, handle)
         except nvml.NVMLError as error:
             lost = error.value in (*_DEVICE_LOST, nvml.NVML_ERROR_UNKNOWN)

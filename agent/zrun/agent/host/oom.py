@@ -119,7 +119,8 @@ class MemoryWatch:
         return list(dict.fromkeys(files)) or [self._proc / "vmstat"]
 
     def _update_counters(self, unix: float) -> None:
-        before, self._sampled_at = self._sampled_at, unix
+        before = self._sampled_at
+        self._sampled_at = unix
         for file in self._counters({self._here, *(record.places for record in self._ranks.values())}):
             count = read_number(file, "oom_kill")
             known = self._counts.get(file)

@@ -39,7 +39,10 @@ class Job(ABC):
 
     def __init__(self, config: JobConfig, node: str, boot: str, log: FilteringBoundLogger) -> None:
         self.written_spec = spec_from_dict(config.spec)
-        self.config, self.node, self.boot, self.log = config, node, boot, log.bind(job=config.job)
+        self.config = config
+        self.node = node
+        self.boot = boot
+        self.log = log.bind(job=config.job)
         self.redactor = Redactor(config.secrets.values())
         self.storage = JobStorage(config, node, self.warn)
         self.memory = HostMemory(self.warn)

@@ -40,4 +40,6 @@ def describe_exit(
     held = None if ended_by_zrun or code == 0 else job.memory.held_lately()
     shortages = attempt.growth.shortages(rank)
     after = PostMortem(*attempt.memory.usage(rank), tuple(full), stack, location, held, shortages)
-    return e.RankExited(rank, worker.pid, code, signal, at, last_lines, oom, after)
+    return e.RankExited(
+        rank, worker.pid, exit_code=code, signal=signal, unix=at, last_lines=last_lines, oom=oom, after=after
+    )

@@ -205,7 +205,8 @@ class Launcher:
             job.warn("nproc_per_node is auto and this node has no GPU; running one rank on the CPU")
 
         assert job.shim is not None
-        launch = LaunchConfig(job.spec, plan, paths, self.environment(plan, paths), ranks, port, shadowed)
+        environment = self.environment(plan, paths)
+        launch = LaunchConfig(job.spec, plan, paths, environment, ranks=ranks, port=port, shadowed=shadowed)
         # A warm start may still change its port, so the other nodes learn it only once the shim has bound it.
         job.feed(e.Launched(ranks, 0 if launch.warm else launch.advertised_port))
         job.shim.relay_output(paths.spool_dir, plan.attempt, ranks)
@@ -231,7 +232,16 @@ class Launcher:
         job = self._job
         torchrun.create_heartbeats(paths, ranks)
         world_size = plan.world_size(len(ranks))
-        job.attempt = Attempt(paths, ranks, job.spec, world_size, job.warn, job.poll, lambda: job.redactor, job.storage)
+        job.attempt = Attempt(
+            paths,
+            ranks,
+            job.spec,
+            world=world_size,
+            warn=job.warn,
+            on_wake=job.poll,
+            redactor=lambda: job.redactor,
+            storage=job.storage,
+        )
 
     # --- between attempts
 

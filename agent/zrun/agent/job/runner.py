@@ -212,11 +212,11 @@ class JobRunner(Job):
         report = build_job_report(
             self.machine.state,
             self._current_attempt(),
-            now,
-            standbys,
-            self.memory.report(),
-            self.missing_mirror,
-            self.mirrored_step,
+            now=now,
+            standbys=standbys,
+            held=self.memory.report(),
+            missing_mirror=self.missing_mirror,
+            mirrored_step=self.mirrored_step,
         )
 
         if not self.redactor.active:

@@ -27,7 +27,8 @@ class JobStorage(RunStorage):
 
     def __init__(self, config: JobConfig, node: str, warn: Callable[[str], None]) -> None:
         self.folder = RunFolder(Path(config.run_dir))
-        self.node_dir, self.lock = self.folder.node(node), self.folder.node_lock(node)
+        self.node_dir = self.folder.node(node)
+        self.lock = self.folder.node_lock(node)
         self.local = LocalFolder(config.job, self.node_dir)
         super().__init__(self.folder.root, self.local.path, warn)
         self.deletion = DeletionWatch(self.folder.root)

@@ -51,14 +51,16 @@ def command_context(spec: JobSpec, runs: Path, typed_env: Mapping[str, str]) -> 
         fields["standby"]["enabled"] = False
 
     own_variables = {name: env.snapshot().get(name) for name in _ZRUNS_VARIABLES}
+    for name in (env.TOKEN, env.TOKEN_FILE):
+        own_variables[name] = typed_env.get(name) if spec.torchrun else None
+
     return CommandContext(
         words=spec.run,
         name=spec.name,
         workdir=spec.workdir,
         runs=str(runs),
         python=sys.executable,
-        own_variables=own_variables
-        | {name: typed_env.get(name) if spec.torchrun else None for name in (env.TOKEN, env.TOKEN_FILE)},
+        own_variables=own_variables,
         typed_variables=env.fingerprints(typed_env),
         fields={name: fields[name] for name in INHERITED_FIELDS},
         options=dict(spec.torchrun.options) if spec.torchrun else {},

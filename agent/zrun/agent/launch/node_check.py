@@ -51,10 +51,10 @@ async def run_check(
     limit_s = math.ceil(STARTUP_S + check.timeout_s) + 5
     first_rank = count if check.port else 0
     command = [torchrun.python_of(spec), str(script), check.addresses[0], str(port)]
-    commands = [
-        [*command, *map(str, (first_rank + local, 2 * count, local if check.gpus else -1, limit_s))]
-        for local in range(count)
-    ]
+    commands = []
+    for local_rank in range(count):
+        device = local_rank if check.gpus else -1
+        commands.append([*command, str(first_rank + local_rank), str(2 * count), str(device), str(limit_s)])
 
     computing = count
 
@@ -78,7 +78,15 @@ def _environment(check: PairCheck, spec: JobSpec, submitted_env: Mapping[str, st
         variables[torchrun.GPUS] = selection
     variables |= torchrun.visible_devices_env(check.devices, env.get(torchrun.GPUS))
     peers = [Peer("", address) for address in check.addresses]
-    plan = LaunchPlan(0, int(bool(check.port)), 2, check.gpus, check.addresses[0], check.port, peers)
+    plan = LaunchPlan(
+        attempt=0,
+        node_rank=1 if check.port else 0,
+        nnodes=2,
+        nproc=check.gpus,
+        master_addr=check.addresses[0],
+        master_port=check.port,
+        peers=peers,
+    )
     return rank_variables(plan, networks(), explicit=spec.placement.interface != "auto") | variables
 
 
@@ -96,7 +104,9 @@ async def _run_process(
                 if measured := _BANDWIDTH_LINE.fullmatch(line):
                     bytes_per_s = int(measured[1])
                 if line not in _STAGE_LINES:
-                    last_line, error_line = line, line if "Error: " in line else error_line
+                    last_line = line
+                    if "Error: " in line:
+                        error_line = line
                     continue
                 stage = _STAGE_LINES[line]
                 last_line = ""

@@ -140,8 +140,10 @@ def _ports() -> dict[str, Any]:
 
 def _hardware() -> dict[str, Any]:
     faults = read_once().problems if shutil.which("nvidia-smi") else []
-    if (command := env.get(env.HEALTH_COMMAND)) and (problem := asyncio.run(run_health_command(command))):
-        faults.append(problem)
+    if command := env.get(env.HEALTH_COMMAND):
+        problem = asyncio.run(run_health_command(command))
+        if problem:
+            faults.append(problem)
     return {"faults": faults}
 
 

@@ -104,7 +104,8 @@ def take_changes(folder: Path, spec: JobSpec, secrets: Mapping[str, str]) -> Set
     if changed.get(_PYTHON) and (spec.python or any(before.get(name) != after.get(name) for name in _SWITCHES_PYTHON)):
         python = str(Path(after.get("PWD", spec.workdir), changed[_PYTHON]))
 
-    variables, _ = env.without_launchers({k: v for k, v in changed.items() if k not in _SHELLS_OWN}, asked=True)
+    exported = {name: value for name, value in changed.items() if name not in _SHELLS_OWN}
+    variables, _ = env.without_launchers(exported, asked=True)
     removed, _ = env.without_launchers(dict.fromkeys(before.keys() - after.keys() - _SHELLS_OWN, ""), asked=True)
     return SetupEnvironment({name: _hide(text, secrets) for name, text in variables.items()}, sorted(removed), python)
 

@@ -253,7 +253,9 @@ def environment(
     """
     variables, dropped = _inherit(spec, plan, paths.job, submitted)
     job_variables, refused = env.without_launchers(spec.env, asked=True)
-    variables |= {**job_variables, **secrets} | ({"PYTHONUNBUFFERED": "1"} if spec.torchrun is None else {})
+    variables |= {**job_variables, **secrets}
+    if spec.torchrun is None:
+        variables["PYTHONUNBUFFERED"] = "1"
     checkpoints = parse_location(spec.checkpoint.dir, paths.folder.root)
     may_lack_zrun = spec.python is not None or python_of(spec) != sys.executable or "PYTHONPATH" in job_variables
     if spec.torchrun is None or may_lack_zrun:

@@ -60,6 +60,8 @@ class BatchRecords:
                 source.seek(os.fstat(target.fileno()).st_size)
                 target.write(source.read())
             self._copied[rank, number] = source.tell()
-        for old in [one for one in self._copied if one[0] == rank and one[1] <= number - KEPT_SEGMENTS]:
-            del self._copied[old]
-            segment_path(self._target, *old).unlink(missing_ok=True)
+
+        for old_rank, old_number in list(self._copied):
+            if old_rank == rank and old_number <= number - KEPT_SEGMENTS:
+                del self._copied[rank, old_number]
+                segment_path(self._target, rank, old_number).unlink(missing_ok=True)

@@ -54,7 +54,9 @@ class AttemptLogs:
         steps: LogSteps | None = None,
         storage: StorageThread | None = None,
     ) -> None:
-        self._job, self._attempt, self._warn = paths.job, paths.attempt, warn
+        self._job = paths.job
+        self._attempt = paths.attempt
+        self._warn = warn
         self._paths = paths
         self._redactor = redactor
         self._storage = storage
@@ -69,8 +71,9 @@ class AttemptLogs:
         self.is_behind = False
         """The last poll has left output unread."""
 
-        self._alerts: dict[bool, list[WarnLine]] = {True: [], False: []}
-        """Warnings (True) and errors (False) are queued separately, so that neither crowds out the other."""
+        self._warnings: list[WarnLine] = []
+        self._errors: list[WarnLine] = []
+        """Errors have their own queue, so that warnings cannot crowd them out."""
         self._steps = steps or LogSteps(None)
         self.communicator_errors = CommunicatorErrors({})
         self._dropped = 0
@@ -97,13 +100,13 @@ class AttemptLogs:
             self._tails[rank] = deque(maxlen=LAST_LINES)
             self._spools[rank] = [
                 Spool(
-                    spool_path(paths.spool_dir, rank, number),
-                    LogSource(self._job, paths.attempt, paths.node, rank, rank - self._first_rank, stream),
-                    sink,
-                    offsets,
-                    self._tails[rank],
-                    partial(self._on_block, rank),
-                    self._redactor,
+                    source=spool_path(paths.spool_dir, rank, number),
+                    place=LogSource(self._job, paths.attempt, paths.node, rank, rank - self._first_rank, stream),
+                    sink=sink,
+                    offsets=offsets,
+                    tail=self._tails[rank],
+                    on_block=partial(self._on_block, rank),
+                    redactor=self._redactor,
                 )
                 for number, stream in STREAMS
             ]
@@ -124,7 +127,9 @@ class AttemptLogs:
     def drain(self, ranks: list[int] | None = None) -> None:
         """Process all remaining output of ranks that have exited."""
         self.metrics.drain()
-        for rank in self._spools if ranks is None else ranks:
+        if ranks is None:
+            ranks = list(self._spools)
+        for rank in ranks:
             self._for_each_spool(rank, Spool.drain)
         self._batches.drain()
 
@@ -148,9 +153,10 @@ class AttemptLogs:
 
     def take_alerts(self) -> tuple[list[WarnLine], int]:
         """Return the warnings and errors since the last call, and the number dropped."""
-        alerts = sorted([line for lines in self._alerts.values() for line in lines], key=_TIME)
+        alerts = sorted([*self._warnings, *self._errors], key=_TIME)
         dropped = self._dropped
-        self._alerts = {True: [], False: []}
+        self._warnings = []
+        self._errors = []
         self._dropped = 0
         return alerts, dropped
 
@@ -182,7 +188,7 @@ class AttemptLogs:
         self._steps.scan(rank, block.texts, time.monotonic())
         self.communicator_errors.scan(rank, block.texts, time.monotonic())
         for alert in block.alerts:
-            alerts = self._alerts[alert.level == "warning"]
+            alerts = self._warnings if alert.level == "warning" else self._errors
             texts = alert.texts[: MAX_FORWARDED_LINES - len(alerts)]
             alerts += [
                 WarnLine(self._job, self._attempt, rank, alert.at, alert.level, text[:MAX_FORWARDED_LENGTH])

@@ -38,14 +38,14 @@ def _encode_text(data: bytes, text: str, head: str) -> EncodedChunk:
     levels = levels_of(data, text)
     message = msgspec.json.encode(text[:-1].replace("\n", SEPARATOR))
     if isinstance(levels, list):
-        each = zip(levels, message.decode()[1:-1].split(SEPARATOR), strict=True)
-        return EncodedChunk(
-            "".join([f'{head}{level}","msg":"{one}"}}\n' for level, one in each]).encode(), text, levels
-        )
-    before = f'{head}{levels}","msg":'.encode()
-    return EncodedChunk(
-        b"".join((before, message.replace(SEPARATOR.encode(), b'"}\n%b"' % before), b"}\n")), text, levels
-    )
+        escaped_lines = message.decode()[1:-1].split(SEPARATOR)  # without the quotes around the whole
+        lines = [f'{head}{level}","msg":"{line}"}}\n' for level, line in zip(levels, escaped_lines, strict=True)]
+        return EncodedChunk("".join(lines).encode(), text, levels)
+
+    # All lines have one level, so each separator can become the end of one JSON line and the start of the next.
+    line_start = f'{head}{levels}","msg":'.encode()
+    body = message.replace(SEPARATOR.encode(), b'"}\n%b"' % line_start)
+    return EncodedChunk(b"".join((line_start, body, b"}\n")), text, levels)
 
 
 class LineEncoder:

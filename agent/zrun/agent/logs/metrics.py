@@ -35,7 +35,8 @@ class _RankSpool:
     """
 
     def __init__(self, path: Path) -> None:
-        self._path, self._offset_file = path, path.with_suffix(".metrics-offset")
+        self._path = path
+        self._offset_file = path.with_suffix(".metrics-offset")
         self.read = 0
         with contextlib.suppress(OSError, ValueError):
             self.read = int(self._offset_file.read_text())
@@ -54,7 +55,8 @@ class _RankSpool:
         return lines
 
     def mark_stored(self, offset: int) -> None:
-        before, self.stored = self.stored, offset
+        before = self.stored
+        self.stored = offset
         if offset == before:
             return
         with contextlib.suppress(OSError):  # a later agent would repeat lines, which readers drop
@@ -86,7 +88,8 @@ class MetricLog:
         redactor: Callable[[], Redactor],
         storage: StorageThread | None,
     ) -> None:
-        self._job, self._attempt = paths.job, paths.attempt
+        self._job = paths.job
+        self._attempt = paths.attempt
         self._file = paths.folder.node_metrics(paths.node)
         self._cap_bytes = cap_bytes
         self._warn = warn
@@ -139,7 +142,9 @@ class MetricLog:
 
     def take_chart_data(self) -> ChartData:
         """Return what was read since the last call."""
-        points, self._points, now = self._points.ordered(), Points(), time.time()
+        points = self._points.ordered()
+        self._points = Points()
+        now = time.time()
         aged = [replace(point, at=max(0.0, now - point.at)) for point in points]
         return ChartData(self._job, self._attempt, aged, self._loss, omitted=self._omitted)
 
@@ -177,7 +182,8 @@ class MetricLog:
             loss = LastLoss(record.step, name, number) if loss_priority(name) else None
             if loss is not None and loss.replaces(self._loss):
                 self._loss = loss
-            if name in self._charted or len(self._charted) < MAX_CHARTS or (loss is not None and self._loss is loss):
+            is_main_loss = loss is not None and self._loss is loss
+            if name in self._charted or len(self._charted) < MAX_CHARTS or is_main_loss:
                 self._charted.add(name)
                 values[name] = Summary.of(number)
             else:
@@ -209,9 +215,13 @@ class MetricLog:
 
     def _settle(self) -> bool:
         """Take the result of the append if it has ended, and return whether it has succeeded."""
-        if self._writing is None or not self._writing[0].done():
+        if self._writing is None:
             return False
-        (future, length, offsets), self._writing = self._writing, None
+        future, length, offsets = self._writing
+        if not future.done():
+            return False
+
+        self._writing = None
         if (error := future.exception()) is not None:
             self._report_failure(error)
             return False

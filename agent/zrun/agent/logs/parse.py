@@ -183,11 +183,11 @@ def _match_keyword(keyword: str, lines: list[str]) -> list[bool]:
 
 
 def _begins_with(keyword: str, line: str) -> bool:
-    found = _BEGINNING.match(line)
+    beginning = _BEGINNING.match(line)
+    if beginning is not None and beginning[2].endswith(keyword):
+        return True
     # An unfinished progress bar may precede the traceback on the same line.
-    return (found is not None and found[2].endswith(keyword)) or (
-        keyword == _TRACEBACK and line.endswith(f"{keyword}:")
-    )
+    return keyword == _TRACEBACK and line.endswith(f"{keyword}:")
 
 
 def _has_a_long_line(data: bytes) -> bool:

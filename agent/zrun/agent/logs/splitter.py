@@ -15,7 +15,7 @@ from zrun.agent.logs.encode import EncodedChunk, LineEncoder
 from zrun.agent.logs.parse import ALERT_LEVELS, LogSource, ParsedLine, parse_line
 from zrun.core.strings.redact import Redactor
 from zrun.core.strings.text import encodable
-from zrun.formats.logs.marks import mark_at, split_at_messages, strip_marks
+from zrun.formats.logs.marks import Mark, mark_at, split_at_messages, strip_marks
 
 LAST_LINES: Final = 50
 MAX_ALERT_LINES: Final = 100
@@ -98,6 +98,12 @@ class LineSplitter:
     def state(self, state: tuple[int | None, str | None, bool]) -> None:
         self.step, self.batch, self.cutting = state
 
+    def follow_marks(self, marks: list[Mark]) -> None:
+        """Give the following lines the step and batch of the last of these markers, if there is any."""
+        if marks:
+            self.step = marks[-1].step or None
+            self.batch = marks[-1].batch or None
+
     def convert(
         self, data: bytes, at: float, redactor: Redactor, *, whole: bool, newest: float = 0.0
     ) -> ConvertedBlock:
@@ -127,11 +133,10 @@ class LineSplitter:
         text, marks = strip_marks(data)
         state = text.rstrip(b"\r").rpartition(b"\r")[2]
         if state and not self.cutting:
-            if before := strip_marks(data[: data.rfind(state) + 1])[1]:
-                self.step, self.batch = before[-1].step or None, before[-1].batch or None
+            _, earlier_marks = strip_marks(data[: data.rfind(state) + 1])
+            self.follow_marks(earlier_marks)
             self._add(state, redactor, block, partial=True)
-        if marks:
-            self.step, self.batch = marks[-1].step or None, marks[-1].batch or None
+        self.follow_marks(marks)
         self.cutting = False
         return block
 
@@ -191,8 +196,8 @@ class LineSplitter:
         ended = data.endswith(b"\n")
         line = data[:-1] if ended else data
         text, marks = strip_marks(line)
-        if marks and line.startswith(b"\x1e"):
-            self.step, self.batch = marks[-1].step or None, marks[-1].batch or None
+        if line.startswith(b"\x1e"):
+            self.follow_marks(marks)
 
         if self.cutting:
             self.cutting = not (whole or ended)
@@ -202,8 +207,7 @@ class LineSplitter:
                 self.cutting = True
                 text += _CUT_NOTE % len(text)
             self._add(text, redactor, block, torn=not ended)
-        if marks:
-            self.step, self.batch = marks[-1].step or None, marks[-1].batch or None
+        self.follow_marks(marks)
 
     def _add(
         self, text: bytes, redactor: Redactor, block: ConvertedBlock, *, torn: bool = False, partial: bool = False

@@ -192,8 +192,7 @@ class Spool:
 
         splitter = self._splitter
         left_out = tail_start + end - self._offset
-        if marks:
-            splitter.step, splitter.batch = marks[-1].step or None, marks[-1].batch or None
+        splitter.follow_marks(marks)
         self._left_out += left_out
         splitter.cutting = not end
         self._advance(left_out)

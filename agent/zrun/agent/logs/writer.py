@@ -72,7 +72,8 @@ class LogFile:
         make_folder(self._path.parent)
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         status = os.fstat(self._fd)
-        self._inode, self._size = status.st_ino, status.st_size
+        self._inode = status.st_ino
+        self._size = status.st_size
 
         recorded_size = self._offsets.committed(self._inode)
         if (
