@@ -12,6 +12,7 @@ from zrun.core.strings.text import map_leaves
 from zrun.decisions.advice.evidence import find_library_call
 from zrun.decisions.events import RankPath, Suspected
 from zrun.decisions.job.state import Incident, Job
+from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.excerpt import excerpt
 from zrun.decisions.views.cause import describe_cause
 from zrun.decisions.views.cost import incident_cost, rounded
@@ -76,7 +77,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "where": where if growth is None else None,
             "inside": find_library_call(incident) if growth is None else None,
             "phase": failure.phase if failure else None,
-            "after_step": _after_step(failure) if failure else None,
+            "after_step": _after_step(job, failure) if failure else None,
             "samples": failure.data["samples"] if failure and failure.data else None,
             "first_incident": incident.first_incident,
             "description": description,
@@ -108,9 +109,9 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
     return view
 
 
-def _after_step(failure: Failure) -> int | None:
+def _after_step(job: Job, failure: Failure) -> int | None:
     """`completed_step` is from the rank's end. By then, an exception from within a step may have left the loop."""
-    if failure.exception and failure.phase in {"first_step", "step"}:
+    if job.policy >= Policy.V8 and failure.exception and failure.phase in {"first_step", "step"}:
         return failure.after_step
     return failure.after_step or failure.completed_step
 
