@@ -49,7 +49,10 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 @contextmanager
 def _watchdog_paused(heartbeat: HeartbeatWriter) -> Iterator[Callable[[], None]]:
-    """Yields a function that pauses again, since a command such as `model.eval()` enters another phase."""
+    """Pause the watchdog during the block.
+
+    It yields a function that pauses again, since a command such as `model.eval()` enters another phase.
+    """
     previous = heartbeat.phase
 
     def pause() -> None:

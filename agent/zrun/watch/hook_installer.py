@@ -130,7 +130,7 @@ def warn_if_untested(rank: RankContext, library: str, module: ModuleType) -> Non
 
 
 def adapt_to_torch(version: str) -> None:
-    """Give an old torch the variable that it reads."""
+    """Set the flight recorder's dump file under its former variable too, if this torch reads only that one."""
     release = versions.release_of(version)
     current, deprecated = env.FLIGHT_DUMP_FILES
     if release and release < _DUMP_FILE_RENAMED_IN and env.get(current) and not env.get(deprecated):

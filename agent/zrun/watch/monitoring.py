@@ -21,18 +21,23 @@ from zrun.watch.script_hooks import script_hooks_of
 
 
 def start(rank: RankContext) -> None:
-    """Without an agent, a rank gets only its stack dumps at fatal signals."""
+    """Install the rank's signal handlers, and start its watcher thread.
+
+    Without an agent, a rank gets only its stack dumps at fatal signals.
+    """
     folder = spool_folder()
     stack_dumps.allow_ptrace()
     stacks = stack_dumps.StackDumper(folder / f"rank-{rank.rank}.stacks") if folder is not None else None
     if rank.heartbeat is None or rank.script_caller is None:
         return
+
     term = SigtermHandler(rank, Termination(rank))
     term.arm()
     watcher = Watcher(rank, term, rank.script_caller, stacks)
     watcher.start()
     atexit.register(term.ignore)
     atexit.register(watcher.stop)
+
     if folder is not None:
         rank.pollers.append(FlightDump(rank, folder / f"rank-{rank.rank}.flight").poll)
     script_kinds_of(rank).watch()

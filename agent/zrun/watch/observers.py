@@ -1,4 +1,8 @@
-"""Hooks that only observe when a function starts and ends. The function keeps its result and its exceptions."""
+"""Hooks that only observe when a function starts and ends. The function keeps its result and its exceptions.
+
+An observer is a generator that gets the call's arguments. The call happens at its one `yield`, which gives it the
+result and the exception. An observer that returns before the `yield` skips that call's end.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -39,11 +43,13 @@ class Observers:
         rank = self.rank
         if not self.training.in_training_thread():
             return
+
         before = rank.phase()
         if before == (phase, name):
             rank.progressed()
         else:
             rank.enter_phase(phase, name)
+
         _result, error = yield
         try:
             if error is not None:

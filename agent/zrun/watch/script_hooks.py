@@ -24,6 +24,7 @@ class ScriptHooks:
         self.code_editors: list[Callable[[CodeType], CodeType]] = []
         """Each may replace the script's code."""
         self.surrounding: list[AbstractContextManager[None]] = []
+        """The context managers within which the script runs."""
         self.workers_have_stepped: Callable[[], bool] = bool
         """Returns whether a process that the script has started has taken a step."""
         self.refusal: Callable[[BaseException | None], BaseException | None] = lambda _: None

@@ -69,7 +69,9 @@ class DeviceWaits:
         self._thread = 0
         self._events: list[Any] = []
         self._used = self._depth = 0
+        """`_used` counts the events of this sample. `_depth` counts the open waits, of which the outermost is timed."""
         self._cost_s = 0.0
+        """The CPU time that this sample has cost the host."""
         self._shares: deque[float] = deque(maxlen=_SAMPLES)
         self._run_hidden = dynamo.hidden(self._run)
 
@@ -79,8 +81,10 @@ class DeviceWaits:
             self._run_hidden(partial(self._advance, step))
 
     def _run(self, action: Callable[[], None]) -> None:
+        """Run an action that calls the device, and count its cost. A graph capture or device error ends the sample."""
         if self._guard.disabled or self._rank.child:
             return
+
         started = time.thread_time()
         with self._guard:
             try:
@@ -95,16 +99,21 @@ class DeviceWaits:
         self._cost_s += time.thread_time() - started
 
     def _is_capturing(self) -> bool:
-        """Asking about another GPU than the rank's could create a context there."""
+        """Return whether the rank's GPU is capturing a graph.
+
+        Asking about another GPU than the rank's could create a context there.
+        """
         assert self._device is not None
         with torch.cuda.device(self._device):
             return torch.cuda.is_current_stream_capturing()
 
     def _advance(self, step: int) -> None:
+        """Move to the next state of the cycle, at the end of a step."""
         if self._device is None:
             self._attach()
             self._next_at = step + (1 if self._device is not None else min(step, EVERY_STEPS))
         elif self._stream is not None:
+            # The sampled step has ended.
             if self._depth:  # a wait is still open: the step ended inside a hook or a callback
                 self._abandon()
             self._record()
@@ -112,6 +121,7 @@ class DeviceWaits:
             if not self._used:
                 self._next_at = step + EVERY_STEPS
         elif not self._used:
+            # Idle so far: sample the next step.
             self._stream, self._thread = torch.cuda.current_stream(self._device), threading.get_ident()
             self._depth = 0
             self._cost_s = 0.0
@@ -131,18 +141,21 @@ class DeviceWaits:
             self._patches.on_lookup(target, self._choose_stream_wait if target == _WAIT_EVENT else self._choose)
 
     def _read(self, step: int) -> None:
+        """Evaluate a complete sample, and choose the step of the next one."""
         started = time.thread_time()
         first, *waits, last = self._events[: self._used]
         self._used = 0
         step_ms = first.elapsed_time(last)
         waited_ms = sum(begin.elapsed_time(end) for begin, end in zip(waits[::2], waits[1::2], strict=True))
+
         if step_ms > 0:
             self._shares.append(min(1.0, waited_ms / step_ms))
         if len(self._shares) == _SAMPLES:
             self._publish(median(self._shares))
+
         cost_ms = 1e3 * (self._cost_s + time.thread_time() - started)
-        affordable = math.ceil(cost_ms / (_BUDGET * max(step_ms, 1.0))) if len(self._shares) == _SAMPLES else 0
-        self._next_at = step + max(EVERY_STEPS, affordable) - 2  # sampling and reading have taken two steps
+        affordable_gap = math.ceil(cost_ms / (_BUDGET * max(step_ms, 1.0))) if len(self._shares) == _SAMPLES else 0
+        self._next_at = step + max(EVERY_STEPS, affordable_gap) - 2  # sampling and reading have taken two steps
 
     def _record(self) -> None:
         if self._used == _MAX_EVENTS:
@@ -172,12 +185,16 @@ class DeviceWaits:
     # The hooks
 
     def _is_sampling(self) -> bool:
-        """Autograd's threads work for the training thread, which waits meanwhile. Other threads hold nothing up."""
+        """Return whether a wait of the calling thread belongs to a sample.
+
+        Autograd's threads work for the training thread, which waits meanwhile. Other threads hold nothing up.
+        """
         return self._stream is not None and (
             threading.get_ident() == self._thread or torch._C._current_graph_task_id() != -1  # noqa: SLF001 - no public name
         )
 
     def _choose(self, method: Any) -> Any:
+        """Return a timed version of a method that is being looked up, or None to leave it as it is."""
         return dynamo.wrap(method, self._timed) if self._is_sampling() else None
 
     def _choose_stream_wait(self, method: Any) -> Any:
@@ -204,7 +221,10 @@ class DeviceWaits:
             self._run(self._record)
 
     def _around_backward(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """DDP and FSDP wait for their gradients in the engine's final callbacks. Ours is queued before theirs."""
+        """Time the wait for the gradients at the end of a backward pass.
+
+        DDP and FSDP wait for their gradients in the engine's final callbacks. Ours is queued before theirs.
+        """
         begun: list[bool] = []
         hooks = Patches(self._patches.feature)
 

@@ -18,20 +18,25 @@ _NCCL2_BUFFERS: Final = ("nccl", "nccl2", "nccl-lazy")
 
 
 class FlightDump:
-    """A poller. The dump runs on its own thread, because NCCL's queries the device and can block."""
+    """Checks the heartbeat for the agent's request, and answers it with a file.
+
+    The dump runs on its own thread, because NCCL's queries the device and can block.
+    """
 
     def __init__(self, rank: RankContext, path: Path) -> None:
         self._rank = rank
         self._path = path
         self._answered = 0
+        """The number of the last request that was taken up."""
         self._guard = Guard("flight recorder dump", rank.warn)
         self.thread: threading.Thread | None = None
 
     def poll(self, at_boundary: bool) -> None:
-        asked = self._rank.heartbeat.flight_asked() if self._rank.heartbeat is not None else 0
-        if at_boundary or asked == self._answered or (self.thread is not None and self.thread.is_alive()):
+        request = self._rank.heartbeat.flight_asked() if self._rank.heartbeat is not None else 0
+        if at_boundary or request == self._answered or (self.thread is not None and self.thread.is_alive()):
             return
-        self._answered = asked
+        self._answered = request
+
         if "zrun.watch.collectives.recorder" not in sys.modules:  # the script has not imported torch
             self._write()
             return
@@ -48,15 +53,17 @@ class FlightDump:
 
 
 def _dump() -> dict[str, Any]:
-    """All buffers merged into one dump in torch's format."""
+    """Return all buffers, merged into one dump in torch's format."""
     module = sys.modules.get("torch._C._distributed_c10d")
     texts = [getattr(module, name)() for name in _DUMP_FUNCTIONS if hasattr(module, name)]
     with contextlib.suppress(AttributeError, TypeError):
         texts += [getattr(module, _DUMP_FUNCTIONS[0])(backend=name) for name in _NCCL2_BUFFERS]
+
     if not texts:
         return {"entries": [], "unavailable": "this torch build has no flight recorder"}
     if sum(map(len, texts)) > _TOO_LARGE:
         return {"entries": [], "unavailable": "the dump is larger than 32 MiB"}
+
     merged: dict[str, Any] = {"entries": []}
     for text in texts:
         for key, value in json.loads(text).items():

@@ -30,6 +30,7 @@ class GroupReporter:
         self._rank = rank
         self.timeouts = rank.part(GroupTimeouts)
         self._reported: dict[str, tuple[float, float]] = {}
+        """By group name: its actual timeout, and the one that it would have under torchrun."""
         self._count = 0
         self._checked_at = 0.0
 
@@ -39,6 +40,7 @@ class GroupReporter:
         now = time.monotonic()
         if len(names) == self._count and now - self._checked_at < _RECHECK_S:
             return
+
         groups = names.copy()  # the script may create another one meanwhile
         for group, name in groups.items():
             timeouts = self.timeouts.of(group)
@@ -55,5 +57,6 @@ class GroupReporter:
                     limit_s=timeouts[1],
                     libraries=self.timeouts.libraries.get(name, []),
                 )
+
         self._count = len(groups)
         self._checked_at = now

@@ -17,16 +17,19 @@ from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _MARGIN_S: Final = 120.0
-"""For zrun to collect evidence and end the ranks."""
+"""The time that zrun gets to collect evidence and end the ranks, before torch's timeout fires."""
 
 
 class GroupTimeouts:
+    """Replaces torch's default timeout whenever torch asks for it, and remembers the timeout of each new group."""
+
     def __init__(self, rank: RankContext) -> None:
         self._settings = rank.settings
         self._guard = Guard("collective timeout hook", rank.warn)
         self._replaced: dict[float, float] = {}
         """A timeout that zrun chose -> torch's default, which it replaced."""
         self._created: dict[str, float] = {}
+        """By group name, the timeout with which the group was created."""
         self._longest_s = 0.0
         self.libraries: dict[str, list[str]] = {}
         """By group, the packages through which the script has created it. Each has its own timeout setting."""
@@ -47,15 +50,17 @@ class GroupTimeouts:
         vars(self).update(vars(earlier), _guard=self._guard)
 
     def of(self, group: Any) -> tuple[float, float]:
-        """(The group's actual timeout, its timeout under torchrun); zeros if unknown."""
+        """Return the group's actual timeout, and its timeout under torchrun. Both are 0.0 if they are unknown."""
         actual = _configured_s(group) or self._created.get(group.group_name, 0.0)
         return actual, self._replaced.get(actual, actual)
 
     def _choose(self, default: timedelta) -> timedelta:
+        """Return the timeout to use in the place of torch's `default`."""
         default_s = default.total_seconds()
         settings = self._settings
         if settings.longest_wait_s is None:  # only torch will end a hang
             return timedelta(seconds=settings.collective_s or default_s)
+
         seconds = round(max(settings.longest_wait_s, self._longest_s, default_s) + _MARGIN_S)
         while self._replaced.setdefault(seconds, default_s) != default_s:
             seconds += 1  # a distinct value per default, because a split group only inherits the number
@@ -64,28 +69,29 @@ class GroupTimeouts:
     def _record(self, *args: Any, **kwargs: Any) -> Observation:
         result, error = yield
         if error is None and hasattr(group := result[0], "group_name"):  # a rank outside the group gets a placeholder
-            (timeout,) = (one for one in (*args, *kwargs.values()) if isinstance(one, timedelta))
+            (timeout,) = (argument for argument in (*args, *kwargs.values()) if isinstance(argument, timedelta))
             self._created[group.group_name] = timeout.total_seconds()
             self.libraries[group.group_name] = _calling_libraries()
             self._longest_s = max(self._longest_s, self.of(group)[1])
 
 
 def _calling_libraries() -> list[str]:
-    found = set()
+    """Return the packages on the stack between torch and the user's own code."""
+    packages = set()
     for frame, _ in traceback.walk_stack(sys._getframe()):  # noqa: SLF001 - the documented way to the current frame
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
         if package not in {"zrun", "torch"}:
             if UserCode().has(frame.f_code.co_filename):
                 break
-            found.add(package)
-    return sorted(found)
+            packages.add(package)
+    return sorted(packages)
 
 
 def _configured_s(group: Any) -> float:
     """The shortest timeout among the group's backends; 0.0 if none exposes its options."""
-    found: list[float] = []
+    timeouts: list[float] = []
     with contextlib.suppress(AttributeError, RuntimeError):
         for device in group._device_types:  # noqa: SLF001 - no public accessor
             options = group._get_backend(device).options  # noqa: SLF001
-            found.append(options._timeout.total_seconds())  # noqa: SLF001
-    return min(found, default=0.0)
+            timeouts.append(options._timeout.total_seconds())  # noqa: SLF001
+    return min(timeouts, default=0.0)

@@ -1,4 +1,4 @@
-"""The collective recorder. It costs about 15 µs per call.
+"""Writes each collective that the rank enters or leaves to its heartbeat. That costs about 15 µs per call.
 
 A kernel at the BackendSelect key (below autograd, above every backend) records the entry, redispatches and holds the
 Work. The rank leaves the collective when the Work completes. This is checked at the next collective, at the end of a
@@ -31,7 +31,11 @@ from zrun.watch.rank.context import RankContext
 
 
 class Recorder:
-    """Registers the recording kernels and tracks this rank's pending collectives."""
+    """Registers the recording kernels and tracks this rank's pending collectives.
+
+    `_enter` queues a collective before the backend gets it, `_on_return` adds its Work, and `_leave` removes it once it
+    is over. A Work is *blind* if it never reports its completion.
+    """
 
     def __init__(self, patches: Patches, rank: RankContext) -> None:
         from torch._C._distributed_c10d import ProcessGroup, Work
@@ -42,13 +46,15 @@ class Recorder:
         self._group = ProcessGroup.unbox
         self._work = Work.unbox
         self._names: dict[str, int] = {}
+        """By group name, the number that stands for the group in the heartbeat."""
+
         key = torch._C.DispatchKey.BackendSelect  # noqa: SLF001
         self._below = torch._C._dispatch_keyset_full_after(key)  # noqa: SLF001
         library: Any = operators_of_torch.Library("c10d", "IMPL")  # type: ignore[no-untyped-call]
         self._library = library  # freeing it would unregister the kernels
-        for name, shown in OPERATORS.items():
+        for name, heartbeat_name in OPERATORS.items():
             if patches.uses(f"ops.c10d.{name}"):
-                kernel = dynamo.hidden(self._kernel(getattr(torch.ops.c10d, name).default, OP_CODE[shown]))
+                kernel = dynamo.hidden(self._kernel(getattr(torch.ops.c10d, name).default, OP_CODE[heartbeat_name]))
                 library.impl(name, kernel, "BackendSelect", with_keyset=True)
 
     def begin(self, rank: RankContext) -> None:
@@ -62,33 +68,39 @@ class Recorder:
         self._pid: int = os.getpid()
         self.markers = Markers()
         self._inside: dict[tuple[int, bool], deque[_PendingCollective]] = {}
-        """By group, with sends and receives apart. No queue is empty."""
+        """The pending collectives, by group and by whether they are point-to-point. No queue is empty."""
         self._blind: dict[tuple[int, int], bool] = {}
+        """By operator and group, whether the Work is blind."""
         # Shared by the main thread, the autograd threads and the watcher.
         self._lock = threading.Lock()
 
     def _kernel(self, operator: Any, op: int) -> Callable[..., Any]:
+        """Return the kernel for one c10d operator, whose number in the heartbeat is `op`."""
         kinds = [str(argument.type) for argument in operator._schema.arguments]  # noqa: SLF001
-        at = next(index for index, kind in enumerate(kinds) if kind.endswith("ProcessGroup"))
+        group_index = next(index for index, kind in enumerate(kinds) if kind.endswith("ProcessGroup"))
         names = [argument.name for argument in operator._schema.arguments]  # noqa: SLF001
         async_index = next((index for index, name in enumerate(names) if name in ASYNC_NAMES), None)
         redispatch, below, guard = operator.redispatch, self._below, self._guard
 
         def kernel(keys: Any, *arguments: Any, **kwargs: Any) -> Any:
-            inside = result = None
+            collective = result = None
             if not guard.disabled:
                 with guard:
-                    group = self._group(_argument(arguments, kwargs, at, names[at]))
+                    group = self._group(_argument(arguments, kwargs, group_index, names[group_index]))
                     is_async = (
                         True if async_index is None else _argument(arguments, kwargs, async_index, names[async_index])
                     )
-                    inside = self._enter(op, group, arguments[:at], blocking=is_async is False)
+                    collective = self._enter(op, group, arguments[:group_index], blocking=is_async is False)
+
             try:
                 result = redispatch(keys & below, *arguments, **kwargs)
             finally:
-                if inside is not None:
+                if collective is not None:
                     with guard:
-                        self._on_return(inside, result[-1] if isinstance(result, tuple | list) and result else result)
+                        # An operator returns its Work alone, or after its outputs.
+                        self._on_return(
+                            collective, result[-1] if isinstance(result, tuple | list) and result else result
+                        )
             return result
 
         return kernel
@@ -101,41 +113,45 @@ class Recorder:
         self._rank.warn(warning)
 
     def _enter(self, op: int, group: Any, tensors: tuple[Any, ...], *, blocking: bool) -> "_PendingCollective | None":
-        """None if the call is not recorded, as in a forked child."""
+        """Record the start of a collective. Return None if nothing is recorded, as in a forked child."""
         heartbeat = self._rank.heartbeat
         if heartbeat is None:
             return None
+
         name = group.group_name
         code = self._names.get(name)
         if code is None:
             code = self._names[name] = zlib.crc32(name.encode())
+
         size = _bytes_in(tensors[0])
         device = _accelerator_of(tensors[0]) or _accelerator_of(tensors[1:])  # gather has outputs only on its root
         if device is not None and group._get_backend_name() == "gloo":  # noqa: SLF001 - gloo always runs on the host
             device = None
+
         on_device = device is not None
-        paired = OPS[op] in POINT_TO_POINT
-        if not paired:
+        is_point_to_point = OPS[op] in POINT_TO_POINT
+        if not is_point_to_point:
             self.markers.enqueue(code, op, size, device)
+
         with self._lock:
             self._leave(at_boundary=True)
             sequence = heartbeat.enter_collective(
                 op, code, size, blocking=blocking and not on_device, on_device=on_device
             )
-            inside = _PendingCollective(sequence, op, code, on_device=on_device)
-            self._inside.setdefault((code, paired), deque()).append(inside)
-        return inside
+            collective = _PendingCollective(sequence, op, code, on_device=on_device)
+            self._inside.setdefault((code, is_point_to_point), deque()).append(collective)
+        return collective
 
-    def _on_return(self, inside: "_PendingCollective", work: Any) -> None:
+    def _on_return(self, collective: "_PendingCollective", work: Any) -> None:
         """Record that the backend has returned. `work` is None if it returned no Work or raised."""
-        work = None if work is None or inside.on_device else self._work(work)
+        work = None if work is None or collective.on_device else self._work(work)
         if work is not None:  # a synchronous call may return a boxed null Work
-            kind = (inside.op, inside.group)
+            kind = (collective.op, collective.group)
             if kind not in self._blind:
                 self._blind[kind] = _is_blind(work)
-            inside.blind = self._blind[kind]
-        inside.work = work
-        inside.returned = True
+            collective.blind = self._blind[kind]
+        collective.work = work
+        collective.returned = True
         if work is None:
             self.poll(at_boundary=False)
 
@@ -177,7 +193,10 @@ class _PendingCollective:
         self.work: Any = None
 
     def is_over(self, *, at_boundary: bool) -> bool:
-        """`at_boundary`: the rank is at another collective, or at the end of a step or phase."""
+        """Return whether the rank has left this collective.
+
+        `at_boundary` says that the rank is at another collective, or at the end of a step or phase.
+        """
         if not self.returned:
             return False
         return self.work is None or (self.blind and at_boundary) or bool(self.work.is_completed())
@@ -192,8 +211,8 @@ def _is_blind(work: Any) -> bool:
     return False
 
 
-def _argument(arguments: tuple[Any, ...], kwargs: dict[str, Any], at: int, name: str) -> Any:
-    return arguments[at] if at < len(arguments) else kwargs.get(name, True)
+def _argument(arguments: tuple[Any, ...], kwargs: dict[str, Any], index: int, name: str) -> Any:
+    return arguments[index] if index < len(arguments) else kwargs.get(name, True)
 
 
 def _accelerator_of(tensors: Any) -> torch.device | None:

@@ -17,7 +17,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.tree import leak_group
 
 _SETTLE_S: Final = 0.3
-"""For transfers in flight to finish or stall, and for the other ranks to park."""
+"""The time for transfers in flight to finish or stall, and for the other ranks to park."""
 
 
 def _park(_argument: int | None) -> int:
@@ -31,7 +31,7 @@ _PARK_CALLBACK: Final = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p)(_park)
 
 
 def abort_communicators(rank: RankContext) -> None:
-    """Can block; the agent kills the rank at its deadline regardless."""
+    """Park the main thread, and abort all groups. If that blocks, the agent still kills the rank at its deadline."""
     try:
         groups.aborted.set()
         if ctypes.pythonapi.Py_AddPendingCall(_PARK_CALLBACK, None) != 0:

@@ -34,7 +34,10 @@ class _Group:
 
 
 class Markers:
-    """Training threads call `enqueue`, and the monitor calls the rest. No device call is made under the lock."""
+    """Keeps a queue of markers for each group. The first incomplete one shows how far the device has come.
+
+    Training threads call `enqueue`, and the monitor calls the rest. No device call is made under the lock.
+    """
 
     def __init__(self) -> None:
         self._groups: dict[int, _Group] = defaultdict(_Group)
@@ -48,11 +51,13 @@ class Markers:
             before = group.newest or DevicePosition(code, 0, 0, 0, 0)
             sequence = before.sequence + 1
             group.newest = DevicePosition(code, sequence, op, size, before.op_since if op == before.op else sequence)
+
         if device is None:
             return
         stream = torch.accelerator.current_stream(device)
         if is_capturing(stream):
             return
+
         with self._lock:
             oldest = group.markers.popleft() if len(group.markers) >= _MAX_MARKERS else None
         reusable = oldest is not None and oldest.stream.device == stream.device
@@ -71,12 +76,13 @@ class Markers:
             groups = [(group.newest, list(group.markers)) for group in self._groups.values() if group.markers]
         if any(map(is_capturing, {marker.stream for _, markers in groups for marker in markers})):
             return None
+
         positions = []
         for newest, markers in groups:
             assert newest is not None
             pending = next((marker for marker in markers if not marker.event.query()), None)
             # If even the oldest retained marker is pending, the true position is unknown.
-            known = pending is not markers[0] or len(markers) < _MAX_MARKERS
-            position = pending.before if pending is not None and known else newest
+            is_known = pending is not markers[0] or len(markers) < _MAX_MARKERS
+            position = pending.before if pending is not None and is_known else newest
             positions.append(position._replace(pending=pending is not None))
         return positions

@@ -17,6 +17,7 @@ _INTERVAL_S: Final = 0.5
 _READINGS_PER_AGE: Final = 30
 """A young training is read more often, because a fast leak ends it within seconds."""
 _READINGS_PER_SEARCH: Final = 20
+"""Only one in this many readings covers all devices. The others read the one that was fullest."""
 
 
 class GpuMemoryReader:
@@ -37,25 +38,29 @@ class GpuMemoryReader:
     def poll(self, at_boundary: bool) -> None:
         if not at_boundary or (now := time.monotonic()) < self._due:
             return
+
         heartbeat = self._rank.heartbeat
         if heartbeat is None or not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]  # torch's
             is_starting = heartbeat is not None and not heartbeat.step()  # a delay would skip the first steps
             self._due = now if is_starting else now + _INTERVAL_S
             return
+
         if self._began is None or not heartbeat.step():
             self._began = now
         self._due = now + min(_INTERVAL_S, (now - self._began) / _READINGS_PER_AGE)
+
         self._readings += 1
         if self._fullest is None or self._readings % _READINGS_PER_SEARCH == 0:
             devices = list(range(torch.cuda.device_count()))
         else:
             devices = [self._fullest]
-        found = {device: memory for device in devices if (memory := self._read(device)) is not None}
-        if found:
-            self._fullest = min(found, key=lambda device: found[device].limit - found[device].peak)
-            heartbeat.put_gpu_memory(found[self._fullest])
+
+        readings = {device: memory for device in devices if (memory := self._read(device)) is not None}
+        if readings:
+            self._fullest = min(readings, key=lambda device: readings[device].limit - readings[device].peak)
+            heartbeat.put_gpu_memory(readings[self._fullest])
             if self._rank.phase()[0] is Phase.STEP and not self._rank.over:
-                self._rank.part(GpuMemoryHistory).add(heartbeat.completed(), found[self._fullest])
+                self._rank.part(GpuMemoryHistory).add(heartbeat.completed(), readings[self._fullest])
 
     def _read(self, device: int) -> GpuMemory | None:
         """Return None if the rank does not use this device."""
@@ -68,6 +73,7 @@ class GpuMemoryReader:
 
 
 def _find_limit(device: int) -> int:
+    """Return how many bytes torch may allocate on the device."""
     total = torch.cuda.get_device_properties(device).total_memory
     # Asking for a device's fraction makes it the current one, and may call the driver, which a graph capture forbids.
     can_ask = device == torch.cuda.current_device() and not torch.cuda.is_current_stream_capturing()

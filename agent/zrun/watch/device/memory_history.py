@@ -13,12 +13,12 @@ _WARM_UP_STEPS: Final = 2
 """Until then, the optimizer's state and the gradient buckets are still being allocated."""
 _ENOUGH_STEPS: Final = 5
 _RECENT: Final = 4
-"""What rests is the least of this many readings, because a step may leave its batch and outputs behind."""
+"""The memory at rest is the least of this many readings, because a step may leave its batch and outputs behind."""
 _ALLOCATOR_SETTINGS: Final = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF")
 
 
 class GpuMemoryHistory:
-    """One per rank. GpuMemoryReader adds its readings."""
+    """Keeps an early reading and the latest ones, which show whether memory has grown. GpuMemoryReader adds them."""
 
     def __init__(self, _rank: RankContext) -> None:
         self._first_step: int | None = None
@@ -38,14 +38,14 @@ class GpuMemoryHistory:
             self._recent.append(memory.allocated)
 
     def measurements(self) -> Measurements:
-        found: Measurements = {}
+        measurements: Measurements = {}
         if any(re.search(r"expandable_segments\s*:\s*True", env.get(name)) for name in _ALLOCATOR_SETTINGS):
-            found["expandable_segments"] = True
+            measurements["expandable_segments"] = True
         if self._early is not None and self._steps >= _ENOUGH_STEPS:
-            found["gpu_steps"] = {
+            measurements["gpu_steps"] = {
                 "early_resting": self._early.allocated,
                 "early_peak": self._early.peak,
                 "resting": min(tuple(self._recent)),
                 "peak": self._peak,
             }
-        return found
+        return measurements

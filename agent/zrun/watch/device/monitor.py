@@ -1,4 +1,8 @@
-"""Publishes the device's position in the heartbeat while the host makes no progress. It queries nothing otherwise."""
+"""Publishes in the heartbeat which collectives the device has reached, while the host makes no progress.
+
+A host that stands still may only be waiting for a busy GPU. The device's position tells that from a hang. While the
+host advances, the device is not queried.
+"""
 
 import time
 from typing import Any, Final
@@ -33,12 +37,14 @@ class DeviceMonitor:
         rank, heartbeat = self._rank, self._rank.heartbeat
         if at_boundary or heartbeat is None or (device := self._markers.device()) is None:
             return
+
         if not self._started:
             self._started = True
             if is_on("communicator-abort"):
                 heartbeat.raise_flag(Flag.DEVICE_COLLECTIVES)
             if is_on("device-monitor"):
                 start_thread(Guard("device monitor", rank.warn), device, lambda: self._run(heartbeat, device))
+
         if heartbeat.abort_asked() and not self._aborting and is_on("communicator-abort"):
             self._aborting = True
             start_thread(Guard("communicator abort", rank.warn), device, lambda: abort_communicators(rank))
@@ -55,6 +61,7 @@ class DeviceMonitor:
             heartbeat.put_device_status(None)
 
     def _sample(self, heartbeat: HeartbeatWriter, module: Any) -> None:
+        """Publish the device's positions, and since when they have stayed the same."""
         host_moved_at = heartbeat.host_moved_at()
         now = time.monotonic()
         positions = self._markers.positions()
@@ -62,6 +69,7 @@ class DeviceMonitor:
             self._status = None
             heartbeat.put_device_status(None)
             return
+
         status = self._status
         if status is None or status.host_moved_at != host_moved_at:
             status = DeviceStatus(host_moved_at, moved_at=0.0, pending_since=now, positions=positions)
@@ -71,6 +79,7 @@ class DeviceMonitor:
             status = status._replace(pending_since=now)
         self._status = status
         heartbeat.put_device_status(status)
+
         if status.pending_since == now and not status.has_pending_marker:
             # A probe shows whether the device still advances after its last marker. It goes to the default stream,
             # which is never captured. Unlike torch.Event, the module's Event releases the GIL if the queue is full.

@@ -64,19 +64,21 @@ class Names(NamedTuple):
 
 
 def _locals_of(frame: FrameType) -> Mapping[str, Any]:
-    """Before Python 3.13, reading a function's variables leaves a copy of them in its frame.
+    """Return a frame's variables, without keeping an exception alive.
+
+    Before Python 3.13, reading a function's variables leaves a copy of them in its frame.
 
     An exception in that copy would form a cycle with the frame, and keep the script's models until the next collection.
     A trace function writes the copy back, so it must stay whole under one.
     """
-    kept = frame.f_locals
-    found = dict(kept)
-    is_copy = type(kept) is dict and bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)
+    frame_copy = frame.f_locals
+    variables = dict(frame_copy)
+    is_copy = type(frame_copy) is dict and bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)
     if is_copy and frame.f_trace is None:
-        for name, value in found.items():
+        for name, value in variables.items():
             if issubclass(type(value), (BaseException, TracebackType)):
-                kept.pop(name, None)
-    return found
+                frame_copy.pop(name, None)
+    return variables
 
 
 def attribute(value: Any, name: str) -> Any:
@@ -85,8 +87,8 @@ def attribute(value: Any, name: str) -> Any:
         return UNKNOWN
     if isinstance(value, ModuleType):
         return vars(value).get(name, UNKNOWN)
-    found = inspect.getattr_static(value, name, UNKNOWN)
-    return found.__func__ if isinstance(found, staticmethod | classmethod) else found
+    member = inspect.getattr_static(value, name, UNKNOWN)
+    return member.__func__ if isinstance(member, staticmethod | classmethod) else member
 
 
 def evaluate(code: Sequence[dis.Instruction], last: int, names: Names) -> Any:
@@ -133,6 +135,7 @@ def _first_of_call(code: Sequence[dis.Instruction], last: int) -> int | None:
     """Find the first instruction that pushes an operand of the call. Return None if a jump intervenes."""
     if not 0 <= last < len(code) or code[last].opname not in _CALLS:
         return None
+    # A whole call expression leaves one value on the stack. Walk back until the stack effects add up to that.
     missing = 1
     for number in range(last, -1, -1):
         instruction = code[number]
@@ -206,12 +209,18 @@ class Function(NamedTuple):
 
 @lru_cache(maxsize=64)
 def disassemble(code: CodeType) -> Function:
-    found = [i for i in dis.get_instructions(code) if i.opname not in _NO_OPS]
-    return Function(found, [i.offset for i in found], dis.Bytecode(code).exception_entries)  # type: ignore[attr-defined]
+    instructions = [instruction for instruction in dis.get_instructions(code) if instruction.opname not in _NO_OPS]
+    return Function(
+        instructions, [instruction.offset for instruction in instructions], dis.Bytecode(code).exception_entries
+    )  # type: ignore[attr-defined]
 
 
 class FlowAnalysis:
-    """Analyzes how `error` propagates through one function."""
+    """Analyzes how `error` propagates through one function.
+
+    It walks the instructions from a handler onwards, along all branches. A path is an instruction's index (`number`),
+    together with `how`, which says whether the exception is still `error` or may have been replaced.
+    """
 
     def __init__(self, code: CodeType, names: Names, error: BaseException) -> None:
         self._function = disassemble(code)
@@ -237,15 +246,17 @@ class FlowAnalysis:
         """Return whether the interpreter may consume the exception, as hasattr and the iteration protocols do."""
         number = self._function.number_at(offset)
         current_op = self._function.code[number].opname
-        another = how is Propagation.ANOTHER
-        if called.co_name == "__next__" and another:
+        may_be_replaced = how is Propagation.ANOTHER
+
+        if called.co_name == "__next__" and may_be_replaced:
             return True
-        if called.co_name == "__getitem__" and (another or isinstance(self._error, IndexError)):
+        if called.co_name == "__getitem__" and (may_be_replaced or isinstance(self._error, IndexError)):
             return not current_op.startswith("BINARY")
-        if not another and not isinstance(self._error, AttributeError):
+
+        if not may_be_replaced and not isinstance(self._error, AttributeError):
             return False
-        asks = find_callee(self._function.code, number, self._names) in (hasattr, getattr)
-        return asks or current_op in ("LOAD_ATTR", "LOAD_METHOD")
+        probes_attribute = find_callee(self._function.code, number, self._names) in (hasattr, getattr)
+        return probes_attribute or current_op in ("LOAD_ATTR", "LOAD_METHOD")
 
     def _follow(self, paths: list[tuple[int, Propagation]]) -> Propagation:
         """Follow every path.
@@ -253,29 +264,31 @@ class FlowAnalysis:
         The exception propagates only if each ends in a raise that this function does not catch.
         """
         seen: set[tuple[int, Propagation]] = set()
-        out = Propagation.ITSELF
+        outcome = Propagation.ITSELF
         while paths:
             path = paths.pop()
             if path in seen:
                 continue
             seen.add(path)
+
             number, how = path
             instruction = self._function.code[number] if 0 <= number < len(self._function.code) else None
             if instruction is None or instruction.opname in _UNSURE or self._swallows(number):
                 return Propagation.MAY_NOT
+
             if instruction.opname in _RAISES or self._ends_the_script(number):
                 how = how if instruction.opname == "RERAISE" or instruction.arg == 0 else Propagation.ANOTHER
                 target = self._function.handler_of(instruction.offset)
                 if target is not None:
                     paths.append((self._function.number_from(target), how))
                 elif how is Propagation.ANOTHER:
-                    out = how
+                    outcome = how
             else:
-                onward = list(self._successors(number, how))
-                if not onward:
+                successors = list(self._successors(number, how))
+                if not successors:
                     return Propagation.MAY_NOT
-                paths += onward
-        return out
+                paths += successors
+        return outcome
 
     def _successors(self, number: int, how: Propagation) -> Iterator[tuple[int, Propagation]]:
         """Yield the successors of an instruction, or nothing if they are unknown."""
@@ -301,13 +314,13 @@ class FlowAnalysis:
     def _clause(self, number: int, how: Propagation) -> Iterator[tuple[int, Propagation]]:
         """Yield the body of an except clause if it matches, the next clause if not, and both if unknown."""
         code = self._function.code
-        past = self._after_jump(number)
-        body = (past, how)
-        next_clause = (self._function.number_from(int(code[past - 1].argval)), how)
+        body_start = self._after_jump(number)
+        body = (body_start, how)
+        next_clause = (self._function.number_from(int(code[body_start - 1].argval)), how)
         if how is Propagation.ITSELF:
-            wanted = evaluate(code, number - 1, self._names)
-            if _is_clause(wanted):
-                yield body if _matches(self._error, wanted) else next_clause
+            caught_types = evaluate(code, number - 1, self._names)
+            if _is_clause(caught_types):
+                yield body if _matches(self._error, caught_types) else next_clause
                 return
         yield from (body, next_clause)
 
@@ -318,11 +331,11 @@ class FlowAnalysis:
 
     def _ends_the_script(self, number: int) -> bool:
         """Return whether the instruction calls sys.exit, exit, quit, os._exit or os.abort."""
-        called = find_callee(self._function.code, number, self._names)
-        if called is UNKNOWN:
+        callee = find_callee(self._function.code, number, self._names)
+        if callee is UNKNOWN:
             return False
         quitters = (*_EXIT_FUNCTIONS, *(getattr(builtins, name, sys.exit) for name in ("exit", "quit")))
-        return any(called is one for one in quitters)
+        return any(callee is quitter for quitter in quitters)
 
     def _exit_propagates(self, number: int) -> bool:
         """Return whether the `__exit__` that this WITH_EXCEPT_START calls is certain to return a false value."""
@@ -331,6 +344,8 @@ class FlowAnalysis:
         begins = [entry.start for entry in self._function.handlers if entry.target == handler]
         if not begins:
             return False
+
+        # The instruction that enters the context manager comes shortly before the range that the handler guards.
         start = self._function.number_from(min(begins))
         for entry in range(start - 1, max(-1, start - 1 - _NEAR), -1):
             if code[entry].opname == "BEFORE_WITH" or (
@@ -341,37 +356,38 @@ class FlowAnalysis:
 
     def _manager_propagates(self, last: int) -> bool:
         """Return whether the context manager whose expression ends at `last` propagates the exception."""
-        called = find_callee(self._function.code, last, self._names)
-        if called is not UNKNOWN:
-            return factory_propagates(called, self._error)
+        callee = find_callee(self._function.code, last, self._names)
+        if callee is not UNKNOWN:
+            return factory_propagates(callee, self._error)
         manager = evaluate(self._function.code, last, self._names)
         return manager is not UNKNOWN and _class_propagates(type(manager))
 
 
-def _is_clause(wanted: Any) -> bool:
-    if isinstance(wanted, tuple):
-        return all(_is_clause(one) for one in wanted)
-    return isinstance(wanted, type)
+def _is_clause(caught_types: Any) -> bool:
+    """Return whether a value is a class or a tuple of classes, as an except clause needs."""
+    if isinstance(caught_types, tuple):
+        return all(_is_clause(member) for member in caught_types)
+    return isinstance(caught_types, type)
 
 
-def _matches(error: BaseException, wanted: Any) -> bool:
+def _matches(error: BaseException, caught_types: Any) -> bool:
     """Match by the MRO and ignore `__instancecheck__`, as an except clause does."""
-    if isinstance(wanted, tuple):
-        return any(_matches(error, one) for one in wanted)
-    return wanted in type(error).__mro__
+    if isinstance(caught_types, tuple):
+        return any(_matches(error, member) for member in caught_types)
+    return caught_types in type(error).__mro__
 
 
-def factory_propagates(called: Callable[..., Any], error: BaseException) -> bool:
+def factory_propagates(callee: Callable[..., Any], error: BaseException) -> bool:
     """Return whether the result of a class, `open` or a `@contextmanager` function propagates `error`."""
-    if isinstance(called, type):
-        return _class_propagates(called)
-    if called in (open, io.open):
+    if isinstance(callee, type):
+        return _class_propagates(callee)
+    if callee in (open, io.open):
         return True
-    inner = getattr(called, "__wrapped__", None)
+    inner = getattr(callee, "__wrapped__", None)
     if (
-        isinstance(called, FunctionType)
+        isinstance(callee, FunctionType)
         and isinstance(inner, FunctionType)
-        and called.__code__.co_filename.endswith("contextlib.py")
+        and callee.__code__.co_filename.endswith("contextlib.py")
     ):
         return _generator_propagates(inner, error)
     return False
@@ -386,16 +402,22 @@ def _class_propagates(kind: type) -> bool:
 
 def _generator_propagates(function: FunctionType, error: BaseException) -> bool:
     """Return whether the generator propagates an exception thrown at any of its yields."""
-    course = FlowAnalysis(function.__code__, Names.of_globals(function.__globals__), error)
-    yields = [i.offset for i in disassemble(function.__code__).code if i.opname == "YIELD_VALUE"]
-    return bool(yields) and all(course.raised_at(at, Propagation.ITSELF) is not Propagation.MAY_NOT for at in yields)
+    analysis = FlowAnalysis(function.__code__, Names.of_globals(function.__globals__), error)
+    yields = [
+        instruction.offset for instruction in disassemble(function.__code__).code if instruction.opname == "YIELD_VALUE"
+    ]
+    return bool(yields) and all(analysis.raised_at(at, Propagation.ITSELF) is not Propagation.MAY_NOT for at in yields)
 
 
 @lru_cache(maxsize=64)
 def always_returns_false(code: CodeType) -> bool:
     """Return whether every return statement returns a false constant."""
     function = disassemble(code)
-    jumped_to = {int(i.argval) for i in function.code if i.opcode in JUMPS and isinstance(i.argval, int)}
+    jumped_to = {
+        int(instruction.argval)
+        for instruction in function.code
+        if instruction.opcode in JUMPS and isinstance(instruction.argval, int)
+    }
     for number, instruction in enumerate(function.code):
         if instruction.opname == "RETURN_CONST" and instruction.argval:
             return False

@@ -34,6 +34,8 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 
 class _Recorder:
+    """Notes where an exception came from, and reports it at once unless the script is seen to catch it."""
+
     def __init__(self, rank: RankContext, script: CodeType) -> None:
         self._rank = rank
         self._script = script
@@ -48,8 +50,10 @@ class _Recorder:
             return
         if isinstance(error, unwinding.FOR_CONTROL) or not report.is_failure(error):
             return
+
         if not report.has_origin(error):
             report.record_origin(rank, error)
+
         handler = (trace.tb_frame.f_code, trace.tb_lasti, type(error))
         if handler not in self._analyzed and rank.reported_error != report.serial_of(error):
             self._analyzed.add(handler)

@@ -16,7 +16,7 @@ from zrun.watch.rank.context import RankContext
 _RECENT_S: Final = 30.0
 _FSSPEC_THREAD: Final = "fsspecIO"
 _failed_at: Final[dict[tuple[str, int], float]] = {}
-"""By host and port."""
+"""The monotonic time of each server's failure, by host and port."""
 
 
 def is_unavailable(status: int) -> bool:

@@ -117,7 +117,7 @@ def lacks_space(folder: Path, size: int = PROBE_BYTES) -> bool:
 
 
 def nearest_existing(path: Path) -> Path:
-    """Raises OSError."""
+    """Return the path, or else its nearest parent that exists. Raises OSError."""
     absolute = path.absolute()
     return next(place for place in (absolute, *absolute.parents) if place.exists())
 
@@ -132,7 +132,10 @@ def _write_probe(folder: Path, size: int) -> None:
 
 
 def _find_file(errors: Sequence[BaseException], target: object) -> Path | None:
-    """A writer may stage its file elsewhere, so the error's own file comes first."""
+    """Return the file whose write has failed, if it is known.
+
+    A writer may stage its file elsewhere, so the error's own file comes first.
+    """
     names: list[object] = []
     for error in errors:
         if isinstance(error, OSError):
@@ -144,7 +147,7 @@ def _find_file(errors: Sequence[BaseException], target: object) -> Path | None:
 
 
 def _has_reached_size_limit(file: Path) -> bool:
-    """No wait and no deletion helps against `ulimit -f`."""
+    """Return whether the file is as large as `ulimit -f` allows. No wait and no deletion helps against that."""
     limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
     with suppress(OSError):
         return limit != resource.RLIM_INFINITY and file.stat().st_size >= limit

@@ -101,12 +101,12 @@ _DROPPED_ANSWER: Final = _Facts(frozenset(), None, HTTPStatus.SERVICE_UNAVAILABL
 def find_outage(errors: Sequence[BaseException]) -> Outage | None:
     """Return the outage that a chain of exceptions shows, if any. The chain is ordered root first."""
     try:
-        found = (vars(error).get(FOUND_IN_WORKER) for error in errors)
+        worker_findings = (vars(error).get(FOUND_IN_WORKER) for error in errors)
         links = (link for error in errors for link in _with_hidden_causes(error))
         chain = [facts for link in links for facts in _read(link)]
         if _may_be_disguised(errors[0]) and failed_requests.has_just_failed():
             chain.insert(0, _DROPPED_ANSWER)
-        return next(filter(None, found), None) or _judge_chain(chain)
+        return next(filter(None, worker_findings), None) or _judge_chain(chain)
     except Exception:  # an exception's own code may fail, and must not cost the report
         return None
 
@@ -117,17 +117,23 @@ def find_outage_of(error: BaseException) -> Outage | None:
 
 
 def _may_be_disguised(error: BaseException) -> bool:
-    """The errors of torch's collectives and devices are RuntimeErrors, and have causes of their own."""
+    """Return whether the error may stand for a failed request whose exception fsspec has dropped.
+
+    The errors of torch's collectives and devices are RuntimeErrors, and have causes of their own.
+    """
     return isinstance(error, Exception) and not isinstance(error, RuntimeError)
 
 
 def _judge_chain(chain: list[_Facts]) -> Outage | None:
+    """Return the outage that the chain shows. If it has HTTP answers, the last of them decides."""
     if any(_REFUSED_CERTIFICATE in facts.types for facts in chain):
         return None
+
     answers = [place for place, facts in enumerate(chain) if facts.status is not None]
     if not answers:
-        found = [_judge(facts) for facts in chain]
-        return next((outage for outage in Outage if outage in found), None)
+        outages = [_judge(facts) for facts in chain]
+        return next((outage for outage in Outage if outage in outages), None)
+
     if failed_requests.is_unavailable(chain[answers[-1]].status or 0):
         return Outage.SERVER
     # The server has refused the request, which s3fs reports as EIO. Only a later try elsewhere can be an outage.
@@ -151,12 +157,12 @@ def _with_hidden_causes(error: BaseException) -> list[BaseException]:
 
 def with_causes(error: BaseException) -> list[BaseException]:
     """Return `error` after all of its causes, also the hidden ones."""
-    found: list[BaseException] = []
+    chain: list[BaseException] = []
     cause: BaseException | None = error
-    while cause is not None and not any(cause is seen for seen in found):
-        found.insert(0, cause)
+    while cause is not None and not any(cause is seen for seen in chain):
+        chain.insert(0, cause)
         cause = cause.__cause__ or cause.__context__
-    return found
+    return chain
 
 
 def _read(error: BaseException) -> Iterator[_Facts]:
@@ -164,6 +170,7 @@ def _read(error: BaseException) -> Iterator[_Facts]:
     if printed := remote.printed_chain(error):
         yield from map(_read_printed, printed)
         return
+
     message = message_of(error)
     frames = [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
     types = _name_types(type(error))
@@ -222,14 +229,14 @@ def _status_of(error: BaseException) -> int | None:
         status = response.get("ResponseMetadata", {}).get("HTTPStatusCode")
     else:
         holders = (error,) if response is None else (response, error)
-        found = (getattr(holder, name, None) for holder in holders for name in ("status_code", "status"))
-        status = next(filter(None, found), None)
+        statuses = (getattr(holder, name, None) for holder in holders for name in ("status_code", "status"))
+        status = next(filter(None, statuses), None)
     return status if isinstance(status, int) and 400 <= status < 600 else None
 
 
 def _printed_status(message: str) -> int | None:
-    found = _PRINTED_STATUS.match(message)
-    if found is None:
+    match = _PRINTED_STATUS.match(message)
+    if match is None:
         return None
-    code = next(filter(None, found.groups()))
+    code = next(filter(None, match.groups()))
     return int(code) if code.isdecimal() else _S3_STATUS.get(code, HTTPStatus.BAD_REQUEST)

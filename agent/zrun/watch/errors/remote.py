@@ -29,18 +29,18 @@ class RemoteFailure:
 
 def parse(text: str) -> RemoteFailure | None:
     """Parse an exception message. Return None if it holds no remote traceback."""
-    found = _REMOTE_TRACEBACK.match(text)
-    if found is None:
+    match = _REMOTE_TRACEBACK.match(text)
+    if match is None:
         return None
-    return _parse_last(found[1].rstrip())
+    return _parse_last(match[1].rstrip())
 
 
 def printed_chain(error: BaseException) -> list[RemoteFailure]:
     """Return the chain, root first, whose traceback torch or a process pool has put into `error` or its cause."""
     if error.__cause__ is not None and carries_text(error.__cause__):
         trace = str(error.__cause__).strip('"\n')
-    elif found := _REMOTE_TRACEBACK.search(message_of(error)):  # some types put words of their own before it
-        trace = found[1]
+    elif match := _REMOTE_TRACEBACK.search(message_of(error)):  # some types put words of their own before it
+        trace = match[1]
     else:
         return []
     return [failure for part in _CHAIN_SEPARATOR.split(trace) if (failure := _parse_last(part.rstrip()))]

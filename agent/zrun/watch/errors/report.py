@@ -43,6 +43,7 @@ LONGEST_TRACEBACK: Final = 64 << 10
 
 
 _INTERRUPTIONS: Final = 20
+"""How often a report is tried, if signal handlers keep interrupting it."""
 _RAISED_IN: Final = "_zrun_raised_in"
 _HANDLED: Final = "_zrun_handled"
 _SERIAL: Final = "_zrun_serial"
@@ -67,18 +68,18 @@ def chain(error: BaseException) -> list[BaseException]:
     It omits wrappers that only carry a remote traceback, and exceptions from earlier steps in whose except clause the
     script has continued training.
     """
-    found: list[BaseException] = []
-    step: BaseException | None = error
-    while step is not None and not (found and remote.carries_text(step)) and not any(step is seen for seen in found):
-        found.append(step)
-        if type_name(step) == "bdb.BdbQuit":  # the user ended the script, whatever it was handling
+    errors: list[BaseException] = []
+    link: BaseException | None = error
+    while link is not None and not (errors and remote.carries_text(link)) and not any(link is seen for seen in errors):
+        errors.append(link)
+        if type_name(link) == "bdb.BdbQuit":  # the user ended the script, whatever it was handling
             break
-        if sys.version_info >= (3, 11) and isinstance(step, builtins.BaseExceptionGroup):
-            step = step.exceptions[0]
+        if sys.version_info >= (3, 11) and isinstance(link, builtins.BaseExceptionGroup):
+            link = link.exceptions[0]
         else:
-            around = None if step.__suppress_context__ else step.__context__
-            step = step.__cause__ or (None if getattr(around, _HANDLED, False) else around)
-    return found[::-1]
+            around = None if link.__suppress_context__ else link.__context__
+            link = link.__cause__ or (None if getattr(around, _HANDLED, False) else around)
+    return errors[::-1]
 
 
 def _frames(trace: TracebackType | None) -> Iterator[tuple[str, int]]:
@@ -93,8 +94,8 @@ def where(errors: list[BaseException]) -> str | None:
         frames = [*_frames(error.__traceback__), *_remote_frames(error)]
         if isinstance(error, SyntaxError) and error.filename:
             frames.append((error.filename, error.lineno or 0))
-        if theirs := user_line(frames):
-            return theirs
+        if location := user_line(frames):
+            return location
     others = [frame for frame in _frames(errors[0].__traceback__) if not frame[0].startswith(_ZRUN_DIRS)]
     return _short(others[-1]) if others else None
 
@@ -103,8 +104,8 @@ def user_line(frames: list[tuple[str, int]]) -> str | None:
     """Return file:line of the innermost user frame. `frames` are ordered outermost first."""
     script = getattr(sys.modules.get("__main__"), "__file__", None)
     users = UserCode((user_code.folder(Path(script).parent),) if script else (), _ZRUN_DIRS)
-    theirs = users.innermost(frames)
-    return None if theirs is None else _short(theirs)
+    frame = users.innermost(frames)
+    return None if frame is None else _short(frame)
 
 
 def _from_worker(error: BaseException) -> remote.RemoteFailure | None:
@@ -118,8 +119,8 @@ def _from_worker(error: BaseException) -> remote.RemoteFailure | None:
 def _remote_frames(error: BaseException) -> list[tuple[str, int]]:
     if error.__cause__ is not None and remote.carries_text(error.__cause__):
         return remote.frames_in(message_of(error.__cause__))
-    found = _from_worker(error)
-    return found.frames if found else []
+    failure = _from_worker(error)
+    return failure.frames if failure else []
 
 
 def _short(place: tuple[str, int]) -> str:
@@ -150,12 +151,14 @@ def describe(error: BaseException) -> dict[str, Any]:
     errors = chain(error)
     root = errors[0]
     trace = "".join(traceback.format_exception(error))
+
     worker = _from_worker(root)
     name, message = (worker.exception, worker.message) if worker else (type_name(root), message_of(root))
     if isinstance(root, SystemExit):
         message = "" if isinstance(root.code, int) else message
     if isinstance(root, ZrunError) and root.hint and root.code not in NOT_RESTORABLE:  # the verdict has their hint
         message = f"{message} ({root.hint})"
+
     return {
         "exception": None if isinstance(root, SystemExit) else name,
         "message": shorten_strings(message.lstrip(), LONGEST_MESSAGE) or None,
@@ -178,16 +181,16 @@ def _error_details(error: BaseException) -> dict[str, Any]:
 def _describe_safely(error: BaseException) -> dict[str, Any]:
     """Like `describe`, with a minimal fallback if memory is exhausted or the exception's own code fails."""
     try:
-        found = describe(error)
+        fields = describe(error)
     except Exception as second:
-        found = {
+        fields = {
             "exception": type_name(error),
             "message": f"<{type_name(second)} while formatting the exception>",
             "where": None,
             "traceback": None,
             "exit_code": exit_code_of(error),
         }
-    return found | _describe_dead_worker(chain(error), found["traceback"] or "")
+    return fields | _describe_dead_worker(chain(error), fields["traceback"] or "")
 
 
 def _describe_dead_worker(errors: list[BaseException], trace: str) -> dict[str, Any]:
@@ -216,7 +219,7 @@ def is_failure(error: BaseException) -> bool:
 def is_own_exit(error: BaseException) -> bool:
     """Whether a command with zrun in front of it ends with a status that it has chosen."""
     rank = current_rank()
-    if not rank.passes_status or any(isinstance(one, EndedByAgent) for one in chain(error)):
+    if not rank.passes_status or any(isinstance(link, EndedByAgent) for link in chain(error)):
         return False
     has_stepped = rank.heartbeat is not None and rank.heartbeat.completed() > 0
     return own_exit.is_chosen(chain(error), exit_code_of(error), has_stepped=has_stepped)
@@ -235,12 +238,14 @@ def record_origin(rank: RankContext, error: BaseException) -> dict[str, Any]:
     heartbeat = rank.heartbeat
     reached = heartbeat.step() if heartbeat else None
     root = chain(error)[0]
+
     cached: dict[str, Any] | None = getattr(root, _RAISED_IN, None)
     if cached is not None and cached["reached"] == reached:
         return cached
     if cached is not None and root is not error and not getattr(root, _HANDLED, False):
         setattr(root, _HANDLED, True)
         return record_origin(rank, error)
+
     phase, own = rank.phase()
     place = {
         "at": time.time(),

@@ -30,8 +30,8 @@ replaced: Final[set[str]] = set()
 
 
 def sample_of(error: BaseException) -> str | None:
-    found: str | None = vars(error).get(_SAMPLE)
-    return found
+    sample: str | None = vars(error).get(_SAMPLE)
+    return sample
 
 
 def index_of(error: BaseException) -> int | None:
@@ -42,8 +42,8 @@ def index_of(error: BaseException) -> int | None:
 
 def batch_of(error: BaseException) -> list[int] | None:
     """Return the indices of a batch that has raised as a whole."""
-    found: list[int] | None = vars(error).get(_BATCH)
-    return found
+    indices: list[int] | None = vars(error).get(_BATCH)
+    return indices
 
 
 def is_from_dataset(error: BaseException) -> bool:
@@ -103,7 +103,7 @@ def as_numbers(indices: Any) -> list[int]:
     """Return what a sampler has yielded as a list, or an empty one unless it is whole numbers in host memory."""
     values = list(indices) if is_batch(indices) else [indices]
     try:
-        return list(map(as_index, values)) if all(getattr(one, "is_cpu", True) for one in values) else []
+        return list(map(as_index, values)) if all(getattr(index, "is_cpu", True) for index in values) else []
     except TypeError:
         return []
 
@@ -124,12 +124,16 @@ class _Indices(list[Any]):
 
 
 def _fetch(original: Callable[..., Any], fetcher: Any, indices: Any) -> Any:
-    """A dataset's own `__getitems__` reads the batch as a whole, so it gets the plain list."""
+    """Wrap torch's fetch of a batch, and mark an exception with the sample or the batch that was being read.
+
+    A dataset's own `__getitems__` reads the batch as a whole, so it gets the plain list.
+    """
     batched = getattr(fetcher, "auto_collation", True)
     reader = getattr(getattr(fetcher, "dataset", None), "__getitems__", None) if batched else None
     one_by_one = reader is None or getattr(reader, "__qualname__", "") == "Subset.__getitems__"
     if batched and one_by_one and type(indices) is list:
         indices = _Indices(indices)
+
     try:
         return original(fetcher, indices)
     except Exception as error:
@@ -155,7 +159,7 @@ def mark(error: BaseException, index: Any) -> None:
 
 
 def _wrap(original: Callable[..., None], wrapper: Any, /, *args: Any, **kwargs: Any) -> None:
-    """In the worker. The wrapper is pickled with its attributes."""
+    """In a worker, copy an exception's marks to torch's ExceptionWrapper, which is pickled with its attributes."""
     original(wrapper, *args, **kwargs)
     error = sys.exc_info()[1]
     vars(wrapper)[_SAMPLE] = None if error is None else sample_of(error)
@@ -164,6 +168,7 @@ def _wrap(original: Callable[..., None], wrapper: Any, /, *args: Any, **kwargs: 
 
 
 def _reraise(original: Callable[..., None], wrapper: Any) -> None:
+    """In the rank, copy the marks from the wrapper to the exception that torch raises for it."""
     try:
         original(wrapper)
     except Exception as error:

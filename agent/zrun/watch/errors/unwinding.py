@@ -26,14 +26,15 @@ from zrun.watch.errors.bytecode import FlowAnalysis, Names, Propagation, always_
 LIMITATION: Final = support.rank_limitation(support.own_python())
 """Set on a Python whose bytecode the analysis was not tested on. Every outcome is then uncertain."""
 FOR_CONTROL: Final = (StopIteration, StopAsyncIteration, GeneratorExit)
+"""The exceptions that steer iterators and generators, and are no errors."""
 _ASYNC: Final = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR | inspect.CO_ITERABLE_COROUTINE
 _MANAGER_EXIT: Final = contextlib._GeneratorContextManager.__exit__.__code__  # noqa: SLF001 - identifies its frame
 
 
 def in_flight(thread: int) -> BaseException | None:
     """The exception that `thread` is handling or unwinding; the value's form differs between Python versions."""
-    found: Any = sys._current_exceptions().get(thread)  # noqa: SLF001 - documented, though underscored
-    value = found[1] if isinstance(found, tuple) else found
+    exception_info: Any = sys._current_exceptions().get(thread)  # noqa: SLF001 - documented, though underscored
+    value = exception_info[1] if isinstance(exception_info, tuple) else exception_info
     return value if isinstance(value, BaseException) else None
 
 
@@ -56,9 +57,9 @@ def predict_outcome(error: BaseException, thread: int, script: CodeType) -> Outc
     if LIMITATION or isinstance(error, FOR_CONTROL):
         return Outcome.OPEN
     before = position_of(error)
-    fate = _analyze_stack(error, sys._current_frames().get(thread), script)  # noqa: SLF001 - documented
+    outcome = _analyze_stack(error, sys._current_frames().get(thread), script)  # noqa: SLF001 - documented
     # If the thread has advanced meanwhile, the frames that were read are inconsistent.
-    return fate if in_flight(thread) is error and position_of(error) == before else Outcome.OPEN
+    return outcome if in_flight(thread) is error and position_of(error) == before else Outcome.OPEN
 
 
 def predict_safely(error: BaseException, thread: int, script: CodeType) -> Outcome:
@@ -69,6 +70,7 @@ def predict_safely(error: BaseException, thread: int, script: CodeType) -> Outco
 
 
 def _analyze_stack(error: BaseException, innermost: FrameType | None, script: CodeType) -> Outcome:
+    """Find the frame whose handler is running, and follow the exception from there out to the script's caller."""
     trace = error.__traceback__
     frame = innermost
     called = None
@@ -76,9 +78,11 @@ def _analyze_stack(error: BaseException, innermost: FrameType | None, script: Co
         frame, called = frame.f_back, frame
     if trace is None or frame is None:
         return Outcome.OPEN
+
     how = _analyze_handler(frame, called, error)
     if how is Propagation.MAY_NOT:
         return Outcome.CAUGHT
+
     while frame.f_code is not script:
         if frame.f_code.co_flags & _ASYNC or frame.f_code.co_name == "__del__" or frame.f_back is None:
             return Outcome.OPEN
@@ -110,12 +114,13 @@ def _analyze_caller(frame: FrameType, called: FrameType, error: BaseException, h
         return how  # the @contextmanager generator propagated it, so its __exit__ does too
     if how is Propagation.ITSELF and called.f_code is _MANAGER_EXIT and _in_exit(frame):
         return _analysis(frame, error).after_exit_at(frame.f_lasti, how)
-    course = _analysis(frame, error)
-    if course.taken_by_c(frame.f_lasti, called.f_code, how):
+    analysis = _analysis(frame, error)
+    if analysis.taken_by_c(frame.f_lasti, called.f_code, how):
         return Propagation.MAY_NOT
-    return course.raised_at(frame.f_lasti, how)
+    return analysis.raised_at(frame.f_lasti, how)
 
 
 def _in_exit(frame: FrameType) -> bool:
+    """Return whether the frame is calling the `__exit__` of a `with` statement, because of an exception."""
     function = disassemble(frame.f_code)
     return function.code[function.number_at(frame.f_lasti)].opname == "WITH_EXCEPT_START"

@@ -36,15 +36,18 @@ class Watcher:
     def __init__(
         self, rank: RankContext, term: SignalPipe, script: CodeType, stacks: StackDumper | None = None
     ) -> None:
-        """`script`: the code of the function that calls the script."""
+        """`script` is the code of the function that calls the script."""
         self._rank = rank
         self._term = term
         self._script = script
         self._stacks = stacks
         self._main = threading.main_thread().ident or 0
         self._last = 0
+        """The serial number of the exception that the previous poll saw, or 0."""
         self._leaving = self._catching = 0
+        """The serial numbers of the exceptions that were last reported as fatal and as caught."""
         self._analyzed: tuple[int, ...] = ()
+        """The exception and its position at the last analysis, which is repeated only once they change."""
         self._wait_s = _EVERY_S
         self._thread = threading.Thread(target=self._run, name="zrun-watcher", daemon=True)
         self._stopping = False
@@ -65,6 +68,7 @@ class Watcher:
         wait = Guard("signal watcher", rank.warn).wrap(self._wait_for_signals)
         dump = Guard("stack dumper", rank.warn).wrap(self._dump_stacks)
         look = Guard("exception watcher", rank.warn).wrap(self._check_exception)
+
         while not self._stopping:
             signals = wait()
             if signals is None:
@@ -91,12 +95,14 @@ class Watcher:
             error = None
         if error is not None and self._rank.phase()[1] == DEBUGGER_PHASE:
             error = None  # a breakpoint in an except clause: the rank must live until the user continues
-        seen = 0 if error is None else report.serial_of(error)
-        fresh = seen != self._last
-        self._last = seen
-        self._wait_s = _AGAIN_S if fresh and seen else _EVERY_S
-        if fresh:
+
+        serial = 0 if error is None else report.serial_of(error)
+        has_changed = serial != self._last
+        self._last = serial
+        self._wait_s = _AGAIN_S if has_changed and serial else _EVERY_S
+        if has_changed:
             return
+
         if error is not None:
             self._report_exception(error)
         elif self._rank.reported_error and not self._rank.over:
@@ -108,6 +114,7 @@ class Watcher:
         if self._rank.reported_error != serial:
             report.send(self._rank, error, final=False)
             self._leaving = self._catching = 0
+
         position = (serial, *unwinding.position_of(error))
         if self._leaving != serial and self._analyzed != position:
             self._analyzed = position

@@ -20,10 +20,11 @@ def load() -> digest.Crc32 | None:
         OSError: If the library cannot be loaded, or disagrees with zlib.
 
     """
-    loaded = extension.load()
-    if loaded is None or not loaded.zrun_crc32_supported():
+    library = extension.load()
+    if library is None or not library.zrun_crc32_supported():
         return None
-    native = loaded.zrun_crc32
+
+    native = library.zrun_crc32
     native.argtypes, native.restype = (ctypes.c_uint32, ctypes.c_void_p, ctypes.c_size_t), ctypes.c_uint32
 
     def crc32(data: memoryview, value: int) -> int:

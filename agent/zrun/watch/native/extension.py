@@ -38,8 +38,8 @@ def load() -> ctypes.CDLL | None:
     path = cache_path()
     if not path.exists():
         return None
-    if why := trust.why_untrusted(path):
-        raise trust.UntrustedError(f"{why}; remove the library, and build it again")
+    if problem := trust.why_untrusted(path):
+        raise trust.UntrustedError(f"{problem}; remove the library, and build it again")
     return ctypes.CDLL(str(path))
 
 
@@ -50,23 +50,25 @@ def build() -> str:
     if compiler is None:
         return "no C++ compiler (g++, c++, clang++) was found"
     make_folder(path.parent)
-    if why := trust.why_untrusted(path.parent):
-        return why
+    if problem := trust.why_untrusted(path.parent):
+        return problem
 
-    place = Path(tempfile.mkdtemp(prefix=".building-", dir=path.parent))
-    made = place / path.name
-    command = [compiler, "-std=c++17", "-O2", "-fPIC", "-shared", str(_SOURCE), "-o", str(made)]
+    build_folder = Path(tempfile.mkdtemp(prefix=".building-", dir=path.parent))
+    library = build_folder / path.name
+    command = [compiler, "-std=c++17", "-O2", "-fPIC", "-shared", str(_SOURCE), "-o", str(library)]
     try:
-        done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
-        if done.returncode:
-            first = next((line for line in done.stderr.splitlines() if "error" in line), done.stderr.strip()[-200:])
-            return f"{compiler} exited with code {done.returncode}: {first}"
-        made.chmod(0o700)
-        made.rename(path)
+        process = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+        if process.returncode:
+            first_error = next(
+                (line for line in process.stderr.splitlines() if "error" in line), process.stderr.strip()[-200:]
+            )
+            return f"{compiler} exited with code {process.returncode}: {first_error}"
+        library.chmod(0o700)
+        library.rename(path)
     except OSError as error:
         return f"{compiler}: {error}"
     finally:
-        shutil.rmtree(place, ignore_errors=True)
+        shutil.rmtree(build_folder, ignore_errors=True)
     return ""
 
 
@@ -77,9 +79,9 @@ def main() -> int:
     except trust.UntrustedError as error:
         print(error, file=sys.stderr)
         return 1
-    why = "" if path.exists() else build()
-    print(why or path, file=sys.stderr if why else sys.stdout)
-    return 1 if why else 0
+    problem = "" if path.exists() else build()
+    print(problem or path, file=sys.stderr if problem else sys.stdout)
+    return 1 if problem else 0
 
 
 if __name__ == "__main__":

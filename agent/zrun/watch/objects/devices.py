@@ -59,7 +59,10 @@ def record_event(device: torch.device, event: Any = None) -> Any:
 
 
 def bind_thread(device: torch.device) -> None:
-    """Without this, a thread's event query creates a context on GPU 0 and invalidates the script's graph capture."""
+    """Prepare one of zrun's threads for calls to the device.
+
+    Without this, a thread's event query creates a context on GPU 0 and invalidates the script's graph capture.
+    """
     torch.get_device_module(device).set_device(device.index)
     if device.type != "cuda":
         return
@@ -125,8 +128,8 @@ def _piece_bounds(host: torch.Tensor) -> list[int]:
 
 def copy_to_host(target: torch.Tensor, source: torch.Tensor) -> None:
     """Enqueue a copy from a device to a view of a HostBuffer."""
-    for into, part in split_at_pieces(target, source):
-        into.copy_(part, non_blocking=True)
+    for target_part, source_part in split_at_pieces(target, source):
+        target_part.copy_(source_part, non_blocking=True)
 
 
 def split_at_pieces(target: torch.Tensor, source: torch.Tensor) -> list[tuple[torch.Tensor, torch.Tensor]]:

@@ -1,4 +1,8 @@
-"""Checksums of tensors, arrays and nested Python values, for telling whether they changed."""
+"""Checksums of tensors, arrays and nested Python values, for telling whether they changed.
+
+`checksum` reads a whole tensor. The digests read only a small sample, so their cost does not grow with the data, and
+they can miss a change.
+"""
 
 import ctypes
 from collections.abc import Iterator, Mapping
@@ -100,6 +104,7 @@ def host_digest(value: Any) -> int | None:
 
 
 def _sampled_bytes(leaf: Any) -> bytes:
+    """Return the bytes that stand for one value in a digest. A tensor on a device contributes only its size."""
     if is_dense(leaf):
         if not leaf.is_cpu:
             return b"%d" % leaf.numel()

@@ -16,8 +16,9 @@ from zrun.watch.objects.digests import is_dense
 
 _PLAIN: Final = (torch.Tensor, torch.nn.Parameter)
 _known_offsets: Final[dict[tuple[Any, ...], tuple[int, ...]]] = {}
-"""By layout. The keys hold no mesh, which would keep its process groups alive."""
+"""Caches a shard's offsets by layout. The keys hold no mesh, which would keep its process groups alive."""
 _known_placements: Final[dict[int, tuple[object, "_Placement", object]]] = {}
+"""By the id of a DTensor's spec: its layout, its placement, and the weak reference that removes the entry."""
 
 
 class Replication(StrEnum):
@@ -65,6 +66,7 @@ def make_shard(name: str, tensor: torch.Tensor, copies: Replication) -> Shard:
     if not is_sharded(tensor):
         plain = tensor.detach()
         return Shard(name, tuple(plain.shape), (0,) * plain.dim(), plain, copies)
+
     shape, offsets, copies = _placement_of(name, tensor)
     local = tensor._local_tensor.detach()  # noqa: SLF001 - to_local() is an autograd operation
     if type(local) is not torch.Tensor:
@@ -79,7 +81,11 @@ def make_shard(name: str, tensor: torch.Tensor, copies: Replication) -> Shard:
 
 
 def _placement_of(name: str, tensor: Any) -> _Placement:
-    """Remembered while the DTensor's spec lives, because asking the mesh costs more than the rest of a snapshot."""
+    """Return where a DTensor's local shard belongs.
+
+    The answer is remembered while the DTensor's spec lives, because asking the mesh costs more than the rest of a
+    snapshot.
+    """
     spec = tensor._spec  # noqa: SLF001 - no public name
     key = id(spec)
     layout = (tensor.shape, spec.placements, id(spec.mesh))
@@ -88,9 +94,9 @@ def _placement_of(name: str, tensor: Any) -> _Placement:
         if any(placement.is_partial() for placement in tensor.placements):
             raise CheckpointError(f"{name} is a DTensor with a pending sum (Partial); it has no value to save yet")
         mesh_shape = tuple(tensor.device_mesh.shape)
-        found = tuple(tensor.shape), _offsets(name, tensor, mesh_shape), _copies(math.prod(mesh_shape))
+        shard_placement = tuple(tensor.shape), _offsets(name, tensor, mesh_shape), _copies(math.prod(mesh_shape))
         forget = partial(_known_placements.pop, key)  # gets the reference as its default
-        known = _known_placements[key] = layout, found, weakref.ref(spec, forget)
+        known = _known_placements[key] = layout, shard_placement, weakref.ref(spec, forget)
     return known[1]
 
 
@@ -103,10 +109,10 @@ def inner_tensors(name: str, tensor: torch.Tensor) -> dict[str, torch.Tensor]:
     """The tensors that hold the data, by name: usually `tensor` itself, and none if it is uninitialized."""
     if not is_wrapper(tensor):
         return {} if torch.nn.parameter.is_lazy(tensor) else {name: tensor}
-    found: dict[str, torch.Tensor] = {}
+    tensors: dict[str, torch.Tensor] = {}
     for attribute in tensor.__tensor_flatten__()[0]:
-        found |= inner_tensors(f"{name}/{attribute}", getattr(tensor, attribute))
-    return found
+        tensors |= inner_tensors(f"{name}/{attribute}", getattr(tensor, attribute))
+    return tensors
 
 
 def is_sharded(tensor: torch.Tensor) -> TypeGuard[Any]:
@@ -134,6 +140,7 @@ def _copies(ranks: int) -> Replication:
 def _offsets(name: str, tensor: Any, mesh_shape: tuple[int, ...]) -> tuple[int, ...]:
     if any(getattr(placement, "split_factor", 1) > 1 for placement in tensor.placements):
         return _strided_offsets(name, tensor)
+
     mesh = tensor.device_mesh
     shape = tensor.shape
     layout = shape, tuple(tensor.placements), mesh_shape, tuple(mesh.get_coordinate() or ())
@@ -152,15 +159,17 @@ def _strided_offsets(name: str, tensor: Any) -> tuple[int, ...]:
     """
     begin = [0] * tensor.dim()
     size = [int(length) for length in tensor.shape]
-    cuts = [(i, placement) for i, placement in enumerate(tensor.placements) if hasattr(placement, "dim")]
+    cuts = [(mesh_dim, placement) for mesh_dim, placement in enumerate(tensor.placements) if hasattr(placement, "dim")]
     strided = [cut for cut in cuts if getattr(cut[1], "split_factor", 1) > 1]
+
     for mesh_dim, placement in [cut for cut in cuts if cut not in strided] + strided[::-1]:
         axis = placement.dim
         pieces = tensor.device_mesh.size(mesh_dim)
         place = tensor.device_mesh.get_local_rank(mesh_dim)
-        step = -(-size[axis] // pieces)
-        first = min(place * step, size[axis])
-        begin[axis], size[axis] = begin[axis] + first, min(step, size[axis] - first)
+        piece_size = -(-size[axis] // pieces)
+        first = min(place * piece_size, size[axis])
+        begin[axis], size[axis] = begin[axis] + first, min(piece_size, size[axis] - first)
+
     local = tuple(int(length) for length in tensor.to_local().shape)
     if tuple(size) != local:
         raise CheckpointError(

@@ -4,11 +4,11 @@ from collections.abc import Mapping
 from typing import Any
 
 
-def each(given: Any) -> list[Any]:
+def each(objects: Any) -> list[Any]:
     """The objects that a script has given singly, as a list or as a mapping. None gives none."""
-    if isinstance(given, Mapping):
-        return list(given.values())
-    return list(given) if isinstance(given, list | tuple) else [] if given is None else [given]
+    if isinstance(objects, Mapping):
+        return list(objects.values())
+    return list(objects) if isinstance(objects, list | tuple) else [] if objects is None else [objects]
 
 
 def is_fully_sharded(module: Any) -> bool:

@@ -44,18 +44,19 @@ class _Finder:
 
     def _wrap_loader(self, loader: Any, name: str) -> None:
         execute: Callable[[ModuleType], None] = loader.exec_module
-        own = vars(loader).get("exec_module")
+        earlier_override = vars(loader).get("exec_module")
 
         def exec_module(module: ModuleType) -> None:
-            wanted = getattr(module, "__name__", None) == name  # a loader such as zipimport's serves many modules
+            is_awaited = getattr(module, "__name__", None) == name  # a loader such as zipimport's serves many modules
             execute(module)
-            if not wanted:
+            if not is_awaited:
                 return
+
             if vars(loader).get("exec_module") is exec_module:
-                if own is None:
+                if earlier_override is None:
                     del loader.exec_module
                 else:
-                    loader.exec_module = own
+                    loader.exec_module = earlier_override
             for function in self.waiting.pop(name, ()):
                 function(sys.modules.get(name, module))  # a lazy package replaces itself in sys.modules
 

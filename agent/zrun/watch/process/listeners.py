@@ -12,9 +12,9 @@ from zrun.watch.rank.context import RankContext
 
 def install(patches: Patches, rank: RankContext) -> None:
     def bound(_event: str, args: tuple[Any, ...]) -> None:
-        one, address = args
-        if one.type == socket.SOCK_STREAM and one.fileno() >= 0 and not _of_multiprocessing(address):
-            rank.note(RankEventKind.BOUND, inode=os.fstat(one.fileno()).st_ino)
+        sock, address = args
+        if sock.type == socket.SOCK_STREAM and sock.fileno() >= 0 and not _of_multiprocessing(address):
+            rank.note(RankEventKind.BOUND, inode=os.fstat(sock.fileno()).st_ino)
 
     patches.listen(Guard("tracking of servers", rank.warn).wrap(bound))
 

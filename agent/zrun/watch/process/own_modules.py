@@ -2,6 +2,9 @@
 
 Under plain Python, `import secrets` finds such a file. In a rank, zrun has already imported the standard module, and
 its own later imports still need that one. This module imports only what `python -m` has loaded.
+
+So the shadowed standard modules move from `sys.modules` to `_standard`, and the script imports the user's files. The
+zrun modules that are loaded afterwards get an `__import__` of their own, which looks in `_standard`.
 """
 
 import builtins
@@ -22,6 +25,7 @@ if TYPE_CHECKING:
 
 _STANDARD_LIBRARY = f"{os.path.dirname(os.__file__)}/"  # noqa: PTH120 - pathlib is not loaded yet
 _HAS_SCRIPT_DIR = not getattr(sys.flags, "safe_path", False)
+"""Whether Python has put the script's directory first in sys.path. In a slice, it is the number of such entries."""
 OWN_PATH = sys.path[_HAS_SCRIPT_DIR:]
 """Where zrun's imports are found: sys.path as Python has set it up, without the script's directory."""
 _standard: dict[str, ModuleType] = {}
@@ -77,7 +81,7 @@ def file_of(name: str) -> str | None:
 
 
 def _attributes(name: str) -> "dict[str, Any]":
-    """Ordinary attribute access would make a lazy module load itself."""
+    """Return a module's namespace. Ordinary attribute access would make a lazy module load itself."""
     module = sys.modules.get(name)
     return object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
 
@@ -99,7 +103,10 @@ def without_script_dir() -> "Iterator[None]":
 
 
 def prefer_users_modules() -> None:
-    """Call once sys.path is the script's. Does nothing unless one of the user's files has a standard name."""
+    """Let the script's imports find the user's files, as under plain Python.
+
+    Call once sys.path is the script's. Does nothing unless one of the user's files has a standard name.
+    """
     shadowed.update(find_shadows(sys.path[0]) if _HAS_SCRIPT_DIR else ())
     if shadowed:
         shadowing_dirs.append(sys.path[0])
@@ -108,7 +115,10 @@ def prefer_users_modules() -> None:
 
 
 def avoid_users_modules() -> None:
-    """Call before the rest of zrun is imported into a process whose script is running already."""
+    """Keep zrun's own imports away from the user's files.
+
+    Call before the rest of zrun is imported into a process whose script is running already.
+    """
     for folder in sys.path[: _library_index()]:
         if not isinstance(folder, str) or folder in shadowing_dirs:
             continue
@@ -146,6 +156,7 @@ def _import_standard(name: str) -> None:
 
 
 def _import_for_zrun(name: str, scope: "Any" = None, local: "Any" = None, names: "Any" = (), level: int = 0) -> "Any":
+    """Stand in for `__import__` in zrun's modules, and return the standard module for a shadowed name."""
     package = "" if level else name.partition(".")[0]
     loaded = _standard if package in shadowed else sys.modules
     if package in sys.stdlib_module_names and name not in loaded:

@@ -72,9 +72,10 @@ def has_group_or_session(rank: RankContext) -> bool:
 
 
 class ScriptChildren:
-    """A poller. It only looks at a rank that does not train itself.
+    """Looks for training children once a second, and suspends the rank's hang detection while there are any.
 
-    `have_stepped` tells whether any of the registered workers has taken a step.
+    It does so only in a rank that does not train itself. `have_stepped` tells whether any of the registered workers has
+    taken a step.
     """
 
     def __init__(self, rank: RankContext, have_stepped: Callable[[], bool]) -> None:
@@ -91,20 +92,23 @@ class ScriptChildren:
         newest = next(iter(workers[-1:]), None)
         if at_boundary or (time.monotonic() < self._next_look and newest is self._newest_worker):
             return
+
         self._newest_worker = newest
-        before = self._trainers
+        earlier_trainers = self._trainers
         self._trainers = self._find_trainers()
         self._next_look = time.monotonic() + _INTERVAL_S
+
         if self._trainers:
             self._rank.raise_flag(Flag.REPLACED)
-            if not before:
+            if not earlier_trainers:
                 self._found_at = time.monotonic()
             self._warn_if_unwatched()
-        elif before:
+        elif earlier_trainers:
             self._rank.progressed()
             self._rank.lower_flag(Flag.REPLACED)
 
     def _warn_if_unwatched(self) -> None:
+        """Warn once that the children are not watched, unless they have become ranks or may still do so."""
         if self._warned:
             return
         may_join = bool(env.get(env.INVITATION))
@@ -112,6 +116,7 @@ class ScriptChildren:
             is_due = self._have_stepped() or time.monotonic() >= self._found_at + JOIN_S
             if not is_due or has_spawned_group():
                 return
+
         self._warned = True
         self._rank.raise_flag(Flag.UNWATCHED)
         self._rank.warn(_NO_GROUP if may_join else _WARNING)
@@ -144,7 +149,7 @@ class Termination:
         self._signalled: set[Proc] | None = None
 
     def terminate(self) -> None:
-        """The signal handler and the watcher thread both call this."""
+        """Signal the training children. The signal handler and the watcher thread both call this."""
         with self._lock, self._guard:
             if self._signalled is not None:
                 return
@@ -208,6 +213,7 @@ def _training_children() -> list[Proc]:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # reaps nothing
     except ChildProcessError:
         return []
+
     calls = _main_thread_calls()
     in_loader = any(module == "torch.utils.data.dataloader" for module, _ in calls)  # joins its workers after an epoch
     waiting = bool(calls & _WAITS) and not in_loader

@@ -38,6 +38,7 @@ def _before_bind(folder: Path, _event: str, args: tuple[Any, ...]) -> None:
 
 
 def _shm_open(folder: Path, path: str, flags: int, *_: Any, **__: Any) -> Observation:
+    """Record a segment that this call creates. One that exists already may belong to another program."""
     name = path.lstrip("/")
     if flags & os.O_CREAT and (flags & os.O_EXCL or not (PLACE / name).exists()):
         handle, error = yield

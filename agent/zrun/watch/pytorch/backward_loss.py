@@ -54,6 +54,7 @@ class BackwardLoss:
         self._recorder = recorder_of(rank)
         self._guard = Guard("recording the loss", rank.warn)
         self._reports = Reports(self._deliver)
+
         self._scalers: weakref.WeakSet[Any] = weakref.WeakSet()
         self._unscaled: deque[tuple[weakref.ref[torch.Tensor], torch.Tensor]] = deque(maxlen=_MAX_SCALED)
         """The latest results of a scaler, each with the detached loss that it was given."""
@@ -61,11 +62,13 @@ class BackwardLoss:
         """The backward passes of a plain loop's training. It stays 0 while the feature is off."""
         self.latest: torch.Tensor | None = None
         """The unscaled scalar of the last backward pass, until its update is done."""
+
         self._in_backward = False
         self._open_at: int | None = None
         """The number of optimizer calls at the first scalar that has no end mark yet."""
         self._update_began_at: int | None = None
         """The number of optimizer calls at the start of the latest update. It is current while a closure runs."""
+
         self._sum = 0.0
         self._sum_is_scaled = False
         self._recorded_step = 0
@@ -115,11 +118,13 @@ class BackwardLoss:
     def _run_backward(self, original: Callable[..., Any], args: Any, kwargs: Any, *, of_engine: bool) -> Any:
         if self._in_backward:  # activation checkpointing, or the pass within an engine's
             return original(*args, **kwargs)
+
         self._in_backward = True
         try:
             result = original(*args, **kwargs)
         finally:
             self._in_backward = False
+
         if self._training.source is not StepSource.OPTIMIZERS:  # the other sources report the loss themselves
             return result
         if of_engine:
@@ -154,17 +159,21 @@ class BackwardLoss:
             self._unscaled.append((weakref.ref(scaled), loss.detach()))
 
     def _add(self, roots: Any) -> None:
+        """Queue the scalars of one backward pass. `roots` is what the script has called `backward()` on."""
         if not self._is_plain_training():
             return
+
         self.passes += 1
         if not self._training.step:
             missing_optimizer.check(self._rank, self.passes)
+
         if self._open_at is not None:
             self._end_later_update()
         calls = self._steps.calls
         in_closure = self._update_began_at == calls and not self._uses_scaler()  # a scaler allows no closure
         if in_closure and self._open_at is not None:  # L-BFGS computes the same loss again
             return
+
         for root in roots if isinstance(roots, list | tuple) else (roots,):
             if _is_loss(root):
                 scalars = self._describe(root)
@@ -173,6 +182,7 @@ class BackwardLoss:
                 self._open_at = calls
 
     def _describe(self, root: torch.Tensor) -> dict[str, torch.Tensor]:
+        """Return the scalar to record for a root, under its name. A scaler's result is traced back to its input."""
         for scaled, loss in self._unscaled:
             if scaled() is root:
                 return {BACKWARD_LOSS: loss}
@@ -208,10 +218,12 @@ class BackwardLoss:
     # Recording the sums
 
     def _deliver(self, step: int, values: dict[str, float]) -> None:
+        """Add a scalar to the sum. At an end mark, which has no values, record the sum for `step`."""
         if values:
             self._sum += sum(values.values())
             self._sum_is_scaled |= _SCALED in values
             return
+
         may_have_overflowed = self._sum_is_scaled and math.isinf(self._sum)
         if step and not may_have_overflowed:
             self._record(step, _SCALED if self._sum_is_scaled else BACKWARD_LOSS, self._sum)

@@ -66,6 +66,7 @@ class ReadAhead:
         """The name of the pass in the record of batches."""
         self._recent: deque[NamedBatch | None] = deque(maxlen=_MAX_AHEAD + 1)
         self._bursts: list[int] = []
+        """The number of reads in each burst so far."""
         self._computed: object = None
 
     def received(self, batch: NamedBatch | None, computed: object) -> list[NamedBatch]:
@@ -73,6 +74,7 @@ class ReadAhead:
         if self.dropped:
             self.dropped -= 1
             return []
+
         self._recent.append(batch)
         if self.ahead is None:
             if computed != self._computed:
@@ -85,9 +87,12 @@ class ReadAhead:
             elif len(later) > 1:
                 self.ahead = first - 1
             else:
-                return [one for one in list(self._recent)[-first if later else -1 :] if one is not None]
-        given = self._recent[-1 - self.ahead] if len(self._recent) > self.ahead else None
-        return [] if given is None else [given]
+                return [
+                    candidate for candidate in list(self._recent)[-first if later else -1 :] if candidate is not None
+                ]
+
+        handed_out = self._recent[-1 - self.ahead] if len(self._recent) > self.ahead else None
+        return [] if handed_out is None else [handed_out]
 
 
 class ReceivedBatches:
@@ -100,6 +105,7 @@ class ReceivedBatches:
         self._training = training_of(rank)
         self._optimizers = optimizer_steps_of(rank)
         self._used: BatchId | None = None
+        """The id of the batch that the script works on, which combines `_parts` micro-batches."""
         self._data = rank.part(StepData)
         self._parts = 0
         self._new_pass = ""
@@ -139,6 +145,7 @@ class ReceivedBatches:
             self._parts = 0
             self._data.release()
             self._computed = computed if training else None
+
         if self._rank.rereading:
             batches = []
         for batch in batches:
@@ -146,10 +153,11 @@ class ReceivedBatches:
         self._rank.show_batch(self._used)
 
     def skip_computation(self) -> None:
-        """The batch is not trained on, and yet the next one is no part of it."""
+        """Keep the next batch apart from the current one, although nothing is computed between them."""
         self._computed = None
 
     def _use(self, batch: NamedBatch, pass_name: str, *, training: bool) -> None:
+        """Add a micro-batch to the current batch, and record it."""
         rank = self._rank
         parts = () if self._used is None else (str(self._used), batch.name)
         self._used = BatchId.of_content("+".join(parts)) if parts else batch.id
@@ -173,7 +181,10 @@ class ReceivedBatches:
 
 
 class BatchNamer:
-    """Follows the iterators that the training thread reads, and passes their batches to `ReceivedBatches`."""
+    """Follows the iterators that the training thread reads, and passes their batches to `ReceivedBatches`.
+
+    It is a listener of steps/reads.py. Throughout, `batches` is torch's iterator.
+    """
 
     def __init__(self, observers: Observers) -> None:
         self._rank = observers.rank
@@ -208,6 +219,7 @@ class BatchNamer:
             return
         if not record.in_training_thread or self._is_in_stream:
             return
+
         self._indices = None
         self._reading = None
         if record.in_workers or record.is_stream:
@@ -228,6 +240,7 @@ class BatchNamer:
             self._end(batches, record, ends_pass=error is not None)
 
     def _end(self, batches: Any, record: PassRecord, *, ends_pass: bool) -> None:
+        """After a read, work out which batches the script has received, and pass those on."""
         received = self._received
         if received.for_all_ranks is not None:
             if self._reading is not None:
@@ -246,8 +259,8 @@ class BatchNamer:
         if not training and reader.ahead is None:
             reader.ahead = 0  # an evaluation's computations cannot be seen
 
-        given = reader.received(self._reading, received.computed())
-        received.add(given, reader.name, training=training, ends_pass=ends_pass)
+        handed_out = reader.received(self._reading, received.computed())
+        received.add(handed_out, reader.name, training=training, ends_pass=ends_pass)
         if ends_pass and training:
             for listener in self._training.epoch_listeners:
                 listener()

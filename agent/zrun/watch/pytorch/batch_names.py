@@ -23,7 +23,7 @@ class NamedBatch(NamedTuple):
 
 
 def name_indexed_batch(dataset: Any, indices: Any) -> NamedBatch | None:
-    """Return None if the indices are unknown, or are not plain data."""
+    """Name a batch by its dataset's class and its indices. Return None if those are unknown, or not plain data."""
     if indices is None or (samples := describe_indices(indices)) is None:
         return None
     batch_id = BatchId.of_content(f"{type(dataset).__name__}{samples}")

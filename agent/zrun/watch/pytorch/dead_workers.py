@@ -75,6 +75,7 @@ class DeadWorkers:
         self._stacks = None if folder is None else folder / f"rank-{rank.rank}.loader-crashes"
 
     def follow(self, batches: Any, record: PassRecord) -> None:
+        """Remember the iterator `batches` at the first request of a pass, if it has workers."""
         if DeadWorkers not in record.parts:
             record.parts[DeadWorkers] = True
             if batches._num_workers:
@@ -113,6 +114,7 @@ class DeadWorkers:
 
         workers = []
         for number, process in enumerate(batches._workers):
+            # torch's entry is (worker,) while a batch is outstanding, and (worker, data) once it has arrived.
             undelivered = [task for task, entry in list(batches._task_info.items()) if entry == (number,)]
             info = _utils.worker.WorkerInfo(
                 id=number, num_workers=batches._num_workers, seed=batches._base_seed + number, dataset=batches._dataset
@@ -131,6 +133,7 @@ class DeadWorkers:
         return workers
 
     def _examine(self, workers: list[_Worker], error: BaseException) -> None:
+        """Mark the error with the stack of the crashed worker that has the oldest request, and with its bad sample."""
         crashed = [worker for worker in workers if worker.has_crashed]
         if not crashed:
             return

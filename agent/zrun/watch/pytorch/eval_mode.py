@@ -50,16 +50,16 @@ class _TrainHook:
         self._is_attached = False
 
     def install(self, patches: Patches, guard: Guard) -> None:
-        own = Patches(patches.feature, patches.module)
-        patches.on_remove(own.remove)
-        self._installed = (own, guard)
+        train_patches = Patches(patches.feature, patches.module)
+        patches.on_remove(train_patches.remove)
+        self._installed = (train_patches, guard)
         self._is_attached = False
         self.attach()
 
     def attach(self) -> None:
         if self._installed is not None and not self._is_attached:
-            own, guard = self._installed
-            own.observe(_TRAIN, self._on_train, guard)
+            train_patches, guard = self._installed
+            train_patches.observe(_TRAIN, self._on_train, guard)
             self._is_attached = True
 
     def _on_train(self, model: Any, mode: bool = True, *_: Any, **__: Any) -> None:
@@ -74,6 +74,7 @@ class _TrainHook:
 
 
 def _is_trained(steps: OptimizerSteps, model: Any) -> bool:
+    """Return whether the model has more than half of the parameters of some optimizer."""
     parameter_ids = {id(parameter) for parameter in model.parameters()}
     return any(
         2 * sum(id(parameter) in parameter_ids for parameter in parameters) > len(parameters)

@@ -49,8 +49,10 @@ class FailedBatch:
         """Return the one sample that cannot be collated with the others, such as a grey image among colour ones."""
         if len(set(self.indices)) < _FEWEST_FOR_MISFIT:
             return []
+
         first, *others = dict.fromkeys(self.indices)
         clashing = [index for _, index in self._failing([[first, index] for index in others], error)]
+        # If the first sample clashes with all others, it is the odd one. The batch must then load without it.
         suspects = [first] if clashing == others else clashing
         if len(suspects) != 1 or self._failing([[index for index in self.indices if index not in suspects]], error):
             return []
@@ -63,6 +65,7 @@ class FailedBatch:
             order = {"sampler": OwnRequests(index for (index,) in requests), "batch_size": None}
         options = order | self.worker_options
         batches = iter(DataLoader(self.dataset, collate_fn=self.collate_fn, generator=torch.Generator(), **options))
+
         failing = []
         for request in requests:
             try:
@@ -76,10 +79,12 @@ class FailedBatch:
 
 
 def _postpone_search(workers: DeadWorkers, batches: Any, record: PassRecord, error: BaseException) -> None:
+    """Leave a search on the error of a failed read. It runs only if that error ends the script."""
     if worker_deaths.may_be_death(error):
         workers.note_error(error, batches)
     if isinstance(error, StopIteration) or record.is_stream:
         return
+
     indices = samples.batch_of(error)
     options = {}
     if samples.is_from_unhooked_worker(error):  # a worker that is not forked takes too long to start
@@ -91,6 +96,7 @@ def _postpone_search(workers: DeadWorkers, batches: Any, record: PassRecord, err
             "worker_init_fn": batches._worker_init_fn,
             "timeout": _WORKER_TIMEOUT_S,
         }
+
     if indices:
         failed = FailedBatch(indices, batches._dataset, batches._collate_fn, batches._auto_collation, options)
         samples.postpone(error, failed.search)

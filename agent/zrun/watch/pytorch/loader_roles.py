@@ -46,6 +46,7 @@ class PassEvidence:
     """What is known about one pass over a map-style dataset."""
 
     source: str
+    """Names the dataset by its class, its length and whether it is shuffled, as in `ImageFolder/5000/shuffled`."""
     sampler: Callable[[], object]
     """A weak reference, which identifies the loader."""
     follows_training: bool
@@ -101,19 +102,20 @@ class LoaderRoles:
 
     def _remember(self, dataset: Any) -> list[Any]:
         """Add a dataset unless it is known, and return all that are alive."""
-        alive = [one for reference in self._datasets if (one := reference()) is not None]
-        if not any(one is dataset for one in alive):
+        alive = [other for reference in self._datasets if (other := reference()) is not None]
+        if not any(other is dataset for other in alive):
             alive.append(dataset)
-        self._datasets = [_weakly(one) for one in alive]
+        self._datasets = [_weakly(other) for other in alive]
         return alive
 
     def _number_of(self, dataset: Any) -> int:
         """Number the live datasets that have the same class and length, from 1."""
-        same_class = [one for one in self._remember(dataset) if type(one) is type(dataset)]
-        alike = [id(one) for one in same_class if one is dataset or _length(one) == _length(dataset)]
+        same_class = [other for other in self._remember(dataset) if type(other) is type(dataset)]
+        alike = [id(other) for other in same_class if other is dataset or _length(other) == _length(dataset)]
         return alike.index(id(dataset)) + 1
 
     def _work(self) -> int:
+        """Return a count that grows with every backward pass and update."""
         return self._steps.calls + self._backward.passes
 
     def before_read(self, record: PassRecord) -> None:
@@ -121,19 +123,21 @@ class LoaderRoles:
         work = self._work()
         if work == self._work_before_round or not record.in_training_thread:
             return
+
         self._work_before_round = work
         passes = list(self._round.values())
         self._round.clear()
         if len(passes) == 1 and passes[0] is not None and passes[0].is_trained_on:
             return
-        loops = {None if one is None else one.loop for one in passes}
+
+        loops = {None if evidence is None else evidence.loop for evidence in passes}
         is_one_loader = len(passes) == 1 or (len(loops) == 1 and None not in loops)
         has_forward = _autograd_nodes() != self._nodes_at_last_read
         has_evaluation = self._steps.evaluations != self._evaluations_at_last_read
         is_proof = is_one_loader and has_forward and not has_evaluation
-        for one in passes:
-            if one is not None and not one.is_trained_on and (is_proof or self._continues_training(one)):
-                self._mark_trained(one)
+        for evidence in passes:
+            if evidence is not None and not evidence.is_trained_on and (is_proof or self._continues_training(evidence)):
+                self._mark_trained(evidence)
 
     def _continues_training(self, current: PassEvidence) -> bool:
         """Return whether an earlier pass of the same loader was trained on."""
@@ -172,8 +176,11 @@ class LoaderRoles:
             if _is_in_callback():
                 return LoaderRole.EVALUATION
             return LoaderRole.TRAINING if record.in_training_thread else LoaderRole.UNKNOWN
+
         if current.is_trained_on:
             return LoaderRole.TRAINING
+
+        # Had the script trained on this pass, it would have done so within the loader's lead.
         trained = self._trained.get(current.source)
         if current.follows_training and current.reads >= (_USUAL_LEAD if trained is None else trained.lead):
             return LoaderRole.EVALUATION
@@ -191,7 +198,9 @@ class LoaderRoles:
         if self._work() or current.reads >= _USUAL_LEAD or not record.in_training_thread:
             return False
         others = [loader for loader in self._loaders if loader.dataset is not batches._dataset]
-        alone_shuffles = _shuffles(batches._index_sampler) and not any(_shuffles(one._index_sampler) for one in others)
+        alone_shuffles = _shuffles(batches._index_sampler) and not any(
+            _shuffles(loader._index_sampler) for loader in others
+        )
         return alone_shuffles or not others
 
 
@@ -224,8 +233,8 @@ def _shuffles(sampler: Any) -> bool:
             return sampler.shuffle
         if isinstance(sampler, _RANDOM_SAMPLERS):
             return True
-        held = getattr(sampler, "__dict__", {})
-        sampler = held["batch_sampler"] if "batch_sampler" in held else held.get("sampler")
+        attributes = getattr(sampler, "__dict__", {})
+        sampler = attributes["batch_sampler"] if "batch_sampler" in attributes else attributes.get("sampler")
     return False
 
 
@@ -248,7 +257,9 @@ def _reading_loop() -> object:
 
 
 def _is_in_callback() -> bool:
-    """A framework reads its training data outside of its hooks, whose names all start with `on_`.
+    """Return whether the read comes from a framework's callback.
+
+    A framework reads its training data outside of its hooks, whose names all start with `on_`.
 
     Lightning's loops have such methods too, and begin their passes there.
     """

@@ -45,6 +45,7 @@ def _read(observers: Observers, batches: Any, record: PassRecord) -> Observation
         _warn_if_restarted(rank, batches)
     if rank.has_loader or not record.in_training_thread:
         return
+
     if observers.training.source is StepSource.OPTIMIZERS:
         observers.optimizers.on_batch_read(is_exhausted=_is_exhausted(batches))
     rank.raise_flag(Flag.IN_LOADER)

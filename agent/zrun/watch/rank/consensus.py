@@ -21,7 +21,10 @@ __all__ = ["Consensus", "disconnect", "is_lost_peer"]
 
 _encode: Final = json.JSONEncoder(separators=(",", ":")).encode
 _Held = dict[bytes, list[int]]
-"""The text of each value, and the ranks that have it as a start and a stop for each consecutive run."""
+"""Maps the JSON text of each value to the ranks that have it.
+
+The ranks are listed as the start and the stop of each consecutive run: [0, 2, 5, 6] means ranks 0, 1 and 5.
+"""
 
 
 class Consensus:
@@ -46,6 +49,7 @@ class Consensus:
         self._parent, self._children = neighbours(rank, world_size) if world_size > 1 else (None, [])
         self._count = 0
         self._channel_number = 0
+
         if channel is None and world_size > 1:
             if not dist.is_initialized():
                 raise CheckpointError(f"{world_size} ranks cannot checkpoint before torch.distributed is initialized")
@@ -122,6 +126,7 @@ class Consensus:
         channel = self._channel
         if channel is None:
             return own
+
         self._count += 1
         label = f"{kind} {self._count}:".encode()
 
@@ -146,7 +151,7 @@ class Consensus:
 
 
 def _pack(held: _Held) -> bytes:
-    """One line for each value. JSON escapes tabs and newlines."""
+    """Encode a message, with one line for each value. JSON escapes the tabs and newlines within a value."""
     return b"\n".join(b"%b\t%b" % (_encode(runs).encode(), text) for text, runs in held.items())
 
 
@@ -156,11 +161,12 @@ def _unpack(message: bytes) -> _Held:
 
 
 def _parse_all(texts: Iterable[bytes]) -> list[Any]:
-    """One call of the parser is much faster than thousands."""
+    """Parse JSON texts as one array, because one call of the parser is much faster than thousands."""
     return list(json.loads(b"[%b]" % b",".join(texts)))
 
 
 def _extend(runs: list[int], later: list[int]) -> None:
+    """Append runs of ranks, and join the two in the middle if they touch."""
     if runs and runs[-1] == later[0]:
         runs[-1:] = later[1:]
     else:
@@ -180,6 +186,7 @@ def _merge(messages: list[bytes]) -> bytes:
 
 
 def _restrict(message: bytes, ranks: range) -> bytes:
+    """Return the part of a message that concerns `ranks`."""
     held: _Held = {}
     for text, runs in _unpack(message).items():
         for start, stop in zip(runs[::2], runs[1::2], strict=True):

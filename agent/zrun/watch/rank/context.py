@@ -75,19 +75,19 @@ class RankContext:
     over: bool = False
     """The script has ended, so later exceptions are not reported."""
     child: bool = False
-    """A forked child of the rank."""
+    """This process is a forked child of the rank."""
     spawned: bool = False
     """A worker that the script has started. Until it joins a process group, only its saves are followed."""
     has_own_peers: bool = False
     """The job's only rank has been rank 0 of a larger group. `world_size` stays 1, since its peers save no state."""
     trace: StepTracer | None = None
-    """Set in a drill."""
+    """Records each step. It is set only in a drill."""
     faults: BatchObserver | None = None
     """Set in a drill that injects faults into this rank."""
     first_steps: StepProfiler | None = None
     """Set until the first steps have been measured."""
     device_steps: DeviceProgress | None = None
-    """Set by Session."""
+    """Tracks which steps the accelerator has finished. Session sets it."""
     ahead: bool = False
     """The heartbeat already shows the next step, but the script is still finishing the previous one."""
     boundary: int | None = None
@@ -115,6 +115,7 @@ class RankContext:
         return part
 
     def note(self, kind: RankEventKind, **fields: "Unpack[RankEventFields]") -> None:
+        """Write an event for the agent, if there is one."""
         if self.notes is not None:
             self.notes.write(kind, **fields)
 
@@ -239,6 +240,7 @@ class RankContext:
             self._shown_name = "" if batch is None else str(batch)
             step = self.heartbeat.step()
             self.heartbeat.begin_step(step, batch or BatchId(0, 0, 0))
+            # A step that is only announced has not begun, so the output still belongs to the one before.
             self.mark_step(max(0, step - self.ahead), None, time.time())
 
     def announce_step(self, step: int) -> None:
@@ -256,11 +258,11 @@ class RankContext:
         if marked != self._marked:
             self._marked = marked
             marker = encode_mark(*marked, at)
-            done = None
+            marked_channel = None
             for stream in self.spools.values():
                 # stdout and stderr may share one channel.
-                if stream.identity != done and stream.mark(marker):
-                    done = stream.identity
+                if stream.identity != marked_channel and stream.mark(marker):
+                    marked_channel = stream.identity
 
     def poll(self, *, at_boundary: bool, due: bool = True) -> None:
         """Call the step pollers, and the others if they are `due`. One that fails is removed, with a warning."""
@@ -307,6 +309,7 @@ def _print(message: str) -> None:
 
 
 _here: list[RankContext] = []
+"""Holds the process's one context, once that exists."""
 
 
 def current_rank() -> RankContext:

@@ -57,6 +57,7 @@ class DeviceSteps:
     def _observe(self, action: Callable[[torch.device, int], None], step: int) -> None:
         if self._device is None or self._guard.disabled:
             return
+
         device_error = None
         with self._guard:
             try:
@@ -77,6 +78,7 @@ class DeviceSteps:
             self.finished = step
             self._pending.clear()
             return
+
         self._poll()
         if len(self._pending) < MAX_PENDING:
             self._pending.append((step, record_event(device)))
@@ -91,8 +93,16 @@ def _find_device(model: Any, *, in_use: bool) -> torch.device | None:
 
     `in_use` says that the job is known to use an accelerator, even if its parameters are offloaded.
     """
-    modules = [m for m in each(model) if isinstance(m, torch.nn.Module)]
-    device = next((p.device for m in modules for p in m.parameters() if p.device.type not in {"cpu", "meta"}), None)
+    modules = [module for module in each(model) if isinstance(module, torch.nn.Module)]
+    device = next(
+        (
+            parameter.device
+            for module in modules
+            for parameter in module.parameters()
+            if parameter.device.type not in {"cpu", "meta"}
+        ),
+        None,
+    )
     if device is None and in_use and torch.accelerator.is_available():
         return torch.accelerator.current_stream().device
     return device

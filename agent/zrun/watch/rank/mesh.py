@@ -21,7 +21,9 @@ from zrun.watch.objects.wrappers import fsdp_groups
 from zrun.watch.rank.consensus import Consensus
 
 _DATA: Final = re.compile(r"(dp|ddp|fsdp|hsdp|data|batch|replica|replicate|shard)(_?(parallel|replicate|shard))?")
+"""Matches the names of mesh dimensions along which the ranks get different samples."""
 _MODEL: Final = re.compile(r"tp|pp|mp|cp|sp|(tensor|pipe|pipeline|model|context|sequence)(_parallel)?")
+"""Matches the names of mesh dimensions along which the ranks share one model replica."""
 _HINT: Final = (
     "name the ranks that get different samples: pass Session(mesh=...) the data-parallel process group "
     '(dist.group.WORLD for all ranks), or a DeviceMesh with dimension names such as "dp", "tp" and "pp"'
@@ -49,12 +51,15 @@ def from_mesh(mesh: Any) -> DataParallel:
         return DataParallel(mesh.rank(), mesh.size())
     if not hasattr(mesh, "mesh_dim_names") or mesh.get_coordinate() is None:
         raise UsageError(f"mesh must be a DeviceMesh or process group that includes this rank, not {mesh!r}", _HINT)
+
     axes = _axes(mesh)
     for name, _ in axes:
         if not (_DATA.fullmatch(name) or _MODEL.fullmatch(name)):
             which = f"the mesh dimension {name!r}" if name else "an unnamed mesh dimension"
             raise UsageError(f"cannot tell whether {which} is data parallel", _HINT)
-    if mesh.size() < dist.get_world_size() and not any(_DATA.fullmatch(n.lower()) for n in mesh.mesh_dim_names or ()):
+    if mesh.size() < dist.get_world_size() and not any(
+        _DATA.fullmatch(name.lower()) for name in mesh.mesh_dim_names or ()
+    ):
         raise UsageError("the mesh covers only some ranks and has no data-parallel dimension", _HINT)
     return _position([axis for name, axis in axes if _DATA.fullmatch(name)])
 
@@ -75,32 +80,40 @@ def infer(models: Iterable[Any], *, compare_models: bool) -> DataParallel:
     for model in models:
         if isinstance(group := getattr(model, "data_parallel_group", None), dist.ProcessGroup):  # as in DeepSpeed
             return from_mesh(group)
+
     modules = [module for model in models if isinstance(model, nn.Module) for module in model.modules()]
-    wrappers = [found for module in modules for found in _wrappers(module)]
-    layouts = {(p.device_mesh, p.placements) for p in _parameters(modules) if hasattr(p, "placements")}
-    split = {frozenset(_ranks(stage.group)) for stage in pipeline_stages() if stage.group_size > 1}
-    if not (wrappers or layouts or split):
+    wrappers = [wrapper for module in modules for wrapper in _wrappers(module)]
+    layouts = {
+        (parameter.device_mesh, parameter.placements)
+        for parameter in _parameters(modules)
+        if hasattr(parameter, "placements")
+    }
+    model_splits = {frozenset(_ranks(stage.group)) for stage in pipeline_stages() if stage.group_size > 1}
+    if not (wrappers or layouts or model_splits):
         if compare_models:
             _require_equal_models(modules)
         return DataParallel(dist.get_rank(), world_size)
 
+    # The ranks over which a wrapper averages gradients are data parallel. If those are all ranks, that settles it.
     meshes = [mesh for _, mesh in wrappers if mesh is not None] + [mesh for mesh, _ in layouts]
-    named = list(dict.fromkeys(item for mesh in dict.fromkeys(meshes) for item in _axes(_root(mesh))))
-    averaged = max((axes for axes, _ in wrappers), key=_size, default=[])
-    peers = {rank for axis in averaged for rank in axis} - {dist.get_rank()}
-    split |= {frozenset(axis) for name, axis in named if _MODEL.fullmatch(name)}
-    if any(peers & ranks for ranks in split):  # as with context parallelism inside FSDP
+    named_axes = list(dict.fromkeys(named_axis for mesh in dict.fromkeys(meshes) for named_axis in _axes(_root(mesh))))
+    averaging_axes = max((axes for axes, _ in wrappers), key=_size, default=[])
+    peers = {rank for axis in averaging_axes for rank in axis} - {dist.get_rank()}
+    model_splits |= {frozenset(axis) for name, axis in named_axes if _MODEL.fullmatch(name)}
+    if any(peers & ranks for ranks in model_splits):  # as with context parallelism inside FSDP
         raise UsageError("gradients are averaged over ranks that also seem to share one model replica", _HINT)
-    if _size(averaged) == world_size:
-        return _position(averaged)
-    split |= {frozenset(axis) for layout in layouts for axis in _sharded_axes(*layout) if peers.isdisjoint(axis)}
-    replica = math.prod(map(len, split))
-    for axes in (averaged, [axis for name, axis in named if _DATA.fullmatch(name)]):
-        if _size(axes) * replica == world_size:
+    if _size(averaging_axes) == world_size:
+        return _position(averaging_axes)
+
+    # Otherwise the data-parallel size times the ranks of one replica must give the world size.
+    model_splits |= {frozenset(axis) for layout in layouts for axis in _sharded_axes(*layout) if peers.isdisjoint(axis)}
+    ranks_per_replica = math.prod(map(len, model_splits))
+    for axes in (averaging_axes, [axis for name, axis in named_axes if _DATA.fullmatch(name)]):
+        if _size(axes) * ranks_per_replica == world_size:
             return _position(axes)
-    raise (UsageError if replica > 1 else UnknownLayoutError)(
+    raise (UsageError if ranks_per_replica > 1 else UnknownLayoutError)(
         f"cannot tell which of the {world_size} ranks are data parallel: the model averages gradients over "
-        f"{_size(averaged)} and is split over {replica} by tensor or pipeline parallelism",
+        f"{_size(averaging_axes)} and is split over {ranks_per_replica} by tensor or pipeline parallelism",
         _HINT,
     )
 
@@ -108,7 +121,7 @@ def infer(models: Iterable[Any], *, compare_models: bool) -> DataParallel:
 def state_axes(models: Iterable[nn.Module]) -> set[Axis]:
     """The dimensions along which wrappers and DTensors shard or replicate this rank's parameters."""
     modules = [module for model in models for module in model.modules()]
-    meshes = {one.device_mesh for one in _parameters(modules) if hasattr(one, "placements")}
+    meshes = {parameter.device_mesh for parameter in _parameters(modules) if hasattr(parameter, "placements")}
     wrapped = {axis for module in modules for axes, _ in _wrappers(module) for axis in axes}
     return wrapped | {axis for mesh in meshes for _, axis in _axes(mesh)}
 
@@ -118,6 +131,7 @@ def _size(axes: Sequence[Axis]) -> int:
 
 
 def _position(axes: Sequence[Axis]) -> DataParallel:
+    """Return this rank's place in the grid that the data-parallel `axes` span."""
     if _size(axes) == dist.get_world_size():
         return DataParallel(dist.get_rank(), dist.get_world_size())
     index = 0
@@ -131,6 +145,7 @@ def _ranks(group: Any) -> Axis:
 
 
 def _axis(mesh: Any, dimension: int) -> tuple[str, Axis]:
+    """Return the name of a mesh dimension, and the ranks along it that include this one."""
     line = tuple(slice(None) if at == dimension else index for at, index in enumerate(mesh.get_coordinate()))
     return mesh.mesh_dim_names[dimension].lower() if mesh.mesh_dim_names else "", tuple(mesh.mesh[line].tolist())
 
@@ -161,29 +176,32 @@ def _parameters(modules: Iterable[nn.Module]) -> Iterator[Any]:
 
 def _wrappers(module: Any) -> Iterator[tuple[list[Axis], Any]]:
     """If DDP or FSDP manages `module`: the dimensions over which it averages gradients, and its mesh if any."""
-    own = vars(module)
+    attributes = vars(module)
     if isinstance(module, nn.parallel.DistributedDataParallel):
-        yield [_ranks(module.process_group)], own.get("device_mesh")
-    elif "sharding_strategy" in own and "process_group" in own:  # FSDP1
-        groups = (own.get("_inter_node_pg"), own["process_group"])
-        yield [_ranks(group) for group in groups if group is not None], own.get("_device_mesh")
+        yield [_ranks(module.process_group)], attributes.get("device_mesh")
+    elif "sharding_strategy" in attributes and "process_group" in attributes:  # FSDP1
+        groups = (attributes.get("_inter_node_pg"), attributes["process_group"])
+        yield [_ranks(group) for group in groups if group is not None], attributes.get("_device_mesh")
     else:
         for group in fsdp_groups(module):
             yield [axis for _, axis in _axes(group.mesh_info.mesh)], group.mesh_info.mesh
 
 
 def pipeline_stages() -> list[Any]:
-    """A module has no reference to its stage, so search the heap, if the script has imported torch's pipelining."""
+    """Return the pipeline stages that the script has created.
+
+    A module has no reference to its stage, so search the heap, if the script has imported torch's pipelining.
+    """
     base = getattr(sys.modules.get("torch.distributed.pipelining.stage"), "_PipelineStageBase", None)
     if base is None:
         return []
     kinds = [base]
     for kind in kinds:
         kinds += kind.__subclasses__()
-    return [one for one in gc.get_referrers(*kinds) if type(one) in kinds and hasattr(one, "group_size")]
+    return [stage for stage in gc.get_referrers(*kinds) if type(stage) in kinds and hasattr(stage, "group_size")]
 
 
 def _require_equal_models(modules: Sequence[nn.Module]) -> None:
-    shapes = [tuple(one.shape) for one in _parameters(modules) if not nn.parameter.is_lazy(one)]
+    shapes = [tuple(parameter.shape) for parameter in _parameters(modules) if not nn.parameter.is_lazy(parameter)]
     if len(set(Consensus(dist.get_rank(), dist.get_world_size()).numbers(crc32(repr(shapes).encode())))) > 1:
         raise UnknownLayoutError("the ranks hold different models, which may be the stages of one pipeline", _HINT)

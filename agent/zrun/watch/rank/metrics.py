@@ -59,7 +59,7 @@ def _size(values: dict[str, Any]) -> int:
 
 
 class MetricRecorder:
-    """One per rank; see `recorder_of`. It never raises, and records nothing without an agent.
+    """Writes a rank's reports and watches its loss. It never raises, and records nothing without an agent.
 
     Of the names that look like a loss, those with the highest priority are watched. A run of non-finite losses is
     announced at once if it is this process's first. Any run is announced once it lasts, so that one overflow early in
@@ -75,8 +75,11 @@ class MetricRecorder:
         self._lock = threading.RLock()
         self._count = 0
         self._spool: tuple[int, object] | None = None
+        """The descriptor of the metrics file, and that file's identity."""
         self._write_failed = False
+
         self._priority = 0
+        """The highest `loss_priority` of any name so far, or 0 before the first loss."""
         self._bad: dict[str, int] = {}
         """The watched names whose newest value is not finite, with its step."""
         self._run: tuple[int, str, float] = (0, "", 0.0)
@@ -85,6 +88,7 @@ class MetricRecorder:
         self._finite_step: int | None = None
         self._announced = False
         self._owes_recovery = False
+        """A run was announced, and its end has not been yet."""
 
     def finite_loss(self) -> bool | None:
         """Whether the newest loss is finite, or None if there has been none."""
@@ -110,6 +114,7 @@ class MetricRecorder:
         rank = self.rank
         if not self._queued or rank.heartbeat is None or rank.notes is None:
             return
+
         with self._lock, self._guard:
             if not self._queued or (older_than_s and abs(time.time() - self._queued[0][0]) < older_than_s):
                 return
@@ -129,7 +134,7 @@ class MetricRecorder:
         return Record(round(at, 3), self.rank.attempt, self.rank.rank, step, self._count, stored).to_line()
 
     def _open(self, notes: RankEventWriter) -> int:
-        """The script may have closed the descriptor, and reused it."""
+        """Return the metrics file's descriptor. Open it again if the script has closed it, and perhaps reused it."""
         if self._spool is None or identify_file(self._spool[0]) != self._spool[1]:
             handle = open_append(notes.path.with_name(f"rank-{self.rank.rank}.metrics"))
             self._spool = (handle, identify_file(handle))
@@ -140,6 +145,7 @@ class MetricRecorder:
         losses = {name: value for name, value in values.items() if isinstance(value, float) and loss_priority(name)}
         if self.rank.trace is not None:
             self.rank.trace.record_losses(step, losses)
+
         if (priority := max(map(loss_priority, losses), default=0)) > self._priority:
             self._priority = priority
             self._bad = {}
@@ -150,6 +156,7 @@ class MetricRecorder:
                 self._count_bad(step, name, value, announce=announce)
             elif self._bad.get(name) != step:  # a finite micro-batch does not clear a bad one of the same step
                 self._bad.pop(name, None)
+
         if priority and priority == self._priority and not self._bad:
             self._finite_step = step
             if self._owes_recovery:
@@ -157,12 +164,14 @@ class MetricRecorder:
                 self.rank.note(RankEventKind.LOSS_COURSE, step=step, finite=True)
 
     def _count_bad(self, step: int, name: str, value: float, *, announce: bool) -> None:
+        """Add a non-finite loss to the current run, and announce that run if it is due."""
         if not self._bad:
             self._run = (step, name, value)
             self._run_length = 0
         new_step = step not in self._bad.values()
         self._bad[name] = step
         self._run_length += new_step
+
         lasting = new_step and self._run_length == LASTING_STEPS
         if announce and (lasting or not self._announced):
             self._announced = True

@@ -30,52 +30,62 @@ def strategy_of(model: Any, optimizer: Any) -> str:
     models = each(model)
     if (name := engine_name(models)) is not None:
         return name
-    if any(is_fully_sharded(module) for one in models for module in one.modules()):
+    if any(is_fully_sharded(module) for part in models for module in part.modules()):
         return "fsdp"
     if _is_zero1(each(optimizer)):
         return "zero1"
-    if any(isinstance(one, nn.parallel.DistributedDataParallel) for one in models):
+    if any(isinstance(part, nn.parallel.DistributedDataParallel) for part in models):
         return "ddp"
     return "single" if not dist.is_initialized() or dist.get_world_size() == 1 else "own"
 
 
 def inspect_model(model: Any, optimizer: Any, world: int) -> Parallelism:
     """Inspect a model. `model` and `optimizer` are single objects, lists or dicts."""
-    models = [one for one in each(model) if isinstance(one, nn.Module)]
-    parameters = [one for module in models for one in module.parameters()]
+    models = [part for part in each(model) if isinstance(part, nn.Module)]
+    parameters = [parameter for module in models for parameter in module.parameters()]
     return _inspect(parameters, each(optimizer), world, keeps=_keeps_gathered(models))
 
 
 def inspect_optimizers(optimizers: Sequence[Any], world: int) -> Parallelism:
     """Inspect a script without a Session. Parameters that belong to no optimizer are not counted."""
-    groups = [group for one in optimizers for group in getattr(one, "param_groups", ())]
-    parameters = [one for group in groups for one in group.get("params", ())]
+    groups = [group for optimizer in optimizers for group in getattr(optimizer, "param_groups", ())]
+    parameters = [parameter for group in groups for parameter in group.get("params", ())]
     return _inspect(parameters, optimizers, world, keeps=False)
 
 
 def _is_zero1(optimizers: Sequence[Any]) -> bool:
-    return any(type(one).__name__ == "ZeroRedundancyOptimizer" for one in optimizers)
+    return any(type(optimizer).__name__ == "ZeroRedundancyOptimizer" for optimizer in optimizers)
 
 
 def _inspect(parameters: Iterable[Any], optimizers: Sequence[Any], world: int, *, keeps: bool) -> Parallelism:
-    unique = list({id(one): one for one in parameters}.values())
+    unique = list({id(parameter): parameter for parameter in parameters}.values())
     if not unique or any(
-        hasattr(one, "_fsdp_flattened") or hasattr(one, "ds_tensor") or nn.parameter.is_lazy(one) or not one.numel()
-        for one in unique
+        hasattr(parameter, "_fsdp_flattened")
+        or hasattr(parameter, "ds_tensor")
+        or nn.parameter.is_lazy(parameter)
+        or not parameter.numel()
+        for parameter in unique
     ):
         return Parallelism()  # the parameters of FSDP1 and ZeRO-3 do not show their size
-    params = sum(one.numel() for one in unique)
-    trainable = sum(one.numel() for one in unique if one.requires_grad)
-    if any(hasattr(one, "_hp_mapping") for one in unique):
+
+    params = sum(parameter.numel() for parameter in unique)
+    trainable = sum(parameter.numel() for parameter in unique if parameter.requires_grad)
+    if any(hasattr(parameter, "_hp_mapping") for parameter in unique):
         return Parallelism(None, None, params, trainable)  # DeepSpeed, at stage 1 or 2
+
     tensors = sys.modules.get("torch.distributed.tensor")
-    sharded = next((one for one in unique if isinstance(one, tensors.DTensor)), None) if tensors is not None else None
+    sharded = (
+        next((parameter for parameter in unique if isinstance(parameter, tensors.DTensor)), None)
+        if tensors is not None
+        else None
+    )
     if sharded is not None:
         copies = 1
         for place, size in zip(sharded.placements, sharded.device_mesh.shape, strict=True):
             copies *= size if place.is_replicate() else 1
         name = "hsdp" if copies > 1 else "fsdp-noreshard" if keeps else "zero3"
         return Parallelism(name, sharded.device_mesh.size() // copies, params, trainable)
+
     if _is_zero1(optimizers):
         return Parallelism("zero1", world, params, trainable)
     return Parallelism("ddp", 1, params, trainable)

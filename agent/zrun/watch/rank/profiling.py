@@ -84,6 +84,7 @@ class Profiler:
         recording = self._recording
         if self._is_capturing():
             return
+
         if recording is None:
             self._last_request = request
             if request:
@@ -101,6 +102,7 @@ class Profiler:
             if self._script_is_profiling():
                 self._answer(request, "refused", why="the script's own profiler is active")
                 return
+
             activities = [torch.profiler.ProfilerActivity.CPU]
             if torch.cuda.is_initialized():
                 activities.append(torch.profiler.ProfilerActivity.CUDA)
@@ -113,6 +115,7 @@ class Profiler:
                 with contextlib.suppress(Exception):  # it may have started halfway
                     profile.__exit__(None, None, None)  # type: ignore[union-attr]
                 return
+
             atexit.register(self._end_at_exit)
             if threading.current_thread() is threading.main_thread():
                 signal.signal(_END_SIGNAL, self._end_between_steps)
@@ -126,6 +129,7 @@ class Profiler:
         self._recording = None
         if recording.ended.is_set():
             return  # the signal's handler came in between
+
         with self._paused("writing the profile"), self._failing(recording.request):
             atexit.unregister(self._end_at_exit)
             seconds = time.monotonic() - recording.began_at
@@ -157,11 +161,12 @@ class Profiler:
             recording.must_end = f"a recording lasts at most {LONGEST_S:g} s"
         elif _peak_bytes() - recording.peak_bytes > MOST_BYTES:
             recording.must_end = "the rank's memory grew too much"
+
         if recording.must_end and signal.getsignal(_END_SIGNAL) == self._end_between_steps:
             _thread.interrupt_main(_END_SIGNAL)  # type: ignore[arg-type]  # a real-time signal has no name
 
     def after_fork(self) -> None:
-        """A forked loader worker would collect events for ever."""
+        """Turn the recording off in a forked child. A loader's worker would otherwise collect events for ever."""
         recording = self._recording
         self._recording = None
         self._switching = threading.RLock()
@@ -191,7 +196,10 @@ class Profiler:
         return original(profile)
 
     def _script_is_profiling(self) -> bool:
-        """A profiler with a schedule counts from its start, although it records only in some steps."""
+        """Return whether the script has a profiler of its own open.
+
+        A profiler with a schedule counts from its start, although it records only in some steps.
+        """
         autograd = self._torch.autograd
         on_any_thread = getattr(autograd.profiler, "_is_profiler_enabled", False)
         return bool(self._scripts_profiles or on_any_thread or autograd._profiler_enabled())  # noqa: SLF001

@@ -16,6 +16,7 @@ class _Report:
     step: int
     values: dict[str, Any]
     copied: list[torch.Event]
+    """The events that complete once the values have been copied to the host."""
 
 
 class Reports:

@@ -65,15 +65,15 @@ class SignalPipe:
 
     def connect(self) -> None:
         """Call in the main thread. A pipe that the script has set, as asyncio does, stays in place."""
-        if (scripts := signal.set_wakeup_fd(self._inlet, warn_on_full_buffer=False)) != -1:
-            signal.set_wakeup_fd(scripts)
+        if (previous_fd := signal.set_wakeup_fd(self._inlet, warn_on_full_buffer=False)) != -1:
+            signal.set_wakeup_fd(previous_fd)
 
     def close(self) -> None:
         """Outside the main thread, Python cannot be told to forget the pipe, so it stays open."""
         if threading.current_thread() is not threading.main_thread():
             return
-        if (scripts := signal.set_wakeup_fd(-1)) != self._inlet:
-            signal.set_wakeup_fd(scripts)
+        if (previous_fd := signal.set_wakeup_fd(-1)) != self._inlet:
+            signal.set_wakeup_fd(previous_fd)
         os.close(self.pipe)
         os.close(self._inlet)
 
@@ -91,7 +91,11 @@ class SignalPipe:
 
 
 class SigtermHandler(SignalPipe):
-    """Create and arm it in the main thread, before the script runs."""
+    """Turns a SIGTERM into a request for preemption, or ends the rank if the agent has ordered that.
+
+    Both threads see the signal: the main one in `handle`, and the watcher in `look`. If the main thread has not begun
+    to unwind by `_end_at`, the watcher ends the process. Create and arm it in the main thread, before the script runs.
+    """
 
     def __init__(self, rank: RankContext, workers: Workers) -> None:
         super().__init__()
@@ -107,7 +111,10 @@ class SigtermHandler(SignalPipe):
         os.register_at_fork(before=self._block, after_in_parent=self._unblock, after_in_child=self._disarm)
 
     def ignore(self) -> None:
-        """Call before Python's teardown, which would restore the default action and let a scheduler cut it short."""
+        """Ignore SIGTERM from now on, unless the script handles it.
+
+        Call before Python's teardown, which would restore the default action and let a scheduler cut it short.
+        """
         if self._ours():
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
@@ -138,6 +145,7 @@ class SigtermHandler(SignalPipe):
         if not _end_ordered(self._rank) and not (handed_over(self._rank) and self._ours()):
             _ask_preemption(self._rank)
             return
+
         self._unwinding = True
         self._workers.terminate()
         while not self._workers.have_ended():  # the agent kills them all when the time for the stop is up
@@ -146,26 +154,28 @@ class SigtermHandler(SignalPipe):
 
     def look(self) -> bytes:
         """Handle SIGTERM on the watcher thread. Return the signals received since the last call, one byte each."""
-        seen = super().look()
-        self._rank.part(_Warnings).look(seen)
-        if signal.SIGTERM in seen and not _passed_to_launch(self._rank):
+        signals = super().look()
+        self._rank.part(_Warnings).look(signals)
+        if signal.SIGTERM in signals and not _passed_to_launch(self._rank):
             if not _end_ordered(self._rank):
                 _ask_preemption(self._rank)
             else:
                 self._workers.terminate()
                 if self._ours():
                     self._end_at = self._end_at or time.monotonic() + _UNWIND_S
+
         is_overdue = self._end_at is not None and not self._unwinding and time.monotonic() >= self._end_at
         if is_overdue and self._workers.have_ended():
             # The main thread is stuck in native code. Only it may call signal.signal, so use libc instead.
             ctypes.CDLL(None).signal(signal.SIGTERM.value, None)
             os.kill(os.getpid(), signal.SIGTERM)
+
         rank = self._rank
         has_trained = rank.has_flag(Flag.USES_SESSION) and _left_the_loop(rank)
         is_ending = rank.reported_error or rank.has_flag(Flag.STOPPED_SAFE)
         if has_trained and not is_ending and awaited_signal(rank):
             hand_over(rank)  # there will be no stop step
-        return seen
+        return signals
 
 
 class _Warnings:
@@ -183,7 +193,7 @@ class _Warnings:
         self._released: set[int] = set()
 
     def hold(self, number: int) -> bool:
-        """Return False if the signal has been held before, and is now due."""
+        """Keep a signal from the script. Return False instead if it has been held before, and is now due."""
         if number in self._released:
             self._released.remove(number)
             return False
@@ -191,9 +201,9 @@ class _Warnings:
         self._undo_at = time.monotonic() + _STOP_FOLLOWS_S
         return True
 
-    def look(self, seen: bytes) -> None:
-        """Call on the watcher thread."""
-        if any(number in seen for number in self.numbers):
+    def look(self, signals: bytes) -> None:
+        """Note new warnings, and release the held ones if no stop has followed. Call it on the watcher thread."""
+        if any(number in signals for number in self.numbers):
             self._rank.raise_flag(Flag.WARNED)
             self._undo_at = time.monotonic() + _STOP_FOLLOWS_S
         if self._undo_at is None or time.monotonic() < self._undo_at:
@@ -229,7 +239,10 @@ class _HeldHandler:
 
 
 def hold_handler(rank: RankContext) -> None:
-    """Call at the start of each step that can end in a stop, since a script may install its handler at any time."""
+    """Put a `_HeldHandler` in front of each of the script's handlers.
+
+    Call at the start of each step that can end in a stop, since a script may install its handler at any time.
+    """
     if rank.heartbeat is None:
         return
     for number in (signal.SIGTERM, *rank.part(_Warnings).numbers):
@@ -269,13 +282,17 @@ def handed_over(rank: RankContext) -> bool:
 
 
 def scripts_handler(number: int) -> Callable[[int, FrameType | None], object] | None:
+    """Return the handler that the script has installed for a signal, if any."""
     handler = signal.getsignal(number)
     built_in = handler is signal.default_int_handler or isinstance(getattr(handler, "__self__", None), SigtermHandler)
     return handler if callable(handler) and not built_in else None
 
 
 def _passed_to_launch(rank: RankContext) -> bool:
-    """While a job runs below the script, that one has to end first (worker/command/host.py)."""
+    """Pass SIGTERM on to a job that the script has launched, and return whether there is one.
+
+    While a job runs below the script, that one has to end first (worker/command/host.py).
+    """
     return rank.command is not None and rank.command.relay(signal.SIGTERM)
 
 

@@ -44,7 +44,10 @@ _ANYBODY: Final = ctypes.c_ulong(-1)
 
 
 class StackDumper:
-    """Create and arm it in the main thread. Raises OSError if `path` cannot be written."""
+    """Appends the rank's stacks to a file, on request and at a fatal signal.
+
+    Create and arm it in the main thread. Raises OSError if `path` cannot be written.
+    """
 
     def __init__(self, path: Path) -> None:
         # A raw descriptor, because a file object would close it when garbage collected.
@@ -108,18 +111,18 @@ def _answer_requests(descriptor: int, main: int, named: threading.Event) -> None
 
 
 def _write(descriptor: int, text: str) -> None:
-    rest = text.encode("utf-8", "backslashreplace")
+    unwritten = text.encode("utf-8", "backslashreplace")
     with contextlib.suppress(OSError):  # a full disk must not stop the thread
-        while rest:
-            rest = rest[os.write(descriptor, rest) :]
+        while unwritten:
+            unwritten = unwritten[os.write(descriptor, unwritten) :]
 
 
-def _threads(but: int) -> Iterator[str]:
+def _threads(excluded: int) -> Iterator[str]:
     """Yield each thread's stack in faulthandler's format, with its name. The main thread comes last."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     main = threading.main_thread().ident
     frames = sys._current_frames()  # noqa: SLF001 - documented, and there is no other way
-    for thread in sorted(frames.keys() - {but}, key=lambda ident: ident == main):
+    for thread in sorted(frames.keys() - {excluded}, key=lambda ident: ident == main):
         yield f'Thread 0x{thread:016x} "{names.get(thread, "?")}" (most recent call first):\n{_stack(frames[thread])}'
 
 

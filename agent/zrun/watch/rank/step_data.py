@@ -17,9 +17,10 @@ _COMPARED: Final = 16
 
 
 class StepData:
-    """One per rank. Whatever hands out the training batches calls `begin_epoch`, `add` and `release`.
+    """Holds the micro-batches of the current step, and the steps at which the last two epochs began.
 
-    Those calls only store references, because they are made in every step. An error's report works out the rest.
+    Whatever hands out the training batches calls `begin_epoch`, `add` and `release`. Those calls only store references,
+    because they are made in every step. An error's report works out the rest.
     """
 
     def __init__(self, rank: RankContext) -> None:
@@ -72,7 +73,7 @@ class StepData:
         return " and ".join(phrases) or "its batch"
 
     def contents(self) -> BatchContents | None:
-        """Return None unless the script is in the step of a training batch that it has received."""
+        """Describe the training batch that the script has received. Return None unless it is in that batch's step."""
         heartbeat = self._rank.heartbeat
         if not self._parts or heartbeat is None or heartbeat.completed() >= self._step or self.is_reading:
             return None
@@ -102,6 +103,7 @@ class StepData:
         return [index for samples, _ in self._parts for index in json.loads(samples or "[]")]
 
     def _usual_size(self) -> int | None:
+        """Return the size of the preceding batches, if they all have one size and the newest is smaller."""
         sizes = [len(json.loads(samples or "[]")) for samples in tuple(self._recent)]
         if len(set(sizes[:-1])) == 1 and sizes[-1] < sizes[0]:
             return sizes[0]

@@ -112,6 +112,7 @@ class Tree:
     def __init__(self, rank: int) -> None:
         self.rank = rank
         self._edges: dict[int, Any] = {}
+        """The gloo backend that leads to each peer. Within it, the lower of the two ranks is rank 0."""
         self._sockets: set[tuple[int, str]] = set()
         self._tag = _GREETING_TAG
         self._failure: str | None = None
@@ -122,6 +123,7 @@ class Tree:
         parent, trees = neighbours(self.rank, world_size)
         children = [tree.start for tree in trees]
         peers = children if parent is None else [parent, *children]
+
         try:
             options = _options()
             for peer in peers:
@@ -130,9 +132,10 @@ class Tree:
                 store.wait([key := f"{prefix}/{peer}-{self.rank}"], _TIMEOUT)
                 if store.get(key) != b"here":
                     raise RuntimeError(f"connection closed by peer: rank {peer} could not reach its neighbours")  # noqa: TRY301
-                place = vars(dist)["PrefixStore"](f"{prefix}/{max(self.rank, peer)}", store)
+
+                edge_store = vars(dist)["PrefixStore"](f"{prefix}/{max(self.rank, peer)}", store)
                 before = _open_sockets()
-                self._edges[peer] = _gloo()(place, int(peer < self.rank), 2, options)
+                self._edges[peer] = _gloo()(edge_store, int(peer < self.rank), 2, options)
                 leak_group(self._edges[peer])
                 # With TORCH_GLOO_LAZY_INIT, gloo connects only at the first transfer.
                 self.transfer(peer, _GREETING_TAG, bytearray(1), send=peer == parent)
@@ -143,6 +146,8 @@ class Tree:
             for peer in peers:
                 store.set(f"{prefix}/{self.rank}-{peer}", "failed")
             raise
+
+        # A barrier: one byte travels up the tree, and one down again.
         for peer in reversed(peers):
             self.transfer(peer, _GREETING_TAG, bytearray(1), send=peer == parent)
         for peer in peers:
@@ -167,7 +172,9 @@ class Tree:
             raise
 
     def close(self, reason: str) -> None:
-        """gloo has no call for this, but closes a connection on which a wait has timed out.
+        """Close all connections, and make later transfers raise with `reason`.
+
+        gloo has no call for this, but closes a connection on which a wait has timed out.
 
         The peer would not notice that while a forked DataLoader worker has the socket too, so it is shut down first.
         """
@@ -176,8 +183,8 @@ class Tree:
             ctypes.CDLL(None).shutdown(handle, socket.SHUT_RDWR)
         for peer, edge in self._edges.items():
             with suppress(RuntimeError):
-                never = torch.frombuffer(bytearray(1), dtype=torch.uint8)
-                edge.recv([never], int(peer > self.rank), _UNUSED_TAG).wait(timedelta(milliseconds=1))
+                buffer = torch.frombuffer(bytearray(1), dtype=torch.uint8)
+                edge.recv([buffer], int(peer > self.rank), _UNUSED_TAG).wait(timedelta(milliseconds=1))
 
 
 class _TaggedChannel:
@@ -202,17 +209,17 @@ class _TaggedChannel:
 
 def _open_sockets() -> set[tuple[int, str]]:
     """The descriptor and the name of each socket of this process."""
-    found = set()
+    sockets = set()
     with suppress(OSError):
         for link in Path("/proc/self/fd").iterdir():
             with suppress(OSError):
                 if (name := str(link.readlink())).startswith("socket:"):
-                    found.add((int(link.name), name))
-    return found
+                    sockets.add((int(link.name), name))
+    return sockets
 
 
 def _gloo() -> Any:
-    """Looked up late, because torch can be built without gloo."""
+    """Return gloo's backend class. It is looked up late, because torch can be built without gloo."""
     return vars(dist)["ProcessGroupGloo"]
 
 

@@ -15,7 +15,10 @@ from zrun.watch.steps.optimizers import optimizer_steps_of
 
 
 class FirstSteps:
-    """Create it after importing torch and before running the script, which gives the memory baseline."""
+    """Collects the durations of the first steps, then sends one report and removes itself from the rank.
+
+    Create it after importing torch and before running the script, which gives the memory baseline.
+    """
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
@@ -36,7 +39,7 @@ class FirstSteps:
             self._rank.warn(f"the first {STEPS} steps were not measured: {type(error).__name__}: {message_of(error)}")
 
     def _report(self) -> None:
-        spread = self.parallelism or inspect_optimizers(self._optimizers.stepping(), self._rank.world_size)
+        parallelism = self.parallelism or inspect_optimizers(self._optimizers.stepping(), self._rank.world_size)
         kind, peak = self._peak()
         dtypes = {str(parameter.dtype) for parameters in self._optimizers.optimized() for parameter in parameters}
         facts: dict[str, Any] = {
@@ -46,15 +49,16 @@ class FirstSteps:
             "memory": kind,
             "rank": self._rank.rank,
             "world": self._rank.world_size,
-            "params": spread.params,
-            "trainable": spread.trainable,
-            "strategy": spread.strategy,
-            "shard_group": spread.shard_group,
+            "params": parallelism.params,
+            "trainable": parallelism.trainable,
+            "strategy": parallelism.strategy,
+            "shard_group": parallelism.shard_group,
             "dtype": dtypes.pop().removeprefix("torch.") if len(dtypes) == 1 else None,
         }
         self._rank.note(RankEventKind.MEASURED, **facts)
 
     def _peak(self) -> tuple[str, int]:
+        """Return the kind of memory that the rank trains in, and its peak use in bytes."""
         if torch.cuda.is_available() and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]  # torch's
             return "cuda", torch.cuda.max_memory_allocated()
         return "process", max(0, _resident("VmHWM:") - self._before)

@@ -19,7 +19,9 @@ class FrameworkSteps:
         self._rank = rank
         self._training = training_of(rank)
         self._offset = 0
+        """The job's step number minus the framework's."""
         self._begun = 0
+        """The step that has last begun, as the framework counts."""
         self.has_begun = False
         """Whether a framework has entered its loop in this process."""
 

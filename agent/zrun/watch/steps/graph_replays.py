@@ -22,7 +22,7 @@ from zrun.watch.steps.training import training_of
 
 _GRAPH_CLASSES: Final = ("cuda.CUDAGraph", "accelerator.Graph")
 _Calls = list[tuple[str, "weakref.ref[Any]"]]
-"""In order: BEFORE_STEP or AFTER_STEP, and the optimizer."""
+"""The notifications that were held back, in order. Each has BEFORE_STEP or AFTER_STEP, and the optimizer."""
 
 
 class _Graphs:
@@ -57,6 +57,7 @@ class _Graphs:
 
 
 def _hold_back(calls: _Calls, side: str, optimizer: object) -> bool:
+    """Keep a notification for the graph's replays. Return False if the step is not being captured."""
     if not is_capturing(torch.accelerator.current_stream()):  # another stream, or the capture has failed
         return False
     calls.append((side, weakref.ref(optimizer)))
@@ -70,7 +71,7 @@ def _notify(calls: _Calls) -> None:
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    """A replay is progress even if its graph has no optimizer step."""
+    """Hook the capture and the replay of graphs. A replay is progress even if its graph has no optimizer step."""
     training = training_of(rank)
 
     def replayed() -> None:

@@ -15,13 +15,17 @@ _PASSES_WITHOUT_STEP: Final = 1000
 
 
 def check(rank: RankContext, passes: int) -> None:
-    """Call after each backward pass that precedes the first step. A later step corrects the report."""
+    """Report that no optimizer steps, once the script has made enough backward `passes` without one.
+
+    Call after each backward pass that precedes the first step. A later step corrects the report.
+    """
     protection = training_of(rank).protection
     protection.has_early_passes = True
     if rank.rank != 0 or passes not in (_PASSES_WITHOUT_OPTIMIZER, _PASSES_WITHOUT_STEP):
         return
     if passes == _PASSES_WITHOUT_OPTIMIZER and has_optimizer():
         return
+
     protection.report((), "no-optimizer")
     protection.is_due = True
     if rank.settings.capture_loop:

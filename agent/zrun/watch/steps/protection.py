@@ -1,6 +1,6 @@
-"""Tells the agent what a restart of this training could rely on, apart from the saves, which are reported as they end.
+"""Tells the agent how well this training is protected: who saves it, and what a resume would miss or read again.
 
-This module must not import torch.
+The saves themselves are reported elsewhere, as they end. This module must not import torch.
 """
 
 import inspect
@@ -17,7 +17,9 @@ _MAX_NAMES: Final = 3
 
 
 class ProtectionReporter:
-    """Rank 0 reports at the first step after a change, and only if the facts differ from those reported last.
+    """Collects the facts, which other parts of the rank set.
+
+    Rank 0 reports at the first step after a change, and only if the facts differ from those reported last.
 
     So the savers that leave at the end of a training, or after an exception, cause no report: their saves stay valid.
     """
@@ -50,10 +52,11 @@ class ProtectionReporter:
             self.is_due = True
 
     def report(self, savers: Sequence[Saver], loop: str) -> None:
-        """See Protection in wire/report.py for the values."""
+        """Send the facts if they have changed. Protection in wire/report.py explains the values."""
         self.is_due = False
         if self._rank.rank != 0:
             return
+
         saver = ""
         if savers:
             saver = "zrun" if savers[0].saves_state else "program"
@@ -61,6 +64,7 @@ class ProtectionReporter:
             loop = "spawned"
         elif loop == "plain" and _is_in_generator():
             loop = "generator"
+
         facts = (
             saver,
             loop,

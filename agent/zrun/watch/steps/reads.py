@@ -129,24 +129,25 @@ class Reads:
         if ranks and self._training is not training_of(ranks[-1]):
             self._training = training_of(ranks[-1])
             self._guard = Guard(self._guard.name, ranks[-1].warn)
+
         readers = self._attach(_READ, self._read)
         requesters = self._attach(_REQUEST, self._request)
-        self._preparing = [(one.guard, one.prepare) for one in requesters if one.prepare]
-        self._requesting = [(one.guard, one.request) for one in reversed(requesters) if one.request]
-        self._observing = [(one.guard, one.observe) for one in readers if one.observe]
-        self._serving = [one.serve for one in reversed(readers) if one.serve]
-        self._failing = [(one.guard, one.failed) for one in reversed(readers) if one.failed]
+        self._preparing = [(listener.guard, listener.prepare) for listener in requesters if listener.prepare]
+        self._requesting = [(listener.guard, listener.request) for listener in reversed(requesters) if listener.request]
+        self._observing = [(listener.guard, listener.observe) for listener in readers if listener.observe]
+        self._serving = [listener.serve for listener in reversed(readers) if listener.serve]
+        self._failing = [(listener.guard, listener.failed) for listener in reversed(readers) if listener.failed]
 
     def _attach(self, target: str, wrapper: Callable[..., Any]) -> list[ReadListener]:
         """Return the listeners that use a method, in order. Wrap it if there are any, and otherwise unwrap it."""
-        users = {one: patches for one, (patches, _) in self._listeners.items() if target in patches.targets()}
+        users = {listener: patches for listener, (patches, _) in self._listeners.items() if target in patches.targets()}
         if users and target not in self._wrappers:
             first = next(iter(users.values()))
             self._wrappers[target] = Patches(first.feature, first.module)  # it may outlive that feature's own
             self._wrappers[target].around(target, wrapper)
         elif not users and target in self._wrappers:
             self._wrappers.pop(target).remove()
-        return sorted(users, key=lambda one: ORDER.index(users[one].feature.name))
+        return sorted(users, key=lambda listener: ORDER.index(users[listener].feature.name))
 
     def _begin_pass(self, batches: Any) -> PassRecord:
         is_stream = isinstance(getattr(batches, "_dataset", None), IterableDataset)
@@ -169,12 +170,14 @@ class Reads:
                 raise
 
     def _request(self, original: Callable[[Any], Any], batches: Any) -> Any:
+        """Take one batch's indices from the sampler of the iterator `batches`, and let the listeners change them."""
         record = self._records.get(batches)
         # Persistent workers keep their iterator for the next pass.
         if record is None or (getattr(batches, "_send_idx", None) == 0 and not getattr(batches, "_num_yielded", 0)):
             record = self._begin_pass(batches)
         if record.is_ignored:
             return original(batches)
+
         record.skip = 0
         for guard, prepare in self._preparing:
             try:
@@ -183,6 +186,7 @@ class Reads:
             except Exception as failure:
                 if not guard.absorbs(failure):
                     raise
+
         if record.is_empty:
             raise StopIteration
         for _ in range(record.skip):
@@ -190,6 +194,7 @@ class Reads:
         indices = original(batches)
         if not record.is_stream and _READ in self._wrappers:  # only a read takes them out again
             record.note_request(batches, indices)
+
         for guard, request in self._requesting:
             try:
                 if not guard.disabled:
@@ -206,17 +211,21 @@ class Reads:
         return read(batches)
 
     def _observe(self, original: Callable[[Any], Any], batches: Any) -> Any:
+        """Read one batch. Each observer runs up to its `yield` before the read, and to its end afterwards."""
         record = self._records.get(batches) or self._begin_pass(batches)
         if record.is_ignored:
             return original(batches)
+
         self._classify(record)
         in_order = getattr(batches, "_in_order", True)
         record.indices = record.in_workers.get(getattr(batches, "_rcvd_idx", -1)) if in_order else None
+
         running: list[tuple[Guard, Observation]] = []
         outcome: _Outcome = (None, None)
         try:
             for guard, observe in self._observing:
                 try:
+                    # `next` gives None at the observer's `yield`, and True if it has returned without one.
                     if not guard.disabled and not next(observation := observe(batches, record), True):
                         running.append((guard, observation))
                 except Exception as failure:
@@ -241,6 +250,7 @@ class Reads:
         for number in list(record.in_workers):
             if number not in outstanding:
                 record.indices = record.in_workers.pop(number)
+
         if outcome[1] is not None:
             for guard, failed in self._failing:
                 guard.wrap(failed)(batches, record, outcome[1])

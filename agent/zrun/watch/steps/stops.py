@@ -42,6 +42,7 @@ class StopHandler:
         self._rank = rank
         self._clock = clock
         self._obeyed = 0
+        """The sequence number of the last request that this rank has served or given up on."""
         self._delay_limit: float | None = None
 
     def requested(self) -> bool:
@@ -79,14 +80,15 @@ class StopHandler:
     def on_step_end(self, step: int) -> StopKind:
         """Return the action that all ranks take after `step`, waiting for the confirmation if necessary."""
         request = self._rank.stop_request()
-        give_up = 0.0
+        give_up_at = 0.0
         while request is not None and request.step == step and request.sequence != self._obeyed:
             if request.confirmed:
                 self._obeyed = request.sequence
                 return request.kind
+
             self._acknowledge(request)
-            give_up = give_up or (request.deadline or self._clock() + _UNTIMED_S)
-            if self._clock() >= give_up:
+            give_up_at = give_up_at or (request.deadline or self._clock() + _UNTIMED_S)
+            if self._clock() >= give_up_at:
                 self._obeyed = request.sequence
                 self._rank.warn(f"the stop at step {step} was not confirmed in time; training continues")
                 break

@@ -75,16 +75,19 @@ class Training:
         """The step that was last reported as saved for a stop, or as not saved. A saver may delay the stop itself."""
         self.has_stopped = False
         """The rank has obeyed a stop. If the script's signal handler lets the loop go on, nothing more is saved."""
+
         self.update_listeners: list[Callable[[Any], object]] = []
         """Called with each outermost optimizer before its update, and with None when a framework begins a step."""
         self.epoch_listeners: list[Callable[[], object]] = []
         """Called when a loader that the script trains on has reached its end."""
+
         self.has_restored = False
         """zrun's own state has been loaded, if there was any. That happens once in a process."""
         self.saves_for_framework = False
         """A training under Trainer or Lightning owns the job's checkpoints."""
         self.announces_saves = False
         """A saver reports the script's saves, so they need not be told from its files."""
+
         self._request = StopKind.NONE
         """What the ranks have agreed to do, until the savers have done it."""
         self._asked_until = 0
@@ -93,6 +96,7 @@ class Training:
         self._step_s = 0.0
         """How long the last step took. It stays as it is during a stop, because it would then include the save."""
         self._is_saving = False
+
         self._began_at: float | None = None
         """When the current step began, if that is known."""
         self._first_step_at: float | None = None
@@ -264,16 +268,16 @@ class Training:
         """Return False if the request stays pending, because the saver has postponed it or delays the stop."""
         self._is_saving = True
         try:
-            result = saver.save(request, last=last)
+            status = saver.save(request, last=last)
         finally:
             self._is_saving = False
         if request is not StopKind.STOP or self.has_stopped:
-            return result is not SaveStatus.POSTPONED
+            return status is not SaveStatus.POSTPONED
 
         # The agent learns of the first saver's save at once, because the time may not suffice for anything more.
-        if result is SaveStatus.SAVED or (result is SaveStatus.NOT_SAVED and self.stop_step is None):
+        if status is SaveStatus.SAVED or (status is SaveStatus.NOT_SAVED and self.stop_step is None):
             self.stop_step = self.step
-            self.stops.report_stop(self.step, saved=result is SaveStatus.SAVED)
+            self.stops.report_stop(self.step, saved=status is SaveStatus.SAVED)
         if self.stop_step is None:
             return False
         return not saver.delays_stop() or saver.on_any_rank(time.time() + self._step_s >= self.stops.delay_limit())
@@ -298,14 +302,14 @@ class Training:
         # With several optimizers, one batch takes several steps, and a request may name any of them.
         first = self._asked_until + 1
         self._asked_until = self.step
-        asked = self.stops.on_steps_end(first, self.step)
-        if asked is StopKind.SAVE:
+        request = self.stops.on_steps_end(first, self.step)
+        if request is StopKind.SAVE:
             for saver in tuple(self.savers):
                 if saver in self.savers:
                     with saver.guard:
                         saver.save_requested()
-        if asked is not StopKind.NONE and self._request is not StopKind.STOP:
-            self._request = asked
+        if request is not StopKind.NONE and self._request is not StopKind.STOP:
+            self._request = request
         return self._request
 
     # After the last step

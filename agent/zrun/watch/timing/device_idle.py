@@ -25,10 +25,11 @@ def find_idle_timer(keeper: TimeKeeper) -> "IdleTimer | None":
         if not is_on("device-reads") or env.get("CUDA_DEVICE_MAX_CONNECTIONS") == "1":
             return IdleTimer(keeper, None)
         try:  # the current device may be another rank's, and asking about it could create a context there
-            held = [torch.cuda.memory_allocated(index) for index in range(torch.cuda.device_count())]
+            allocated = [torch.cuda.memory_allocated(index) for index in range(torch.cuda.device_count())]
         except RuntimeError:  # a custom allocator
             return IdleTimer(keeper, None)
-        return IdleTimer(keeper, held.index(max(held))) if any(held) else None
+        return IdleTimer(keeper, allocated.index(max(allocated))) if any(allocated) else None
+
     others = ("xpu", "mtia", torch._C._get_privateuse1_backend_name())  # noqa: SLF001 - no public name
     in_use = any(getattr(getattr(torch, name, None), "is_initialized", lambda: False)() for name in others)
     return IdleTimer(keeper, None) if in_use else None
@@ -47,7 +48,9 @@ class IdleTimer:
         self._keeper = keeper
         self._device = device
         self._credit_s = _MEMORY_S
+        """Each read adds its duration, less `_WORTH_TIMING_S`. Reads are timed while some credit is left."""
         self._begun: Any = None
+        """The event before the current read, if that read is timed."""
         self._pending: list[tuple[Part, Any, Any, float]] = []
         """The two events of each read, with its part and its duration on the host."""
         self._spare: list[Any] = []

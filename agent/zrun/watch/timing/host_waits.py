@@ -31,7 +31,10 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 
 class HostWaits:
-    """Attaches its hooks after the first step that has had a collective, unless the collectives run on a device."""
+    """Charges the blocking calls of the training thread to the rank's time account.
+
+    Attaches its hooks after the first step that has had a collective, unless the collectives run on a device.
+    """
 
     def __init__(self, patches: Patches, rank: RankContext, heartbeat: HeartbeatWriter) -> None:
         self._patches = patches
@@ -69,14 +72,17 @@ class HostWaits:
 
     @contextmanager
     def _waiting(self, _channel: int) -> Iterator[None]:
-        """One of zrun's own exchanges takes as long as the last rank needs to arrive."""
+        """Time one of zrun's own exchanges, which takes as long as the last rank needs to arrive."""
         mark = self._time.mark()
         yield
         if self._counts():
             self._time.charge(Part.RANKS, mark)
 
     def _timed_backward(self, run: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """DDP starts its last collective once all gradients are there, and then waits in native code."""
+        """Count the end of a backward pass, from its last collective on, as a wait.
+
+        DDP starts its last collective once all gradients are there, and then waits in native code.
+        """
         began_at = time.monotonic()
         result = run(*args, **kwargs)
         if self._counts():

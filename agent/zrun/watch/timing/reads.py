@@ -34,12 +34,14 @@ class ReadTimer:
         """Return whether the read is timed, in which case `end` must follow."""
         if self._part is not None or not self._keeper.counts_waits:
             return False
+
         if not self._looked_for_device:
             self._looked_for_device = True
             self._idle = find_idle_timer(self._keeper)
             self._keeper.sees |= SEES_READS
             if self._idle is not None:
                 self._keeper.settle = dynamo.hidden(self._guard.wrap(self._idle.settle))
+
         if self._idle is not None:
             self._idle.begin(part)
         self._part = part
@@ -47,7 +49,7 @@ class ReadTimer:
         return True
 
     def end(self, workers: int, *, persistent: bool) -> None:
-        """The arguments describe the loader that was read."""
+        """Charge the read that `begin` has started. The arguments describe its loader."""
         part = self._part
         assert part is not None
         self._part = None
@@ -56,11 +58,13 @@ class ReadTimer:
             self._keeper.add(part, seconds)
         else:
             self._idle.end(part, seconds)
+
         self._unsampled_s += seconds
         if self._unsampled_s >= _SAMPLE_EVERY_S:
             self._sample(workers, persistent=persistent)
 
     def _sample(self, workers: int, *, persistent: bool) -> None:
+        """Attribute the waits since the last sample to this loader, and publish the one that has cost most."""
         stack: Any = traceback.walk_stack(sys._getframe())  # noqa: SLF001 - the documented way to the current frame
         frames = [(frame.f_code.co_filename, line) for frame, line in stack]
         loader = LoaderInfo(user_line(frames[::-1]) or "", workers, persistent)

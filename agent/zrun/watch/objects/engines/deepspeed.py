@@ -22,6 +22,8 @@ _SCHEDULES: Final = {
 
 
 class DeepSpeedAdapter(EngineAdapter):
+    """Reads the state from the engine, and from the wrapper that ZeRO or mixed precision puts around its optimizer."""
+
     transient = ("ds_", "applied_pre_backward", "pre_bwd_fn", "post_bwd_fn")
 
     def __init__(self, engine: Any) -> None:
@@ -37,6 +39,7 @@ class DeepSpeedAdapter(EngineAdapter):
         wrapper = self._wrapper
         features = [(name, getattr(engine, method)()) for method, name in _SCHEDULES.items() if hasattr(engine, method)]
         features.append(("a 1-bit optimizer", ".onebit." in type(engine.basic_optimizer).__module__))
+
         if wrapper is not None:
             offloads = (engine.zero_offload_optimizer(), engine.zero_offload_param())
             kind = type(wrapper).__name__
@@ -44,12 +47,13 @@ class DeepSpeedAdapter(EngineAdapter):
                 ("pipeline parallelism", engine.pipeline_parallelism),
                 ("tensor parallelism", engine.mp_world_size > 1),
                 ("mixture-of-experts layers", engine.has_moe_layers),
-                ("NVMe offload", any(one is not None and one.device == "nvme" for one in offloads)),
+                ("NVMe offload", any(offload is not None and offload.device == "nvme" for offload in offloads)),
                 ("partial offload", getattr(offloads[0], "ratio", 1) < 1),
                 ("quantized frozen weights", engine.zero_quantized_nontrainable_weights()),
-                ("Muon", any(one.get("use_muon") for one in getattr(engine.basic_optimizer, "param_groups", ()))),
+                ("Muon", any(group.get("use_muon") for group in getattr(engine.basic_optimizer, "param_groups", ()))),
                 (kind, engine.basic_optimizer is not None and kind not in _MASTER_WEIGHTS),
             ]
+
         return next((f"DeepSpeed with {name}" for name, used in features if used), None)
 
     def weights(self) -> Iterator[Partition]:
@@ -85,20 +89,22 @@ class DeepSpeedAdapter(EngineAdapter):
             setattr(engine, name, state["counters"][name])
         if state["accumulation_steps"] != engine.gradient_accumulation_steps():  # usual at another world size
             engine.micro_steps = engine.global_steps * engine.gradient_accumulation_steps()
+
         if (scale := self._loss_scale()) is not None:
             for name in state["loss_scale"].keys() & _LOSS_SCALE:
                 setattr(scale, name, state["loss_scale"][name])
         if (scaler := self._autocast_scaler()) is not None and state["autocast_scaler"]:
             scaler.load_state_dict(state["autocast_scaler"])
+
         if type(scheduler := self.scheduler()).__module__ == "deepspeed.runtime.lr_schedules":
             scheduler._last_lr = engine.get_lr()  # noqa: SLF001 - its load_state_dict() leaves get_last_lr() stale
 
     def accumulating(self) -> bool:
-        own = vars(self.engine)
-        if (boundary := own.get("_is_gradient_accumulation_boundary")) is not None:  # the script sets it
+        attributes = vars(self.engine)
+        if (boundary := attributes.get("_is_gradient_accumulation_boundary")) is not None:  # the script sets it
             return not boundary
         if not getattr(self.engine, "managed_gradient_accumulation", lambda: True)():
-            return bool(own["_unmanaged_backward_count"])
+            return bool(attributes["_unmanaged_backward_count"])
         return bool(self.engine.micro_steps % self.engine.gradient_accumulation_steps())
 
     def after_load(self) -> None:
@@ -122,6 +128,7 @@ class DeepSpeedAdapter(EngineAdapter):
 def _concatenated(tensor: Any, parameters: Sequence[Any], rank: int = 0, padding: Sequence[int] = ()) -> Partition:
     """Part `rank` of the concatenated parameters, which are split into parts of equal size."""
     segments = []
+    # Each parameter's start, relative to the start of this rank's part.
     position = -rank * tensor.numel()
     for parameter, gap in zip(parameters, padding or [0] * len(parameters), strict=True):
         begin = max(position, 0)
@@ -147,25 +154,27 @@ def _stage3_partition(tensor: Any, parameters: Sequence[Any]) -> Partition:
 def _stage1_and_2(zero: Any) -> list[list[Partition]]:
     groups = zero.round_robin_bit16_groups
     padding = getattr(zero, "round_robin_bit16_padding", [()] * len(groups))
-    found = []
-    for at, tensor in enumerate(zero.single_partition_of_fp32_groups):
-        in_memory = _concatenated(tensor, groups[at], dist.get_rank(zero.real_dp_process_group[at]), padding[at])
+    partitions = []
+    for index, tensor in enumerate(zero.single_partition_of_fp32_groups):
+        in_memory = _concatenated(
+            tensor, groups[index], dist.get_rank(zero.real_dp_process_group[index]), padding[index]
+        )
         segments = {id(segment.parameter): segment for segment in in_memory.segments}
-        found.append([Partition(tensor, [segments[id(parameter)] for parameter in zero.bit16_groups[at]])])
-    return found
+        partitions.append([Partition(tensor, [segments[id(parameter)] for parameter in zero.bit16_groups[index]])])
+    return partitions
 
 
 def _stage3(zero: Any) -> list[list[Partition]]:
     groups: list[list[Partition]] = [[] for _ in zero.optimizer.param_groups]
-    for at, tensor in enumerate(zero.fp32_partitioned_groups_flat):
-        groups[zero.sub_group_to_group_id[at]].append(_stage3_partition(tensor, zero.fp16_groups[at]))
+    for index, tensor in enumerate(zero.fp32_partitioned_groups_flat):
+        groups[zero.sub_group_to_group_id[index]].append(_stage3_partition(tensor, zero.fp16_groups[index]))
     return groups
 
 
 def _bf16(wrapper: Any) -> list[list[Partition]]:
     return [
-        [_concatenated(tensor, wrapper.bf16_groups[at], dist.get_rank(wrapper.real_dp_process_group[at]))]
-        for at, tensor in enumerate(wrapper.fp32_groups_flat_partition)
+        [_concatenated(tensor, wrapper.bf16_groups[index], dist.get_rank(wrapper.real_dp_process_group[index]))]
+        for index, tensor in enumerate(wrapper.fp32_groups_flat_partition)
     ]
 
 
@@ -190,4 +199,7 @@ _MASTER_WEIGHTS: Final[dict[str, Callable[[Any], list[list[Partition]]]]] = {
     "FP16_Optimizer": _fused,
     "FP16_UnfusedOptimizer": _unfused,
 }
-"""By the exact class of the optimizer's wrapper, because subclasses such as ZenFlow have further state."""
+"""The functions that find the master weights, by the class of the optimizer's wrapper.
+
+The class must match exactly, because subclasses such as ZenFlow have further state.
+"""

@@ -20,6 +20,11 @@ _placeholders: Final[Any] = WeakIdKeyDictionary()
 
 
 class Fsdp1Adapter(EngineAdapter):
+    """Maps the wrapper's flat parameter back to the parameters that FSDP has concatenated in it.
+
+    `flat._params` holds those originals, and is None without `use_orig_params`.
+    """
+
     name = "fsdp1"
     wrapped = "_fsdp_wrapped_module"
 
@@ -29,7 +34,7 @@ class Fsdp1Adapter(EngineAdapter):
         self._flat: Any = self._handle.flat_param if self._handle is not None else None
 
     def unsupported(self) -> str | None:
-        if self._flat is not None and any(one is not None for one in self._flat._param_extensions):
+        if self._flat is not None and any(extension is not None for extension in self._flat._param_extensions):
             return "FullyShardedDataParallel around tensor parallelism (fully_shard is supported)"
         return None
 
@@ -37,6 +42,7 @@ class Fsdp1Adapter(EngineAdapter):
         flat = self._flat
         if flat is None:
             return
+
         yield self.engine.module, "_flat_param", None
         primary = {}
         for info, parameter in zip(flat._param_infos, self._originals(), strict=True):
@@ -51,6 +57,7 @@ class Fsdp1Adapter(EngineAdapter):
         flat = self._flat
         if flat is None:
             return
+
         layout = zip(self._originals(), flat._shapes, flat._shard_param_infos, flat._strides, strict=True)
         segments = [
             Segment(parameter, shape, at.intra_param_start_idx, at.numel_in_shard, at.offset_in_shard, strides)
@@ -58,10 +65,11 @@ class Fsdp1Adapter(EngineAdapter):
             else Segment(parameter, shape, 0, 0)
             for parameter, shape, at, strides in layout
         ]
+
         if flat._params is None:
             yield Partition(flat, segments)
         elif self._handle.uses_sharded_strategy:  # the optimizer holds each parameter's view of the flat shard
-            yield from (Partition(one.parameter, [replace(one, offset=0)]) for one in segments)
+            yield from (Partition(segment.parameter, [replace(segment, offset=0)]) for segment in segments)
 
     def pending_casts(self) -> Iterator[tuple[torch.Tensor, torch.dtype]]:
         yield from self._stale_parameters()
@@ -96,6 +104,7 @@ class Fsdp1Adapter(EngineAdapter):
             handle._prefetched = False
 
     def _originals(self) -> list[nn.Parameter]:
+        """Return the original parameters, or placeholders if FSDP has deleted them."""
         flat = self._flat
         if flat._params is None and flat not in _placeholders:
             empty = torch.empty(0, dtype=flat.dtype, device=flat.device)

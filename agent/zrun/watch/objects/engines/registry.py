@@ -37,9 +37,11 @@ _WAY_OUT: Final = (
 
 def register_adapter(engine: type[nn.Module], adapter: type[EngineAdapter]) -> None:
     """Use `adapter` for the class `engine` and its subclasses. Call it before entering the Session."""
-    for given, base in ((engine, nn.Module), (adapter, EngineAdapter)):
-        if not (isinstance(given, type) and issubclass(given, base)):
-            raise UsageError(f"{given!r} is not a subclass of {base.__name__}", "pass the two classes, not instances")
+    for argument, base in ((engine, nn.Module), (adapter, EngineAdapter)):
+        if not (isinstance(argument, type) and issubclass(argument, base)):
+            raise UsageError(
+                f"{argument!r} is not a subclass of {base.__name__}", "pass the two classes, not instances"
+            )
     _adapters[_full_name(engine)] = adapter
     _adapter_class.cache_clear()
 

@@ -13,7 +13,7 @@ from zrun.watch.objects.engines.adapter import Segment
 from zrun.watch.objects.shards import Replication, Shard
 
 Box = tuple[tuple[int, ...], tuple[int, ...]]
-"""Offsets and sizes."""
+"""A rectangular part of a tensor: its offset and its size along each axis."""
 
 
 def shards_of(name: str, tensor: torch.Tensor, segment: Segment) -> list[Shard]:
@@ -25,19 +25,23 @@ def shards_of(name: str, tensor: torch.Tensor, segment: Segment) -> list[Shard]:
     for first, size in ((segment.start, math.prod(shape)), (segment.offset, plain.numel())):
         if not 0 <= first < first + segment.length <= size:
             raise CheckpointError(f"{name}: a segment of {segment.length} elements at {first} exceeds the size {size}")
+
+    # A segment counts elements in memory order. So cut the boxes in that order, and then restore the axes.
     flat = plain.permute(_memory_order(plain.stride())).view(-1)
     order = _memory_order(segment.strides) if segment.strides else list(range(len(shape)))
-    back = [order.index(axis) for axis in range(len(shape))]
+    inverse_order = [order.index(axis) for axis in range(len(shape))]
+
     shards = []
-    at = segment.offset
+    position = segment.offset
     for offsets, sizes in _boxes(tuple(shape[axis] for axis in order), segment.start, segment.start + segment.length):
-        local = flat.narrow(0, at, math.prod(sizes)).view(sizes).permute(back)
-        shards.append(Shard(name, shape, tuple(offsets[axis] for axis in back), local, Replication.OWN))
-        at += local.numel()
+        local = flat.narrow(0, position, math.prod(sizes)).view(sizes).permute(inverse_order)
+        shards.append(Shard(name, shape, tuple(offsets[axis] for axis in inverse_order), local, Replication.OWN))
+        position += local.numel()
     return shards
 
 
 def _memory_order(strides: Sequence[int]) -> list[int]:
+    """Return the axes from the outermost in memory to the innermost."""
     return sorted(range(len(strides)), key=lambda axis: -strides[axis])
 
 
@@ -46,6 +50,7 @@ def _boxes(shape: tuple[int, ...], start: int, stop: int) -> Iterator[Box]:
     if not shape:
         yield (), ()
         return
+
     inner = shape[1:]
     width = math.prod(inner)
     while start < stop:
