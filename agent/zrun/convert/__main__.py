@@ -17,6 +17,7 @@ from zrun.core.storage.path import parse_location
 
 
 def run(request: dict[str, Any]) -> dict[str, Any]:
+    """Carry out an import or an export. Return its summary, or the fields of its error."""
     source = request["source"]
     target = Path(request["target"])
     options = request["options"]
@@ -31,8 +32,7 @@ def run(request: dict[str, Any]) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    signal.signal(
-        signal.SIGINT, signal.SIG_IGN
-    )  # the parent sends SIGTERM; a second signal would cut the cleanup short
+    # The parent sends SIGTERM, and a second signal would cut the cleanup short.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(Exit.INTERRUPTED))
     Path(sys.argv[2]).write_text(json.dumps(run(json.loads(sys.argv[1]))))

@@ -1,4 +1,8 @@
-"""Finds the model, optimizer, scheduler, scaler and step in a foreign checkpoint. Ambiguity is an error."""
+"""Finds the model, optimizer, scheduler, scaler and step in a foreign checkpoint. Ambiguity is an error.
+
+A *key* is a dotted path in the checkpoint, such as `state.model`. A *name* is what Session calls a component, such as
+`model` or `optimizer:critic`. The user's `--map` comes first, and the rest is recognized by its contents.
+"""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -18,7 +22,7 @@ ROOT: Final = "."
 
 @dataclass(frozen=True, slots=True)
 class Components:
-    """`states` and `keys` are by Session's names. A key is a dotted path in the source."""
+    """What was found in a checkpoint. `states` and `keys` are by name, and the step counters `steps` by key."""
 
     states: dict[str, Any]
     keys: dict[str, str]
@@ -43,7 +47,10 @@ def classify(value: Any) -> str | None:
 
 
 def find(source: Any, mapping: Mapping[str, str], *, only_model: bool) -> Components:
-    """`mapping` has the user's choice of key for some components. Raises UsageError."""
+    """Find the components in the nested value `source`.
+
+    `mapping` has the user's choice of key for some components. Raises UsageError.
+    """
     nodes = dict(_walk(source, ()))
     listed = ", ".join([key for key in nodes if key != ROOT][:20]) or "none"
     for name, key in mapping.items():
@@ -55,20 +62,25 @@ def find(source: Any, mapping: Mapping[str, str], *, only_model: bool) -> Compon
         kind = _kind(name)
         if kind in ("model", "optimizer") and classify(nodes[key]) != kind:
             raise UsageError(f"--map: {key!r} is not the state dict of the {kind}", f"the source's keys are: {listed}")
+
+    # A key such as `model:critic` is a name already.
     keys = {key: key for key in nodes if ":" in key and _COMPONENT.fullmatch(key) and key not in mapping.values()}
     keys |= mapping
     for kind in ("model",) if only_model else ("model", "optimizer", "scheduler", "scaler"):
         if kind in map(_kind, keys):
             continue
-        found = [key for key, value in nodes.items() if classify(value) == kind and not _overlaps(key, keys)]
-        found = [key for key in found if key.rpartition(".")[2] in _MODEL_KEYS] or found
-        if len(found) > 1:
-            raise UsageError(f"several keys may be the {kind}: {', '.join(found)}", f"choose with --map {kind}=KEY")
-        if found:
-            keys[kind] = found[0]
+        candidates = [key for key, value in nodes.items() if classify(value) == kind and not _overlaps(key, keys)]
+        candidates = [key for key in candidates if key.rpartition(".")[2] in _MODEL_KEYS] or candidates
+        if len(candidates) > 1:
+            raise UsageError(
+                f"several keys may be the {kind}: {', '.join(candidates)}", f"choose with --map {kind}=KEY"
+            )
+        if candidates:
+            keys[kind] = candidates[0]
     if "model" not in map(_kind, keys):
         raise UsageError("the source has no state dict of a model", f"its keys are: {listed}")
     keys = {name: key for name, key in keys.items() if not only_model or _kind(name) == "model"}
+
     unused = [key for key in nodes if key != ROOT and not _overlaps(key, keys)]
     outermost = [key for key in unused if key.rpartition(".")[0] not in unused]
     steps = {key: nodes[key] for key in outermost if key.rpartition(".")[2] in _STEP_KEYS and type(nodes[key]) is int}
@@ -82,10 +94,12 @@ def _kind(name: str) -> str:
 
 
 def _overlaps(key: str, taken: Mapping[str, str]) -> bool:
+    """Return whether `key` is one of the keys that are taken, lies inside one, or contains one."""
     return any(f"{key}.".startswith(f"{other}.") or other.startswith(f"{key}.") for other in taken.values())
 
 
 def _walk(value: Any, path: tuple[str, ...]) -> Iterator[tuple[str, Any]]:
+    """Yield each key with its value, without entering a state dict of a known kind."""
     yield ".".join(path) or ROOT, value
     if classify(value) is None and len(path) < _DEPTH:
         if isinstance(value, (list, tuple)):

@@ -33,11 +33,14 @@ _RECORD_MODULES: Final = {
 
 
 class _LazyPlanner(DefaultSavePlanner):
+    """Reads each placeholder's data only when DCP is about to write it."""
+
     def lookup_object(self, index: MetadataIndex) -> Any:
         return lazy.materialize(super().lookup_object(index))
 
 
 def write(folder: Path, state: dict[str, Any], size: int) -> None:
+    """Write a nested state dict, whose tensors have `size` bytes in all."""
     # The writer keeps all tensors of a file in memory.
     writer = FileSystemWriter(folder, single_file_per_rank=size <= lazy.FILE_BYTES, per_thread_copy_ahead=0)
     with warnings.catch_warnings():
@@ -82,6 +85,7 @@ def read(folder: Path) -> Any:
         unpickler = _MetadataUnpickler(file)
         unpickler.path = path
         metadata = unpickler.load().state
+
         locations = {
             (index.state["fqn"], tuple(index.state.get("offset") or ())): location.state
             for index, location in metadata["storage_data"].items()
@@ -99,6 +103,7 @@ def read(folder: Path) -> Any:
                 raise ValueError(f"the shards of {key} do not make up the whole tensor")
             chunks = [(offsets, sizes, locations[key, offsets]) for offsets, sizes in boxes.items()]
             flat[key] = lazy.defer(shape, dtype, partial(_read_tensor, folder, shape, dtype, chunks))
+
         paths = metadata.get("planner_data")
         return _restore_integer_keys(unflatten_state_dict(flat, paths)) if paths else flat
 

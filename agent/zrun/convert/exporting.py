@@ -42,6 +42,7 @@ def export_checkpoint(
     manifest = manifests.read(folder)
     if problems := check_coverage(manifest):
         raise CheckpointError(f"{folder}: {problems[0]}")
+
     # At another world size, the reader shows the values of all ranks merged.
     with CheckpointReader(folder, manifest, 0, manifest.world_size + 1) as source:
         saved = StateDicts(source)
@@ -63,7 +64,10 @@ def export_checkpoint(
 
 
 def _export_pretrained(saved: StateDicts, target: Path, choice: str | None, config: str | None) -> int:
-    """`choice` is COMPONENT or COMPONENT/MODULE. Return the number of tensors."""
+    """Write one model for `from_pretrained`.
+
+    `choice` is COMPONENT or COMPONENT/MODULE. Return the number of tensors.
+    """
     component, _, module = (choice or "").partition("/")
     components = _select(saved, component or None, only_model=True)
     if len(components) > 1 or not saved.is_model(components[0]):
@@ -78,7 +82,7 @@ def _export_pretrained(saved: StateDicts, target: Path, choice: str | None, conf
 
 
 def _export_states(states: dict[str, Any], target: Path, kind: str) -> int:
-    """Return the number of tensors."""
+    """Write state dicts in the format `kind`, dcp or torch. Return the number of tensors."""
     sizes = {id(tensor): tensor.nbytes for tensor in tensors_in(states)}
     with new_directory(target, sum(sizes.values())) as unfinished:
         if kind == "dcp":
@@ -91,11 +95,12 @@ def _export_states(states: dict[str, Any], target: Path, kind: str) -> int:
 
 
 def _select(saved: StateDicts, component: str | None, *, only_model: bool) -> list[str]:
+    """Return the names of the components to export. Raises UsageError if there are none."""
     components = [*saved.stages, *saved.optimizers, *saved.others]
     if component is not None:
         chosen = [component] if component in components + saved.models else []
     else:
-        chosen = [one for one in components if not only_model or one.partition(":")[0] == "model"]
+        chosen = [name for name in components if not only_model or name.partition(":")[0] == "model"]
     if not chosen:
         raise UsageError(
             f"the checkpoint has no {component or 'model'}", f"its components are: {', '.join(components)}"
@@ -104,6 +109,7 @@ def _select(saved: StateDicts, component: str | None, *, only_model: bool) -> li
 
 
 def _read(saved: StateDicts, components: list[str], *, by_name: bool) -> dict[str, Any]:
+    """Return the state dicts. An optimizer that has none is left out with a warning, unless nothing else is wanted."""
     states: dict[str, Any] = {}
     for component in components:
         if component not in saved.optimizers:

@@ -44,12 +44,13 @@ def import_checkpoint(
 ) -> Imported:
     """Write the new checkpoint directory `target`. Raises ZrunError or OSError, and then creates nothing."""
     require_new(target)
-    found = components.find(sources.read(source, only_model=only_model), mapping or {}, only_model=only_model)
-    step = _infer_step(found) if step is None else step
+    contents = components.find(sources.read(source, only_model=only_model), mapping or {}, only_model=only_model)
+    step = _infer_step(contents) if step is None else step
+
     tensors: dict[str, torch.Tensor] = {}
     values: dict[str, Any] = {"progress": {"run_state": {}, "quarantined": []}}
     with parsing(source):
-        for component, state in found.states.items():
+        for component, state in contents.states.items():
             kind = components.classify(state)
             if kind == "model":
                 _add_model(component, state, tensors, values)
@@ -57,19 +58,21 @@ def import_checkpoint(
                 _add_optimizer(component, state, tensors, values)
             else:
                 values[component] = encode(state, component, tensors)
+
     for name, tensor in tensors.items():
         if is_sharded(tensor) or tensor.layout != torch.strided or not lazy.has_data(tensor):
             raise CheckpointError(f"{name} is sharded, sparse or without data", "import a full state dict, or use DCP")
     with new_directory(target, sum(tensor.nbytes for tensor in tensors.values())) as unfinished:
         _write(unfinished / folder_name(step), step, tensors, values)
-    return Imported(step, str(target.absolute() / folder_name(step)), found.keys, len(tensors), found.left_out)
+    return Imported(step, str(target.absolute() / folder_name(step)), contents.keys, len(tensors), contents.left_out)
 
 
-def _infer_step(found: components.Components) -> int:
-    if not any(component.startswith(("optimizer", "scheduler")) for component in found.states):
-        found.left_out.extend(found.steps)
+def _infer_step(contents: components.Components) -> int:
+    """Return the step to continue after. Without an optimizer or a scheduler, the import starts a new run at 0."""
+    if not any(component.startswith(("optimizer", "scheduler")) for component in contents.states):
+        contents.left_out.extend(contents.steps)
         return 0
-    steps = set(found.steps.values())
+    steps = set(contents.steps.values())
     if len(steps) != 1 or min(steps) < 0:
         raise UsageError(
             "the source has training state, but does not say clearly how many steps were completed",
@@ -81,6 +84,7 @@ def _infer_step(found: components.Components) -> int:
 def _add_model(
     component: str, state: Mapping[Any, Any], tensors: dict[str, torch.Tensor], values: dict[str, Any]
 ) -> None:
+    """Add a model's state dict to the `tensors` and `values` of the new checkpoint."""
     values[component] = {"aliases": {}}
     for key, value in state.items():
         name = f"{component}/{'._extra_state' if key == '_extra_state' else key}"
@@ -93,14 +97,18 @@ def _add_model(
 def _add_optimizer(
     component: str, state: Mapping[str, Any], tensors: dict[str, torch.Tensor], values: dict[str, Any]
 ) -> None:
-    """`names` holds the source's parameter numbers or names."""
+    """Add an optimizer's state dict. Its parameters keep the numbers or names that the source has for them."""
     groups = [{key: value for key, value in group.items() if key != "param_names"} for group in state["param_groups"]]
     names = [encode(list(group["params"]), component) for group in groups]
     settings = encode_settings(component, groups, tensors)
     values[component] = {
         "kind": "",
-        "groups": [{"settings": s, "names": n} for s, n in zip(settings, names, strict=True)],
+        "groups": [
+            {"settings": group_settings, "names": group_names}
+            for group_settings, group_names in zip(settings, names, strict=True)
+        ],
     }
+
     remaining = dict(state.get("state", {}))
     for key in (key for group in names for key in group if key in remaining):
         name = f"{component}/state/{key}"
@@ -125,6 +133,7 @@ def _write(folder: Path, step: int, tensors: dict[str, torch.Tensor], values: di
             shape = list(tensor.shape)
             chunk = Chunk(file, span.start, span.end, [0] * len(shape), shape, span.digest)
             entries[name] = TensorEntry(dtype_name(tensor.dtype, name), shape, [chunk])
+
     manifest = Manifest(
         job=f"{IMPORTED}-{secrets.token_hex(3)}",
         name=IMPORTED,

@@ -39,10 +39,10 @@ def materialize(value: Any, seen: dict[int, torch.Tensor] | None = None) -> Any:
     return value
 
 
-def equal(one: Any, other: Any) -> bool:
+def equal(first: Any, second: Any) -> bool:
     """Whether both are tensors with the same content."""
-    tensors = isinstance(one, torch.Tensor) and isinstance(other, torch.Tensor)
-    return tensors and (one is other or torch.equal(materialize(one), materialize(other)))
+    are_tensors = isinstance(first, torch.Tensor) and isinstance(second, torch.Tensor)
+    return are_tensors and (first is second or torch.equal(materialize(first), materialize(second)))
 
 
 def split_into_files(tensors: Mapping[str, torch.Tensor]) -> list[dict[str, torch.Tensor]]:

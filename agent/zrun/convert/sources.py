@@ -27,7 +27,7 @@ _BESIDE_WEIGHTS: Final = ("optimizer.pt", "optimizer.bin", "scheduler.pt", "sche
 
 
 def read(path: Path, *, only_model: bool) -> Any:
-    """Raises ZrunError or OSError."""
+    """Read a file, a DCP directory or a directory of weights. Raises ZrunError or OSError."""
     if path.is_file():
         return _read_file(path)
     if not path.is_dir():
@@ -36,6 +36,7 @@ def read(path: Path, *, only_model: bool) -> Any:
         from zrun.convert import dcp
 
         return dcp.read(path)
+
     weights = next((path / name for name in _WEIGHTS if (path / name).is_file()), None)
     if weights is None:
         if (path / MANIFEST).exists() or (path / CONTROL).exists():
@@ -44,24 +45,28 @@ def read(path: Path, *, only_model: bool) -> Any:
             f"{path} has neither DCP's .metadata nor one of {', '.join(_WEIGHTS)}",
             "pass the directory of one complete checkpoint, or a file",
         )
-    found = {"model": _read_file(weights)}
+
+    contents = {"model": _read_file(weights)}
     if not only_model:
         files = [path / name for name in _BESIDE_WEIGHTS if (path / name).is_file()]
         files += [file for kind in ("optimizer", "scheduler", "extra") for file in sorted(path.glob(f"{kind}-*.pt"))]
-        found |= {file.stem.replace("-", ":", 1): _read_file(file) for file in files}
+        contents |= {file.stem.replace("-", ":", 1): _read_file(file) for file in files}
         if (trainer := path / "trainer_state.json").is_file():
             with torch_files.parsing(trainer):
-                found["step"] = json.loads(trainer.read_bytes())["global_step"]
-    return found
+                contents["step"] = json.loads(trainer.read_bytes())["global_step"]
+    return contents
 
 
 def _read_file(path: Path) -> Any:
     if path.name.endswith(".index.json"):
         return _read_shards(path)
+
     with path.open("rb") as file:
         start = file.read(10)
+    # A safetensors file begins with eight bytes of length, and then its header in JSON.
     if path.suffix != ".safetensors" and start[8:] != b'{"':
         return torch_files.load(path)
+
     try:
         entries = read_header(path).tensors
     except CheckpointError as error:

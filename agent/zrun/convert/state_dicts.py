@@ -25,16 +25,22 @@ class NotPortableError(CheckpointError):
 
 
 class StateDicts:
-    """The tensors of models and optimizers are placeholders; see zrun.convert.lazy."""
+    """Sorts a checkpoint's components into `models`, `optimizers` and `others`, and rebuilds each on request.
+
+    The tensors of models and optimizers are placeholders; see zrun.convert.lazy. Whatever the user should know about
+    the rebuilt state dicts is collected in `warnings`.
+    """
 
     def __init__(self, source: CheckpointReader) -> None:
         self._source = source
         self._values = source.values
         self._overrides: list[dict[str, Any]] = list(source.manifest.values.get(RANKS, {}).values())
         self._per_rank = {plain for name in source.manifest.tensors if (plain := without_rank(name)) != name}
+        """The names of the tensors that differ between ranks."""
         self.warnings: list[str] = []
         self.frozen_warnings: list[str] = []
         """They name the frozen tensors that could not be found, which an adapter does not need."""
+
         components = [key for key in self._values if not set(key) & set("/#") and key != "progress"]
         native = [
             key for key in components if f"kind/{key}" not in self._values and isinstance(self._values[key], dict)
@@ -42,6 +48,7 @@ class StateDicts:
         self.models = [key for key in native if "aliases" in self._values[key]]
         self.optimizers = [key for key in native if self._values[key].keys() >= {"kind", "groups"}]
         self.others = [key for key in components if key not in self.models + self.optimizers]
+
         self.stages: dict[str, list[str]] = {}
         """The saved components that make up each whole model."""
         for component in self.models:
@@ -54,22 +61,24 @@ class StateDicts:
         return component in self.stages or component in self.models
 
     def model(self, component: str) -> dict[str, Any]:
-        """Merges the stages of a pipeline. Raises NotPortableError."""
+        """Return a model's state dict, with the stages of a pipeline merged. Raises NotPortableError."""
         state: dict[str, Any] = {}
         for stage in self.stages.get(component, [component]):
-            own = self._module(stage)
-            for key in sorted(own.keys() & state.keys()):
-                if not equal(own[key], state[key]):
+            stage_state = self._module(stage)
+            for key in sorted(stage_state.keys() & state.keys()):
+                if not equal(stage_state[key], state[key]):
                     raise NotPortableError(
                         f"several pipeline stages have a different {key}, so they do not form one model",
                         f"export each stage alone, as with --component {stage}",
                     )
-            state |= own
+            state |= stage_state
         return state
 
     def _module(self, component: str) -> dict[str, Any]:
+        """Return the state dict of one saved module, which is a whole model or one stage."""
         prefix = f"{component}/"
         self._check_replicas(prefix)
+
         state: dict[str, Any] = {}
         lacking: list[str] = []
         for name in self._source.manifest.tensors:
@@ -85,6 +94,8 @@ class StateDicts:
                     "save this model from your script, or export its raw tensors without --format",
                 )
             state[key] = self._tensor(name)
+
+        # Add what modules have saved through `get_extra_state` or a `state_dict` of their own.
         for name, value in self._values.items():
             if name.startswith(prefix) and name.endswith("._extra_state"):
                 state[name.removeprefix(prefix).lstrip(".")] = decode(value, self._source.whole)
@@ -94,6 +105,7 @@ class StateDicts:
                     with suppress(FrozenMissingError):  # a scale of a quantized weight that is lacking too
                         key, item = decode(entry, partial(self._referenced, value["references"]))
                         state[f"{module}.{key}" if module else key] = item
+
         if lacking:
             sources = describe_sources(self._source.folder, self._source.manifest)
             self.frozen_warnings.append(
@@ -101,6 +113,8 @@ class StateDicts:
                 f"checkpoint has only their checksums, and {sources}. "
                 "Build the model as the script does, and load the export with strict=False"
             )
+
+        # A tied or shared tensor was saved once. Give it its other names again.
         for variant in self._variants(component):
             state |= {alias: state[first] for alias, first in variant["aliases"].items() if first not in lacking}
         for alias, first in expand_shared(state, self.info(component).get("shared", {})).items():
@@ -109,7 +123,10 @@ class StateDicts:
         return {key.removeprefix(wrapper): value for key, value in state.items()}
 
     def optimizer(self, component: str, *, by_name: bool) -> dict[str, Any]:
-        """Parameters are numbered as in Optimizer.state_dict(), or named as in DCP. Raises NotPortableError."""
+        """Return an optimizer's state dict.
+
+        Parameters are numbered as in Optimizer.state_dict(), or named as in DCP. Raises NotPortableError.
+        """
         if len(self._variants(component)) > 1 or any(name.startswith(f"{component}/") for name in self._per_rank):
             raise NotPortableError(f"{component} differs between ranks")
         groups = self._values[component]["groups"]
@@ -117,13 +134,17 @@ class StateDicts:
         nested = any(key.startswith(f"{component}/inner:") for key in self._values)
         if nested or f"custom/{component}" in self._values or not all(map(self._source.has, names)):
             raise NotPortableError(f"{component} has a state_dict() layout of its own")
-        several = len({name.partition("/")[0] for name in names}) > 1
-        keys = {name: self._parameter_name(name, several) if by_name else index for index, name in enumerate(names)}
+
+        several_models = len({name.partition("/")[0] for name in names}) > 1
+        keys = {
+            name: self._parameter_name(name, several_models) if by_name else index for index, name in enumerate(names)
+        }
         saved = {key: self._values.get(f"{component}/{name}") for name, key in keys.items()}
         if PARTITION_BOUND in saved.values():
             raise NotPortableError(f"{component} has state that fits only its engine's partitions")
         if not by_name and self._source.manifest.strategy.startswith(("deepspeed", "fsdp1")):
             self.warnings.append(f"to load {component}, list the parameters of each group in the model's order")
+
         state = {key: decode(value, self._tensor) for key, value in saved.items() if value is not None}
         return {
             "state": state | decode(self._values.get(f"{component}/shared", {}), self._source.whole),
@@ -142,7 +163,7 @@ class StateDicts:
         """Buffers such as running statistics may differ between ranks, but weights must not."""
         differing = sorted(name for name in self._per_rank if name.startswith(prefix))
         optimizers = [variant for component in self.optimizers for variant in self._variants(component)]
-        trained = {name for one in optimizers for group in one["groups"] for name in group["names"]}
+        trained = {name for optimizer in optimizers for group in optimizer["groups"] for name in group["names"]}
         for name in differing:
             if name in trained or name.endswith((".weight", ".bias")) or not trained:
                 raise NotPortableError(
@@ -153,6 +174,7 @@ class StateDicts:
             self.warnings.append(f"buffers such as {differing[0]} differ between ranks; the first rank's were exported")
 
     def _variants(self, key: str) -> list[Any]:
+        """Return the common value of `key`, followed by those of the ranks that have their own."""
         return [values[key] for values in (self._values, *self._overrides) if key in values]
 
     def _tensor(self, name: str) -> torch.Tensor:
@@ -163,7 +185,7 @@ class StateDicts:
         return self._source.whole(references.get(name, name))
 
     def _parameter_name(self, name: str, several_models: bool) -> str:
-        """Several models are named as if they were in a ModuleDict."""
+        """Return DCP's name for a parameter. Several models are named as if they were in a ModuleDict."""
         component, _, own = name.partition("/")
         own = own.removeprefix(self.info(component).get("prefix", ""))
         return f"{component.partition(':')[2] or component}.{own}" if several_models else own

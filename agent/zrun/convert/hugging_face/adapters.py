@@ -22,7 +22,10 @@ _HINT: Final = "use --format torch, and load that into the model as the script b
 
 
 def add_adapters(files: Files, state: dict[str, torch.Tensor], description: dict[str, Any], target: Path) -> None:
-    """`target` is the export's folder. Raises ZrunError."""
+    """Add the files of each adapter to the plan, and those of the base model if it is needed.
+
+    `target` is the export's folder. Raises ZrunError.
+    """
     prefix = _WRAPPER_PREFIX if description["injected"] else ""
     state = {prefix + key: tensor for key, tensor in state.items()}
     try:
@@ -122,6 +125,7 @@ def _without_initialization(config: dict[str, Any]) -> dict[str, Any]:
 
 
 def _find_reason_for_base(source: str, left_out: list[str]) -> str:
+    """Return why the export must include the base model, or "" if these facts give no reason."""
     if left_out:
         return f"the script also trains {format_list(left_out, 3)}"
     if not source:

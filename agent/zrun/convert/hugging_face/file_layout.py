@@ -17,7 +17,10 @@ from zrun.state.components.pretrained_info import conversion_id
 def to_file_layout(
     state: dict[str, torch.Tensor], model: Any, conversion_ids: list[str] | None
 ) -> dict[str, torch.Tensor]:
-    """`model` has no data. `conversion_ids` names the rules with which the script loaded it, if it did."""
+    """Return `state` as the files hold it, with placeholders for the tensors that must be converted.
+
+    `model` has no data. `conversion_ids` names the rules with which the script loaded it, if it did.
+    """
     if importlib.util.find_spec("transformers.core_model_loading") is None:
         return state
     from transformers.conversion_mapping import get_model_conversion_mapping
@@ -28,6 +31,7 @@ def to_file_layout(
         if set(map(conversion_id, conversions)) == set(conversion_ids):  # otherwise the model's default rules apply
             model._weight_conversions = conversions  # noqa: SLF001 - the function reads them there
 
+    # Converting placeholders gives an outline: the names and shapes, without reading any data.
     layers = _split_into_layers(state)
     outlines = [revert_weight_conversion(model, layer) for layer in layers]
     whole_outline = revert_weight_conversion(model, state)

@@ -17,7 +17,10 @@ from zrun.core.errors import CheckpointError
 
 
 def add_model(files: Files, folder: PurePath, state: dict[str, torch.Tensor], description: dict[str, Any]) -> None:
-    """`description`: see zrun.state.components.pretrained_info. Raises CheckpointError."""
+    """Add a model's config and weights to the plan. Raises CheckpointError.
+
+    zrun.state.components.pretrained_info has saved the `description`.
+    """
     config = description["config"] | _dtype_fields(state, description["config"])
     files.documents[folder / "config.json"] = config
     if "generation_config" in description:
@@ -39,7 +42,10 @@ def add_model(files: Files, folder: PurePath, state: dict[str, torch.Tensor], de
 
 
 def _dtype_fields(state: dict[str, torch.Tensor], config: dict[str, Any]) -> dict[str, str]:
-    """from_pretrained casts to the config's dtype, which `model.to()` does not update."""
+    """Return the config's dtype fields, set to the dtype that most weights have.
+
+    from_pretrained casts to the config's dtype, which `model.to()` does not update.
+    """
     sizes: Counter[str] = Counter()
     for tensor in state.values():
         if tensor.is_floating_point() and tensor.itemsize > 1:
@@ -67,6 +73,7 @@ def _match(state: dict[str, torch.Tensor], model: Any) -> dict[str, torch.Tensor
 
 
 def find_misfits(state: dict[str, torch.Tensor], expected: dict[str, torch.Tensor]) -> list[str]:
+    """Describe each way in which `state` differs from a model's `expected` keys, shapes and tied weights."""
     problems = [f"{key} is missing" for key in expected if key not in state]
     problems += [f"{key} is unexpected" for key in state if key not in expected]
     first_names: dict[int, str] = {}

@@ -15,7 +15,10 @@ from zrun.core.strings.formatting import format_list
 
 
 def plan_files(saved: StateDicts, component: str, module: str, config_path: str | None, target: Path) -> Files:
-    """`module` is the user's choice of a part of the component, or "". Raises ZrunError."""
+    """Return the files of the export, none of which is written yet.
+
+    `module` is the user's choice of a part of the component, or "". Raises ZrunError.
+    """
     info = saved.info(component)
     inner_models = info.get("inner_models", {})
     if inner_models and not module:
@@ -59,6 +62,7 @@ def _choose_module(component: str, inner_models: dict[str, dict[str, Any]]) -> s
 
 
 def _read_module(saved: StateDicts, component: str, module: str, warnings: list[str]) -> dict[str, torch.Tensor]:
+    """Return the tensors below `module`, without that prefix. Any others are named in `warnings`."""
     whole = saved.model(component)
     prefix = f"{module}." if module else ""
     state = {key.removeprefix(prefix): value for key, value in whole.items() if key.startswith(prefix)}
