@@ -63,7 +63,9 @@ def _configure(rank: RankContext) -> None:
 
 def _install_on_import(rank: RankContext, features: Iterable[Feature]) -> None:
     for feature in features:
-        for name in feature.modules if feature.installer else ():
+        if not feature.installer:
+            continue
+        for name in feature.modules:
             _when_loaded(name, partial(_install_and_remember, rank, feature))
 
 

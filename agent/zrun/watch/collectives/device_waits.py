@@ -112,7 +112,9 @@ class DeviceWaits:
         if self._device is None:
             self._attach()
             self._next_at = step + (1 if self._device is not None else min(step, EVERY_STEPS))
-        elif self._stream is not None:
+            return
+
+        if self._stream is not None:
             # The sampled step has ended.
             if self._depth:  # a wait is still open: the step ended inside a hook or a callback
                 self._abandon()
@@ -122,7 +124,8 @@ class DeviceWaits:
                 self._next_at = step + EVERY_STEPS
         elif not self._used:
             # Idle so far: sample the next step.
-            self._stream, self._thread = torch.cuda.current_stream(self._device), threading.get_ident()
+            self._thread = threading.get_ident()
+            self._stream = torch.cuda.current_stream(self._device)
             self._depth = 0
             self._cost_s = 0.0
             self._record()

@@ -47,14 +47,15 @@ class GroupReporter:
             if self._reported.get(name) != timeouts:
                 self._reported[name] = timeouts
                 code = zlib.crc32(name.encode())
-                whole = group.size() == self._rank.world_size
+                actual_s, under_torchrun_s = timeouts
+                has_all_ranks = group.size() == self._rank.world_size
                 self._rank.note(
                     RankEventKind.GROUP,
                     code=code,
                     name=name,
-                    whole=whole,
-                    timeout_s=timeouts[0],
-                    limit_s=timeouts[1],
+                    whole=has_all_ranks,
+                    timeout_s=actual_s,
+                    limit_s=under_torchrun_s,
                     libraries=self.timeouts.libraries.get(name, []),
                 )
 

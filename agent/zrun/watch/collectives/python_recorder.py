@@ -80,16 +80,18 @@ class Recorder:
         group_index = next(index for index, kind in enumerate(kinds) if kind.endswith("ProcessGroup"))
         names = [argument.name for argument in operator._schema.arguments]  # noqa: SLF001
         async_index = next((index for index, name in enumerate(names) if name in ASYNC_NAMES), None)
-        redispatch, below, guard = operator.redispatch, self._below, self._guard
+        redispatch = operator.redispatch
+        below = self._below
+        guard = self._guard
 
         def kernel(keys: Any, *arguments: Any, **kwargs: Any) -> Any:
             collective = result = None
             if not guard.disabled:
                 with guard:
                     group = self._group(_argument(arguments, kwargs, group_index, names[group_index]))
-                    is_async = (
-                        True if async_index is None else _argument(arguments, kwargs, async_index, names[async_index])
-                    )
+                    is_async = True
+                    if async_index is not None:
+                        is_async = _argument(arguments, kwargs, async_index, names[async_index])
                     collective = self._enter(op, group, arguments[:group_index], blocking=is_async is False)
 
             try:

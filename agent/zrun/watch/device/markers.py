@@ -48,9 +48,10 @@ class Markers:
         """Count a collective on group `code`, and record a marker unless it runs on the host (`device` is None)."""
         with self._lock:
             group = self._groups[code]
-            before = group.newest or DevicePosition(code, 0, 0, 0, 0)
+            before = group.newest or DevicePosition(code, sequence=0, op=0, size=0, op_since=0)
             sequence = before.sequence + 1
-            group.newest = DevicePosition(code, sequence, op, size, before.op_since if op == before.op else sequence)
+            op_since = before.op_since if op == before.op else sequence
+            group.newest = DevicePosition(code, sequence, op, size, op_since)
 
         if device is None:
             return

@@ -34,7 +34,8 @@ class DeviceMonitor:
         self._probe: Any = None
 
     def poll(self, at_boundary: bool) -> None:
-        rank, heartbeat = self._rank, self._rank.heartbeat
+        rank = self._rank
+        heartbeat = rank.heartbeat
         if at_boundary or heartbeat is None or (device := self._markers.device()) is None:
             return
 

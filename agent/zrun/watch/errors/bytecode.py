@@ -277,7 +277,9 @@ class FlowAnalysis:
                 return Propagation.MAY_NOT
 
             if instruction.opname in _RAISES or self._ends_the_script(number):
-                how = how if instruction.opname == "RERAISE" or instruction.arg == 0 else Propagation.ANOTHER
+                is_reraise = instruction.opname == "RERAISE" or instruction.arg == 0  # the latter is a bare `raise`
+                if not is_reraise:
+                    how = Propagation.ANOTHER
                 target = self._function.handler_of(instruction.offset)
                 if target is not None:
                     paths.append((self._function.number_from(target), how))

@@ -70,15 +70,18 @@ def chain(error: BaseException) -> list[BaseException]:
     """
     errors: list[BaseException] = []
     link: BaseException | None = error
-    while link is not None and not (errors and remote.carries_text(link)) and not any(link is seen for seen in errors):
+    while link is not None and not any(link is seen for seen in errors):
+        if errors and remote.carries_text(link):
+            break
         errors.append(link)
         if type_name(link) == "bdb.BdbQuit":  # the user ended the script, whatever it was handling
             break
+
         if sys.version_info >= (3, 11) and isinstance(link, builtins.BaseExceptionGroup):
             link = link.exceptions[0]
         else:
-            around = None if link.__suppress_context__ else link.__context__
-            link = link.__cause__ or (None if getattr(around, _HANDLED, False) else around)
+            context = None if link.__suppress_context__ else link.__context__
+            link = link.__cause__ or (None if getattr(context, _HANDLED, False) else context)
     return errors[::-1]
 
 
@@ -154,8 +157,8 @@ def describe(error: BaseException) -> dict[str, Any]:
 
     worker = _from_worker(root)
     name, message = (worker.exception, worker.message) if worker else (type_name(root), message_of(root))
-    if isinstance(root, SystemExit):
-        message = "" if isinstance(root.code, int) else message
+    if isinstance(root, SystemExit) and isinstance(root.code, int):
+        message = ""
     if isinstance(root, ZrunError) and root.hint and root.code not in NOT_RESTORABLE:  # the verdict has their hint
         message = f"{message} ({root.hint})"
 
@@ -268,7 +271,8 @@ def record_origin(rank: RankContext, error: BaseException) -> dict[str, Any]:
 
 def send(rank: RankContext, error: BaseException, *, final: bool) -> None:
     """Send an error report: `final` once the exception has left the script, and preliminary while it unwinds."""
-    rank.reported_error, rank.over = serial_of(error), rank.over or final
+    rank.reported_error = serial_of(error)
+    rank.over = rank.over or final
     if rank.notes is None:
         return
     fields = {**record_origin(rank, error), **_describe_safely(error)}
@@ -318,7 +322,8 @@ def send_final(rank: RankContext, error: BaseException, before: Callable[[], Non
     rank.over = True
     retry_if_interrupted(lambda: investigate(rank, error))  # on this thread, to which the dataset may be bound
 
-    begun, done = threading.Lock(), threading.Event()
+    begun = threading.Lock()
+    done = threading.Event()
 
     def write_once() -> None:
         if begun.acquire(blocking=False):

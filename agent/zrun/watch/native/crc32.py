@@ -25,7 +25,8 @@ def load() -> digest.Crc32 | None:
         return None
 
     native = library.zrun_crc32
-    native.argtypes, native.restype = (ctypes.c_uint32, ctypes.c_void_p, ctypes.c_size_t), ctypes.c_uint32
+    native.argtypes = (ctypes.c_uint32, ctypes.c_void_p, ctypes.c_size_t)
+    native.restype = ctypes.c_uint32
 
     def crc32(data: memoryview, value: int) -> int:
         if data.readonly or data.nbytes < _MIN_BYTES:  # ctypes gives only a writable buffer's address

@@ -134,7 +134,8 @@ def address(value: Any) -> int:
 
 def _copies(ranks: int) -> Replication:
     """Assume replication only for a mesh of all ranks: pipeline stages may use one name for different tensors."""
-    return Replication.EQUAL if ranks == (dist.get_world_size() if dist.is_initialized() else 1) else Replication.OWN
+    world_size = dist.get_world_size() if dist.is_initialized() else 1
+    return Replication.EQUAL if ranks == world_size else Replication.OWN
 
 
 def _offsets(name: str, tensor: Any, mesh_shape: tuple[int, ...]) -> tuple[int, ...]:
@@ -168,7 +169,8 @@ def _strided_offsets(name: str, tensor: Any) -> tuple[int, ...]:
         place = tensor.device_mesh.get_local_rank(mesh_dim)
         piece_size = -(-size[axis] // pieces)
         first = min(place * piece_size, size[axis])
-        begin[axis], size[axis] = begin[axis] + first, min(piece_size, size[axis] - first)
+        begin[axis] += first
+        size[axis] = min(piece_size, size[axis] - first)
 
     local = tuple(int(length) for length in tensor.to_local().shape)
     if tuple(size) != local:

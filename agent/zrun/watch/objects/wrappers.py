@@ -8,7 +8,9 @@ def each(objects: Any) -> list[Any]:
     """The objects that a script has given singly, as a list or as a mapping. None gives none."""
     if isinstance(objects, Mapping):
         return list(objects.values())
-    return list(objects) if isinstance(objects, list | tuple) else [] if objects is None else [objects]
+    if isinstance(objects, list | tuple):
+        return list(objects)
+    return [] if objects is None else [objects]
 
 
 def is_fully_sharded(module: Any) -> bool:

@@ -32,7 +32,12 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 
 def _before_bind(folder: Path, _event: str, args: tuple[Any, ...]) -> None:
-    if isinstance(address := args[1], str) and (directory := Path(address).parent).name.startswith("pymp-"):
+    address = args[1]
+    if not isinstance(address, str):
+        return
+
+    directory = Path(address).parent
+    if directory.name.startswith("pymp-"):  # multiprocessing's prefix
         with contextlib.suppress(OSError):
             register_segment(folder, SegmentRecord(str(directory), directory.stat().st_ino))
 

@@ -174,7 +174,9 @@ class BackwardLoss:
         if in_closure and self._open_at is not None:  # L-BFGS computes the same loss again
             return
 
-        for root in roots if isinstance(roots, list | tuple) else (roots,):
+        if not isinstance(roots, list | tuple):
+            roots = (roots,)
+        for root in roots:
             if _is_loss(root):
                 scalars = self._describe(root)
                 self.latest = scalars[BACKWARD_LOSS].detach() if BACKWARD_LOSS in scalars else None

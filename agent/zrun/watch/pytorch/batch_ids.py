@@ -87,9 +87,9 @@ class ReadAhead:
             elif len(later) > 1:
                 self.ahead = first - 1
             else:
-                return [
-                    candidate for candidate in list(self._recent)[-first if later else -1 :] if candidate is not None
-                ]
+                # Still undecided, so name every batch that the script may have received.
+                count = first if later else 1
+                return [candidate for candidate in list(self._recent)[-count:] if candidate is not None]
 
         handed_out = self._recent[-1 - self.ahead] if len(self._recent) > self.ahead else None
         return [] if handed_out is None else [handed_out]

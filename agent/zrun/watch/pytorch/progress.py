@@ -65,8 +65,10 @@ def _time_start(observers: Observers, timer: ReadTimer, loader: Any) -> Observat
 def _time_read(timer: ReadTimer, batches: Any, record: PassRecord) -> Observation:
     """Charge a read to the time account. The first waits for the workers' start, and the last one for their end."""
     workers = getattr(batches, "_num_workers", 0)
-    at_the_edge = workers and (not getattr(batches, "_num_yielded", 1) or not getattr(batches, "_tasks_outstanding", 1))
-    if record.in_training_thread and timer.begin(Part.WORKERS if at_the_edge else Part.DATA):
+    is_first_or_last = workers and (
+        not getattr(batches, "_num_yielded", 1) or not getattr(batches, "_tasks_outstanding", 1)
+    )
+    if record.in_training_thread and timer.begin(Part.WORKERS if is_first_or_last else Part.DATA):
         yield
         timer.end(workers, persistent=getattr(batches, "_persistent_workers", False))
 

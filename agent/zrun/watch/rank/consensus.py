@@ -76,7 +76,11 @@ class Consensus:
 
     def gather_on_rank_zero(self, value: Any) -> list[Any]:
         """Like `gather` on rank 0, and a None for each rank elsewhere. Use it for large values."""
-        message = self._exchange("collect", self._own(value), _merge, lambda held, ranks: b"" if ranks.start else held)
+
+        def for_rank_zero(held: bytes, ranks: range) -> bytes:
+            return held if ranks.start == 0 else b""
+
+        message = self._exchange("collect", self._own(value), _merge, for_rank_zero)
         return _by_rank(message, self.world_size)
 
     def scatter(self, values: Sequence[Any]) -> Any:

@@ -94,15 +94,8 @@ def _find_device(model: Any, *, in_use: bool) -> torch.device | None:
     `in_use` says that the job is known to use an accelerator, even if its parameters are offloaded.
     """
     modules = [module for module in each(model) if isinstance(module, torch.nn.Module)]
-    device = next(
-        (
-            parameter.device
-            for module in modules
-            for parameter in module.parameters()
-            if parameter.device.type not in {"cpu", "meta"}
-        ),
-        None,
-    )
+    devices = (parameter.device for module in modules for parameter in module.parameters())
+    device = next((device for device in devices if device.type not in {"cpu", "meta"}), None)
     if device is None and in_use and torch.accelerator.is_available():
         return torch.accelerator.current_stream().device
     return device

@@ -111,7 +111,8 @@ def infer(models: Iterable[Any], *, compare_models: bool) -> DataParallel:
     for axes in (averaging_axes, [axis for name, axis in named_axes if _DATA.fullmatch(name)]):
         if _size(axes) * ranks_per_replica == world_size:
             return _position(axes)
-    raise (UsageError if ranks_per_replica > 1 else UnknownLayoutError)(
+    error_class = UsageError if ranks_per_replica > 1 else UnknownLayoutError
+    raise error_class(
         f"cannot tell which of the {world_size} ranks are data parallel: the model averages gradients over "
         f"{_size(averaging_axes)} and is split over {ranks_per_replica} by tensor or pipeline parallelism",
         _HINT,
@@ -147,7 +148,8 @@ def _ranks(group: Any) -> Axis:
 def _axis(mesh: Any, dimension: int) -> tuple[str, Axis]:
     """Return the name of a mesh dimension, and the ranks along it that include this one."""
     line = tuple(slice(None) if at == dimension else index for at, index in enumerate(mesh.get_coordinate()))
-    return mesh.mesh_dim_names[dimension].lower() if mesh.mesh_dim_names else "", tuple(mesh.mesh[line].tolist())
+    name = mesh.mesh_dim_names[dimension].lower() if mesh.mesh_dim_names else ""
+    return name, tuple(mesh.mesh[line].tolist())
 
 
 def _axes(mesh: Any) -> list[tuple[str, Axis]]:
@@ -157,7 +159,9 @@ def _axes(mesh: Any) -> list[tuple[str, Axis]]:
 
 def _sharded_axes(mesh: Any, placements: Sequence[Any]) -> Iterator[Axis]:
     """The dimensions that shard a parameter, unless their names suggest data or expert parallelism."""
-    for dimension, placement in enumerate(placements if mesh.get_coordinate() is not None else ()):
+    if mesh.get_coordinate() is None:  # this rank is not in the mesh
+        return
+    for dimension, placement in enumerate(placements):
         name, axis = _axis(mesh, dimension)
         if not (placement.is_replicate() or _DATA.match(name) or name.startswith(("ep", "expert"))):
             yield axis
@@ -203,5 +207,6 @@ def pipeline_stages() -> list[Any]:
 
 def _require_equal_models(modules: Sequence[nn.Module]) -> None:
     shapes = [tuple(parameter.shape) for parameter in _parameters(modules) if not nn.parameter.is_lazy(parameter)]
-    if len(set(Consensus(dist.get_rank(), dist.get_world_size()).numbers(crc32(repr(shapes).encode())))) > 1:
+    checksums = Consensus(dist.get_rank(), dist.get_world_size()).numbers(crc32(repr(shapes).encode()))
+    if len(set(checksums)) > 1:
         raise UnknownLayoutError("the ranks hold different models, which may be the stages of one pipeline", _HINT)

@@ -43,52 +43,56 @@ def inspect_model(model: Any, optimizer: Any, world: int) -> Parallelism:
     """Inspect a model. `model` and `optimizer` are single objects, lists or dicts."""
     models = [part for part in each(model) if isinstance(part, nn.Module)]
     parameters = [parameter for module in models for parameter in module.parameters()]
-    return _inspect(parameters, each(optimizer), world, keeps=_keeps_gathered(models))
+    return _inspect(parameters, each(optimizer), world, keeps_gathered=_keeps_gathered(models))
 
 
 def inspect_optimizers(optimizers: Sequence[Any], world: int) -> Parallelism:
     """Inspect a script without a Session. Parameters that belong to no optimizer are not counted."""
     groups = [group for optimizer in optimizers for group in getattr(optimizer, "param_groups", ())]
     parameters = [parameter for group in groups for parameter in group.get("params", ())]
-    return _inspect(parameters, optimizers, world, keeps=False)
+    return _inspect(parameters, optimizers, world, keeps_gathered=False)
 
 
 def _is_zero1(optimizers: Sequence[Any]) -> bool:
     return any(type(optimizer).__name__ == "ZeroRedundancyOptimizer" for optimizer in optimizers)
 
 
-def _inspect(parameters: Iterable[Any], optimizers: Sequence[Any], world: int, *, keeps: bool) -> Parallelism:
+def _inspect(parameters: Iterable[Any], optimizers: Sequence[Any], world: int, *, keeps_gathered: bool) -> Parallelism:
     unique = list({id(parameter): parameter for parameter in parameters}.values())
-    if not unique or any(
-        hasattr(parameter, "_fsdp_flattened")
-        or hasattr(parameter, "ds_tensor")
-        or nn.parameter.is_lazy(parameter)
-        or not parameter.numel()
-        for parameter in unique
-    ):
-        return Parallelism()  # the parameters of FSDP1 and ZeRO-3 do not show their size
+    if not unique or any(map(_hides_size, unique)):
+        return Parallelism()
 
     params = sum(parameter.numel() for parameter in unique)
     trainable = sum(parameter.numel() for parameter in unique if parameter.requires_grad)
     if any(hasattr(parameter, "_hp_mapping") for parameter in unique):
-        return Parallelism(None, None, params, trainable)  # DeepSpeed, at stage 1 or 2
+        return Parallelism(params=params, trainable=trainable)  # DeepSpeed, at stage 1 or 2
 
     tensors = sys.modules.get("torch.distributed.tensor")
-    sharded = (
-        next((parameter for parameter in unique if isinstance(parameter, tensors.DTensor)), None)
-        if tensors is not None
-        else None
-    )
+    sharded = None
+    if tensors is not None:
+        sharded = next((parameter for parameter in unique if isinstance(parameter, tensors.DTensor)), None)
     if sharded is not None:
         copies = 1
-        for place, size in zip(sharded.placements, sharded.device_mesh.shape, strict=True):
-            copies *= size if place.is_replicate() else 1
-        name = "hsdp" if copies > 1 else "fsdp-noreshard" if keeps else "zero3"
+        for placement, size in zip(sharded.placements, sharded.device_mesh.shape, strict=True):
+            if placement.is_replicate():
+                copies *= size
+        if copies > 1:
+            name = "hsdp"
+        elif keeps_gathered:
+            name = "fsdp-noreshard"
+        else:
+            name = "zero3"
         return Parallelism(name, sharded.device_mesh.size() // copies, params, trainable)
 
     if _is_zero1(optimizers):
         return Parallelism("zero1", world, params, trainable)
     return Parallelism("ddp", 1, params, trainable)
+
+
+def _hides_size(parameter: Any) -> bool:
+    """Return whether `numel()` is not the parameter's real size, as under FSDP1 and ZeRO-3."""
+    is_partitioned = hasattr(parameter, "_fsdp_flattened") or hasattr(parameter, "ds_tensor")
+    return is_partitioned or nn.parameter.is_lazy(parameter) or not parameter.numel()
 
 
 def _keeps_gathered(models: Iterable[nn.Module]) -> bool:

@@ -55,8 +55,15 @@ class ScriptKinds:
         if not self._steps and rank.command is not None and rank.command.has_launched():
             return
         self._has_warned = True
-        plain = Script.PLAIN | Script.CAPTURED if rank.settings.capture_loop and self._steps else Script.PLAIN
-        kinds = self._kinds or (plain if self._steps or has_spawned_group() else Script.UNWATCHED)
+
+        if self._kinds:
+            kinds = self._kinds
+        elif self._steps and rank.settings.capture_loop:
+            kinds = Script.PLAIN | Script.CAPTURED
+        elif self._steps or has_spawned_group():
+            kinds = Script.PLAIN
+        else:
+            kinds = Script.UNWATCHED
         for warning in find_warnings(rank.settings.limited_fields, kinds):
             rank.warn(warning)
 

@@ -78,9 +78,12 @@ def open_channel(rank: int, world_size: int, *, lasting: bool = False) -> tuple[
     """
     trees = _lasting_trees if lasting else _trees
     if not trees or trees[-1][0] is not dist.group.WORLD:
-        trees.append((dist.group.WORLD, Tree(rank)))
-        trees[-1][1].connect(world_size, f"zrun-{'lasting' if lasting else 'tree'}-{len(trees)}")
-    channel = trees[-1][1].channel()
+        tree = Tree(rank)
+        trees.append((dist.group.WORLD, tree))
+        tree.connect(world_size, f"zrun-{'lasting' if lasting else 'tree'}-{len(trees)}")
+
+    _, tree = trees[-1]
+    channel = tree.channel()
     return channel, 2 * channel.tag + lasting  # both trees have the same tags
 
 
@@ -229,5 +232,7 @@ def _options() -> Any:
     interface = env.get("GLOO_SOCKET_IFNAME").partition(",")[0]
     device = gloo.create_device(interface=interface) if len(interface) > 1 else gloo.create_default_device()
     options = gloo._Options()  # noqa: SLF001
-    options._devices, options._threads, options._timeout = [device], 1, _CONNECT_TIMEOUT  # noqa: SLF001
+    options._devices = [device]  # noqa: SLF001
+    options._threads = 1  # noqa: SLF001
+    options._timeout = _CONNECT_TIMEOUT  # noqa: SLF001
     return options

@@ -65,10 +65,11 @@ class ProtectionReporter:
         elif loop == "plain" and _is_in_generator():
             loop = "generator"
 
+        has_loaded = self.has_loaded()
         facts = (
             saver,
             loop,
-            self.has_loaded(),
+            has_loaded,
             self.has_split_stream,
             self.global_batches,
             self.reread_s,
@@ -76,7 +77,7 @@ class ProtectionReporter:
         )
         if facts != self._reported:
             self._reported = facts
-            fields: RankEventFields = {"saver": saver, "loop": loop, "has_loaded": facts[2]}
+            fields: RankEventFields = {"saver": saver, "loop": loop, "has_loaded": has_loaded}
             if self.has_split_stream:
                 fields["ranks"] = self._rank.world_size
             if self.global_batches:

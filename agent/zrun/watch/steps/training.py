@@ -280,7 +280,10 @@ class Training:
             self.stops.report_stop(self.step, saved=status is SaveStatus.SAVED)
         if self.stop_step is None:
             return False
-        return not saver.delays_stop() or saver.on_any_rank(time.time() + self._step_s >= self.stops.delay_limit())
+        if not saver.delays_stop():
+            return True
+        is_out_of_time = time.time() + self._step_s >= self.stops.delay_limit()
+        return saver.on_any_rank(is_out_of_time)
 
     def give_up_stop_if_late(self, *, in_loop: bool) -> None:
         """Leave the requested stop to the agent's signal, if the script has left its loop or no save has begun in time.

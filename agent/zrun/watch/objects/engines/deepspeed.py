@@ -57,7 +57,9 @@ class DeepSpeedAdapter(EngineAdapter):
         return next((f"DeepSpeed with {name}" for name, used in features if used), None)
 
     def weights(self) -> Iterator[Partition]:
-        for parameter in self.engine.module.parameters() if self._stage == 3 else ():
+        if self._stage != 3:
+            return
+        for parameter in self.engine.module.parameters():
             if hasattr(parameter, "ds_tensor"):
                 yield _stage3_partition(parameter.ds_tensor, [parameter])
 

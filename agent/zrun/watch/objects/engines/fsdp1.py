@@ -59,12 +59,13 @@ class Fsdp1Adapter(EngineAdapter):
             return
 
         layout = zip(self._originals(), flat._shapes, flat._shard_param_infos, flat._strides, strict=True)
-        segments = [
-            Segment(parameter, shape, at.intra_param_start_idx, at.numel_in_shard, at.offset_in_shard, strides)
-            if at.in_shard
-            else Segment(parameter, shape, 0, 0)
-            for parameter, shape, at, strides in layout
-        ]
+        segments = []
+        for parameter, shape, shard, strides in layout:
+            if shard.in_shard:
+                start = shard.intra_param_start_idx
+                segments.append(Segment(parameter, shape, start, shard.numel_in_shard, shard.offset_in_shard, strides))
+            else:
+                segments.append(Segment(parameter, shape, start=0, length=0))
 
         if flat._params is None:
             yield Partition(flat, segments)

@@ -69,7 +69,11 @@ def check_adapters(model: nn.Module) -> None:
 
 def engine_name(models: Iterable[nn.Module]) -> str | None:
     """Return the name of the first engine in these models."""
-    return next((found.name for model in models for one in model.modules() if (found := adapter_of(one))), None)
+    for model in models:
+        for module in model.modules():
+            if adapter := adapter_of(module):
+                return adapter.name
+    return None
 
 
 def needs_adapter(value: Any) -> bool:

@@ -60,5 +60,6 @@ def _boxes(shape: tuple[int, ...], start: int, stop: int) -> Iterator[Box]:
             start += rows * width
         else:
             count = min(stop - start, width - column)
-            yield from (((row, *at), (1, *sizes)) for at, sizes in _boxes(inner, column, column + count))
+            for offsets, sizes in _boxes(inner, column, column + count):
+                yield (row, *offsets), (1, *sizes)
             start += count
