@@ -66,7 +66,8 @@ def find(source: Any, mapping: Mapping[str, str], *, only_model: bool) -> Compon
     # A key such as `model:critic` is a name already.
     keys = {key: key for key in nodes if ":" in key and _COMPONENT.fullmatch(key) and key not in mapping.values()}
     keys |= mapping
-    for kind in ("model",) if only_model else ("model", "optimizer", "scheduler", "scaler"):
+    kinds = ["model"] if only_model else ["model", "optimizer", "scheduler", "scaler"]
+    for kind in kinds:
         if kind in map(_kind, keys):
             continue
         candidates = [key for key, value in nodes.items() if classify(value) == kind and not _overlaps(key, keys)]
@@ -101,8 +102,11 @@ def _overlaps(key: str, taken: Mapping[str, str]) -> bool:
 def _walk(value: Any, path: tuple[str, ...]) -> Iterator[tuple[str, Any]]:
     """Yield each key with its value, without entering a state dict of a known kind."""
     yield ".".join(path) or ROOT, value
-    if classify(value) is None and len(path) < _DEPTH:
-        if isinstance(value, (list, tuple)):
-            value = {index: item for index, item in enumerate(value) if isinstance(item, Mapping)}
-        for key, item in value.items() if isinstance(value, Mapping) else ():
-            yield from _walk(item, (*path, str(key)))
+    if classify(value) is not None or len(path) >= _DEPTH:
+        return
+
+    if isinstance(value, (list, tuple)):
+        value = {index: child for index, child in enumerate(value) if isinstance(child, Mapping)}
+    if isinstance(value, Mapping):
+        for key, child in value.items():
+            yield from _walk(child, (*path, str(key)))

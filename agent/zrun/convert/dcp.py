@@ -92,20 +92,26 @@ def read(folder: Path) -> Any:
         }
         flat: dict[str, Any] = {}
         for key, entry in metadata["state_dict_metadata"].items():
-            if not entry.state:
+            if entry.state:
+                flat[key] = _defer_tensor(folder, key, entry.state, locations)
+            else:  # only a tensor's entry has fields
                 flat[key] = _read_item(folder, locations[key, ()])
-                continue
-            shape, dtype = entry.state["size"], entry.state["properties"].state[0]
-            boxes = {
-                tuple(c.state["offsets"]): c.state["sizes"] for c in entry.state["chunks"] if all(c.state["sizes"])
-            }
-            if sum(map(math.prod, boxes.values())) != math.prod(shape):
-                raise ValueError(f"the shards of {key} do not make up the whole tensor")
-            chunks = [(offsets, sizes, locations[key, offsets]) for offsets, sizes in boxes.items()]
-            flat[key] = lazy.defer(shape, dtype, partial(_read_tensor, folder, shape, dtype, chunks))
 
         paths = metadata.get("planner_data")
         return _restore_integer_keys(unflatten_state_dict(flat, paths)) if paths else flat
+
+
+def _defer_tensor(folder: Path, key: str, fields: dict[str, Any], locations: dict[Any, Any]) -> torch.Tensor:
+    """Return the placeholder of a tensor, given its `fields` in the metadata. Raises ValueError."""
+    shape = fields["size"]
+    dtype = fields["properties"].state[0]
+    shards = [chunk.state for chunk in fields["chunks"]]
+    boxes = {tuple(shard["offsets"]): shard["sizes"] for shard in shards if all(shard["sizes"])}
+    if sum(map(math.prod, boxes.values())) != math.prod(shape):
+        raise ValueError(f"the shards of {key} do not make up the whole tensor")
+
+    chunks = [(offsets, sizes, locations[key, offsets]) for offsets, sizes in boxes.items()]
+    return lazy.defer(shape, dtype, partial(_read_tensor, folder, shape, dtype, chunks))
 
 
 def _restore_integer_keys(value: Any) -> Any:

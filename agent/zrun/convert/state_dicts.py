@@ -127,7 +127,7 @@ class StateDicts:
 
         Parameters are numbered as in Optimizer.state_dict(), or named as in DCP. Raises NotPortableError.
         """
-        if len(self._variants(component)) > 1 or any(name.startswith(f"{component}/") for name in self._per_rank):
+        if self._differs_between_ranks(component):
             raise NotPortableError(f"{component} differs between ranks")
         groups = self._values[component]["groups"]
         names = [name for group in groups for name in group["names"]]
@@ -155,9 +155,12 @@ class StateDicts:
         }
 
     def other(self, component: str) -> Any:
-        if len(self._variants(component)) > 1 or any(name.startswith(f"{component}/") for name in self._per_rank):
+        if self._differs_between_ranks(component):
             self.warnings.append(f"{component} differs between ranks; the first rank's was exported")
         return decode(self._values[component], self._source.whole)
+
+    def _differs_between_ranks(self, component: str) -> bool:
+        return len(self._variants(component)) > 1 or any(name.startswith(f"{component}/") for name in self._per_rank)
 
     def _check_replicas(self, prefix: str) -> None:
         """Buffers such as running statistics may differ between ranks, but weights must not."""
