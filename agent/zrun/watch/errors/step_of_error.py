@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from zrun.core.ipc.heartbeat import Phase
 from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.observers import TrainingProgress
 from zrun.watch.rank.step_data import StepData
-from zrun.watch.steps.training import StepSource, training_of
 
 _IN_LOOP: Final = frozenset({Phase.FIRST_STEP, Phase.STEP})
 
@@ -21,29 +21,29 @@ def describe_step(rank: RankContext) -> dict[str, Any]:
         return {"step": None}
 
     step = rank.heartbeat.step()
-    completed = training_of(rank).step
+    training = rank.training
+    completed = 0 if training is None else training.step
     has_batch = rank.part(StepData).contents() is not None
     # A loader that reads ahead hands out its last batch in the read that seems to end the epoch.
     if step and rank.ahead and not has_batch:
         step -= 1
 
-    if not completed:
+    if training is None or not completed:
         # A later attempt may have loaded a checkpoint whose step zrun learns only at the first update.
         return {"step": step, "in_first_step": not step and has_batch and rank.attempt == 1}
 
-    if step > completed and _is_in_step(rank, has_batch=has_batch):
+    if step > completed and _is_in_step(rank, training, has_batch=has_batch):
         return {"step": step}
     return {"step": step, "after_step": completed}
 
 
-def _is_in_step(rank: RankContext, *, has_batch: bool) -> bool:
+def _is_in_step(rank: RankContext, training: TrainingProgress, *, has_batch: bool) -> bool:
     """Return whether the rank works on the step that its heartbeat shows."""
     phase, _ = rank.phase()
-    source = training_of(rank).source
-    if source is StepSource.SESSION:
+    if training.uses_session:
         return phase is not Phase.EXIT  # its step lasts for the loop's whole body, which may evaluate and save
 
-    if source is StepSource.FRAMEWORK:
+    if training.uses_framework:
         return phase in _IN_LOOP
 
     return phase in _IN_LOOP and (has_batch or rank.part(StepData).is_reading)

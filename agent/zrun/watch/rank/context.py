@@ -30,7 +30,7 @@ from zrun.formats.batches.records import RecordWriter
 from zrun.formats.logs.marks import encode_mark
 from zrun.watch.guard import Guard
 from zrun.watch.rank.marked_stream import MarkedStream
-from zrun.watch.rank.observers import BatchObserver, DeviceProgress, StepProfiler, StepTracer
+from zrun.watch.rank.observers import BatchObserver, DeviceProgress, StepProfiler, StepTracer, TrainingProgress
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -100,6 +100,8 @@ class RankContext:
     """The batches that are being read only return a loader to its position, and are not trained on."""
     command: CommandFolder | None = None
     """Set if zrun takes over the launches that the script makes."""
+    training: TrainingProgress | None = None
+    """The rank's Training, once there is one, for the modules below steps/. All others call `training_of`."""
     _shown: BatchId | None = None
     _shown_name: str = ""
     _marked: tuple[int, str] = (0, "")

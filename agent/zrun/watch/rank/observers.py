@@ -1,4 +1,4 @@
-"""Interfaces of the optional components that observe a rank's steps.
+"""Interfaces of the components that observe a rank's steps.
 
 The implementations import RankContext, so RankContext refers to them only through these protocols.
 """
@@ -10,6 +10,18 @@ from zrun.core.batches.batch_id import BatchId
 
 if TYPE_CHECKING:
     from zrun.watch.rank.parallelism import Parallelism
+
+
+class TrainingProgress(Protocol):
+    """Tells how many steps are complete, and what reports them. Implemented in steps/training.py."""
+
+    step: int
+
+    @property
+    def uses_session(self) -> bool: ...
+
+    @property
+    def uses_framework(self) -> bool: ...
 
 
 class StepTracer(Protocol):

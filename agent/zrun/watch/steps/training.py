@@ -103,10 +103,15 @@ class Training:
         self._poll_at = 0.0
         self._thread = threading.get_ident()
         self._main_thread = threading.main_thread().ident
+        rank.training = self
 
     @property
     def uses_session(self) -> bool:
         return self.source is StepSource.SESSION
+
+    @property
+    def uses_framework(self) -> bool:
+        return self.source is StepSource.FRAMEWORK
 
     def in_training_thread(self) -> bool:
         """Return whether the caller is the main or training thread of a monitored script that is still running."""
