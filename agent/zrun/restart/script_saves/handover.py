@@ -49,13 +49,13 @@ class Handover:
     directory and the checkpoint. Frameworks and Session choose their checkpoints elsewhere.
     """
 
-    def __init__(self, rank: RankContext, ledger: Ledger, entries: list[Entry], preserved: Path) -> None:
+    def __init__(self, rank: RankContext, ledger: Ledger, entries: list[Entry], backup_dir: Path) -> None:
         self.passed: Checkpoint | None = None
         """The checkpoint that zrun has told the script to resume from."""
         self._rank = rank
         self._ledger = ledger
         self._entries = entries
-        self._preserved = preserved
+        self.backup_dir = backup_dir
         self.is_withheld = False
         """zrun is going to restore the script's loop, so its set-up must run as in the first attempt."""
         self.option: Option | None = None
@@ -87,7 +87,7 @@ class Handover:
         """
         if int(env.of_rank("GROUP_WORLD_SIZE") or 1) == 1:
             return True
-        folder = next(parent for parent in (path or self._preserved).parents if parent.exists())
+        folder = next(parent for parent in (path or self.backup_dir).parents if parent.exists())
         beside_run = folder.stat().st_dev == self._ledger.node_dir.stat().st_dev
         return history.sees_all_ranks(entries or self._entries, attempt) and (beside_run or is_network(folder))
 
@@ -112,7 +112,7 @@ class Handover:
         cut = [path.name for path in save.state_files if path.exists() and not file_types.is_complete(path)]
         if not (lacking or cut) or not self.is_shared(save.id.attempt, min(save.created, default=None)):
             return
-        if moved := latest.set_aside(latest.without_whole_checkpoint(save, self._saves), self._preserved):
+        if moved := latest.set_aside(latest.without_whole_checkpoint(save, self._saves), self.backup_dir):
             defect = f"has an incomplete {cut[0]}" if cut else f"lacks {lacking}"
             self._rank.warn(
                 f"the save after step {save.id.step} was cut off and {defect}. It is now in {moved[0].parent}"

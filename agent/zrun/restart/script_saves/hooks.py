@@ -22,7 +22,7 @@ from zrun.restart.script_saves.announcements import Announcer
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.file_events import FileEvent, Operation, real_path
 from zrun.restart.script_saves.tracker import Tracker
-from zrun.restart.verify.verification import Reload
+from zrun.restart.verify.resume import Reload
 from zrun.watch.errors import failed_writes
 from zrun.watch.errors.report import exit_code_of
 from zrun.watch.guard import Guard
@@ -133,7 +133,7 @@ def _judge_end(tracker: Tracker, error: BaseException | None) -> BaseException |
         own_errors.record(tracker.ledger, failure, tracker.paused)  # it shows that the resume option has worked
         tracker.output.set_up_passed()
         return None
-    refused = tracker.output.script_ended(error) or resumption.script_ended(error)
+    refused = tracker.output.script_ended(error, resumption) or resumption.script_ended(error)
     if refused is None and failure is not None and (resumption.stepped or resumption.workers_have_stepped()):
         own_errors.record(tracker.ledger, failure, tracker.paused)
     return refused

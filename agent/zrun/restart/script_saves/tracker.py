@@ -3,7 +3,7 @@
 Until an attempt has read a checkpoint of an earlier attempt, those files are preserved before they are overwritten or
 deleted. Earlier metrics files are preserved in any case. Scripts that use Session are not tracked.
 
-resumption.py decides whether the attempt has resumed. The tracker also tells the verifier when the script saves.
+resumption/ decides whether the attempt has resumed. The tracker also tells the verifier when the script saves.
 """
 
 import os
@@ -31,11 +31,13 @@ from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.last_healthy import LastHealthySave
 from zrun.restart.script_saves.open_save import OpenSave
-from zrun.restart.script_saves.resumption import Resumption
+from zrun.restart.script_saves.resumption.evidence import ResumeEvidence
+from zrun.restart.script_saves.resumption.shell import Resumption
 from zrun.restart.script_saves.uncounted_saves import UncountedSaves
 from zrun.restart.verify.verification import verifier_of
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.optimizers import optimizer_steps_of
 from zrun.watch.steps.training import training_of
 
 _MAX_LOGS: Final = 100
@@ -80,13 +82,17 @@ class Tracker:
         self._thread = threading.local()
         self._training = training_of(rank)
         self._verifier = verifier_of(rank)
-        self._verifier.paused = self.paused
+
         self.handover = Handover(rank, ledger, self.entries, self._backup_dir)
-        self.resumption = Resumption(rank, ledger, self.handover, self.earlier, self._backup_dir)
-        self._checkpoints = self.resumption.checkpoints
+        evidence = ResumeEvidence(rank, ledger, self.handover, self.earlier)
+        self._checkpoints = evidence.checkpoints
+        self.output = EarlierOutput(rank, ledger, self.entries, self.handover, self._checkpoints)
+        self.resumption = Resumption(rank, ledger, self.handover, evidence=evidence, output=self.output)
+        self._verifier.follow_script_saves(evidence.references, self.resumption, self.paused)
+        optimizer_steps_of(rank).follow_resume(self.resumption)
+
         self._uncounted = UncountedSaves(rank, ledger, self.entries)
         self._training.protection.has_loaded = self._has_loaded
-        self.output = EarlierOutput(rank, ledger, self.entries, self.handover, self.resumption)
         self._removed = RemovedSaves(rank, ledger, self.entries)
         self._async_saves = AsyncSaves()
         self.open_save = OpenSave(rank)
@@ -169,7 +175,7 @@ class Tracker:
 
     def _write(self, path: Path, kind: Kind, holds: Holds | None) -> None:
         if kind is Kind.STATE and self._is_tracked(path):
-            self.resumption.end_warm_up(for_save=True)
+            self.resumption.before_save()
         previous = self.earlier.get(path)
         self._keep_last_healthy(path, in_place=True)
         self._protect(path, path, in_place=True)
@@ -305,7 +311,7 @@ class Tracker:
         """Call before the state is staged. Returns None if the save is not followed."""
         if not (self.resumption.stepped and self._training.in_training_thread() and self._is_tracked(folder)):
             return None
-        self.resumption.end_warm_up(for_save=True)
+        self.resumption.before_save()
         save = self._async_saves.begin(SaveId(self.rank.attempt, self._training.step), folder)
         self._make_folder(folder)
         self._record_weights(save.id)
@@ -365,7 +371,7 @@ class Tracker:
     def _protect(self, path: Path, root: Path, *, in_place: bool) -> None:
         """`root` is the file or directory that the operation destroys."""
         if path in self._checkpoints:
-            self.resumption.end_warm_up(for_save=True)
+            self.resumption.before_save()
         file = self.earlier.pop(path, None)
         if file is None or not path.is_file() or (file.kind and self.resumption.has_resumed()):
             return

@@ -2,9 +2,9 @@
 
 import time
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, Final, NoReturn
 
@@ -28,6 +28,7 @@ from zrun.restart.verify.repeated_steps import (
     ScriptSteps,
 )
 from zrun.restart.verify.results import Agreed, FoundRisk, Result, Risk, hint_for
+from zrun.restart.verify.resume import Resume, ResumeFinder
 from zrun.restart.verify.step_recorder import StepRecorder
 from zrun.restart.verify.weights import Tensors, Weights, describe
 from zrun.watch.guard import Guard
@@ -38,29 +39,6 @@ from zrun.watch.steps.training import StepSource, training_of
 _FREE_S: Final = 2.0
 _MAX_SHARE: Final = 0.01
 """A script that saves in every step gets digests only while they cost `_FREE_S` and this share of its CPU time."""
-
-Reload = Callable[[Any], Tensors]
-"""Reads a checkpoint's tensors in another way than the script did. Takes the model, and returns them by its names."""
-
-
-@dataclass(frozen=True, slots=True)
-class Resume:
-    """A resume that is yet to be checked."""
-
-    source: str
-    """The checkpoint, as messages name it."""
-    candidates: Mapping[SaveId, Reference]
-    """Newest first. A script may read several checkpoints, and the weights have to match one."""
-    by_zrun: bool = False
-    """zrun has started it unasked, so it ends the job if the weights differ."""
-    reload: Reload | None = None
-    """Called only if the weights differ."""
-    shared: bool = False
-    """All ranks see the same references, so they can repair weights and continue the step count alike."""
-    after_warm_up: bool = False
-    """The script had taken steps before it loaded the checkpoint."""
-    of_later_training: bool = False
-    """The script has several trainings, so the records of the next steps may be those of another one."""
 
 
 class Verifier:
@@ -83,12 +61,10 @@ class Verifier:
     def __init__(self, rank: RankContext) -> None:
         self.guard = Guard("the check of resumed weights", rank.warn)
         self._repair_guard = Guard("the repair of resumed weights", rank.warn)
-        self.references: References | None = None
-        """Set by the tracker of the script's files, like the next two."""
-        self.own_resume: Callable[[bool], Resume | None] | None = None
-        """Called once, before the next update, unless zrun has started a resume. Its argument: whether weights can be
-        compared now."""
-        self.paused: Callable[[], AbstractContextManager[None]] = nullcontext
+        self._references: References | None = None
+        self._resume_finder: ResumeFinder | None = None
+        self._looks_for_resume = False
+        self._paused: Callable[[], AbstractContextManager[None]] = nullcontext
         self._rank = rank
         self._training = training_of(rank)
         self._steps = optimizer_steps_of(rank)
@@ -119,6 +95,14 @@ class Verifier:
     def recorder(self) -> StepRecorder:
         return StepRecorder(self._rank, StorageThread())
 
+    def follow_script_saves(
+        self, references: References, resume_finder: ResumeFinder, paused: Callable[[], AbstractContextManager[None]]
+    ) -> None:
+        """Call once if the script's files are tracked. Inside `paused`, file operations are not the script's."""
+        self._references = references
+        self._resume_finder = resume_finder
+        self._paused = paused
+
     def use_model(self, model: Any) -> None:
         """Call with the wrapped model once a framework has loaded it, and with None when it has left its loop."""
         self._weights.use_model(model)
@@ -136,11 +120,11 @@ class Verifier:
                 self.rates.stop_comparing()
         if self.guard.disabled:
             return
-        with self.guard, self.paused():
+        with self.guard, self._paused():
             if model is not None and resume is not None and loaded is None:
                 self._check_load(resume)
-            elif model is None and self.references is not None:
-                self.references.drop_corrections()
+            elif model is None and self._references is not None:
+                self._references.drop_corrections()
                 if resume is not None and loaded is not None:  # no step was left, and the script goes on with the model
                     self._conclude(replace(resume, by_zrun=False), *loaded)
 
@@ -148,7 +132,7 @@ class Verifier:
 
     def saving(self, save: SaveId, kept: Iterable[SaveId]) -> None:
         """Record a save. Call before each of its files. `kept` are the saves that still have files."""
-        if self.references is None or self.guard.disabled:
+        if self._references is None or self.guard.disabled:
             return
         with self.guard:
             is_too_costly = self._spent_s > _FREE_S + _MAX_SHARE * time.process_time()
@@ -159,17 +143,17 @@ class Verifier:
                 reference = self._open[1]
                 if reference.reliable and digests.compare(reference.saved, digest).different:
                     reference.reliable = False  # its files hold different weights, such as averaged ones
-                    self.references.write(save, reference)
+                    self._references.write(save, reference)
             elif digest:
                 self._open = save, self._new_reference(digest)
-                self.references.write(*self._open)
-                self.references.keep_only({save, *kept})
+                self._references.write(*self._open)
+                self._references.keep_only({save, *kept})
                 if self._training.source is StepSource.OPTIMIZERS or self._weights.model is not None:
                     self.record_steps(after_checkpoint=True)
 
     def restored(self, state: Any, step: int) -> None:
         """Record the TrainState that zrun has just restored."""
-        with self.guard, self.paused():
+        with self.guard, self._paused():
             optimizers = optimizer_state.take(state.optimizers.values())
             self._restored = weakref.ref(state), digests.take(_weights_of(state)), optimizers
             if not self._training.uses_session:  # it measures its steps
@@ -177,7 +161,7 @@ class Verifier:
 
     def framework_restored(self, save: SaveId) -> None:
         """After `restored`: compare a framework's next steps with those of the attempt that has saved the state."""
-        with self.guard, self.paused():
+        with self.guard, self._paused():
             records = self.recorder.read(save.attempt, save.step)
             attempts = range(save.attempt, self._rank.attempt)[:3]
             self.repeats = FrameworkRepeats(self._rank, save.step, records, attempts, from_own_state=True)
@@ -274,7 +258,14 @@ class Verifier:
         """Check `resume` when training continues, in the place of any that was expected before."""
         self._resume = resume
         self._loaded = None
-        self.own_resume = None
+        self._looks_for_resume = False
+
+    def look_for_resume(self) -> None:
+        """Ask the `ResumeFinder` once, before the next update, unless zrun has started a resume by then."""
+        self._looks_for_resume = True
+
+    def stop_looking_for_resume(self) -> None:
+        self._looks_for_resume = False
 
     def expect_other_steps(self) -> None:
         """Compare no repeated step of this training, because its global batch has changed."""
@@ -292,7 +283,7 @@ class Verifier:
         if optimizer is not None:
             self._round_began = optimizers.get(optimizer, self._round_began)
             optimizers[optimizer] = self._steps.calls
-        if not self.guard.disabled and (self._restored or self._open or self._resume or self.own_resume):
+        if not self.guard.disabled and (self._restored or self._open or self._resume or self._looks_for_resume):
             self._continue_from_state(optimizer, is_new_stage=is_new_stage)
         if (
             optimizer is not None
@@ -306,19 +297,19 @@ class Verifier:
         """Complete the record of a save, and compare the state of a resume."""
         opened = self._open
         resume = self._resume
-        own_resume = self.own_resume
+        resume_finder = self._resume_finder if self._looks_for_resume else None
         self._open = None
         self._resume = None
-        self.own_resume = None
-        with self.guard, self.paused():
+        self._looks_for_resume = False
+        with self.guard, self._paused():
             comparable = not is_capturing() and not (optimizer is not None and optimizer_steps.is_late(optimizer))
-            if opened and self.references is not None:
+            if opened and self._references is not None:
                 if is_new_stage:  # it needs none of the old state
-                    self.references.write(opened[0], replace(opened[1], optimizer=None))
+                    self._references.write(opened[0], replace(opened[1], optimizer=None))
                 elif comparable:
-                    self._close(self.references, *opened)
-            if resume is None and own_resume is not None:
-                resume = own_resume(comparable)
+                    self._close(self._references, *opened)
+            if resume is None and resume_finder is not None:
+                resume = resume_finder.find_resume(comparable=comparable)
             if resume is not None and resume.candidates:
                 self._check(resume, comparable=comparable)
             if optimizer is not None and comparable:
@@ -334,7 +325,7 @@ class Verifier:
         if completes_step and (self._to_record or self._is_recording or self.repeats) and not is_capturing():
             measured = self._measure(self._training.step + 1, optimizer)
             if self.repeats is not None and self.repeats.is_due(measured.step):
-                with self.paused():
+                with self._paused():
                     self._report(self.repeats.compare_until(measured))
 
     def _epoch_ended(self) -> None:
@@ -383,7 +374,7 @@ class Verifier:
     def check_now(self, resume: Resume, *, comparable: bool) -> None:
         """Check a resume whose next update cannot be awaited. Its steps keep their numbers if the weights differ."""
         if resume.candidates and not self.guard.disabled:
-            with self.guard, self.paused():
+            with self.guard, self._paused():
                 renumbers = resume.shared and comparable and self.is_loaded(resume)
                 self._check(replace(resume, shared=renumbers), comparable=comparable)
 
@@ -444,8 +435,8 @@ class Verifier:
         if not (resume.by_zrun and resume.shared and self._weights.can_repair(result.different)):
             return result
         with self._repair_guard:
-            if reference.changed and self.references is not None:
-                self._weights.repair(self.references.read_correction(save))
+            if reference.changed and self._references is not None:
+                self._weights.repair(self._references.read_correction(save))
             elif resume.reload is not None:
                 self._weights.repair(resume.reload(self._weights.model))
         repaired = self._weights.compare(reference)

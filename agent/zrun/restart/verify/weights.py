@@ -1,4 +1,8 @@
-"""Takes digests of the weights that a script trains, compares them with a reference, and repairs them."""
+"""Takes digests of the weights that a script trains, compares them with a reference, and repairs them.
+
+A *digest* has a few sampled values of each tensor, and a *reference* has the digests from one save. A false alarm can
+end a healthy job, so a difference that may have a harmless cause counts as a tensor that could not be compared.
+"""
 
 import weakref
 from collections.abc import Callable, Iterable, Mapping
@@ -11,10 +15,16 @@ from zrun.restart.verify.references import Reference
 from zrun.watch.rank.context import RankContext
 
 Tensors = Mapping[str, Any]
+_Differences = dict[str, str]
+"""Maps the key that a differing tensor has in the reference to its key among the live parameters."""
 
 
 class Weights:
-    """The parameters of a framework's model, by name. Without a model, those of the optimizers, by position."""
+    """Finds the live weights of this rank for the verifier, without keeping any of them alive.
+
+    A framework hands over its model, so its parameters are known by name. A plain loop shows zrun only its optimizers,
+    each at its first step. Its parameters are therefore known by their position in those optimizers.
+    """
 
     def __init__(self, rank: RankContext) -> None:
         self.optimizers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
@@ -46,40 +56,53 @@ class Weights:
         return digests.take(self.trained())
 
     def is_copy_of_rank_zero(self) -> bool:
+        """Whether this is a further rank of a model that DDP keeps equal to that of rank 0."""
         model = self.model
         return bool(self._rank.rank and model is not None and _index(model).synced)
 
     def compare(self, reference: Reference) -> DigestComparison:
         """Compare the weights with those that training had continued from. The result is empty if it cannot."""
-        if not reference.reliable or reference.named != (self.model is not None):
+        has_names = self.model is not None
+        if not reference.reliable or reference.named != has_names:
             return DigestComparison()
-        expected = reference.saved | reference.changed
-        parameters = self._parameters()
-        live = digests.take(parameters, limit=None)
-        result = digests.compare(expected, live, named=reference.named)
-        if not reference.named and len(result.equal) < len(expected):  # other optimizers have not stepped yet
-            parameters = live_objects.optimized([*self.optimizers, *live_objects.optimizers()])
-            live = digests.take(parameters, limit=None)
-            result = digests.compare(expected, live, named=False)
-        different = dict(result.different)
-        if reference.changed and not reference.named:
-            # The forward pass may be what changed them, and it may have had another batch this time.
-            # A swap for averaged weights differs from that by changing most tensors.
-            swapped = 2 * len(reference.changed) > len(reference.saved)
-            as_saved = set(digests.compare(reference.saved, live, named=False).equal if swapped else ())
-            different = {old: new for old, new in different.items() if old not in reference.changed or old in as_saved}
-        if different and not self.is_own(reference):
-            replicated = self._replicated()
-            different = {old: new for old, new in different.items() if id(parameters[new]) in replicated}
-        if different and not reference.named:
-            indexes = map(_index, live_objects.models())
-            names = {id(tensor): name for index in indexes for name, tensor in index.parameters.items()}
-            different = {old: names.get(id(parameters[new]), f"parameter {new}") for old, new in different.items()}
+
+        parameters, live_digest, comparison = self._sample_and_compare(reference)
+        differences = comparison.different
+        if reference.changed and not has_names:
+            differences = _without_changes_by_forward_pass(differences, reference, live_digest)
+        if differences and not self.is_own(reference):
+            differences = self._only_replicated(differences, parameters)
+        if differences and not has_names:
+            differences = _with_readable_names(differences, parameters)
+
+        inconclusive_keys = comparison.different.keys() - differences.keys()
         return DigestComparison(
-            result.equal, different, [*result.missing, *(result.different.keys() - different.keys())]
+            equal=comparison.equal, different=differences, missing=[*comparison.missing, *inconclusive_keys]
         )
 
+    def _sample_and_compare(self, reference: Reference) -> tuple[Tensors, Digest, DigestComparison]:
+        """Return the live parameters, their digest, and how that compares with the reference."""
+        expected_digest = reference.saved | reference.changed
+        parameters = self._parameters()
+        live_digest = digests.take(parameters, limit=None)
+        comparison = digests.compare(expected_digest, live_digest, named=reference.named)
+
+        if not reference.named and len(comparison.equal) < len(expected_digest):
+            # The other tensors may belong to optimizers that have not stepped yet. The search for those is slow.
+            parameters = live_objects.optimized([*self.optimizers, *live_objects.optimizers()])
+            live_digest = digests.take(parameters, limit=None)
+            comparison = digests.compare(expected_digest, live_digest, named=False)
+        return parameters, live_digest, comparison
+
+    def _only_replicated(self, differences: _Differences, parameters: Tensors) -> _Differences:
+        """Keep the parameters that DDP keeps equal on all ranks. Another rank's reference says nothing of the rest."""
+        model = self.model
+        models = live_objects.models() if model is None else [model]
+        replicated_ids = {id(index.parameters[name]) for index in map(_index, models) for name in index.synced}
+        return {key: live_key for key, live_key in differences.items() if id(parameters[live_key]) in replicated_ids}
+
     def is_own(self, reference: Reference) -> bool:
+        """Whether this rank has recorded the reference, in a job of the same size."""
         return (reference.rank, reference.world_size) == (self._rank.rank, self._rank.world_size)
 
     def can_repair(self, names: Iterable[str]) -> bool:
@@ -100,19 +123,45 @@ class Weights:
         model = self.model
         return live_objects.optimized(self.optimizers) if model is None else live_objects.weights_of(_index(model))
 
-    def _replicated(self) -> set[int]:
-        """Return the ids of the parameters that DDP keeps equal on all ranks."""
-        indexes = map(_index, live_objects.models() if (model := self.model) is None else [model])
-        return {id(index.parameters[name]) for index in indexes for name in index.synced}
+
+def _without_changes_by_forward_pass(
+    differences: _Differences, reference: Reference, live_digest: Digest
+) -> _Differences:
+    """Drop the tensors that a plain loop had changed between its save and its next update.
+
+    The forward pass may have changed them, and it may have had another batch this time. But if most tensors had
+    changed, the script has saved averaged weights and then swapped the trained ones back in. A tensor that still has
+    its saved value is then a real difference.
+    """
+    unswapped_keys: set[str] = set()
+    have_most_changed = 2 * len(reference.changed) > len(reference.saved)
+    if have_most_changed:
+        unswapped_keys = set(digests.compare(reference.saved, live_digest, named=False).equal)
+
+    excused_keys = reference.changed.keys() - unswapped_keys
+    return {key: live_key for key, live_key in differences.items() if key not in excused_keys}
 
 
-def describe(result: DigestComparison) -> str:
-    names = list(result.different.values())
-    total = len(result.equal) + len(names) + len(result.missing)
+def _with_readable_names(differences: _Differences, parameters: Tensors) -> _Differences:
+    """For the message, replace each live position with the name that the parameter has in a model of the process."""
+    names_by_id = {}
+    for model in live_objects.models():
+        for name, tensor in _index(model).parameters.items():
+            names_by_id[id(tensor)] = name
+    return {
+        key: names_by_id.get(id(parameters[position]), f"parameter {position}") for key, position in differences.items()
+    }
+
+
+def describe(comparison: DigestComparison) -> str:
+    """Return a phrase that counts and names the tensors that differ."""
+    names = list(comparison.different.values())
+    total = len(comparison.equal) + len(names) + len(comparison.missing)
     return f"{len(names)} of {total} tensors ({format_list(names, 4)})"
 
 
 def _index(model: Any) -> Any:
-    from zrun.restart.models.module import index_module
+    """Return the model's `ModuleIndex`."""
+    from zrun.restart.models.module import index_module  # it imports torch
 
     return index_module(model)

@@ -11,8 +11,8 @@ import contextlib
 import sys
 import time
 import weakref
-from collections.abc import Callable, Iterator
-from typing import Any, Final
+from collections.abc import Iterator
+from typing import Any, Final, Protocol
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import AFTER_STEP, BEFORE_STEP
@@ -25,6 +25,13 @@ from zrun.watch.steps.training import StepSource, training_of
 
 _NOT_TRAINING: Final = {Phase.EVAL, Phase.SAVE}
 """Phases whose batches are not training batches."""
+
+
+class ResumeStatus(Protocol):
+    """What the restart layer knows about the script's own resume."""
+
+    def awaits_load(self) -> bool:
+        """Return whether an earlier attempt has left a checkpoint that the script has not read yet."""
 
 
 class OptimizerSteps:
@@ -44,8 +51,7 @@ class OptimizerSteps:
         self.ignore_steps = False
         """Ignore optimizer steps, because they are not training."""
         self.guard = Guard("step counter", rank.warn)
-        self.awaits_load: Callable[[], bool] | None = None
-        """Returns whether an earlier attempt has left a checkpoint that the script has not read yet."""
+        self._resume: ResumeStatus | None = None
         self._rank = rank
         self._training = training_of(rank)
         self._tried: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -65,6 +71,10 @@ class OptimizerSteps:
     def is_real_update(self) -> bool:
         """Whether the `optimizer.step()` that has just been called trains."""
         return not (self.ignore_steps or self._empty)
+
+    def follow_resume(self, resume: ResumeStatus) -> None:
+        """Allow for the empty step with which a script may create the optimizer's state before it loads."""
+        self._resume = resume
 
     def training_ended(self) -> bool:
         """Return whether steps were done, but no optimizer or framework loop remains."""
@@ -142,7 +152,7 @@ class OptimizerSteps:
                 return False
             groups = optimizer.param_groups
             gradients = [one.grad for group in groups for one in group["params"] if one.grad is not None]
-            awaits_load = self.awaits_load is not None and self.awaits_load()
+            awaits_load = self._resume is not None and self._resume.awaits_load()
             if awaits_load or (gradients and not any(group["lr"] for group in groups)):
                 return not any(getattr(one, "_local_tensor", one).any() for one in gradients)
         return False

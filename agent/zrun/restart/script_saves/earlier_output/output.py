@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from zrun.core import env
 from zrun.core.diagnosis.device_errors import device_error_code
@@ -19,6 +19,7 @@ from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves import file_types, output_folders
 from zrun.formats.script_saves.file_types import Kind
+from zrun.formats.script_saves.history import Files
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves import own_errors
 from zrun.restart.script_saves.earlier_output import retries
@@ -27,7 +28,6 @@ from zrun.restart.script_saves.earlier_output.retries import RetryStage, RetrySt
 from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
 from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.latest import Checkpoint
-from zrun.restart.script_saves.resumption import Resumption
 from zrun.watch.errors import report
 from zrun.watch.errors.outages import find_outage_of
 from zrun.watch.rank.context import RankContext
@@ -44,6 +44,14 @@ _MAX_CREATED: Final = 1000
 """Per process. As many again are recorded outside the folders that it has created."""
 
 
+class ScriptProgress(Protocol):
+    """Tells how far the script has come in this attempt. Each answer may need a read of the ledger."""
+
+    def has_resumed(self) -> bool: ...
+
+    def workers_have_stepped(self) -> bool: ...
+
+
 class EarlierOutput:
     """Records the folders that the script creates, and carries out what retries.py decides.
 
@@ -53,13 +61,13 @@ class EarlierOutput:
     """
 
     def __init__(
-        self, rank: RankContext, ledger: Ledger, entries: list[Entry], handover: Handover, resumption: Resumption
+        self, rank: RankContext, ledger: Ledger, entries: list[Entry], handover: Handover, checkpoints: Files
     ) -> None:
         self._rank = rank
         self._ledger = ledger
         self._entries = entries
         self._handover = handover
-        self._resumption = resumption
+        self._checkpoints = checkpoints
         self._failures = [one for one in entries if one["event"] == _FAILED and one["attempt"] == rank.attempt - 1]
         proposed = [
             RetryState(RetryStage(one["stage"]), frozenset(map(Path, one["folders"]))) for one in self._failures
@@ -71,7 +79,6 @@ class EarlierOutput:
         self.is_over = False
         """The set-up has passed or failed."""
         self._refusal: ZrunError | None = None
-        resumption.refusal_of_start_over = self._refusal_of_start_over
 
     @property
     def is_aside(self) -> bool:
@@ -135,7 +142,7 @@ class EarlierOutput:
         places = self._places
         self._places = {}
         for folder, place in places.items():
-            self._put_back(place, folder, lambda path: path not in self._resumption.checkpoints)
+            self._put_back(place, folder, lambda path: path not in self._checkpoints)
             vars(self._handover).pop("newest", None)  # it is cached, and its files have moved
 
     def _put_back(self, place: Path, folder: Path, yields: Callable[[Path], bool]) -> None:
@@ -148,7 +155,7 @@ class EarlierOutput:
                 raise UnreadableError(what) from None
             raise ResumeRiskError(what, "Move its files back, and resume the job.") from error
 
-    def _refusal_of_start_over(self, ignored: Path) -> ZrunError | None:
+    def refusal_of_start_over(self, ignored: Path) -> ZrunError | None:
         """The script trains without reading `ignored`. Return the error to raise if the rename may be the reason."""
         if not any(map(ignored.is_relative_to, self._state.folders)) or self._has_only_exports():
             return None
@@ -161,16 +168,18 @@ class EarlierOutput:
         """A script cannot resume from those, so it would start over in any case."""
         return self._handover.newest is not None and self._handover.newest.is_export
 
-    def script_ended(self, error: BaseException | None) -> ZrunError | None:
+    def script_ended(self, error: BaseException | None, progress: ScriptProgress) -> ZrunError | None:
         """Return the error to report in place of `error`, if the next attempt is to try the set-up in another way."""
         if self.is_over or not self._has_failed_by_itself(error):
             return self._refusal
         succeeded = error is None or not report.exit_code_of(error)
-        if self._resumption.workers_have_stepped() or (succeeded and self._had_nothing_to_do()):
+        if progress.workers_have_stepped() or (succeeded and self._had_nothing_to_do(progress)):
             self.set_up_passed()
             return None
         self.is_over = True
-        failure = self._describe(error, is_exit=succeeded or (error is not None and report.is_own_exit(error)))
+        failure = self._describe(
+            error, progress, is_exit=succeeded or (error is not None and report.is_own_exit(error))
+        )
         following = retries.after_failure(self._state, failure)
         self._propose(following, error)
         if failure.would_start_over and (failure.named or failure.says_exists or failure.is_exit):
@@ -194,12 +203,12 @@ class EarlierOutput:
             return False
         return any(entry["event"] in _PASSED for entry in self._entries)
 
-    def _had_nothing_to_do(self) -> bool:
+    def _had_nothing_to_do(self, progress: ScriptProgress) -> bool:
         """A script may end well without a step, if its checkpoint is the last one or its training was finished."""
         trainings = [entry["event"] for entry in self._entries if entry["event"] in {"training", "trained"}]
-        return self._resumption.has_resumed() or trainings[-1:] == ["trained"]
+        return progress.has_resumed() or trainings[-1:] == ["trained"]
 
-    def _describe(self, error: BaseException | None, *, is_exit: bool) -> SetUpFailure:
+    def _describe(self, error: BaseException | None, progress: ScriptProgress, *, is_exit: bool) -> SetUpFailure:
         errors = [] if error is None else report.chain(error)
         named: frozenset[Path] = frozenset()
         likely: frozenset[Path] = frozenset()
@@ -216,10 +225,10 @@ class EarlierOutput:
             likely,
             says_exists=any(isinstance(one, FileExistsError) for one in errors),
             is_exit=is_exit,
-            has_loaded=self._resumption.has_resumed(),
+            has_loaded=progress.has_resumed(),
             may_be_option=handover.has_another_value,
             is_from_argument=error is not None and self._is_from_argument(error),
-            needed=frozenset(filter(Path.exists, self._resumption.checkpoints) if needs_files else ()),
+            needed=frozenset(filter(Path.exists, self._checkpoints) if needs_files else ()),
         )
 
     def _is_from_argument(self, error: BaseException) -> bool:

@@ -1,0 +1,126 @@
+"""Looks up what shows whether the script has resumed: the reads of all ranks, and the saves of earlier attempts."""
+
+from pathlib import Path
+
+from zrun.formats.script_saves import file_types, history, saves
+from zrun.formats.script_saves.history import Files, SavedFile, SaveId
+from zrun.formats.script_saves.ledger import Entry, Ledger
+from zrun.restart.script_saves.handover import Handover
+from zrun.restart.verify.references import References
+from zrun.restart.verify.resume import Resume
+from zrun.watch.rank.context import RankContext
+
+
+class ResumeEvidence:
+    """Writes this process's reads of checkpoints to the ledger, and finds those of the other processes there.
+
+    The ledger calls a read before the first step "resumed", and a later one "read". "warmed-up" confirms that a later
+    read was a load. The tracker shares `earlier` and `checkpoints`, and updates them as the script changes its files.
+    """
+
+    def __init__(self, rank: RankContext, ledger: Ledger, handover: Handover, earlier: Files) -> None:
+        self.checkpoints = history.checkpoints(earlier)
+        """The files of which a resume has to read one."""
+        self.references = References(ledger.node_dir, rank.rank)
+        self.has_read_lookalike = False
+        """The script was given a checkpoint, and has read another file that is named like this job's checkpoints."""
+
+        self._rank = rank
+        self._ledger = ledger
+        self._handover = handover
+        self._earlier = earlier
+        self._name_patterns = {saves.pattern(path.name) for path in self.checkpoints}
+        self._saves_read: set[SaveId | None] = set()
+        """None stands for all files whose weights are unknown, such as those that were written in the background."""
+        self._background_step = 0
+        """The highest step among the files of that kind that were read."""
+
+    # How the script was started
+
+    @property
+    def is_told_to_load(self) -> bool:
+        return self._handover.passed is not None or bool(self._rank.settings.restart_args)
+
+    @property
+    def is_chosen_by_zrun(self) -> bool:
+        """Whether zrun has chosen how the script resumes. Workers may share their weights, which prove nothing."""
+        return self._handover.passed is not None and not self._rank.settings.restart_args and not self._rank.spawned
+
+    # The reads of this process
+
+    def record_read(self, path: Path, place: Path, *, has_stepped: bool) -> bool:
+        """Record the read if it is the first one of a complete file of some save, and return whether it is."""
+        file = self._earlier.get(path) if path in self.checkpoints else None
+        if file is None:
+            if self._handover.passed is not None and saves.pattern(path.name) in self._name_patterns:
+                self.has_read_lookalike = True
+            return False
+        if not self._is_of_unread_save(file) or not file_types.is_complete(place):
+            return False
+
+        if file.save is None:
+            self._background_step = file.step
+        self._saves_read.add(file.save)
+        self._ledger.append("read" if has_stepped else "resumed", path=str(path), save=file.save, saved_step=file.step)
+        return True
+
+    def _is_of_unread_save(self, file: SavedFile) -> bool:
+        return file.save not in self._saves_read or (file.save is None and file.step > self._background_step)
+
+    @property
+    def newest_save_read(self) -> SaveId | None:
+        return max(filter(None, self._saves_read), default=None)
+
+    # The reads of all processes
+
+    def events_of_attempt(self) -> set[str]:
+        return {entry["event"] for entry in self._entries_of_attempt()}
+
+    def has_any_rank_loaded(self) -> bool:
+        return not self.events_of_attempt().isdisjoint({"resumed", "warmed-up"})
+
+    def saves_read_by_any_rank(self) -> dict[SaveId | None, str]:
+        """Return the saves that were read, each with one of its files."""
+        return {history.save_of(entry): entry.get("path", "") for entry in self._reads_of_attempt()}
+
+    def newest_step_read(self) -> int | None:
+        """Return the step of the newest save that was read, or None if the nodes could disagree about it."""
+        step: int = max((entry.get("saved_step", 0) for entry in self._reads_of_attempt()), default=0)
+        attempts = {file.attempt for file in self.checkpoints.values() if file.step == step}
+        if attempts and all(map(self._handover.is_shared, attempts)):
+            return step
+        return None
+
+    def _reads_of_attempt(self) -> list[Entry]:
+        return [entry for entry in self._entries_of_attempt() if entry["event"] in {"resumed", "read"}]
+
+    def _entries_of_attempt(self) -> list[Entry]:
+        return [entry for entry in self._ledger.read() if entry["attempt"] == self._rank.attempt]
+
+    # The saves of earlier attempts
+
+    def newest_save_in(self, checkpoint: Path) -> SaveId | None:
+        save_ids = [file.save for path, file in self._earlier.items() if file.save and path.is_relative_to(checkpoint)]
+        return save_ids[-1] if save_ids else None
+
+    def describe_resume(self, source: str, save_ids: list[SaveId], *, by_zrun: bool, after_warm_up: bool) -> Resume:
+        """Return a resume from one of these saves, with the references that the verifier can compare it with."""
+        if self._handover.has_mixed_saves:  # a reference may have the weights of another group
+            save_ids = []
+        candidates = {save: reference for save in save_ids if (reference := self.references.read(save))}
+        shared = all(self._handover.is_shared(save.attempt) for save in candidates)
+        return Resume(source, candidates, by_zrun=by_zrun, shared=shared, after_warm_up=after_warm_up)
+
+    def may_load_later(self) -> bool:
+        """Whether a checkpoint is left whose later load would show, or which the script has been told to load."""
+        remaining_saves = {file.save for path, file in self.checkpoints.items() if path in self._earlier}
+        if not remaining_saves:
+            return False
+        newest_first = sorted(filter(None, remaining_saves), reverse=True)
+        return self.is_told_to_load or any(map(self.references.read, newest_first))
+
+    def find_ignored_checkpoint(self) -> Path | None:
+        """Return the newest checkpoint that the script could have read. A copy of the best model comes last."""
+        # A file that has left `earlier` was there until this attempt replaced or deleted it.
+        paths = [path for path in reversed(self.checkpoints) if path not in self._earlier or path.exists()]
+        return min(paths, key=saves.named_best, default=None)

@@ -1,0 +1,299 @@
+"""Connects `ResumeMachine` to a running script. machine.py explains the decision and its terms."""
+
+from dataclasses import replace
+from pathlib import Path
+
+from zrun.core.diagnosis.risks import NOT_RESUMED, ResumeRiskError
+from zrun.formats.script_saves import history
+from zrun.formats.script_saves.history import SaveId
+from zrun.formats.script_saves.ledger import Ledger
+from zrun.restart.script_saves.earlier_output.output import EarlierOutput
+from zrun.restart.script_saves.handover import Handover
+from zrun.restart.script_saves.resumption import actions, events
+from zrun.restart.script_saves.resumption.events import Occasion
+from zrun.restart.script_saves.resumption.evidence import ResumeEvidence
+from zrun.restart.script_saves.resumption.machine import LOADED, STEPPED, UNDECIDED, WARMING_UP, ResumeMachine
+from zrun.restart.verify.resume import Reload, Resume
+from zrun.restart.verify.verification import verifier_of
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.optimizers import optimizer_steps_of
+from zrun.watch.steps.training import StepSource, training_of
+
+
+class Resumption:
+    """Turns the script's reads, steps, saves and end into events, and carries out the machine's actions.
+
+    Each process has its own. The ranks, and the workers that the script starts, learn of each other's loads from the
+    ledger. The tracker reports what the script does under its guard, with its file events paused.
+    """
+
+    def __init__(
+        self, rank: RankContext, ledger: Ledger, handover: Handover, *, evidence: ResumeEvidence, output: EarlierOutput
+    ) -> None:
+        self.checkpoints = evidence.checkpoints
+        self.has_workers = False
+        """The script has started processes that may train."""
+        self._workers_stepped = False
+        self._machine = ResumeMachine()
+
+        self._rank = rank
+        self._ledger = ledger
+        self._handover = handover
+        self._evidence = evidence
+        self._output = output
+        self._training = training_of(rank)
+        self._verifier = verifier_of(rank)
+        if self.checkpoints:
+            self._verifier.look_for_resume()
+
+    # Where the attempt stands
+
+    @property
+    def stepped(self) -> bool:
+        return self._machine.state in STEPPED
+
+    @property
+    def started_over(self) -> bool:
+        return self._machine.has_started_over
+
+    @property
+    def awaits_read(self) -> bool:
+        """Whether a read of a checkpoint could still count as a resume."""
+        return bool(self.checkpoints) and self._machine.state in UNDECIDED
+
+    @property
+    def may_warm_up(self) -> bool:
+        return self._machine.state in WARMING_UP
+
+    @property
+    def needs_updates(self) -> bool:
+        """Whether `before_update` has anything to do."""
+        return self._machine.state in WARMING_UP or self._machine.refusal is not None
+
+    @property
+    def loaded_save(self) -> SaveId | None:
+        """The save whose weights the script has before any step."""
+        return None if self._workers_stepped else self._evidence.newest_save_read
+
+    def has_resumed(self) -> bool:
+        """Return whether the script has been seen to load its checkpoint in this attempt."""
+        self._learn_of_other_ranks()
+        return self._machine.state in LOADED
+
+    def has_loaded_own(self) -> bool:
+        """Return whether the script has loaded its checkpoint, as opposed to zrun restoring its own state."""
+        return self.has_resumed() and not self._machine.is_restored_by_zrun
+
+    def awaits_load(self) -> bool:
+        """Return whether an earlier attempt has left a checkpoint that the script has not read yet."""
+        return self.awaits_read and not self.has_resumed()
+
+    def _learn_of_other_ranks(self) -> None:
+        """Look for their loads, because one rank may load for all."""
+        if self.awaits_read and self._machine.state not in LOADED and self._evidence.has_any_rank_loaded():
+            self._handle(events.LoadSeen())
+
+    # What the script does
+
+    def read(self, path: Path, place: Path) -> None:
+        """Call for each read while `awaits_read`. The file's `place` differs from `path` if its folder is renamed."""
+        has_stepped = self.stepped
+        is_recorded = self._evidence.record_read(path, place, has_stepped=has_stepped)
+        if is_recorded and not has_stepped:
+            self._handle(events.LoadSeen())
+
+    def first_step(self) -> None:
+        self._handle(events.FirstStepTaken(in_framework=self._training.source is StepSource.FRAMEWORK))
+
+    def before_update(self) -> None:
+        in_framework = self._training.source is StepSource.FRAMEWORK
+        self._handle(events.UpdateBegins(self._training.step, in_framework))
+
+    def before_save(self) -> None:
+        """Call before the script saves, or replaces an earlier checkpoint."""
+        if self.may_warm_up:
+            self._end_warm_up(Occasion.SAVE, comparable=self._training.in_training_thread())
+
+    def script_ended(self, error: BaseException | None) -> BaseException | None:
+        """Return the error to report in place of `error`, if any; see `Handover.refusal`."""
+        succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
+        try:
+            if self.stepped:
+                return self._ended_after_steps(error, succeeded=succeeded)
+            if self.workers_have_stepped():
+                return self._ended_after_workers(error, succeeded=succeeded)
+            # A script that has read its checkpoint may end well, because no step was left.
+            return self._handover.refusal(error, has_read=self.has_resumed())
+        except ResumeRiskError as risk:
+            return risk
+
+    def _ended_after_steps(self, error: BaseException | None, *, succeeded: bool) -> BaseException | None:
+        if not self.may_warm_up:
+            return None
+        if succeeded:
+            self._end_warm_up(Occasion.END, comparable=True)
+        elif self._handover.has_another_value:  # the error may come from a load that follows the warm-up
+            return self._handover.refusal(error, has_read=False)
+        return None
+
+    def _end_warm_up(self, occasion: Occasion, *, comparable: bool) -> None:
+        """Decide between two updates, after a last look at the reads."""
+        resume = self.find_resume(comparable=comparable)
+        if resume is not None:
+            self._verifier.check_now(resume, comparable=comparable)
+        if self._machine.state in UNDECIDED:
+            self._decide(occasion)
+
+    def _decide(self, occasion: Occasion) -> None:
+        self._learn_of_other_ranks()
+        self._handle(events.DecisionDue(occasion, self._evidence.is_told_to_load))
+
+    # What the verifier asks
+
+    def find_resume(self, *, comparable: bool) -> Resume | None:
+        """Return the resume that the script has made with the files that it has read, once its weights show it."""
+        if self._training.uses_session:
+            return None
+        reads = self._evidence.saves_read_by_any_rank()
+        if not reads:
+            return self._find_resume_from_lookalike()
+
+        resume = None
+        weights_differ = False
+        if None not in reads:  # the weights of each save are known
+            newest_first = sorted(filter(None, reads), reverse=True)
+            resume = self._describe_own_resume(reads[newest_first[0]], newest_first)
+            if comparable and (resume.by_zrun or resume.after_warm_up):
+                weights_differ = not self._verifier.is_loaded(resume)
+
+        response = self._handle(events.ReadsExamined(resume, weights_differ, self._evidence.is_told_to_load))
+        is_accepted = any(isinstance(action, actions.AcceptReads) for action in response)
+        return resume if is_accepted else None
+
+    def _find_resume_from_lookalike(self) -> Resume | None:
+        """If the set-up has read another checkpoint than it was given, expect the weights of the given one."""
+        checkpoint = self._handover.passed
+        if checkpoint is None or not self._evidence.has_read_lookalike or self.stepped:
+            return None
+        return self._describe_own_resume(checkpoint.path, [SaveId(checkpoint.attempt, checkpoint.step)])
+
+    def _describe_own_resume(self, source: str, save_ids: list[SaveId]) -> Resume:
+        by_zrun = self._evidence.is_chosen_by_zrun
+        return self._evidence.describe_resume(source, save_ids, by_zrun=by_zrun, after_warm_up=self.may_warm_up)
+
+    # What zrun chooses for a framework or a captured loop
+
+    def expect(self, checkpoint: Path, reload: Reload | None) -> None:
+        """Have the verifier check the coming resume from `checkpoint`."""
+        save = self._evidence.newest_save_in(checkpoint)
+        save_ids = [] if save is None else [save]
+        resume = self._evidence.describe_resume(str(checkpoint), save_ids, by_zrun=True, after_warm_up=self.may_warm_up)
+
+        # The checkpoint of a script's later training has only that training's steps, and the ledger has the job's.
+        if save is not None and 0 < self._training.step < save.step and self._handover.is_shared(save.attempt):
+            self._training.continue_after(save.step)
+            resume = replace(resume, of_later_training=True)
+        self._verifier.expect(replace(resume, reload=reload))
+
+    def resumed_elsewhere(self) -> None:
+        """Note that zrun has restored its own state."""
+        self._handle(events.StateRestored())
+
+    def not_resumed(self, path: Path | str, advice: str = "") -> None:
+        """Report that the training begins without the checkpoint at `path`."""
+        self._handle(events.StartOverAccepted(path, advice))
+
+    # The script's workers, each of which decides for itself
+
+    def workers_have_stepped(self) -> bool:
+        if self.has_workers and not self._workers_stepped:
+            self._workers_stepped = self.last_step_of_attempt() is not None
+        return self._workers_stepped
+
+    def last_step_of_attempt(self) -> int | None:
+        """Return the last step that the ledger has of this attempt, or None if no process of it has trained yet."""
+        return history.last_step(self._ledger.read(), self._rank.attempt)
+
+    def follow_earlier_stage(self, step: int) -> None:
+        """Call in a worker if other processes of this attempt have trained until `step`, and so have decided."""
+        self._learn_of_other_ranks()
+        self._handle(events.DecidedByOthers())
+        self.checkpoints.clear()
+        self._training.continue_after(max(step, self._training.step))
+
+    def _ended_after_workers(self, error: BaseException | None, *, succeeded: bool) -> BaseException | None:
+        """Conclude for the workers, which do not see the end of the script."""
+        ledger_events = self._evidence.events_of_attempt()
+        if "option-failed" in ledger_events:
+            return self._handover.refusal(error, has_read=False)
+        if succeeded and self.awaits_read and ledger_events.isdisjoint({"read", "ignored"}):
+            self._decide(Occasion.END)
+        return None
+
+    # The machine's actions
+
+    def _handle(self, event: events.Event) -> list[actions.Action]:
+        """Pass the event to the machine. Carry out its actions, and return them."""
+        response = self._machine.handle(event)
+        for action in response:
+            if isinstance(action, actions.Question):
+                self._answer(action)
+            else:
+                self._carry_out(action)
+        return response
+
+    def _answer(self, question: actions.Question) -> None:
+        match question:
+            case actions.AssessLaterLoad():
+                is_possible = self.awaits_load() and self._evidence.may_load_later()
+                self._handle(events.LaterLoadAssessed(is_possible))
+            case actions.PrepareDecision():
+                self._decide(Occasion.TRAINING)
+            case actions.FindIgnoredCheckpoint(occasion):
+                checkpoint = self._evidence.find_ignored_checkpoint()
+                if checkpoint is not None:
+                    # The job may have fewer ranks now than when the file was written.
+                    owner = self.checkpoints[checkpoint].rank % self._rank.world_size
+                    self._handle(events.CheckpointIgnored(checkpoint, occasion, is_own_file=owner == self._rank.rank))
+            case actions.SeekAnotherWay(path):
+                refusal = self._output.refusal_of_start_over(path) or self._handover.refusal_of_ignored()
+                self._handle(events.StartOverAccepted(path) if refusal is None else events.StartOverRefused(refusal))
+
+    def _carry_out(self, command: actions.Command) -> None:
+        match command:
+            case actions.RecordFirstStep():
+                self._ledger.append("stepped", world_size=self._rank.world_size)
+            case actions.RecordLateLoad():
+                self._ledger.append("warmed-up")
+            case actions.RecordRestore():
+                self._training.protection.is_due = True
+                self._verifier.expect(None)
+                self._ledger.append("resumed")
+            case actions.WatchNextUpdate():
+                self._verifier.look_for_resume()
+            case actions.StopWatching():
+                self._training.protection.is_due = True
+                self._verifier.stop_looking_for_resume()
+            case actions.AcceptReads(has_reference=False):  # with a reference, the verifier continues the count
+                self._continue_unchecked()
+            case actions.VerifyNow(resume):
+                self._verifier.check_now(resume, comparable=self._training.in_training_thread())
+            case actions.ReportStartOver(path, advice):
+                self._report_start_over(path, advice)
+            case actions.Raise(error):
+                raise error
+
+    def _continue_unchecked(self) -> None:
+        step = self._evidence.newest_step_read()
+        if step is not None:
+            optimizer_steps_of(self._rank).continue_from(step, after_warm_up=self.stepped)
+
+    def _report_start_over(self, path: Path | str, advice: str) -> None:
+        self.checkpoints.clear()
+        self._ledger.append("ignored")
+        self._rank.report_risk(
+            NOT_RESUMED,
+            f"a restart began training without reading {path}, which an earlier attempt saved",
+            f"{advice or self._handover.advice} Earlier checkpoints are kept in {self._handover.backup_dir} before "
+            "they are overwritten or deleted.",
+        )
