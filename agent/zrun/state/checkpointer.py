@@ -41,7 +41,12 @@ from zrun.watch.rank.consensus import Consensus
 
 
 class Checkpointer:
-    """One rank's access to a checkpoint directory. All ranks must create it and call its methods in the same order."""
+    """One rank's access to a checkpoint directory. All ranks must create it and call its methods in the same order.
+
+    An attempt first calls `restore`, and then `claim`, which fences off earlier attempts. Each save begins with
+    `request`, which copies the state and starts the write, and ends with `settle`, which returns its result. In
+    between, the save is *in flight*.
+    """
 
     def __init__(
         self,
@@ -84,6 +89,7 @@ class Checkpointer:
         self._warn = warn
         self._keep = keep_last
         self._keep_every = keep_every_steps
+
         self._consensus = Consensus(rank, world_size)
         writers = first_node.connect(self._consensus, directory)
         self.unshared = writers is not None
@@ -96,6 +102,7 @@ class Checkpointer:
         self._on_misfit = on_misfit
         self._aborted = aborted
         self._finite_loss = finite_loss
+
         self._saver = DiskSaver(
             directory, Consensus(rank, world_size, background=True), self.cores, self._warn_on_rank_zero
         )
@@ -105,10 +112,12 @@ class Checkpointer:
         self._on_end = on_end
         self._committed = committed
         self._flight: SaveOutcome | None = None
+
         self._elsewhere = False
         """The job starts fresh or from another directory, so other runs' checkpoints here are archived."""
         self._gathered: Gathered = {}
         self._reading: int | None = None
+        """The step of the checkpoint that this attempt has resumed from, which pruning must keep."""
         self._claim: FencingToken | None = None
         self._warned: set[str] = set()
 
@@ -130,7 +139,7 @@ class Checkpointer:
             self.frozen = FrozenTensors(train_state, self._consensus, store, self._warn, self._writers)
 
     def untrack_frozen(self) -> None:
-        """The training is over."""
+        """Stop tracking frozen tensors, as at the end of a training."""
         if self.frozen is not None:
             self.frozen.close()
         self.frozen = None
@@ -180,6 +189,7 @@ class Checkpointer:
         self._elsewhere = self._fresh or resume != "auto"
         if resume == "never":
             return RestoreResult(None, None)
+
         gathered, self._gathered = self._gathered, {}
         snapshots = SnapshotRestorer(self._consensus, self._job, self._warn_on_rank_zero, gathered)
         if resume == "auto" and not self._fresh:
@@ -187,6 +197,7 @@ class Checkpointer:
             if restored is not None:
                 self._warn_if_missing()
                 return replace(restored, seconds=time.monotonic() - started)
+
         restorer = Restorer(self._consensus, self._job, self._allowed, self._warn_on_rank_zero)
         folder = None if resume == "auto" else parse_location(resume)
         result = restorer.restore(
@@ -203,6 +214,7 @@ class Checkpointer:
                 hint="launch the job again to start from step 0",
                 code=ErrorCode.CHECKPOINT_UNUSABLE,
             )
+
         if result.path is not None and result.path.parent == self.directory and result.progress is not None:
             self._reading = result.progress.step
         return replace(result, seconds=time.monotonic() - started)
@@ -216,9 +228,11 @@ class Checkpointer:
             return None
         elsewhere = self._fresh or resume != "auto"
         if not elsewhere:
-            found = SnapshotRestorer(self._consensus, self._job, lambda _: None, self._gathered).preview(self.directory)
-            if found is not None:
-                return found
+            progress = SnapshotRestorer(self._consensus, self._job, lambda _: None, self._gathered).preview(
+                self.directory
+            )
+            if progress is not None:
+                return progress
         restorer = Restorer(self._consensus, self._job, self._allowed, self._warn_on_rank_zero)
         return restorer.preview(self.directory, None if resume == "auto" else parse_location(resume), others=elsewhere)
 
@@ -241,20 +255,22 @@ class Checkpointer:
                 if foreign:
                     place = fencing.archive(self.directory, self._job, foreign)
                     self._warn_on_rank_zero(f"another run's checkpoints were moved to {place}")
-            made = fencing.claim(self.directory, self._job, self.attempt, resumed_step)
-            if made.unguarded:
+
+            token = fencing.claim(self.directory, self._job, self.attempt, resumed_step)
+            if token.unguarded:
                 self._warn_on_rank_zero(
                     f"{self.directory.parent} does not support conditional PUT: two runs that start here at once "
                     "may not detect each other"
                 )
-            if made.late:
+            if token.late:
                 self._warn_on_rank_zero(
                     f"disk full: {self.directory} has no space for a claim file; the first save will retry"
                 )
+
             with suppress(OSError):  # the first save then tries again
                 commit.commits_by_manifest(self.directory)
-            self._sweep(made.attempt)
-            return [made.attempt, made.device, made.by]
+            self._sweep(token.attempt)
+            return [token.attempt, token.device, token.by]
 
         number, device, by = self._run_on_rank_zero(act)
         self.attempt = number
@@ -338,6 +354,7 @@ class Checkpointer:
             raise CheckpointError("save() before claim(): earlier attempts have not been fenced off")
         if self._flight is not None:
             raise RuntimeError(f"the save of step {self._flight.step} is still pending; call settle() first")
+
         state = state or self.capture(train_state, progress)
         frozen = self.frozen if plan.omit_frozen else None
         omitted = frozen.omitted(state, plan.stop_by) if frozen is not None else {}
@@ -345,11 +362,12 @@ class Checkpointer:
         staged = self._saver.stage(state, copy, fits=fits, omitted=omitted)
         staged.model_files = frozen.files.paths if frozen is not None else []
         staged.values = staged.values | describe_models(train_state.models)
-        stamp = JobIdentity(self._job, self._name, fingerprint | {"seed": self._seed}, self._finite_loss())
+
+        identity = JobIdentity(self._job, self._name, fingerprint | {"seed": self._seed}, self._finite_loss())
         flight = SaveOutcome(progress.step, progress.batch, time.monotonic() - started)
         flight.staged_bytes = sum(shard.bytes for shard in staged.shards.values())
         self._may_write.clear()
-        self._background.start(lambda: self._commit_in_background(staged, stamp, claim, flight, hold_s))
+        self._background.start(lambda: self._commit_in_background(staged, identity, claim, flight, hold_s))
         self._flight = flight
         if staged.live:
             self._wait_for_live(staged)
@@ -371,6 +389,7 @@ class Checkpointer:
         return not size or sum(sizes[rank] for rank in this_node(len(sizes)).ranks) <= limit
 
     def _wait_for_live(self, staged: StagedState) -> None:
+        """Hold up training while a save reads the live tensors instead of a copy."""
         try:
             self._warn_once("there is too little host memory to copy the state, so training waits for each save")
             self.wait()
@@ -379,27 +398,30 @@ class Checkpointer:
             raise
 
     def _commit_in_background(
-        self, staged: StagedState, stamp: JobIdentity, claim: FencingToken, flight: SaveOutcome, hold_s: float
+        self, staged: StagedState, identity: JobIdentity, claim: FencingToken, flight: SaveOutcome, hold_s: float
     ) -> None:
         """Write and commit in the background. Any exception is stored for `settle`."""
         self._may_write.wait(hold_s)
         started = time.monotonic() - flight.blocked_s
         try:
-            facts = [stamp.finite_loss is False, stamp.finite_loss is True, staged.live]
-            bad, good, live = self._saver.back.largest(facts)
-            flight.is_blocking = bool(live)
-            stamp = replace(stamp, finite_loss=not bad if bad or good else None)
+            facts = [identity.finite_loss is False, identity.finite_loss is True, staged.live]
+            any_non_finite, any_finite, any_live = self._saver.back.largest(facts)
+            flight.is_blocking = bool(any_live)
+            identity = replace(identity, finite_loss=not any_non_finite if any_non_finite or any_finite else None)
+
             try:
-                path, size = self._saver.commit(staged, stamp, claim)
+                path, size = self._saver.commit(staged, identity, claim)
             finally:
                 flight.write_s = time.monotonic() - started - flight.blocked_s
             if staged.live:
                 flight.blocked_s = time.monotonic() - started
+
             self._saver.doing = "is pruning old checkpoints"
             pruned = self._prune()
             flight.saved = SaveResult(path, flight.step, size, time.monotonic() - started, pruned)
         except BaseException as error:
             flight.error = error
+
         self._saver.doing = ""
         if flight.error is None or isinstance(flight.error, CheckpointError):
             self._on_end(flight)
@@ -447,14 +469,19 @@ def _move_later_aside(directory: StoragePath, job: str, step: int) -> StoragePat
     CheckpointError without moving anything if the job has no complete checkpoint of `step`.
     """
     drafts.commit_finished(directory, job)  # otherwise the restore would commit it, and resume from there
-    own = [one for one in scan(directory, tensors=False) if one.manifest is None or one.manifest.job == job]
-    if not any(one.step == step and one.state == "complete" for one in own):
+    own = [
+        checkpoint
+        for checkpoint in scan(directory, tensors=False)
+        if checkpoint.manifest is None or checkpoint.manifest.job == job
+    ]
+    if not any(checkpoint.step == step and checkpoint.state == "complete" for checkpoint in own):
         raise CheckpointError(
             f"{directory} has no complete checkpoint of step {step}",
             hint="choose another with `zrun resume --step`",
             code=ErrorCode.CHECKPOINT_UNUSABLE,
         )
-    later = [one.path for one in own if one.step > step]
+
+    later = [checkpoint.path for checkpoint in own if checkpoint.step > step]
     target = directory / CONTROL / f"after-{folder_name(step)}.{secrets.token_hex(3)}"
     for path in later:
         get_storage(directory).move(path, target / path.name)

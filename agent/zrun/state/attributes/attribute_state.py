@@ -64,24 +64,25 @@ class LoadedAttributes:
         self.was_loaded = True
         before = None
         with guard:
-            found = find()
-            before = _states(found.find())
+            finder = find()
+            before = _states(finder.find())
+
         yield
         if before is not None:
             with guard:
-                self._afterwards = _states(found.find())
+                self._afterwards = _states(finder.find())
                 self.paths |= {path for path, state in self._afterwards.items() if state != before.get(path)}
 
-    def is_derived(self, found: Found, state: Any) -> bool:
+    def is_derived(self, entry: Found, state: Any) -> bool:
         """Whether a start hook may have computed this number from what was loaded into the same owner."""
-        owner = found.path.rpartition(".")[0]
-        is_numeric = isinstance(found.value, (int, float, torch.Tensor))
-        is_new = is_numeric and state != self._afterwards.get(found.path)
+        owner = entry.path.rpartition(".")[0]
+        is_numeric = isinstance(entry.value, (int, float, torch.Tensor))
+        is_new = is_numeric and state != self._afterwards.get(entry.path)
         return is_new and any(path.startswith(f"{owner}.") for path in self.paths)
 
 
 class AttributeState:
-    """Saves and restores the attributes in `found`, as an extra of the training's state.
+    """Saves and restores the attributes that `finder` lists, as an extra of the training's state.
 
     The hooks for the start of training and of an epoch run again after a resume, create objects and reset values. So
     loading only keeps the state, and the driver calls `apply` after each of them.
@@ -97,7 +98,7 @@ class AttributeState:
 
     def __init__(
         self,
-        found: Attributes,
+        finder: Attributes,
         *,
         data: str = "",
         restores_state_dicts: bool = False,
@@ -106,22 +107,26 @@ class AttributeState:
         self.unsavable_reason: str | None = None
         self.restored: dict[str, Any] = {}
         """By `owner.attribute`: a `state`, a `module`, a `generator`, any other value as `tensors`, or `omitted`."""
-        self._found = found
+
+        self._found = finder
         self._restores_state_dicts = restores_state_dicts
         self._loaded = loaded or LoadedAttributes()
         self._source = MethodSource()
         self._clocks = Clocks(self._source)
+
         self._initial: dict[str, tuple[type, type, Any]] = {}
         self._objects: dict[str, type] = {}
         """The objects that the set-up and the start hooks create, by path. A restart has them too."""
         self._changed: set[str] = set()
         self._created: set[str] = set()
         """What a start hook has created, and cannot be saved. It is no loss if the hook creates it again."""
+
         self._training = False
         self._has_stepped = False
         self._restoration: Restoration | None = None
         self._saved_hooks: dict[str, int] | None = None
         self._resumed_hooks: dict[str, int] | None = None
+
         survey = self._begin(
             lambda path, tensors: _is_small(tensors) and not path.startswith(f"{data}."), by_hook=False
         )
@@ -151,50 +156,53 @@ class AttributeState:
         """Take new fingerprints. `saves` decides whether a value that is new since the last ones is saved."""
         built = self._restoration.built if self._restoration is not None else set()
         survey = self._found.find(lambda path, _: path in built)
-        for path, found in (*survey.owners.items(), *survey.attributes.items()):
+        for path, entry in (*survey.owners.items(), *survey.attributes.items()):
             if path not in built:
-                self._objects[path] = type(found.value)
-        for path, found in survey.attributes.items():
-            state = survey.state_of(found)
+                self._objects[path] = type(entry.value)
+
+        for path, entry in survey.attributes.items():
+            state = survey.state_of(entry)
             if self._initial.get(path) == state:
                 continue
             self._initial[path] = state
-            value = found.value
+
+            value = entry.value
             leaves = _leaves(self._found.tensors_of(value) if isinstance(value, nn.Module) else value)
-            tensors = [one for one in leaves if isinstance(one, torch.Tensor) and not self._found.is_known(one)]
+            tensors = [leaf for leaf in leaves if isinstance(leaf, torch.Tensor) and not self._found.is_known(leaf)]
             was_loaded = path in self._loaded.paths
-            wanted = saves(path, tensors) or was_loaded or self._loaded.is_derived(found, state)
-            if _is_exported(survey, found) or is_generator(value):
+            wanted = saves(path, tensors) or was_loaded or self._loaded.is_derived(entry, state)
+            if _is_exported(survey, entry) or is_generator(value):
                 self._changed.add(path)
-            elif wanted or by_hook or found.key in self._found.loaded:
-                self._try(survey, found, wanted=wanted, by_hook=by_hook)
+            elif wanted or by_hook or entry.key in self._found.loaded:
+                self._try(survey, entry, wanted=wanted, by_hook=by_hook)
         return survey
 
-    def _try(self, survey: AttributeSurvey, found: Found, *, wanted: bool, by_hook: bool) -> None:
+    def _try(self, survey: AttributeSurvey, entry: Found, *, wanted: bool, by_hook: bool) -> None:
         """Find out before the first step whether a value can be saved."""
         try:
-            self._serialize(survey, found)
+            self._serialize(survey, entry)
         except CheckpointError as error:
             if by_hook:
-                self._created.add(found.path)
-            is_frameworks = found.key in self._found.names(owner_of(found)).inherited
-            was_loaded = found.path in self._loaded.paths and not is_frameworks
-            may_be_loaded = found.key in self._found.loaded and not callable(found.value)
-            if was_loaded or (may_be_loaded and not self._found.is_owner(found.value)):
-                self._report(found, str(error), is_loaded=True)
+                self._created.add(entry.path)
+            is_frameworks = entry.key in self._found.names(owner_of(entry)).inherited
+            was_loaded = entry.path in self._loaded.paths and not is_frameworks
+            may_be_loaded = entry.key in self._found.loaded and not callable(entry.value)
+            if was_loaded or (may_be_loaded and not self._found.is_owner(entry.value)):
+                self._report(entry, str(error), is_loaded=True)
         else:
             if wanted:
-                self._changed.add(found.path)
+                self._changed.add(entry.path)
 
     def _outline(self, survey: AttributeSurvey) -> dict[str, Any]:
         """Describe the values that the set-up has made. After a load they are not the script's own any more."""
         outlines = {}
-        for path, found in survey.attributes.items() if not self._loaded.was_loaded else ():
+        for path, entry in survey.attributes.items() if not self._loaded.was_loaded else ():
             with suppress(Exception):  # an object may have no state yet
-                outlines[path] = edits.outline(found.value.state_dict() if is_stateful(found.value) else found.value)
+                outlines[path] = edits.outline(entry.value.state_dict() if is_stateful(entry.value) else entry.value)
         return outlines
 
     def _is_late(self, path: str, value: Any) -> bool:
+        """Whether the object was created after the set-up and the start hooks, so that a restart would lack it."""
         return self._objects.get(path) is not type(value)
 
     # Saving
@@ -203,96 +211,113 @@ class AttributeState:
         state: dict[str, Any] = {}
         exported: set[int] = set()
         survey = self._found.find(self._is_late)
-        for path, found in survey.attributes.items():
-            if path not in self._changed and self._initial.get(path) == survey.state_of(found):
+
+        for path, entry in survey.attributes.items():
+            if path not in self._changed and self._initial.get(path) == survey.state_of(entry):
                 state |= {path: {"omitted": ""}} if path in self._created else {}
                 continue
+
             self._changed.add(path)  # even if it returns to its first value
             try:
-                held, tensors = self._serialize(survey, found)
+                record, tensors = self._serialize(survey, entry)
             except CheckpointError as error:
-                is_set_up = not isinstance(found.value, CONTAINERS) and not self._is_late(path, found.value)
-                state[path] = {"omitted": str(error), "set_up": is_set_up and not isinstance(found.value, str)}
-                self._report(found, str(error))
+                is_set_up = not isinstance(entry.value, CONTAINERS) and not self._is_late(path, entry.value)
+                state[path] = {"omitted": str(error), "set_up": is_set_up and not isinstance(entry.value, str)}
+                self._report(entry, str(error))
                 continue
+
             addresses = set(map(address, tensors))
-            if held.get("state") or ("state" not in held and not (addresses and addresses <= exported)):
-                state[path] = held
+            if record.get("state") or ("state" not in record and not (addresses and addresses <= exported)):
+                state[path] = record
                 state[path] |= {"outline": self._outlines[path]} if path in self._outlines else {}
-            exported |= addresses - {0} if "state" in held else set()
+            exported |= addresses - {0} if "state" in record else set()
+
         self._report_unreachable(survey, state)
         if self.unsavable_reason is not None and self._training:
             raise CheckpointError(self.unsavable_reason)
         hooks = hook_counts.count_hooks(self._found)
         return state | ({_HOOKS: hooks} if hooks else {})
 
-    def _serialize(self, survey: AttributeSurvey, found: Found) -> tuple[dict[str, Any], list[torch.Tensor]]:
+    def _serialize(self, survey: AttributeSurvey, entry: Found) -> tuple[dict[str, Any], list[torch.Tensor]]:
         """Return what to save, and its tensors, or raise CheckpointError."""
-        where = "state_dict()" if found.key == SELF else found.key
+        label = "state_dict()" if entry.key == SELF else entry.key
         tensors: dict[str, torch.Tensor] = {}
         try:
-            form, content = self._content_of(survey, found)
-            encode(content, where, tensors)
+            form, content = self._content_of(survey, entry)
+            encode(content, label, tensors)
         except Exception as error:  # also from a state_dict() of the script; the rest is still worth saving
-            own = isinstance(error, CheckpointError)
+            is_explained = isinstance(error, CheckpointError)
             message = message_of(error)
-            raise CheckpointError(message if own else f"{where}: {type(error).__name__}: {message}") from None
+            raise CheckpointError(message if is_explained else f"{label}: {type(error).__name__}: {message}") from None
+
         if form == "tensors" and len(tensors) > MAX_TENSORS:
-            raise CheckpointError(f"{where} {TOO_LONG}")
-        if form != "tensors" and self._is_late(found.path, found.value):
-            raise CheckpointError(f"{where} is created after the first step")
+            raise CheckpointError(f"{label} {TOO_LONG}")
+        if form != "tensors" and self._is_late(entry.path, entry.value):
+            raise CheckpointError(f"{label} is created after the first step")
         for name, tensor in tensors.items():
             if not (dtype_name(tensor.dtype, name) and (is_dense(tensor) or is_sharded(tensor))):
                 raise CheckpointError(f"{name} is not a dense tensor")
         return {form: content}, list(tensors.values())
 
-    def _content_of(self, survey: AttributeSurvey, found: Found) -> tuple[str, Any]:
-        value = found.value
+    def _content_of(self, survey: AttributeSurvey, entry: Found) -> tuple[str, Any]:
+        """Return the form in which a value is saved, and its content. Raises CheckpointError if it has none."""
+        value = entry.value
         if isinstance(value, nn.Module):
             return "module", self._found.tensors_of(value)
-        if _is_exported(survey, found):
+        if _is_exported(survey, entry):
             return "state", value.state_dict()
         if is_generator(value):
             return "generator", generators.get_state(value)
-        if found.path in survey.cut and isinstance(value, CONTAINERS):
-            raise CheckpointError(f"{found.key} has more than {survey.max_items} objects, or {TOO_LONG}")
+
+        if entry.path in survey.cut and isinstance(value, CONTAINERS):
+            raise CheckpointError(f"{entry.key} has more than {survey.max_items} objects, or {TOO_LONG}")
         if not _leaves(value):
-            raise CheckpointError(f"{found.key} {TOO_LONG}")
-        if self._clocks.is_temporary_path(value, type(owner_of(found)), found.key):
-            raise CheckpointError(f"{found.key} names a temporary file, which a restart may not find")
+            raise CheckpointError(f"{entry.key} {TOO_LONG}")
+        if self._clocks.is_temporary_path(value, type(owner_of(entry)), entry.key):
+            raise CheckpointError(f"{entry.key} names a temporary file, which a restart may not find")
+
         # What a load hook restores is meant to outlive the process.
-        judge = None if found.key in self._found.loaded else self._clocks
-        return "tensors", Packer(survey, found, judge).pack()
+        judge = None if entry.key in self._found.loaded else self._clocks
+        return "tensors", Packer(survey, entry, judge).pack()
 
     def _report_unreachable(self, survey: AttributeSurvey, state: dict[str, Any]) -> None:
         """Report the objects that the walk has not reached, and those that a restart could not build."""
         if not survey.is_complete and self._training:
-            what = f"the script holds too many objects, so the attributes in {next(reversed(survey.cut))} are not saved"
-            FoundRisk(Risk.STATE_NOT_SAVED, what, HINT).report(current_rank())
-        for path, found in survey.owners.items():
-            owner = found.value
-            if found.holder is None or isinstance(owner, nn.Module) or not self._is_late(path, owner):
+            message = (
+                f"the script holds too many objects, so the attributes in {next(reversed(survey.cut))} are not saved"
+            )
+            FoundRisk(Risk.STATE_NOT_SAVED, message, HINT).report(current_rank())
+
+        for path, entry in survey.owners.items():
+            owner = entry.value
+            if entry.holder is None or isinstance(owner, nn.Module) or not self._is_late(path, owner):
                 continue
             paths = (f"{path}.{name}" for name in attributes_of(owner))
-            lacking = [one for one in paths if one not in state and not self._found.is_exempt(one, owner)]
+            lacking = [
+                member_path
+                for member_path in paths
+                if member_path not in state and not self._found.is_exempt(member_path, owner)
+            ]
             if lacking or not can_be_built(type(owner)):
-                attribute = next(one for one in (found, *found.holders()) if one.is_attribute)
+                attribute = next(holder for holder in (entry, *entry.holders()) if holder.is_attribute)
                 reason = f"{attribute.key} has a {type(owner).__name__} that is created after the first step"
                 self._report(attribute, f"{reason} and cannot be built from its attributes")
 
-    def _report(self, found: Found, reason: str, *, is_loaded: bool = False) -> None:
-        owner = owner_of(found)
+    def _report(self, entry: Found, reason: str, *, is_loaded: bool = False) -> None:
+        """Report an attribute that cannot be saved, or give up saving if the framework's checkpoint restores it."""
+        owner = owner_of(entry)
         label = type(owner).__name__
-        if found.key == SELF:
+        if entry.key == SELF:
             is_loaded = self._restores_state_dicts
-        elif not self._found.loaded.isdisjoint(re.findall(r"\.(\w+)", found.path)):
+        elif not self._found.loaded.isdisjoint(re.findall(r"\.(\w+)", entry.path)):
             is_loaded = True
+
         if is_loaded:
             self.unsavable_reason = f"{label}.{reason}, and the framework's checkpoint restores it"
-        elif self._training and found.key not in self._found.names(owner).framework:
-            name = "state_dict()" if found.key == SELF else found.key
-            what = f"{label}.{name} changed during training but is not saved"
-            FoundRisk(Risk.STATE_NOT_SAVED, what, f"{label}.{reason}. {HINT}").report(current_rank())
+        elif self._training and entry.key not in self._found.names(owner).framework:
+            name = "state_dict()" if entry.key == SELF else entry.key
+            message = f"{label}.{name} changed during training but is not saved"
+            FoundRisk(Risk.STATE_NOT_SAVED, message, f"{label}.{reason}. {HINT}").report(current_rank())
 
     # Restoring
 
@@ -321,11 +346,16 @@ class AttributeState:
             restoration.report(quiet=quiet)
 
     def _record(self) -> None:
+        """Record for `zrun describe` what was restored, what was not, and what zrun sees only in part."""
         if current_rank().rank != 0:
             return
         survey = self._found.find(self._is_late)
-        unseen = {path: f"only a sample of its {len(one)} items is examined" for path, one in _long(survey).items()}
-        unseen |= {path: f"zrun sees only a part of a {type(one).__name__}" for path, one in survey.opaque.items()}
+        unseen = {
+            path: f"only a sample of its {len(container)} items is examined"
+            for path, container in _long(survey).items()
+        }
+        unseen |= {path: f"zrun sees only a part of a {type(value).__name__}" for path, value in survey.opaque.items()}
+
         restoration = self._restoration
         if restoration is None:
             attribute_record.write([], {}, unseen)
@@ -334,39 +364,47 @@ class AttributeState:
 
 
 def _states(survey: AttributeSurvey) -> dict[str, Any]:
-    """Leave out what counts as changed whenever it is looked at."""
+    """Fingerprint the attributes, apart from iterators, which count as changed whenever they are looked at."""
     attributes = survey.attributes.items()
-    return {path: survey.state_of(found) for path, found in attributes if not isinstance(found.value, Iterator)}
+    return {path: survey.state_of(entry) for path, entry in attributes if not isinstance(entry.value, Iterator)}
 
 
-def _is_exported(survey: AttributeSurvey, found: Found) -> bool:
+def _is_exported(survey: AttributeSurvey, entry: Found) -> bool:
     """Whether the value is saved through its state_dict(), and not as a reference to an owner."""
-    return found.key == SELF or (is_stateful(found.value) and id(found.value) not in survey.paths)
+    return entry.key == SELF or (is_stateful(entry.value) and id(entry.value) not in survey.paths)
 
 
 def _long(survey: AttributeSurvey) -> dict[str, Any]:
-    values = survey.cut | {path: found.value for path, found in survey.attributes.items()}
-    return {path: one for path, one in values.items() if isinstance(one, CONTAINERS) and _is_sampled(survey, path, one)}
+    """Return, by path, the containers of which only a sample is fingerprinted."""
+    values = survey.cut | {path: entry.value for path, entry in survey.attributes.items()}
+    return {
+        path: value
+        for path, value in values.items()
+        if isinstance(value, CONTAINERS) and _is_sampled(survey, path, value)
+    }
 
 
 def _is_sampled(survey: AttributeSurvey, path: str, container: Any) -> bool:
     if path in survey.cut or len(container) > MAX_VALUES:
         return True
-    has_structure = any(isinstance(one, (torch.Tensor, *CONTAINERS)) for _, one in survey.sample(container, 1))
+    has_structure = any(isinstance(element, (torch.Tensor, *CONTAINERS)) for _, element in survey.sample(container, 1))
     return has_structure and len(survey.sample(container, MAX_VALUES)) < len(container)
 
 
 def _is_small(tensors: list[torch.Tensor]) -> bool:
     """Shards count as small, because a checkpoint needs those of all ranks or of none."""
-    return any(map(is_sharded, tensors)) or 0 < sum(one.nbytes for one in tensors if is_dense(one)) <= _SMALL_BYTES
+    return (
+        any(map(is_sharded, tensors))
+        or 0 < sum(tensor.nbytes for tensor in tensors if is_dense(tensor)) <= _SMALL_BYTES
+    )
 
 
 def _leaves(value: Any) -> list[Any]:
     """The value and everything inside it, or nothing if that is too much."""
     values = [value]
-    for one in values:  # grows during the iteration
-        if isinstance(one, CONTAINERS):
-            if len(values) + len(one) > MAX_VALUES:
+    for current in values:  # grows during the iteration
+        if isinstance(current, CONTAINERS):
+            if len(values) + len(current) > MAX_VALUES:
                 return []
-            values += one.values() if isinstance(one, dict) else one
+            values += current.values() if isinstance(current, dict) else current
     return values

@@ -39,14 +39,15 @@ _NOT_NUMBERS: Final = SCALARS - {int, float}
 class Packer:
     """Packs one attribute. `judge` is None if its clock readings must be kept as they are."""
 
-    def __init__(self, survey: AttributeSurvey, found: Found, judge: Clocks | None) -> None:
+    def __init__(self, survey: AttributeSurvey, attribute: Found, judge: Clocks | None) -> None:
         self._survey = survey
-        self._found = found
+        self._found = attribute
         self._judge = judge
 
     def pack(self) -> Any:
         """Return the value with stand-ins. It shares tensors with the original."""
         is_history = any(isinstance(holder.value, (list, deque)) for holder in self._found.holders())
+        # An attribute of an object in a list starts at depth 2, where clock readings are kept as they are.
         return self._pack(self._found.value, self._found.path, depth=2 * is_history)
 
     def _pack(self, value: Any, path: str, depth: int) -> Any:
@@ -58,7 +59,9 @@ class Packer:
             items = [self._pack(item, path, depth + 1) for item in tuple(value)]  # another thread may change it
             return deque(items, value.maxlen) if kind is deque else kind(items)
         if isinstance(value, dict) and kind.__module__ in {"builtins", "collections"}:
+            # Doubling leaves 0 as it is, and takes an item of a sequence to more than 1.
             return self._pack_dict(value, path, 2 * depth)
+
         owner = self._survey.owners.get(self._survey.paths.get(id(value), ""))
         if owner is not None and (owner.holder is None or not isinstance(value, nn.Module)):
             names = [] if owner.holder is None else list(attributes_of(value))
@@ -95,8 +98,10 @@ class Unpacker:
     attributes of such an object, or raises CheckpointError.
     """
 
-    def __init__(self, found: Attributes, objects: dict[str, Any], fill: Callable[[str, Any, list[str]], None]) -> None:
-        self._found = found
+    def __init__(
+        self, finder: Attributes, objects: dict[str, Any], fill: Callable[[str, Any, list[str]], None]
+    ) -> None:
+        self._found = finder
         self._objects = objects
         self._fill = fill
         self._written: set[int] = set()
@@ -105,14 +110,16 @@ class Unpacker:
         """Return a copy of `saved`, made in `live`. `is_reading` recognizes the new process's clock readings."""
         if saved is live:
             return live
+
         if _is_stand_in(saved, _OBJECT):
             return self._object(*saved[_OBJECT])
         if is_clock(saved):
-            clock, seconds, yields = saved[_CLOCK]
-            return live if yields and is_reading(live) else clocks.reading(clock, seconds)
+            clock, seconds, prefers_live = saved[_CLOCK]
+            return live if prefers_live and is_reading(live) else clocks.reading(clock, seconds)
         if _is_stand_in(saved, _DEFAULTS):
             factory, saved = saved[_DEFAULTS]
             live = live if isinstance(live, dict) else self._defaultdict(factory)
+
         if isinstance(saved, dict):
             return self._dict(live, saved, is_reading)
         if type(saved) in _SEQUENCES:
@@ -145,10 +152,12 @@ class Unpacker:
         return defaultdict(kind)
 
     def _object(self, path: str, module: str, name: str, attributes: list[str]) -> Any:
+        """Return the script's object at `path`, or build it from its saved attributes."""
         live = self._objects.get(path)
         is_root = "." not in path
         if live is not None and (is_root or type(live).__qualname__ == name):
             return live
+
         kind = None if is_root else find_class(module, name)
         if kind is None or not can_be_built(kind):
             raise CheckpointError(f"a {name} does not exist when training begins, and cannot be built")
@@ -161,14 +170,16 @@ class Unpacker:
         return built
 
     def _tensor(self, live: Any, saved: torch.Tensor) -> torch.Tensor:
+        """Copy `saved` into `live` if that fits and may be written. Otherwise return a tensor with the saved values."""
         device = placement.destination_of(saved)
         if not isinstance(live, torch.Tensor) or (live.shape, live.dtype) != (saved.shape, saved.dtype):
             return saved.to(device or self._found.device, copy=True)
         if not placement.is_on(live, device):
             return saved.to(device, copy=True)
+
         if id(live) in self._written or self._found.is_known(live) or live.is_inference() or 0 in live.stride():
-            own = saved.to(live.device, copy=True)  # `live` must not be written
-            return live if address(live) and torch.equal(live, own) else own
+            duplicate = saved.to(live.device, copy=True)  # `live` must not be written
+            return live if address(live) and torch.equal(live, duplicate) else duplicate
         self._written.add(id(live))
         live.detach().copy_(saved)
         return live
@@ -210,12 +221,21 @@ def _leaf(live: Any, saved: Any) -> Any:
 def find_class(module: str, name: str) -> type | None:
     """Return a class that the script has defined or imported already. Nothing is imported here."""
     if "<locals>" not in name:
-        found: Any = sys.modules.get(module)
+        definition: Any = sys.modules.get(module)
         for part in name.split("."):
-            found = getattr(found, "__dict__", {}).get(part)
-        return found if isinstance(found, type) else None
+            definition = getattr(definition, "__dict__", {}).get(part)
+        return definition if isinstance(definition, type) else None
+
+    # A class that was defined inside a function is in no module, so search all classes.
     classes: list[type] = [object]
     for kind in classes:  # grows during the iteration
         subclasses: list[type] = type.__subclasses__(kind)
-        classes += [one for one in subclasses if one.__base__ is kind]
-    return next((one for one in reversed(classes) if (one.__qualname__, one.__module__) == (name, module)), None)
+        classes += [subclass for subclass in subclasses if subclass.__base__ is kind]
+    return next(
+        (
+            candidate
+            for candidate in reversed(classes)
+            if (candidate.__qualname__, candidate.__module__) == (name, module)
+        ),
+        None,
+    )

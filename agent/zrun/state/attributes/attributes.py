@@ -71,13 +71,13 @@ _MODULE_INTERNALS: Final = frozenset(vars(nn.Module()))
 
 def by_class(owners: Iterable[Any]) -> dict[str, Any]:
     """Name callbacks by class and not by position, because ranks may have different ones."""
-    found: dict[str, Any] = {}
-    for owner in (one for one in owners if one is not None):
+    by_name: dict[str, Any] = {}
+    for owner in (candidate for candidate in owners if candidate is not None):
         name = type(owner).__name__
-        while name in found:
+        while name in by_name:
             name += "+"
-        found[name] = owner
-    return found
+        by_name[name] = owner
+    return by_name
 
 
 def package_of(definition: Any) -> str:
@@ -92,13 +92,13 @@ def _names_by_member(base: type) -> dict[str, set[str]]:
     script's by being wrapped, and a script's patch of a framework's class hides no attribute.
     """
     is_frameworks = package_of(base) in FRAMEWORKS
-    found: dict[str, set[str]] = {}
+    names: dict[str, set[str]] = {}
     for name, member in vars(base).items():
-        found[name] = set()
+        names[name] = set()
         for function in functions_of(member):
             if is_frameworks == (module_of(function).partition(".")[0] in FRAMEWORKS):
-                found[name] |= names_in(function)
-    return found
+                names[name] |= names_in(function)
+    return names
 
 
 def _is_own_method(owner: Any, key: str, value: Any) -> bool:
@@ -121,21 +121,27 @@ class _Names:
                     methods.setdefault(name, set()).update(names)
             else:
                 framework.update(*by_member(base).values())
+
         self.script = set[str]().union(*methods.values())
         self.framework = framework - self.script
         self.inherited = framework
         """Also those that the script uses too."""
+
+        # Follow the load hooks into the methods that they mention. With reflection, they may set any name.
         loaded = [name for name in load_hooks if name in methods]
         for name in loaded:  # grows during the iteration
             loaded += methods.get(name, set()).difference(loaded)
         self.loaded = (self.script if (REFLECTION - {"getattr"}) & set(loaded) else set(loaded)) - framework
+
         usage = Usage(kind)
         process_bound = [name for package in self.packages for name in _PROCESS_BOUND.get(package, ())]
         internals = _MODULE_INTERNALS if issubclass(kind, nn.Module) else ()
         with_weights = [name for package in self.packages for name in _PART_OF_WEIGHT.get(package, ())]
         self.ignored = {*internals, *usage.outputs, *process_bound, *with_weights}
-        members = (item for base in reversed(usage.user_classes) for item in vars(base).items())
-        self.shared = {name: one for name, one in members if type(one) in {list, dict} and not name.startswith("__")}
+        members = (member for base in reversed(usage.user_classes) for member in vars(base).items())
+        self.shared = {
+            name: value for name, value in members if type(value) in {list, dict} and not name.startswith("__")
+        }
         """Class attributes that an instance can change in place."""
 
 
@@ -161,22 +167,29 @@ class Attributes:
         self._known_paths = known_paths
         self._knows_metrics = knows_metrics
         self._exemptions = Exemptions()
-        self._known = {id(one): one for one in known if one is not None}
+
+        self._known = {id(component): component for component in known if component is not None}
         self.optimizers = [
-            one for one in self._known.values() if isinstance(one, Optimizer) or hasattr(type(one), "param_groups")
+            component
+            for component in self._known.values()
+            if isinstance(component, Optimizer) or hasattr(type(component), "param_groups")
         ]
-        for model in [one for one in self._known.values() if isinstance(one, nn.Module)]:
-            self._known |= {id(one): one for one in (*model.modules(), *model.parameters(), *model.buffers())}
-        self.modules = {one for one in self._known.values() if isinstance(one, nn.Module)}
+        for model in [component for component in self._known.values() if isinstance(component, nn.Module)]:
+            self._known |= {id(part): part for part in (*model.modules(), *model.parameters(), *model.buffers())}
+        self.modules = {component for component in self._known.values() if isinstance(component, nn.Module)}
+
         self._addresses: set[int] | None = None
         """The addresses of the known tensors, since the last `find`."""
         self._classes: dict[type, _Names] = {}
         self._by_member = cache(_names_by_member)  # a model's classes share most of their bases
+
         roots = [self.names(owner) for owner in owners().values()]
-        self._named = set[str]().union(*(one.script for one in roots))
-        self._packages = set[str]().union(*(one.packages for one in roots))
-        self.loaded = set[str]().union(*(one.loaded for one in roots))
-        self.device = next((one.device for one in self._known.values() if isinstance(one, nn.Parameter)), "cpu")
+        self._named = set[str]().union(*(root.script for root in roots))
+        self._packages = set[str]().union(*(root.packages for root in roots))
+        self.loaded = set[str]().union(*(root.loaded for root in roots))
+        self.device = next(
+            (component.device for component in self._known.values() if isinstance(component, nn.Parameter)), "cpu"
+        )
 
     def names(self, owner: Any) -> _Names:
         if (kind := type(owner)) not in self._classes:
@@ -192,23 +205,24 @@ class Attributes:
         """Return the attributes of the owner at `path` that may be state."""
         names = self.names(owner)
         is_module = isinstance(owner, nn.Module)
-        found = {}
+        candidates = {}
         attributes = names.shared | attributes_of(owner)
         is_saved_elsewhere = self._knows_metrics and id(owner) in self._known
         declared = _metric_states(owner) if is_module and not is_saved_elsewhere else ()
+
         for key, value in attributes.items():
             if _is_own_method(owner, key, value):
                 continue
             if key in declared:
-                counts = True
+                may_be_state = True
             elif is_module:  # wrappers and engines put attributes of their own on any module
                 is_named = key in self._named or key in names.script
-                counts = is_named and (bool(names.script) or type(value) in digests.SCALARS)
+                may_be_state = is_named and (bool(names.script) or type(value) in digests.SCALARS)
             else:
-                counts = key not in names.framework or holds_tensors(value)
-            if counts and not self.is_exempt(f"{path}.{key}", owner) and not self.is_known(value):
-                found[key] = value
-        return found
+                may_be_state = key not in names.framework or holds_tensors(value)
+            if may_be_state and not self.is_exempt(f"{path}.{key}", owner) and not self.is_known(value):
+                candidates[key] = value
+        return candidates
 
     def is_exempt(self, path: str, owner: Any) -> bool:
         """Whether the attribute at `path` is never saved or restored. Its `owner` is None if it does not exist."""
@@ -241,18 +255,23 @@ class Attributes:
             return False
         if id(value) in self._known or isinstance(value, (Dataset, DataLoader, Sampler)):
             return True
+
         if not isinstance(value, torch.Tensor):
             return isinstance(value, Optimizer) and any(
-                one.param_groups is value.param_groups for one in self.optimizers
+                optimizer.param_groups is value.param_groups for optimizer in self.optimizers
             )
+
         if self._addresses is None:
             self._addresses = set(map(address, self._known.values())) - {0}
         freed = digests.is_dense(value) and value.numel() > 0 and not address(value)
         return freed or address(value) in self._addresses or (value.grad_fn is not None and value.numel() > 1)
 
     def tensors_of(self, module: nn.Module) -> dict[str, torch.Tensor]:
+        """Return a module's parameters and buffers by name, without those that another component saves."""
         parts = module.named_modules(memo=set(self.modules))
-        named = (of(prefix, recurse=False) for prefix, one in parts for of in (one.named_parameters, one.named_buffers))
+        named = (
+            of(prefix, recurse=False) for prefix, part in parts for of in (part.named_parameters, part.named_buffers)
+        )
         return {name: tensor for items in named for name, tensor in items if id(tensor) not in self._known}
 
 
@@ -268,49 +287,53 @@ class AttributeSurvey(Walker):
         self.attributes: dict[str, Found] = {}
         self._source = source
         self._is_late = is_late
-        for found in self.walk(source.owners().items()):
-            if found.is_attribute:
-                self.attributes[found.path] = found
+        for entry in self.walk(source.owners().items()):
+            if entry.is_attribute:
+                self.attributes[entry.path] = entry
 
-    def state_of(self, found: Found) -> tuple[type, type, Any]:
+    def state_of(self, entry: Found) -> tuple[type, type, Any]:
         """Return what differs once an attribute has changed."""
-        return type(owner_of(found)), type(found.value), self.fingerprint(found.value, found.budget)
+        return type(owner_of(entry)), type(entry.value), self.fingerprint(entry.value, entry.budget)
 
-    def items(self, found: Found) -> list[tuple[Any, Any]] | None:
+    def items(self, entry: Found) -> list[tuple[Any, Any]] | None:
         """Follow a container only if it may lead to an owner, and either whole or not at all."""
-        container = found.value
-        if self._is_further_module(found):
+        container = entry.value
+        if self._is_further_module(entry):
             return list(container.named_children()) or None
         if not isinstance(container, (list, tuple, dict, deque)) or not _may_hold_objects(container):
             return None
-        return items_of(container) if len(container) <= min(found.budget, self.max_items) else []
+        return items_of(container) if len(container) <= min(entry.budget, self.max_items) else []
 
-    def members(self, found: Found) -> Mapping[str, Any] | None:
+    def members(self, entry: Found) -> Mapping[str, Any] | None:
+        """Return the attributes to walk if `entry` is an owner, or None if it is saved whole or only watched."""
         source = self._source
-        owner = found.value
-        is_root = found.holder is None
-        if self._is_further_module(found) and (_metric_states(owner) or is_user_module(type(owner).__module__)):
-            if self._is_late(found.path, owner):
+        owner = entry.value
+        is_root = entry.holder is None
+
+        if self._is_further_module(entry) and (_metric_states(owner) or is_user_module(type(owner).__module__)):
+            if self._is_late(entry.path, owner):
                 return None
         elif not is_root and not source.is_owner(owner):
             is_saved_whole = isinstance(owner, (nn.Module, *CONTAINERS)) or is_generator(owner)
             if _is_watched(owner) and not is_saved_whole and not source.is_known(owner):
-                self.opaque[found.path] = owner
+                self.opaque[entry.path] = owner
             return None
-        if is_stateful(owner):
-            is_rebuilt = not is_root and source.is_script(type(owner)) and self._is_late(found.path, owner)
-            if found.is_attribute and not is_rebuilt:
-                return None
-            path = f"{found.path}.{SELF}"
-            if not is_rebuilt and not source.is_exempt(path, owner):
-                self.attributes[path] = Found(path, owner, self.budget, found, SELF)
-        self.owners[found.path] = found
-        return source.of(found.path, owner)
 
-    def _is_further_module(self, found: Found) -> bool:
+        if is_stateful(owner):
+            is_rebuilt = not is_root and source.is_script(type(owner)) and self._is_late(entry.path, owner)
+            if entry.is_attribute and not is_rebuilt:
+                return None
+            path = f"{entry.path}.{SELF}"
+            if not is_rebuilt and not source.is_exempt(path, owner):
+                self.attributes[path] = Found(path, owner, self.budget, entry, SELF)
+
+        self.owners[entry.path] = entry
+        return source.of(entry.path, owner)
+
+    def _is_further_module(self, entry: Found) -> bool:
         """Whether it is a module outside the models. Its parameters and buffers are saved with its holder."""
         return (
-            found.holder is not None and isinstance(found.value, nn.Module) and not self._source.is_known(found.value)
+            entry.holder is not None and isinstance(entry.value, nn.Module) and not self._source.is_known(entry.value)
         )
 
     def sample(self, container: Any, budget: int) -> list[tuple[Any, Any]]:
@@ -328,6 +351,7 @@ class AttributeSurvey(Walker):
         identity = super().of_object(value, budget, nesting)
         if id(value) in self.paths or is_generator(value) or not nesting:
             return identity
+
         if (
             isinstance(value, Iterator)
             and not isinstance(value, io.IOBase)
@@ -347,10 +371,11 @@ class AttributeSurvey(Walker):
             return None if is_stateful(value) else attributes_of(value)
         if not _is_watched(value):
             return None
+
         public = {
-            name: one if _digest_of_buffer(one) is None else _digest_of_buffer(one)
-            for name, one in attributes_of(value).items()
-            if "cache" not in name and (not name.startswith("_") or package_of(type(one)) == "ctypes")
+            name: member if _digest_of_buffer(member) is None else _digest_of_buffer(member)
+            for name, member in attributes_of(value).items()
+            if "cache" not in name and (not name.startswith("_") or package_of(type(member)) == "ctypes")
         }
         length = None
         with suppress(Exception):
@@ -364,14 +389,14 @@ def _metric_states(module: nn.Module) -> tuple[str, ...]:
     return (*attributes.get("_defaults", ()), "_update_count") if "_update_count" in attributes else ()
 
 
-def owner_of(found: Found) -> Any:
+def owner_of(entry: Found) -> Any:
     """Return the object that has this attribute."""
-    assert found.holder is not None
-    return found.holder.value
+    assert entry.holder is not None
+    return entry.holder.value
 
 
 def is_stateful(value: Any) -> bool:
-    """Data sets and loaders are not: their position is restored by reading."""
+    """Whether it is saved through its state_dict(). Data sets and loaders are not: reading restores their position."""
     kind = type(value)
     has_methods = hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict")
     return has_methods and not hasattr(kind, "__iter__") and not isinstance(value, nn.Module)
@@ -393,10 +418,10 @@ def _may_hold_objects(container: Any) -> bool:
     probe = Walker()
     values = [item for _, item in probe.sample(container, _PROBED_ITEMS)]
     for _ in range(_PROBED_LEVELS):
-        if any(may_hold(one) and not isinstance(one, CONTAINERS) for one in values):
+        if any(may_hold(member) and not isinstance(member, CONTAINERS) for member in values):
             return True
-        containers = [one for one in values if isinstance(one, CONTAINERS)][:_PROBED_ITEMS]
-        values = [item for one in containers for _, item in probe.sample(one, _PROBED_INNER_ITEMS)]
+        containers = [member for member in values if isinstance(member, CONTAINERS)][:_PROBED_ITEMS]
+        values = [item for inner in containers for _, item in probe.sample(inner, _PROBED_INNER_ITEMS)]
     return False
 
 

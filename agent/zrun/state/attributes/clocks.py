@@ -47,6 +47,7 @@ class Clocks:
             seconds = value.timestamp() - time.time() if value.year > 1970 else float("-inf")
             is_near = self._earliest["time"] - time.time() - 86400 <= seconds <= _FURTHEST_DEADLINE_S  # any time zone
             return (_DATE if value.tzinfo is None else _UTC_DATE) if is_near else None
+
         if type(value) not in {int, float}:
             return None
         for name, earliest in self._earliest.items():
@@ -116,6 +117,7 @@ def _process_age_s() -> float:
     """Return the time since this process began, or a generous guess."""
     try:
         with open("/proc/self/stat") as file:  # noqa: PTH123
+            # Field 22, the start time in hundredths of a second since boot. Field 3 follows the command's ")".
             ticks = int(file.read().rpartition(")")[2].split()[19])
     except (OSError, ValueError, IndexError):
         return 3600.0

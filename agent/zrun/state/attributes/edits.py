@@ -63,19 +63,23 @@ class Merge:
         """
         if old == new or is_clock(saved):
             return saved
+
         kinds = {old["kind"], new["kind"]}
         is_reshaped = "other" not in kinds and (len(kinds) > 1 or old.get("shape") != new.get("shape"))
         if is_reshaped and not self._exported:
             raise CheckpointError(f"the script now sets it up as {_describe(new)}, not as {_describe(old)}")
+
         if _is_typed(old) and _is_typed(new):
             is_untouched = outline(saved) == old
             if is_untouched and not self._exported:
                 return live
             if is_untouched or not self._exported:
                 self.overridden.append(f"{path} starts as {new['number']} now, not as {old['number']}")
+
         entries = entries_of(saved)
         if entries is None or not ("entries" in old and "entries" in new and isinstance(live, dict)):
             return saved
+
         merged = copy(entries)
         for key, now in new["entries"].items():
             if key in old["entries"] and key in entries:

@@ -20,10 +20,10 @@ _OF_OPTIMIZERS: Final = {
 }
 
 
-def count_hooks(found: Attributes) -> dict[str, int]:
+def count_hooks(finder: Attributes) -> dict[str, int]:
     """Return their number by kind. Those of the frameworks are left out, because some are installed on demand."""
     counts: Counter[str] = Counter()
-    for kind, hooks in _tables(found):
+    for kind, hooks in _tables(finder):
         for hook in hooks.values() if hooks else ():
             if _package_of_hook(hook) not in FRAMEWORKS:
                 counts[kind] += 1
@@ -32,16 +32,17 @@ def count_hooks(found: Attributes) -> dict[str, int]:
 
 def differences(saved: Mapping[str, int], *moments: Mapping[str, int]) -> list[str]:
     """Describe the kinds whose `saved` number lies outside those at the `moments` around the first resumed step."""
-    found = []
+    descriptions = []
     for kind in sorted(set(saved).union(*moments)):
         numbers = [moment.get(kind, 0) for moment in moments]
         if not min(numbers) <= saved.get(kind, 0) <= max(numbers):
-            found.append(f"the number of {kind} is {numbers[-1]}, not {saved.get(kind, 0)}")
-    return found
+            descriptions.append(f"the number of {kind} is {numbers[-1]}, not {saved.get(kind, 0)}")
+    return descriptions
 
 
-def _tables(found: Attributes) -> Iterator[tuple[str, Any]]:
-    for attributes in map(vars, found.modules):
+def _tables(finder: Attributes) -> Iterator[tuple[str, Any]]:
+    """Yield each dict in which torch keeps hooks, with their kind."""
+    for attributes in map(vars, finder.modules):
         for name, kind in _OF_MODULES.items():
             if attributes.get(name):
                 yield kind, attributes[name]
@@ -49,7 +50,7 @@ def _tables(found: Attributes) -> Iterator[tuple[str, Any]]:
             for name, kind in _OF_PARAMETERS.items():
                 if hooks := getattr(parameter, name, None):
                     yield kind, hooks
-    for optimizer in found.optimizers:
+    for optimizer in finder.optimizers:
         inner = getattr(optimizer, "optimizer", optimizer)  # Accelerate wraps it
         yield from ((kind, getattr(inner, name, None)) for name, kind in _OF_OPTIMIZERS.items())
 

@@ -67,10 +67,14 @@ class _Effects:
 
 
 class DoneMarkers:
-    """`is_saved(owner, name)` says whether the state that is being restored has that attribute."""
+    """Decides whether a resume restores a *marker*, which is an attribute that says that some work was done.
 
-    def __init__(self, found: Attributes, source: MethodSource, is_saved: Callable[[Any, str], bool]) -> None:
-        self._found = found
+    It finds the `if` statements that test the marker, and collects the effects of the work that they guard.
+    `is_saved(owner, name)` says whether the state that is being restored has that attribute.
+    """
+
+    def __init__(self, finder: Attributes, source: MethodSource, is_saved: Callable[[Any, str], bool]) -> None:
+        self._found = finder
         self._source = source
         self._is_saved = is_saved
 
@@ -79,6 +83,7 @@ class DoneMarkers:
         methods = self._source.using(type(owner), attribute)
         if any(self._is_drawn_position(owner, attribute, method) for method in methods):
             return Verdict.PROCESS
+
         effects = _Effects()
         tests: list[ast.AST] = []
         is_unconditional = False
@@ -87,6 +92,7 @@ class DoneMarkers:
                 tests.append(test)
                 is_unconditional |= direct and not isinstance(test, ast.BoolOp)
                 self._follow(work, method, owner, effects, skipped=attribute)
+
         reads = sum(_count_reads(method.tree, attribute) for method in methods)
         only_guards = reads == sum(_count_reads(test, attribute) for test in tests)
         if effects.on_process and only_guards and not (effects.on_state or effects.unknown):
@@ -144,6 +150,7 @@ class DoneMarkers:
         name = names[-1]
         if _LEAVES_NO_TRACE.fullmatch(name):
             return
+
         receiver = _resolve(names[:-1], owner)
         if len(names) == 1:
             callee = method.function.__globals__.get(name) if _is_global(name, method) else None
@@ -152,6 +159,7 @@ class DoneMarkers:
         is_scripts = is_user_module(getattr(callee, "__module__", None) or "")
         parsed = self._source.parse(callee) if is_scripts else None
         is_unsaved = receiver is not _UNKNOWN and receiver is not owner and not self._is_state(receiver)
+
         if is_unsaved or any(map(_DATA.fullmatch, names[:-1])):
             effects.on_process = True
         elif parsed is not None and len(effects.visited) < _MAX_FOLLOWED:
@@ -173,7 +181,7 @@ class DoneMarkers:
 
     def _is_tracked(self, value: Any) -> bool:
         """Whether a global variable is a part of the training that zrun saves."""
-        is_root = any(value is one for one in self._found.owners().values())
+        is_root = any(value is owner for owner in self._found.owners().values())
         return is_root or (self._found.is_known(value) and self._is_state(value))
 
 
@@ -196,20 +204,23 @@ def _guards(tree: ast.AST, attribute: str) -> Iterator[tuple[ast.AST, list[Any],
             for index, node in enumerate(statements):
                 if not (isinstance(node, ast.If) and _tests_marker(node.test, attribute)):
                     continue
+
                 following = statements[index + 1 :]
                 leaves_early = isinstance(node.body[-1], (ast.Return, ast.Continue))
                 branches = [node.body, node.orelse, following if leaves_early else []]
-                marking = [branch for branch in branches if any(_sets(one, attribute) for one in _executed(branch))]
+                marking = [
+                    branch for branch in branches if any(_sets(statement, attribute) for statement in _executed(branch))
+                ]
                 for branch in marking:
-                    yield node.test, branch, any(_sets(one, attribute) for one in branch)
-                if not marking and any(_sets(one, attribute) for one in following):
+                    yield node.test, branch, any(_sets(statement, attribute) for statement in branch)
+                if not marking and any(_sets(statement, attribute) for statement in following):
                     yield node.test, node.body, True
 
 
 def _tests_marker(test: ast.AST, attribute: str) -> bool:
-    """A value that is compared by size, such as the best loss, is no marker."""
+    """Whether `test` reads the attribute as a marker. One that is compared by size, such as the best loss, is none."""
     for node in ast.walk(test):
-        is_ordering = isinstance(node, ast.Compare) and any(isinstance(one, _ORDERINGS) for one in node.ops)
+        is_ordering = isinstance(node, ast.Compare) and any(isinstance(operator, _ORDERINGS) for operator in node.ops)
         if is_ordering and _count_reads(node, attribute):
             return False
     return _count_reads(test, attribute) > 0
@@ -222,7 +233,9 @@ def _count_reads(tree: ast.AST, attribute: str) -> int:
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Load):
             count += is_own(node, attribute) and id(node) not in written
         elif isinstance(node, ast.Call) and chain_of(node.func) in (["getattr"], ["hasattr"]):
-            count += any(isinstance(one, ast.Constant) and one.value == attribute for one in node.args[1:2])
+            count += any(
+                isinstance(argument, ast.Constant) and argument.value == attribute for argument in node.args[1:2]
+            )
     return count
 
 

@@ -1,4 +1,7 @@
-"""The syntax trees of the methods that use an attribute. No code of the script is run."""
+"""Parses the methods that use an attribute, so that `markers` and `clocks` can tell what the attribute is for.
+
+The functions below answer questions about the syntax trees. No code of the script is run.
+"""
 
 import ast
 import inspect
@@ -32,13 +35,13 @@ class MethodSource:
     def using(self, kind: type, attribute: str) -> list[Method]:
         """Return the methods of a class and of its bases that mention `attribute`."""
         members = (member for base in kind.__mro__ for member in vars(base).values())
-        users = (one for member in members for one in functions_of(member) if attribute in names_in(one))
-        return [method for one in users if (method := self._parse(one)) is not None]
+        users = (function for member in members for function in functions_of(member) if attribute in names_in(function))
+        return [method for function in users if (method := self._parse(function)) is not None]
 
     def set_by_constructor(self, kind: Any) -> set[str]:
         """Return the attributes that every new instance of a class gets."""
         if is_dataclass(kind):
-            return {one.name for one in fields(kind) if one.init}
+            return {field.name for field in fields(kind) if field.init}
         constructor = self.parse(kind.__init__)
         statements = constructor.body if constructor is not None else []
         chains = [chain_of(target) for statement in statements for target in targets_of(statement)]
@@ -50,7 +53,7 @@ class MethodSource:
         """Return the function behind a method, property or decorator, with its tree."""
         functions = list(functions_of(member))
         # A decorator's wrapper has only borrowed the method's name. An override under `wraps` was defined with it.
-        named = (one for one in functions if one.__code__.co_name == one.__name__)
+        named = (function for function in functions if function.__code__.co_name == function.__name__)
         return self._parse(next(named, functions[-1])) if functions else None
 
     def _parse(self, function: FunctionType) -> Method | None:

@@ -42,15 +42,16 @@ _REMOVED_HINT: Final = "If you have removed or renamed it, its state starts over
 
 
 class Restoration:
-    """One resume's `records`, by `owner.attribute`. `apply` runs after each start hook, and `report` after the last.
+    """Restores the saved `records` of one resume, which are keyed by `owner.attribute`.
 
-    `outlines` describes the values that this process's set-up has made. Each path ends up in `restored`, in `left` if
-    it is rightly left to the script, or in `problems`. The last two give the reason.
+    `apply` runs after each start hook, and `report` after the last. `outlines` describes the values that this process's
+    set-up has made. Each path ends up in `restored`, in `left` if it is rightly left to the script, or in `problems`.
+    The last two give the reason.
     """
 
     def __init__(
         self,
-        found: Attributes,
+        finder: Attributes,
         records: dict[str, Any],
         outlines: Mapping[str, Any],
         source: MethodSource,
@@ -62,11 +63,13 @@ class Restoration:
         self.built: set[str] = set()
         """The paths of the objects that the script has not created."""
         self.is_over = False
-        self._found = found
+
+        self._found = finder
         self._records = records
         self._outlines = outlines
         self._clocks = clocks
         self._source = source
+
         self._verdicts: dict[str, Verdict] = {}
         self._by_class: dict[tuple[type, str], Verdict] = {}
         self._overridden: dict[str, list[str]] = {}
@@ -74,16 +77,17 @@ class Restoration:
         """The script's attributes whose value the restore has changed, if the script was edited."""
         self._examined: set[str] = set()
         self._owners: dict[str, Any] = {}
-        self._unpacker = Unpacker(found, {}, lambda *_: None)
+        self._unpacker = Unpacker(finder, {}, lambda *_: None)
 
     def apply(self, set_up: Collection[str], *, final: bool) -> set[str]:
         """Restore what can be, and return those paths. `set_up` has what this process has created or changed."""
         survey = self._found.find(lambda path, _: path in self.built)
-        self._owners = {path: found.value for path, found in survey.owners.items()}
+        self._owners = {path: owner.value for path, owner in survey.owners.items()}
         self._unpacker = Unpacker(self._found, self._owners, self._fill)
         self.restored = set()
         self.problems = {}
         self._follow_aliases(survey.aliases)
+
         # A flag or a counter may say that an object exists. If it does not, its owner has to start over.
         missing = {_split(path)[0]: path for path in self._records if self._is_missing(path, set_up)}
         started_over: set[str] = set()
@@ -102,11 +106,13 @@ class Restoration:
                 self.problems[path] = message_of(error) or type(error).__name__
                 if _has_objects(record.get("tensors")):
                     missing.setdefault(name, path)
+
         for path in started_over:
             reason = self.problems.get(path, "it cannot be saved")
             self.problems[path] = f"{reason}, so the plain values of its owner start over too"
         for path in self.restored:
             self.left.pop(path, None)
+
         if final:
             self.is_over = True
             self._records = {}
@@ -121,6 +127,7 @@ class Restoration:
             self._warn_of_edits()
         if quiet:
             return
+
         for path, problem in self.problems.items():
             is_inside_another = any(outer in self.problems for outer in _outer_paths(path))
             if not is_inside_another:
@@ -128,9 +135,9 @@ class Restoration:
                 rank.report_risk(NOT_RESTORED, f"{path} was not restored: {problem}", hint)
         for path in sorted(self.restored):
             if self._verdicts.get(path) is Verdict.UNSURE:
-                what = f"{path} was restored, so the script skips work that may have been lost with its process"
+                message = f"{path} was restored, so the script skips work that may have been lost with its process"
                 hint = f"If that work has to be done again after a restart, add --set checkpoint.transient={path}."
-                rank.report_risk(NOT_RESTORED, what, hint)
+                rank.report_risk(NOT_RESTORED, message, hint)
 
     def _warn_of_edits(self) -> None:
         rank = current_rank()
@@ -157,20 +164,26 @@ class Restoration:
                 self._records.setdefault(aliases[alias] + path.removeprefix(alias), self._records.pop(path))
 
     def _turn(self, path: str) -> int:
-        """Objects come before the flags that say that they exist, and a state_dict() overrides attributes."""
+        """Return a record's place in the order of restoring.
+
+        Objects come before the flags that say that they exist. A state_dict() comes last, and overrides attributes.
+        """
         if _split(path)[1] == SELF:
             return 2
         return 0 if _has_objects(self._records[path].get("tensors")) else 1
 
     def _is_missing(self, path: str, set_up: Collection[str]) -> bool:
-        """A history is not, because it only begins again. Nor is what this attempt has set up."""
+        """Whether the value was not saved, and this process has not made it again.
+
+        A history that was too long to save does not count, because it only begins again.
+        """
         record = self._records[path]
         if "omitted" not in record or path in set_up or record.get("set_up"):
             return False
         return not record["omitted"].endswith(TOO_LONG) and not self._is_left(path)
 
     def _is_saved(self, owner: Any, key: str) -> bool:
-        name = next((name for name, one in self._owners.items() if one is owner), None)
+        name = next((name for name, candidate in self._owners.items() if candidate is owner), None)
         record = self._records.get(f"{name}.{key}", {"omitted": ""})
         return "omitted" not in record and not is_clock(record.get("tensors"))
 
@@ -234,10 +247,12 @@ class Restoration:
             raise CheckpointError(record.get("omitted") or _ABSENT)
         if "omitted" in record:
             return
+
         owner = self._owners[name]
         live = owner if key == SELF else attributes_of(owner).get(key, self._found.names(owner).shared.get(key))
         if sources.was_edited() and self._may_undo_edit(path, owner, live):
             self._replaced.add(path)
+
         if "tensors" in record:
             self._restore_value(path, owner, live)
         elif live is None:
@@ -261,10 +276,12 @@ class Restoration:
             return False
         if "tensors" in record and (is_clock(record["tensors"]) or _equal(live, record["tensors"])):
             return False
+
         is_first_time = path not in self._examined
         self._examined.add(path)
         if not is_first_time and "tensors" not in record:
             return False
+
         now = edits.outline(live) if "tensors" in record else self._outlines.get(path)
         is_as_before = now is not None and now == record.get("outline") and edits.is_complete(now)
         return not is_as_before and (is_first_time or type(live) in SCALARS)
@@ -309,6 +326,7 @@ class Restoration:
                 raise CheckpointError(f"a {type(built).__name__} in it lacks the new attribute {min(added)}") from None
             for key in added & first_values.keys():
                 set_attribute(built, key, first_values[key])
+
         self.built.add(name)
         for key in keys:
             path = f"{name}.{key}"

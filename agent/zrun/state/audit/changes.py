@@ -18,7 +18,7 @@ from zrun.state.components.train_state import SAMPLER, TrainState
 
 
 class Changes:
-    """Created when the loop begins, after any restore."""
+    """Scans the objects when the loop begins, after any restore. Each `check` scans them again and compares."""
 
     def __init__(self, train_state: TrainState) -> None:
         self._train_state = train_state
@@ -34,19 +34,25 @@ class Changes:
         self._overflowed = False
 
     def check(self, values: Mapping[str, Any] | None = None) -> list[FoundRisk]:
-        """New risks. `values`: of a capture made just now, without which some attributes cannot be judged."""
+        """Return the risks that have not been reported yet.
+
+        `values` are those of a capture made just now. Without them, some attributes cannot be judged.
+        """
         scan = Scan(self._train_state, captured=values is not None)
         self.cost = scan.cost
+
         reshaped = self._reshaped_paths(scan, dtypes=values is not None)
         risks = []
         if reshaped and not self._reshaped:
             self._reshaped = True
-            what = f"the model's structure changed during training ({format_list(reshaped, 4)})"
-            risks.append(FoundRisk(Risk.MODEL_CHANGED, f"{what}: a restarted script builds the original structure"))
+            message = f"the model's structure changed during training ({format_list(reshaped, 4)})"
+            risks.append(FoundRisk(Risk.MODEL_CHANGED, f"{message}: a restarted script builds the original structure"))
+
         if not scan.is_complete and not self._overflowed:
             self._overflowed = True
-            what = "the Session's objects hold too many others, so a change in some of them would go unnoticed"
-            risks.append(FoundRisk(Risk.STATE_NOT_SAVED, what))
+            message = "the Session's objects hold too many others, so a change in some of them would go unnoticed"
+            risks.append(FoundRisk(Risk.STATE_NOT_SAVED, message))
+
         saved_keys = cache(partial(_saved_keys, values or {}))
         explained = {*reshaped, *self._lazy}
         groups: dict[tuple[str, type, str], list[str]] = {}
@@ -57,15 +63,16 @@ class Changes:
             if not any(path[:end] in explained for end, character in enumerate(path) if character in ".["):
                 explained.add(path)
                 groups.setdefault((component, entry.owner, entry.attribute), []).append(path)
+
         for key, paths in groups.items():
             if key not in self._reported:
                 self._reported.add(key)
-                what = f"{format_list(paths, 4)} (in {key[1].__name__}) changed during training but is not saved"
-                risks.append(FoundRisk(Risk.STATE_NOT_SAVED, what))
+                message = f"{format_list(paths, 4)} (in {key[1].__name__}) changed during training but is not saved"
+                risks.append(FoundRisk(Risk.STATE_NOT_SAVED, message))
         return risks
 
     def _changed(self, scan: Scan) -> list[tuple[str, Entry]]:
-        """Sorted, so that an object precedes its attributes."""
+        """Return the attributes that have changed, sorted so that an object precedes its attributes."""
         changed = []
         epochs = getattr(self._train_state.loader, "recent_epochs", ())
         for path, entry in scan.entries.items():
@@ -80,12 +87,16 @@ class Changes:
             library_layer = issubclass(entry.owner, nn.Module) and not usage_of(entry.owner).user_classes
             if not (library_layer and (before is None or entry.fingerprint is None)):
                 changed.append((path, entry))
-        return sorted(changed, key=lambda item: item[0])
+        return sorted(changed, key=lambda change: change[0])
 
     def _reshaped_paths(self, scan: Scan, *, dtypes: bool) -> list[str]:
-        """Between captures, FSDP2 may expose its parameters in the compute dtype."""
+        """Return the modules, parameters and buffers that a restarted script would build differently.
+
+        `dtypes` must be false between captures, where FSDP2 may expose its parameters in the compute dtype.
+        """
         before = self._structure
         now = _structure(scan)
+        # The first element is a module's class or a parameter's shape.
         compared = slice(None if dtypes else 1)
         paths = (before.keys() | now.keys()) - self._lazy
         changed = {path for path in paths if (before.get(path) or ())[compared] != (now.get(path) or ())[compared]}
@@ -94,21 +105,21 @@ class Changes:
 
 def _structure(scan: Scan) -> dict[str, tuple[Any, ...] | None]:
     """The class of each module and the shape of each parameter; None while they are lazy."""
-    found: dict[str, tuple[Any, ...] | None] = {}
+    structure: dict[str, tuple[Any, ...] | None] = {}
     for component, model in scan.models.items():
         label = label_of(component)
         for name, module in model.modules.items():
-            found[f"{label}.{name}".rstrip(".")] = None if isinstance(module, LazyModuleMixin) else (type(module),)
+            structure[f"{label}.{name}".rstrip(".")] = None if isinstance(module, LazyModuleMixin) else (type(module),)
         for name, parameter in model.parameters.items():
             if model.can_cast(parameter):  # a restore repeats a cast
-                found[f"{label}.{name}"] = (tuple(parameter.shape),)
+                structure[f"{label}.{name}"] = (tuple(parameter.shape),)
             else:
-                found[f"{label}.{name}"] = None if is_lazy(parameter) else model.describe(parameter)
-    return found
+                structure[f"{label}.{name}"] = None if is_lazy(parameter) else model.describe(parameter)
+    return structure
 
 
 def _buffers(scan: Scan) -> set[str]:
-    """A restore can add and resize buffers, but not remove them."""
+    """Return the paths of the buffers. A restore can add and resize buffers, but not remove them."""
     return {f"{label_of(component)}.{name}" for component, model in scan.models.items() for name in model.buffers}
 
 

@@ -1,4 +1,8 @@
-"""Samples the tensors passed to the first training forward of each step, without waiting for the device."""
+"""Samples the tensors passed to the first training forward of each step, without waiting for the device.
+
+A script may alter a batch after it has left the loader. The audit therefore also compares what reaches the model with
+what reached it in the previous attempt.
+"""
 
 import sys
 from collections.abc import Callable, Iterable
@@ -35,16 +39,19 @@ def _detach(module: nn.Module) -> None:
 
 
 def _called_eagerly(models: list[nn.Module]) -> list[nn.Module]:
-    """Once torch.compile is in use, only its own wrappers qualify: a hook in compiled code costs a recompilation."""
+    """Return the models that can take the hook.
+
+    Once torch.compile is in use, only its own wrappers qualify: a hook in compiled code costs a recompilation.
+    """
     dynamo = sys.modules.get("torch._dynamo.eval_frame")
     if dynamo is None or not any(getattr(dynamo, "cached_backends", {0: True}).values()):
         return models
-    inner = [one.module if isinstance(one, nn.parallel.DistributedDataParallel) else one for one in models]
+    inner = [model.module if isinstance(model, nn.parallel.DistributedDataParallel) else model for model in models]
     return [model for model in inner if isinstance(model, dynamo.OptimizedModule)]
 
 
 class Inputs:
-    """The hook is attached when a step begins and removes itself at its first use.
+    """Samples the inputs through a forward pre-hook, which is attached when a step begins and removes itself.
 
     `record` gets the step, and a checksum of a tensor on the host or a sum over one on a device.
     """
@@ -81,6 +88,7 @@ class Inputs:
         tensors = [leaf for leaf in islice(leaves(arguments), _LEAVES) if is_dense(leaf) and leaf.grad_fn is None]
         if not tensors or torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
             return
+
         # The last of the largest: `input_ids` rather than `attention_mask`.
         largest = max(reversed(tensors), key=torch.Tensor.numel)
         if largest.is_cpu:

@@ -76,37 +76,42 @@ class Scan(Walker):
     def __init__(self, train_state: TrainState, *, captured: bool = False) -> None:
         super().__init__()
         self.entries: dict[str, Entry] = {}
-        given = train_state.models | train_state.stateful
+        components = train_state.models | train_state.stateful
         known = train_state.indexes() if captured else {}
         self.models = {
-            name: known.get(name) or index_module(one) for name, one in given.items() if isinstance(one, nn.Module)
+            name: known.get(name) or index_module(owner)
+            for name, owner in components.items()
+            if isinstance(owner, nn.Module)
         }
         self._optimizers = with_nested(train_state.optimizers)
         others = self._optimizers | {
-            component: one for component, one in train_state.stateful.items() if component not in self.models
+            component: owner for component, owner in train_state.stateful.items() if component not in self.models
         }
         data = train_state.loader.components() if train_state.loader is not None else {}
         self._sampler = data.get("sampler")
-        modules = [one for model in self.models.values() for one in (model.modules | model.wrappers).values()]
-        generators = [getattr(one, "generator", None) for one in others.values()]
+
+        modules = [module for model in self.models.values() for module in (model.modules | model.wrappers).values()]
+        generators = [getattr(owner, "generator", None) for owner in others.values()]
         self._saved = set(map(id, [*modules, *others.values(), *generators]))
+
         self._roots: dict[str, _Root] = {}
         self._scope = Heritage("")
         """The scope of the value that is being fingerprinted."""
         for component, model in self.models.items():
             self._add_model(component, model)
-        for component, one in others.items():
-            scope = Heritage(component, data=any(one is source for source in data.values()))
-            self._roots[label_of(component)] = _Root(one, scope, _restored(one))
-        for name, one in data.items():
-            if id(one) not in self._saved:
-                restored = _restored(one) if name == "sampler" else frozenset()
-                self._roots[name] = _Root(one, Heritage(name, data=True), restored)
-        for found in self.walk((path, root.value) for path, root in self._roots.items()):
-            if found.holder is None:
-                found.context = self._roots[found.path].scope
-            elif found.is_attribute and not isinstance(found.holder.value, partial):
-                self._add_attribute(found, found.holder)
+        for component, owner in others.items():
+            scope = Heritage(component, data=any(owner is source for source in data.values()))
+            self._roots[label_of(component)] = _Root(owner, scope, _restored(owner))
+        for name, owner in data.items():
+            if id(owner) not in self._saved:
+                restored = _restored(owner) if name == "sampler" else frozenset()
+                self._roots[name] = _Root(owner, Heritage(name, data=True), restored)
+
+        for node in self.walk((path, root.value) for path, root in self._roots.items()):
+            if node.holder is None:
+                node.context = self._roots[node.path].scope
+            elif node.is_attribute and not isinstance(node.holder.value, partial):
+                self._add_attribute(node, node.holder)
 
     def _add_model(self, component: str, model: ModuleIndex) -> None:
         restored: dict[str, frozenset[str]] = {}
@@ -118,13 +123,15 @@ class Scan(Walker):
             restored[name] = restored.get(name.rpartition(".")[0], frozenset()) | _restored(module)
             path = f"{label_of(component)}.{name}".rstrip(".")
             attributes = vars(module)
-            managed = [one for one in attributes if one.startswith(transient)] if transient else []
+            managed = [attribute for attribute in attributes if attribute.startswith(transient)] if transient else []
             managed += model.replaced.get(id(module), ())  # views of memory that may have been freed
             self._roots[path] = _Root(module, scope, restored[name].union(managed))
+
             hooks = [*attributes["_forward_pre_hooks"].values(), *attributes["_forward_hooks"].values()]
-            own = sum(is_user_module(getattr(hook, "__module__", None) or "") for hook in hooks)
+            user_hooks = sum(is_user_module(getattr(hook, "__module__", None) or "") for hook in hooks)
             if "forward_hooks" not in declared_transient(module):
-                self.entries[f"{path}.forward_hooks"] = Entry(own, scope, type(module), "forward_hooks")
+                self.entries[f"{path}.forward_hooks"] = Entry(user_hooks, scope, type(module), "forward_hooks")
+
         for name, (buffers, attribute) in model.non_persistent.items():
             if (buffer := buffers.get(attribute)) is not None and not is_tracked(buffer):
                 self.entries[f"{label_of(component)}.{name}"] = Entry(_identity(buffer), scope, nn.Module, attribute)
@@ -134,46 +141,50 @@ class Scan(Walker):
                 self.entries[f"{label_of(component)}.{name}.metadata"] = Entry(
                     metadata, scope, type(tensor), "metadata"
                 )
+
         self.cost += _TENSOR_COST * len(model.modules)
 
-    def _add_attribute(self, found: Found, holder: Found) -> None:
+    def _add_attribute(self, node: Found, holder: Found) -> None:
         if not REFLECTION.isdisjoint(self._restored_by(holder)):
-            found.context = found.context._replace(saved_as=found.key)
-        self._scope = found.context
-        is_tensor = isinstance(found.value, torch.Tensor)
-        fingerprint = self.fingerprint(found.value, found.budget)
-        self.entries[found.path] = Entry(fingerprint, found.context, type(holder.value), found.key, is_tensor)
+            node.context = node.context._replace(saved_as=node.key)
+        self._scope = node.context
+        is_tensor = isinstance(node.value, torch.Tensor)
+        fingerprint = self.fingerprint(node.value, node.budget)
+        self.entries[node.path] = Entry(fingerprint, node.context, type(holder.value), node.key, is_tensor)
 
-    def _restored_by(self, found: Found) -> frozenset[str]:
-        if found.holder is None:
-            return self._roots[found.path].restored
-        is_inner_sampler = found.context.component == "sampler" and isinstance(found.value, Sampler)
-        return _restored(found.value) if is_inner_sampler else frozenset()
+    def _restored_by(self, node: Found) -> frozenset[str]:
+        if node.holder is None:
+            return self._roots[node.path].restored
+        is_inner_sampler = node.context.component == "sampler" and isinstance(node.value, Sampler)
+        return _restored(node.value) if is_inner_sampler else frozenset()
 
-    def items(self, found: Found) -> list[tuple[Any, Any]] | None:
-        return None if found.holder is None else super().items(found)
+    def items(self, node: Found) -> list[tuple[Any, Any]] | None:
+        return None if node.holder is None else super().items(node)
 
-    def members(self, found: Found) -> Mapping[str, Any] | None:
-        owner = found.value
-        is_root = found.holder is None
+    def members(self, node: Found) -> Mapping[str, Any] | None:
+        owner = node.value
+        is_root = node.holder is None
         if isinstance(owner, partial):
             return members_of(owner)
-        if not is_root and not (found.budget and id(owner) not in self._saved and _is_transparent(owner)):
+        if not is_root and not (node.budget and id(owner) not in self._saved and _is_transparent(owner)):
             return None
-        attributes = _attributes(owner, data=found.context.data)
-        names = sorted(attributes.keys() - self._restored_by(found))
-        is_sampler = found.context.component == "sampler" and (owner is self._sampler or isinstance(owner, Sampler))
+
+        attributes = _attributes(owner, data=node.context.data)
+        names = sorted(attributes.keys() - self._restored_by(node))
+        is_sampler = node.context.component == "sampler" and (owner is self._sampler or isinstance(owner, Sampler))
         if is_sampler and not has_state_dict(owner):
             names = [name for name in names if not is_plain_data(attributes[name])]
+
         members = {name: attributes[name] for name in names}
         if isinstance(owner, nn.Module) and not is_root:  # not a submodule, so its weights are not saved
             tensors = vars(owner)["_parameters"] | vars(owner)["_buffers"]
             members["parameters()"] = tensors | dict(owner.named_children())
         return members
 
-    def budget_inside(self, found: Found) -> int:
-        keeps_budget = found.holder is None or isinstance(found.value, (Dataset, partial))
-        return found.budget if keeps_budget else found.budget // 4
+    def budget_inside(self, node: Found) -> int:
+        """Return how many values may be examined inside an object. The budget shrinks with the depth."""
+        keeps_budget = node.holder is None or isinstance(node.value, (Dataset, partial))
+        return node.budget if keeps_budget else node.budget // 4
 
     def of_object(self, value: Any, budget: int, nesting: int) -> Any:
         if _is_transparent(value) and not isinstance(value, partial):
@@ -201,8 +212,10 @@ class Scan(Walker):
             tensors += (model.parameters | model.buffers).values()
             tensors += (buffers.get(name) for buffers, name in model.non_persistent.values())
         for optimizer in self._optimizers.values():
-            tensors += (one for group in optimizer.param_groups for one in (*group["params"], *group.values()))
-            tensors += (one for state in optimizer.state.values() if isinstance(state, dict) for one in state.values())
+            tensors += (value for group in optimizer.param_groups for value in (*group["params"], *group.values()))
+            tensors += (
+                value for state in optimizer.state.values() if isinstance(state, dict) for value in state.values()
+            )
         self.cost += len(tensors)
         return {_storage(tensor) for tensor in tensors if isinstance(tensor, torch.Tensor)}
 
@@ -224,19 +237,20 @@ def _restored(owner: Any) -> frozenset[str]:
 def _attributes(owner: Any, *, data: bool) -> dict[str, Any]:
     """The attributes that may be training state. Libraries manage their own private attributes and dicts."""
     usage = usage_of(type(owner))
-    found: dict[str, Any] = {}
+    attributes: dict[str, Any] = {}
     for base in reversed(usage.user_classes):
-        found |= {name: value for name, value in vars(base).items() if not hasattr(type(value), "__get__")}
-    found |= attributes_of(owner)
-    names = found.keys() - (_MODULE_INTERNALS if isinstance(owner, nn.Module) else ())
+        attributes |= {name: value for name, value in vars(base).items() if not hasattr(type(value), "__get__")}
+    attributes |= attributes_of(owner)
+
+    names = attributes.keys() - (_MODULE_INTERNALS if isinstance(owner, nn.Module) else ())
     names -= _OPTIMIZER_INTERNALS if isinstance(owner, Optimizer) else usage.read_caches if data else usage.outputs
     names -= declared_transient(owner)
     return {
-        name: found[name]
+        name: attributes[name]
         for name in names
         if (not name.startswith("_") or name in usage.mentioned)
         and "cache" not in name
-        and (usage.user_classes or not isinstance(found[name], dict))
+        and (usage.user_classes or not isinstance(attributes[name], dict))
     }
 
 

@@ -26,13 +26,20 @@ Fresh = frozenset[str]
 
 @lru_cache(maxsize=1024)
 def is_scratch(kind: type, attribute: str, *, tensor: bool) -> bool:
-    """Unless it is known to be a `tensor`, the attribute must be overwritten in place."""
+    """Whether the class reads the attribute only after overwriting it.
+
+    Unless it is known to be a `tensor`, the attribute must be overwritten in place.
+    """
     try:
         methods = _methods(kind, attribute)
     except (OSError, TypeError, SyntaxError):  # no source
         return False
+
     flow = _AttributeFlow(attribute, methods)
-    called = {name for one in methods.values() for node in ast.walk(one[-1]) if (name := _called_method(node))}
+    called = {
+        name for overrides in methods.values() for node in ast.walk(overrides[-1]) if (name := _called_method(node))
+    }
+    # Start from the entry points. The other methods are followed from their callers.
     for name in methods.keys() - (called - _CALLED_FROM_OUTSIDE):
         for method in methods[name]:
             flow.method(method, frozenset())
@@ -41,18 +48,18 @@ def is_scratch(kind: type, attribute: str, *, tensor: bool) -> bool:
 
 def _methods(kind: type, attribute: str) -> dict[str, list[ast.AST]]:
     """The user's methods by name, those of base classes first. Raises TypeError if a library uses the attribute."""
-    found: dict[str, list[ast.AST]] = {}
+    methods: dict[str, list[ast.AST]] = {}
     for base in reversed(kind.__mro__):
         for name, member in vars(base).items():
             codes = [code for code in code_of(member) if name != "__init__"]
             if codes and base in usage_of(kind).user_classes:
                 outermost = [code for code in codes if code.co_name == codes[0].co_name]
-                found.setdefault(name, []).extend(
+                methods.setdefault(name, []).extend(
                     ast.parse(textwrap.dedent(inspect.getsource(code))).body[0] for code in outermost
                 )
             elif any(attribute in code.co_names for code in codes):
                 raise TypeError
-    return found
+    return methods
 
 
 def _own_attribute(node: ast.AST) -> str | None:
@@ -69,7 +76,12 @@ def _is_everything(index: ast.AST) -> bool:
 
 
 class _AttributeFlow:
-    """Follows one attribute through methods in the order of evaluation, and into the methods that they call."""
+    """Follows one attribute through methods in the order of evaluation, and into the methods that they call.
+
+    Each visit takes what has been overwritten before a node, and returns what has been after it. A read of an
+    overwritten place counts as *fresh*, and any other as *stale*. After a branch, only what both sides have overwritten
+    remains.
+    """
 
     def __init__(self, attribute: str, methods: dict[str, list[ast.AST]]) -> None:
         self._attribute = attribute
@@ -114,7 +126,7 @@ class _AttributeFlow:
 
     def _visit(self, node: Any, fresh: Fresh) -> Fresh:
         if place := self._place(node):
-            covered = any(place == one or place.startswith(f"{one}[") for one in fresh)
+            covered = any(place == written or place.startswith(f"{written}[") for written in fresh)
             self.fresh_reads += covered
             self.stale_reads += not covered
         elif isinstance(node, ast.Attribute) and node.attr in _METADATA and self._place(node.value):
@@ -134,12 +146,16 @@ class _AttributeFlow:
             return self._call(node, fresh)
         if isinstance(node, _BRANCHES):
             fresh = self._visit(node.test, fresh)
-            yes, no = (self._each(one if isinstance(one, list) else [one], fresh) for one in (node.body, node.orelse))
-            return yes & no
+            if_true, if_false = (
+                self._each(branch if isinstance(branch, list) else [branch], fresh)
+                for branch in (node.body, node.orelse)
+            )
+            return if_true & if_false
         if isinstance(node, _MAY_NOT_RUN):
+            # Its reads count, but later code cannot rely on its writes.
             for _, part in ast.iter_fields(node):
                 parts = part if isinstance(part, list) else [part]
-                self._each([one for one in parts if isinstance(one, ast.AST)], fresh)
+                self._each([child for child in parts if isinstance(child, ast.AST)], fresh)
             return fresh
         fresh = self._each(ast.iter_child_nodes(node), fresh)
         if isinstance(node, ast.Return):
@@ -151,6 +167,7 @@ class _AttributeFlow:
         if len(node.targets) == 1 and isinstance(first, ast.Name) and self._place(node.value) == self._attribute:
             self._aliases[first.id] = self._attribute
             return fresh
+
         fresh = self._visit(node.value, fresh)
         for target in node.targets:
             if isinstance(target, ast.Name):
@@ -174,10 +191,12 @@ class _AttributeFlow:
                 written = place
             else:
                 inputs.append(keyword.value)
+
         fresh = self._each(inputs, fresh)
         if written:
             self.in_place = True
             return fresh | {written}
+
         called = self._methods.get(_called_method(node) or "", [])
-        results = [self.method(one, fresh) for one in called]
+        results = [self.method(method, fresh) for method in called]
         return frozenset.intersection(*results) if results else fresh

@@ -1,4 +1,9 @@
-"""Schedules the audit's checks within a Session's loop and reports their risks."""
+"""Schedules the audit's checks within a Session's loop and reports their risks.
+
+The audit warns early that a resume would not be exact. It looks for state that changes but is not saved (`changes`),
+for optimizers that the Session does not know (`unregistered`), and for ranks that disagree about the data. After a
+resume, it also compares the repeated steps with the previous attempt.
+"""
 
 import time
 from collections import deque
@@ -50,13 +55,13 @@ class _SessionSteps(RepeatedSteps):
     stream: object = None
     """The iterable dataset that the batches come from, if any."""
 
-    def judge(self, found: StepComparison) -> Result | None:
-        if not found.changes or found.causes[0] is Part.SCALER:
-            return super().judge(found)
-        if found.changes[0].name == "batch" and self.stream is not None:
-            return stream_differs(self.stream, f"in step {found.step}")
-        risk, subject = _RISKS[found.changes[0].name]
-        return FoundRisk(risk, f"{subject} in step {found.step} differs from the previous attempt")
+    def judge(self, comparison: StepComparison) -> Result | None:
+        if not comparison.changes or comparison.causes[0] is Part.SCALER:
+            return super().judge(comparison)
+        if comparison.changes[0].name == "batch" and self.stream is not None:
+            return stream_differs(self.stream, f"in step {comparison.step}")
+        risk, subject = _RISKS[comparison.changes[0].name]
+        return FoundRisk(risk, f"{subject} in step {comparison.step} differs from the previous attempt")
 
 
 class NoAudit:
@@ -68,9 +73,10 @@ class NoAudit:
 
 
 class Audit:
-    """Created on every rank when the loop begins, after the restore. Collective, as is `step_done`.
+    """Runs the checks as the loop reports its steps. Each has a guard, which disables it if it fails.
 
-    Risks are reported between steps, so `checkpoint.strict` never raises inside the script's own code.
+    Every rank creates it when the loop begins, after the restore. That is collective, as is `step_done`. Risks are
+    reported between steps, so `checkpoint.strict` never raises inside the script's own code.
     """
 
     def __init__(self, here: RankContext, train_state: TrainState, rank: int, world_size: int, step: int) -> None:
@@ -78,15 +84,18 @@ class Audit:
         self._train_state = train_state
         self._resumed_step = step
         self._risks = [FoundRisk(Risk.INEXACT_RESUME, obstacle) for obstacle in train_state.obstacles()]
+
         self._state_guard = Guard("the audit of unsaved state", here.warn)
         self._optimizer_guard = Guard("the audit of optimizers and schedulers", here.warn)
         self._repeat_guard = Guard("the audit of repeated steps", here.warn)
+
         self._steps_since_scan = 0
         self._measured: deque[int] = deque([step], maxlen=_FIRST_STEPS)
         self._measured_at = 0.0
         self._on_device = any(not parameter.is_cpu for parameter in train_state.parameters().values())
         self._changes = self._state_guard.wrap(Changes)(train_state)
         self._unregistered = self._optimizer_guard.wrap(Unregistered)(train_state, self._optimizer_guard)
+
         self._recorder = StepRecorder(here, StorageThread())
         self._recorder.listener = self._compare
         earlier = self._repeat_guard.wrap(self._recorder.read)(here.attempt - 1, step) or {}
@@ -95,11 +104,17 @@ class Audit:
         for record in earlier.values():
             if record.step > step + 1:  # by then, rounding may have decided an overflow
                 record.parts.pop(Part.SCALER, None)
+
         self._repeats = _SessionSteps(here, step, earlier)
-        of_loss = DEVICE_TOLERANCE if self._on_device else HOST_TOLERANCE
-        self._repeats.tolerances = {Part.SAMPLES: HOST_TOLERANCE, Part.RATES: HOST_TOLERANCE, Part.LOSSES: of_loss}
+        loss_tolerance = DEVICE_TOLERANCE if self._on_device else HOST_TOLERANCE
+        self._repeats.tolerances = {
+            Part.SAMPLES: HOST_TOLERANCE,
+            Part.RATES: HOST_TOLERANCE,
+            Part.LOSSES: loss_tolerance,
+        }
         self._repeats.tolerances[Part.SCALER] = STATE_TOLERANCE
         self._reported_step = step
+
         models = [model for name, model in train_state.models.items() if not name.startswith("extra:")]
         self._inputs = Inputs(models, self._record_input, self._repeat_guard)
         ordered_by_user = train_state.loader is not None and train_state.loader.kind in {"stream", "sampler"}
@@ -110,7 +125,7 @@ class Audit:
         train_state.on_capture = self._state_guard.wrap(self._captured)
 
     def step_begun(self, step: int, batch: Any) -> None:
-        """`batch`: what the script is about to receive."""
+        """Measure the `batch` that the script is about to receive, and report pending risks."""
         if not self._repeat_guard.disabled:
             with self._repeat_guard:
                 self._measure_batch(step, batch)
@@ -131,14 +146,14 @@ class Audit:
             self._inputs.step_begun(step)
 
     def reported(self, step: int, metrics: Mapping[str, Any]) -> None:
-        """The numbers that the script reported for `step`, which may be an earlier one."""
+        """Record the loss that the script has reported for `step`, which may be an earlier one."""
         if step > self._reported_step and step in self._measured and isinstance(loss := metrics.get("loss"), float):
             self._reported_step = step  # only the first of a step's reports is recorded
             with self._repeat_guard:
                 self._recorder.add(step, {Part.LOSSES: {"loss": loss}})
 
     def step_done(self, step: int, run_state: Mapping[str, Any]) -> None:
-        """Before the step is saved."""
+        """Run the checks that are due. Call it before the step is saved."""
         done = step - self._resumed_step
         if not self._repeat_guard.disabled:
             with self._repeat_guard:
@@ -150,16 +165,20 @@ class Audit:
                     self._recorder.add(step, {Part.RATES: {"rates": sum(rates, 0.0)}})
                     if scaler := measure_grad_scaler():
                         self._recorder.add(step, {Part.SCALER: scaler})
+
         if self._unregistered is not None and not self._optimizer_guard.disabled:
             with self._optimizer_guard:
                 self._risks += self._unregistered.check()
+
         self._steps_since_scan += 1
         if done in _TRIAL_CAPTURES:
             with self._state_guard:  # even if disabled on this rank: a state_dict() may be collective
                 self._trial_capture(run_state)
         if self._changes is not None and self._steps_since_scan * _SCAN_COST_PER_STEP >= self._changes.cost:
             self._state_guard.wrap(self._captured)(None, [])
+
         self._report()
+        # After 1, 2, 4, 8... steps, and at a fixed interval.
         if done.bit_count() == 1 or done % _COMPARE_RANKS_EVERY == 0:
             self._compare_ranks()
 
@@ -181,11 +200,11 @@ class Audit:
         self._recorder.add(step, {Part.SAMPLES: {"input": value}})
 
     def _compare(self, measured: StepRecord) -> None:
-        for result in self._repeats.compare_values(measured):
-            if isinstance(result, FoundRisk):
-                self._risks.append(result)
+        for finding in self._repeats.compare_values(measured):
+            if isinstance(finding, FoundRisk):
+                self._risks.append(finding)
             else:
-                result.report(self._here)
+                finding.report(self._here)
 
     def _captured(self, values: Mapping[str, Any] | None, omitted: list[str]) -> None:
         self._steps_since_scan = 0
@@ -203,6 +222,7 @@ class Audit:
             self._risks.append(FoundRisk(Risk.STATE_UNSAVABLE, f"checkpoints will fail: {error}"))
 
     def _compare_ranks(self) -> None:
+        """Report, once, if the ranks' streams or samplers do not yield the same sequence. Collective."""
         loader = self._train_state.loader
         if (
             self._consensus is None
@@ -210,7 +230,10 @@ class Audit:
             or len(set(self._consensus.numbers(loader.digest))) == 1
         ):
             return
+
         self._consensus = None
         source = type(loader.dataset if loader.sampler is None else loader.sampler).__name__
-        what = f"the {loader.kind} {source} yields different data on different ranks, so samples are lost or repeated"
-        FoundRisk(Risk.RANKS_DIFFER, what).report(self._here)
+        message = (
+            f"the {loader.kind} {source} yields different data on different ranks, so samples are lost or repeated"
+        )
+        FoundRisk(Risk.RANKS_DIFFER, message).report(self._here)

@@ -45,45 +45,50 @@ class Unregistered:
             self._stepped[id(stepped)] = weakref.ref(stepped)
 
     def check(self) -> list[FoundRisk]:
-        """At the end of a step. One used within a single step on other parameters (a linear probe) is harmless."""
+        """Return a risk for each unsaved optimizer or scheduler that has stepped. Call it at the end of a step.
+
+        One that is used within a single step on other parameters, as for a linear probe, is harmless.
+        """
         stepped = self._stepped
         self._stepped = {}
         risks = []
         for key, reference in stepped.items():
-            if (one := reference()) is None:
+            if (candidate := reference()) is None:
                 continue
             if key in self._saved():
-                self._judged[key] = one
-            elif key in self._seen_once or self._trains_a_model(one):
-                self._judged[key] = one
-                optimizer = isinstance(one, Optimizer)
-                what = f"{'optimizer' if optimizer else 'scheduler'} {type(one).__name__}"
-                risk = Risk.OPTIMIZER_NOT_SAVED if optimizer else Risk.SCHEDULER_NOT_SAVED
-                risks.append(FoundRisk(risk, f"{what} steps but was not passed to Session, so its state is not saved"))
+                self._judged[key] = candidate
+            elif key in self._seen_once or self._trains_a_model(candidate):
+                self._judged[key] = candidate
+                is_optimizer = isinstance(candidate, Optimizer)
+                label = f"{'optimizer' if is_optimizer else 'scheduler'} {type(candidate).__name__}"
+                risk = Risk.OPTIMIZER_NOT_SAVED if is_optimizer else Risk.SCHEDULER_NOT_SAVED
+                risks.append(FoundRisk(risk, f"{label} steps but was not passed to Session, so its state is not saved"))
             else:
-                self._seen_once[key] = one
+                self._seen_once[key] = candidate
         return risks
 
     def _saved(self) -> set[int]:
         """The ids of the given objects, and of those that their load methods restore in turn."""
         train_state = self._train_state
         modules = [module for model in train_state.models.values() for module in model.modules()]
-        found = [*with_nested(train_state.optimizers).values(), *train_state.stateful.values(), *modules]
-        saved = set(map(id, found))
-        for owner in found:  # grows during the iteration
+        owners = [*with_nested(train_state.optimizers).values(), *train_state.stateful.values(), *modules]
+        saved = set(map(id, owners))
+        for owner in owners:  # grows during the iteration
             attributes = getattr(owner, "__dict__", {})
             for name in attributes.keys() & usage_of(type(owner)).restored:
                 for member in _members(attributes[name]):
                     scheduled = isinstance(owner, LRScheduler) and isinstance(member, Optimizer)
                     if hasattr(type(member), "state_dict") and not scheduled and id(member) not in saved:
                         saved.add(id(member))
-                        found.append(member)
+                        owners.append(member)
         return saved
 
     def _trains_a_model(self, stepped: Any) -> bool:
         optimizer = stepped if isinstance(stepped, Optimizer) else getattr(stepped, "optimizer", None)
         known = set(map(id, self._train_state.parameters().values()))
-        return optimizer is not None and any(id(one) in known for group in get_groups(optimizer) for one in group)
+        return optimizer is not None and any(
+            id(parameter) in known for group in get_groups(optimizer) for parameter in group
+        )
 
 
 def _members(value: Any) -> Iterable[Any]:

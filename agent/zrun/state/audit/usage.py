@@ -1,4 +1,8 @@
-"""Which attributes the methods of a class use, read from their bytecode. No user code is run."""
+"""Reads from a class's bytecode which attributes its methods use. No user code is run.
+
+Not every attribute that changes is lost state: a load method may restore it, or it may be an output or a cache. The
+audit and zrun.state.attributes leave those out by the names found here.
+"""
 
 import dis
 from collections.abc import Callable, Iterable, Iterator
@@ -19,7 +23,7 @@ _BASE_MODULES: Final = ("builtins", "torch.nn.", "torch.optim.optimizer", "torch
 
 @dataclass(frozen=True)
 class Usage:
-    """Each set of attribute names is computed on first use."""
+    """The attribute names that the class `kind` uses, by purpose. Each set is computed on first use."""
 
     kind: type
 
@@ -44,14 +48,23 @@ class Usage:
         if not self.user_classes:
             return frozenset()
         code = self._user_code()
-        read = {one.argval for one in _instructions(code) if one.opname in {"LOAD_ATTR", "LOAD_METHOD"}}
-        read |= {constant for one in code for constant in one.co_consts if isinstance(constant, str)}
+        read = {
+            instruction.argval
+            for instruction in _instructions(code)
+            if instruction.opname in {"LOAD_ATTR", "LOAD_METHOD"}
+        }
+        read |= {constant for block in code for constant in block.co_consts if isinstance(constant, str)}
         return frozenset(_assigned(self._reachable(["forward"]), counters=False) - read)
 
     @cached_property
     def read_caches(self) -> frozenset[str]:
         """Assigned while a dataset is read: open files, the current shard, memoized samples, a stream's position."""
-        lazy = {name for base in self.kind.__mro__ for name, x in vars(base).items() if isinstance(x, cached_property)}
+        lazy = {
+            name
+            for base in self.kind.__mro__
+            for name, member in vars(base).items()
+            if isinstance(member, cached_property)
+        }
         streamed = _assigned(self._reachable(["stream", "__iter__", "__next__"]), counters=True)
         return frozenset(lazy | streamed | _assigned(self._reachable(_READERS), counters=False))
 
@@ -62,12 +75,12 @@ class Usage:
         """The code of these methods, and of the methods that they mention."""
         bases = [base for base in self.kind.__mro__ if not base.__module__.startswith(_BASE_MODULES)]
         names = list(entry_points)
-        found = []
+        reached = []
         for name in names:  # grows during the iteration
             for code in (code for base in bases for code in code_of(vars(base).get(name))):
-                found.append(code)
+                reached.append(code)
                 names += [other for other in code.co_names if other not in names]
-        return found
+        return reached
 
 
 usage_of: Callable[[type], Usage] = lru_cache(maxsize=4096)(Usage)
@@ -110,16 +123,17 @@ def names_in(function: FunctionType) -> set[str]:
 
 
 def _instructions(code: Iterable[CodeType]) -> list[dis.Instruction]:
-    return [instruction for one in code for instruction in dis.get_instructions(one)]
+    return [instruction for block in code for instruction in dis.get_instructions(block)]
 
 
 def _assigned(code: Iterable[CodeType], *, counters: bool) -> set[str]:
     """Attributes set by `x.name = ...` or `x.name[key] = ...`; with `counters` also by `x.name += ...`."""
     instructions = _instructions(code)
-    found = set()
+    names = set()
     for two_before, before, current in zip(instructions, instructions[1:], instructions[2:], strict=False):
+        # In `x.name += ...`, a swap precedes the store. Python 3.10 calls it ROT_TWO.
         if current.opname == "STORE_ATTR" and (counters or before.opname not in {"SWAP", "ROT_TWO"}):
-            found.add(current.argval)
+            names.add(current.argval)
         elif current.opname == "STORE_SUBSCR" and two_before.opname == "LOAD_ATTR":
-            found.add(two_before.argval)
-    return found
+            names.add(two_before.argval)
+    return names

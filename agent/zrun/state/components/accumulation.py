@@ -49,24 +49,27 @@ class Accumulation:
     def _track_idle_optimizers(self) -> None:
         for name, optimizer in self._train_state.optimizers.items():
             if id(optimizer) not in self._ran:
-                for parameter in (p for group in optimizer.param_groups for p in group["params"]):
+                for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
                     if parameter.grad is not None:
                         self._carried[id(optimizer)] = name, parameter, weakref.ref(parameter.grad)
                         break
 
     def under_way(self) -> bool:
+        """Whether the step that has just ended leaves gradients that no optimizer has consumed."""
         stepped, self._stepped = self._stepped, False
         if stepped and len(self._train_state.optimizers) > 1:
             self._track_idle_optimizers()
         self._ran.clear()
+
         if self._train_state.engine_accumulating():
             return True
         if stepped or not self._train_state.optimizers:
             self._versions = []
             return False
+
         trained = [parameter for group in self._train_state.param_groups() for parameter in group["params"]]
-        before, self._versions = self._versions, [p._version for p in trained]  # noqa: SLF001 - counts changes in place
-        if before and before != self._versions:
+        previous, self._versions = self._versions, [parameter._version for parameter in trained]  # noqa: SLF001 - counts changes in place
+        if previous and previous != self._versions:
             return False  # updated by an optimizer that is not torch's
         return any(parameter.grad is not None for parameter in trained) or any(
             _has_unreduced_gradients(module)

@@ -1,4 +1,7 @@
-"""Finds the files that a script's pretrained models were loaded from. Imports no library."""
+"""Finds the files that a script's pretrained models were loaded from. Imports no library.
+
+Frozen weights that are still equal to those in such a file need not be stored again.
+"""
 
 import sys
 from collections.abc import Iterable
