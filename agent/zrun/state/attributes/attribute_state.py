@@ -195,8 +195,11 @@ class AttributeState:
 
     def _outline(self, survey: AttributeSurvey) -> dict[str, Any]:
         """Describe the values that the set-up has made. After a load they are not the script's own any more."""
+        if self._loaded.was_loaded:
+            return {}
+
         outlines = {}
-        for path, entry in survey.attributes.items() if not self._loaded.was_loaded else ():
+        for path, entry in survey.attributes.items():
             with suppress(Exception):  # an object may have no state yet
                 outlines[path] = edits.outline(entry.value.state_dict() if is_stateful(entry.value) else entry.value)
         return outlines
@@ -214,7 +217,8 @@ class AttributeState:
 
         for path, entry in survey.attributes.items():
             if path not in self._changed and self._initial.get(path) == survey.state_of(entry):
-                state |= {path: {"omitted": ""}} if path in self._created else {}
+                if path in self._created:
+                    state[path] = {"omitted": ""}
                 continue
 
             self._changed.add(path)  # even if it returns to its first value
@@ -227,10 +231,16 @@ class AttributeState:
                 continue
 
             addresses = set(map(address, tensors))
-            if record.get("state") or ("state" not in record and not (addresses and addresses <= exported)):
+            if "state" in record:
+                is_needed = bool(record["state"])
+                exported |= addresses - {0}
+            else:
+                # Tensors that a state_dict() has returned already are not saved a second time.
+                is_needed = not addresses or not addresses <= exported
+            if is_needed:
                 state[path] = record
-                state[path] |= {"outline": self._outlines[path]} if path in self._outlines else {}
-            exported |= addresses - {0} if "state" in record else set()
+                if path in self._outlines:
+                    record["outline"] = self._outlines[path]
 
         self._report_unreachable(survey, state)
         if self.unsavable_reason is not None and self._training:

@@ -268,11 +268,11 @@ class Attributes:
 
     def tensors_of(self, module: nn.Module) -> dict[str, torch.Tensor]:
         """Return a module's parameters and buffers by name, without those that another component saves."""
-        parts = module.named_modules(memo=set(self.modules))
-        named = (
-            of(prefix, recurse=False) for prefix, part in parts for of in (part.named_parameters, part.named_buffers)
-        )
-        return {name: tensor for items in named for name, tensor in items if id(tensor) not in self._known}
+        tensors: dict[str, torch.Tensor] = {}
+        for prefix, part in module.named_modules(memo=set(self.modules)):
+            named = [*part.named_parameters(prefix, recurse=False), *part.named_buffers(prefix, recurse=False)]
+            tensors |= {name: tensor for name, tensor in named if id(tensor) not in self._known}
+        return tensors
 
 
 class AttributeSurvey(Walker):

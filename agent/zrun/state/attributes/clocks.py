@@ -46,7 +46,9 @@ class Clocks:
         if type(value) is datetime:
             seconds = value.timestamp() - time.time() if value.year > 1970 else float("-inf")
             is_near = self._earliest["time"] - time.time() - 86400 <= seconds <= _FURTHEST_DEADLINE_S  # any time zone
-            return (_DATE if value.tzinfo is None else _UTC_DATE) if is_near else None
+            if not is_near:
+                return None
+            return _DATE if value.tzinfo is None else _UTC_DATE
 
         if type(value) not in {int, float}:
             return None

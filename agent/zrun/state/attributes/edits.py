@@ -86,8 +86,9 @@ class Merge:
                 merged[key] = self.merged(f"{path}[{key}]", entries[key], old["entries"][key], now, live.get(key))
             elif key not in old["entries"] and key not in entries and key in live:
                 merged[key] = live[key]
-        for key in old["entries"].keys() - new["entries"].keys() if not self._exported else ():
-            merged.pop(key, None)
+        if not self._exported:
+            for key in old["entries"].keys() - new["entries"].keys():
+                merged.pop(key, None)
         return merged
 
 

@@ -24,7 +24,9 @@ def count_hooks(finder: Attributes) -> dict[str, int]:
     """Return their number by kind. Those of the frameworks are left out, because some are installed on demand."""
     counts: Counter[str] = Counter()
     for kind, hooks in _tables(finder):
-        for hook in hooks.values() if hooks else ():
+        if not hooks:
+            continue
+        for hook in hooks.values():
             if _package_of_hook(hook) not in FRAMEWORKS:
                 counts[kind] += 1
     return dict(counts)

@@ -60,7 +60,8 @@ class Changes:
             component, _, saved_as = entry.scope
             if saved_as is not None and (values is None or saved_as.strip("_") in saved_keys(component)):
                 continue
-            if not any(path[:end] in explained for end, character in enumerate(path) if character in ".["):
+            outer_paths = (path[:end] for end, character in enumerate(path) if character in ".[")
+            if explained.isdisjoint(outer_paths):
                 explained.add(path)
                 groups.setdefault((component, entry.owner, entry.attribute), []).append(path)
 
@@ -138,6 +139,8 @@ def _saved_keys(values: Mapping[str, Any], component: str) -> set[str]:
 def _strings(value: Any) -> Iterator[str]:
     if isinstance(value, str):
         yield value
-    elif isinstance(value, (dict, list)):
-        for item in (*value, *value.values()) if isinstance(value, dict) else value:
-            yield from _strings(item)
+    elif isinstance(value, dict):
+        yield from _strings([*value, *value.values()])
+    elif isinstance(value, list):
+        for element in value:
+            yield from _strings(element)

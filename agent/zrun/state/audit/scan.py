@@ -243,7 +243,12 @@ def _attributes(owner: Any, *, data: bool) -> dict[str, Any]:
     attributes |= attributes_of(owner)
 
     names = attributes.keys() - (_MODULE_INTERNALS if isinstance(owner, nn.Module) else ())
-    names -= _OPTIMIZER_INTERNALS if isinstance(owner, Optimizer) else usage.read_caches if data else usage.outputs
+    if isinstance(owner, Optimizer):
+        names -= _OPTIMIZER_INTERNALS
+    elif data:
+        names -= usage.read_caches
+    else:
+        names -= usage.outputs
     names -= declared_transient(owner)
     return {
         name: attributes[name]

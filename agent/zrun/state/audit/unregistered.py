@@ -27,7 +27,10 @@ class Unregistered:
         self._judged: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._seen_once: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         observe = guard.wrap(self._observe)
-        optimizers, schedulers = self._patches = acquire("optimizer-audit"), acquire("scheduler-audit")
+        optimizers = acquire("optimizer-audit")
+        schedulers = acquire("scheduler-audit")
+        self._patches = (optimizers, schedulers)
+
         if optimizers is not None:
             optimizers.on_step(AFTER_STEP, observe)
         if schedulers is not None:
@@ -92,7 +95,9 @@ class Unregistered:
 
 
 def _members(value: Any) -> Iterable[Any]:
-    return value.values() if isinstance(value, dict) else value if isinstance(value, (list, tuple)) else [value]
+    if isinstance(value, dict):
+        return value.values()
+    return value if isinstance(value, (list, tuple)) else [value]
 
 
 def _subclasses(kind: type[object]) -> Iterator[Any]:
