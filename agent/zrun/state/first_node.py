@@ -38,12 +38,12 @@ def refusal() -> CheckpointError:
 def connect(consensus: Consensus, directory: StoragePath) -> range | None:
     """Return the first node's ranks if only they can reach `directory`, and route the others to it. Collective."""
     node = this_node(consensus.world_size)
-    own = env.get(env.UNSHARED_RUN_DIR)
-    if node.nodes == 1 or not any(consensus.numbers(bool(own) and str(directory).startswith(own))):
+    unshared_dir = env.get(env.UNSHARED_RUN_DIR)
+    if node.nodes == 1 or not any(consensus.numbers(bool(unshared_dir) and str(directory).startswith(unshared_dir))):
         return None
-    there, ranks = consensus.broadcast_from_rank_zero([str(directory), len(node.ranks)])
+    first_directory, ranks = consensus.broadcast_from_rank_zero([str(directory), len(node.ranks)])
     if node.number:
-        mounts[Path(there)] = FirstNodeDisk(Path(there), _SENT_BYTES // consensus.world_size)
+        mounts[Path(first_directory)] = FirstNodeDisk(Path(first_directory), _SENT_BYTES // consensus.world_size)
     return range(ranks)
 
 
@@ -89,6 +89,8 @@ class FirstNodeDisk(LocalDisk):
 
 
 class _RemoteFolder(SnapshotFiles):
+    """A checkpoint on the first node, which is read like a snapshot there. `@0` names that node."""
+
     folder = ""
 
     def open(self, name: str) -> OpenFile:

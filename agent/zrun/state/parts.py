@@ -14,7 +14,11 @@ _FAILED: Final = "#failed"
 
 
 class Parts:
-    """All methods are collective. Their lists have one item for each part in `own`, except those of rank 0's plan."""
+    """Sends values from the parts to rank 0, and rank 0's answers back. All methods are collective.
+
+    Rank r speaks for the parts r, r + world size, and so on, which are its `own`. An exchange takes one round for each
+    of those. Lists have one item for each part in `own`, except those of rank 0's plan, which cover all parts.
+    """
 
     def __init__(self, consensus: Consensus, count: int | None = None) -> None:
         self.consensus = consensus
@@ -24,25 +28,27 @@ class Parts:
 
     def collect(self, values: Sequence[Any]) -> list[Any]:
         """The value of every part, on rank 0. Equal values are mostly one object."""
-        found: list[Any] = []
+        collected: list[Any] = []
         for index in range(len(self._rounds)):
-            found += self.consensus.gather_on_rank_zero(values[index] if index < len(values) else None)
-        return found[: self.count]
+            collected += self.consensus.gather_on_rank_zero(values[index] if index < len(values) else None)
+        return collected[: self.count]
 
     def answer(self, plan: Callable[[], Sequence[Any]]) -> list[Any]:
         """Call `plan` on rank 0, and hand each part its item. Raises CheckpointError on every rank if it fails."""
         answers: list[Any] = []
         if self.consensus.rank == 0:
             try:
+                # The padding is for ranks without a part in the last round.
                 answers = [*plan(), *[None] * self.consensus.world_size]
             except Exception as error:  # the other ranks are waiting
                 answers = [{_FAILED: describe_error(error)}] * self.consensus.world_size
-        found = []
+
+        received = []
         for start in self._rounds:
-            found.append(self.consensus.scatter(answers[start : start + self.consensus.world_size]))
-            if isinstance(found[-1], dict) and _FAILED in found[-1]:
-                raise CheckpointError(found[-1][_FAILED])
-        return found[: len(self.own)]
+            received.append(self.consensus.scatter(answers[start : start + self.consensus.world_size]))
+            if isinstance(received[-1], dict) and _FAILED in received[-1]:
+                raise CheckpointError(received[-1][_FAILED])
+        return received[: len(self.own)]
 
     def announce(self, plan: Callable[[], Any]) -> Any:
         """Like `answer`, with one result for all ranks."""

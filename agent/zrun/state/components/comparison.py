@@ -1,6 +1,9 @@
 """The exchanges in which ranks learn who holds equal shards, and in which rank 0 learns who stores what.
 
 A rank sends and receives only what concerns its own shards. zrun.state.tensors.planner makes the decisions.
+
+A *part* is what one rank holds (zrun.state.parts). A *unit* is a set of its shards that are distributed alike, and are
+compared together to keep the messages small (zrun.state.tensors.families).
 """
 
 import hashlib
@@ -23,11 +26,17 @@ def compare_parts(
     most_writers: int | None = None,
     preferred: range | None = None,
 ) -> list[Comparison]:
-    """Collective. The shards' tags say how they are replicated."""
+    """Return, for each of this rank's parts, who holds equal shards and who writes them. Collective.
+
+    The shards' tags say how they are replicated. `most_writers` and `preferred` are those of `assign`.
+    """
+    # Only rank 0 ever builds the judge, inside `parts.answer`.
     judge = cache(partial(Judge, *_collect(parts, shards)))
     units = [_members(own, numbers) for own, numbers in zip(shards, parts.answer(lambda: judge().units), strict=True)]
     shared = parts.answer(lambda: judge().shared())
-    digests = digests_of([[at for unit in asked for at in own[unit]] for own, asked in zip(units, shared, strict=True)])
+    digests = digests_of(
+        [[index for unit in asked for index in own[unit]] for own, asked in zip(units, shared, strict=True)]
+    )
 
     def listed(asked: Sequence[list[int]]) -> list[dict[int, list[str]]]:
         return [
@@ -35,18 +44,21 @@ def compare_parts(
             for own, sums, chosen in zip(units, digests, asked, strict=True)
         ]
 
+    # First one digest for each unit, and then one for each shard of the units that differ.
     summaries = parts.collect([{unit: _summary(sums) for unit, sums in own.items()} for own in listed(shared)])
     details = parts.collect(listed(parts.answer(lambda: judge().disputed(summaries))))
     answers = parts.answer(lambda: judge().verdicts(details))
-    found = []
+
+    comparisons = []
     for part, own, members, answer in zip(parts.own, shards, units, answers, strict=True):
+        # A unit has either one verdict for all its shards, or one for each.
         verdicts = {
-            index: given[number % len(given)]
-            for unit, given in answer.items()
+            index: unit_verdicts[number % len(unit_verdicts)]
+            for unit, unit_verdicts in answer.items()
             for number, index in enumerate(members[int(unit)])
         }
-        found.append(assign(part, own, [verdicts[index] for index in range(len(own))], most_writers, preferred))
-    return found
+        comparisons.append(assign(part, own, [verdicts[index] for index in range(len(own))], most_writers, preferred))
+    return comparisons
 
 
 def stored_as(shard: ShardMetadata, name: str) -> ShardMetadata | None:
@@ -57,7 +69,10 @@ def stored_as(shard: ShardMetadata, name: str) -> ShardMetadata | None:
 
 
 def collect_catalog(parts: Parts, stored: Sequence[Sequence[ShardMetadata]]) -> Callable[[], Catalog]:
-    """Collective. Call the result on rank 0, where it may raise CheckpointError."""
+    """Send rank 0 the list of stored shards. Collective.
+
+    On rank 0, call the result to build the catalog. That may raise CheckpointError.
+    """
     return partial(build_catalog, *_collect(parts, [sorted(own) for own in stored]))
 
 
@@ -68,10 +83,10 @@ def _collect(parts: Parts, shards: Sequence[Sequence[ShardMetadata]]) -> tuple[l
 
 def _members(shards: Sequence[ShardMetadata], units: Sequence[int]) -> dict[int, list[int]]:
     """The indices of each unit's shards, in the order of their names."""
-    found: dict[int, list[int]] = {}
-    for index in sorted(range(len(shards)), key=lambda at: shards[at].name):
-        found.setdefault(units[index], []).append(index)
-    return found
+    members: dict[int, list[int]] = {}
+    for index in sorted(range(len(shards)), key=lambda index: shards[index].name):
+        members.setdefault(units[index], []).append(index)
+    return members
 
 
 def _summary(digests: Sequence[str]) -> str:

@@ -43,15 +43,17 @@ def find_differences(
     layout: Layout, fingerprint: Mapping[str, Any], manifest: Manifest, allowed: Collection[str] = ()
 ) -> list[Difference]:
     """List the mismatches between the job and a checkpoint. World size and strategy may differ freely."""
-    found = _compare_components(layout, manifest)
-    found += _compare_tensors(layout, manifest)
-    found += _compare_classes(layout.stateful, manifest)
+    structural = _compare_components(layout, manifest)
+    structural += _compare_tensors(layout, manifest)
+    structural += _compare_classes(layout.stateful, manifest)
     for name, kind in layout.optimizers.items():
-        found += _compare_optimizer(name, kind, layout.groups[name], manifest, names_too="parameters" not in allowed)
+        structural += _compare_optimizer(
+            name, kind, layout.groups[name], manifest, names_too="parameters" not in allowed
+        )
 
     free_keys = {"batching", "total_steps"} if _has_scaled_total(fingerprint, manifest) else {"batching"}
     differences = _compare_fingerprints(fingerprint, manifest.fingerprint)
-    return found + [difference for difference in differences if difference.key not in free_keys]
+    return structural + [difference for difference in differences if difference.key not in free_keys]
 
 
 def _has_scaled_total(fingerprint: Mapping[str, Any], manifest: Manifest) -> bool:
@@ -73,17 +75,18 @@ def _saved_components(manifest: Manifest) -> set[str]:
 def _compare_components(layout: Layout, manifest: Manifest) -> list[Difference]:
     here = {*layout.models, *layout.stateful, *layout.optimizers}
     saved = _saved_components(manifest)
-    if stage := next((found[0] for name in here & saved if (found := _STAGE.search(name))), None):
+    if stage := next((match[0] for name in here & saved if (match := _STAGE.search(name))), None):
         saved = {name for name in saved if name.endswith(stage)}  # the other stages check theirs
-    gone = [
+
+    unsaved = [
         Difference(name, f"{name} state missing: it is not in the checkpoint", frozenset({name}))
         for name in sorted(here - saved)
     ]
-    new = [
+    unexpected = [
         Difference(name, f"{name} was saved, but nothing of that name was passed to Session")
         for name in sorted(saved - here)
     ]
-    return gone + new
+    return unsaved + unexpected
 
 
 def _compare_tensors(layout: Layout, manifest: Manifest) -> list[Difference]:
@@ -94,6 +97,7 @@ def _compare_tensors(layout: Layout, manifest: Manifest) -> list[Difference]:
         if name.partition("/")[0] in shared and without_rank(name) == name and "._extra_state" not in name
     }
     here = {name: shape for name, shape in layout.tensors.items() if name.partition("/")[0] in shared}
+
     for component in shared:  # a tensor that training has resized or cast matches as it began or as it was saved
         for name, began in manifest.values[component].get("began", {}).items():
             full = f"{component}/{name}"
@@ -101,11 +105,13 @@ def _compare_tensors(layout: Layout, manifest: Manifest) -> list[Difference]:
                 saved.pop(full, None)
             elif began is not None and here.get(full) != saved.get(full):
                 saved[full] = began
+
     missing = sorted(here.keys() - saved.keys())
     surplus = sorted(saved.keys() - here.keys() - layout.lazy)
     changed = sorted(name for name in here.keys() & saved.keys() if here[name] != saved[name])
     if not (missing or surplus or changed):
         return []
+
     lines = [f"{_bare(name)}: saved {_shape(saved[name])}, now {_shape(here[name])}" for name in changed[:_MAX_LISTED]]
     lines += [f"{_bare(name)}: not in the checkpoint" for name in missing[:_MAX_LISTED]]
     lines += [f"{_bare(name)}: only in the checkpoint" for name in surplus[:_MAX_LISTED]]
@@ -143,6 +149,7 @@ def _compare_optimizer(
         return [Difference(name, f"{name}: saved {saved['kind']}, now {kind}", frozenset({name}))]
     if groups == saved.get("began"):
         return []  # loading reapplies the regrouping that happened during training
+
     old = [group["names"] for group in saved["groups"]]
     if len(old) != len(groups):
         return [Difference(name, f"{name}: saved {len(old)} parameter groups, now {len(groups)}", frozenset({name}))]
@@ -154,11 +161,11 @@ def _compare_optimizer(
 
 
 def _compare_fingerprints(here: Mapping[str, Any], saved: Mapping[str, Any]) -> list[Difference]:
-    found: list[Difference] = []
+    differences: list[Difference] = []
     for key in sorted(here.keys() & saved.keys()):
         before = saved[key]
         now = here[key]
         if before == now or (key.startswith("total") and (before is None or now is None)):
             continue
-        found.append(Difference(key, f"{key}: saved {before!r}, now {now!r}"))
-    return found
+        differences.append(Difference(key, f"{key}: saved {before!r}, now {now!r}"))
+    return differences

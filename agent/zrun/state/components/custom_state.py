@@ -61,7 +61,10 @@ class CustomState:
         self._standard = standard
 
     def save(self, known: Mapping[Any, str], shards: list[Shard], values: dict[str, Any]) -> list[str]:
-        """Add the state to `shards` and `values`; return why parts of it are missing. `known`: see `by_location`."""
+        """Add the state to `shards` and `values`, and return the reasons why parts of it are missing.
+
+        `known` is the result of `by_location` for the tensors that are saved already.
+        """
         entries: list[Any] = []
         references: dict[str, str] = {}
         values[self.key] = {"entries": entries, "references": references}
@@ -69,6 +72,7 @@ class CustomState:
             state = dict(self._owner.state_dict())
         except Exception as error:  # the standard state is still worth saving
             return [f"state_dict() of {self._name} raised {type(error).__name__}: {message_of(error)}"]
+
         problems = []
         for entry, value in state.items():
             if entry in self._standard:
@@ -87,10 +91,11 @@ class CustomState:
         return problems
 
     def load(self, source: CheckpointReader, live: Mapping[str, torch.Tensor]) -> None:
-        """Call load_state_dict(). `live`: the tensors that were already restored, by name."""
+        """Pass the saved state to the owner's load_state_dict(). `live` has the tensors restored so far, by name."""
         saved = source.values.get(self.key)
         if saved is None:
             return
+
         state: dict[Any, Any] = {}
         templates: dict[str, torch.Tensor] = {}
         with suppress(Exception):  # it may have no state before training

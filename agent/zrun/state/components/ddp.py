@@ -24,13 +24,13 @@ class DdpState:
 
     def obstacles(self) -> list[str]:
         """Return the reasons, known before training, why a resume cannot be exact."""
-        found = [self._bucket_order.obstacle()]
+        reasons = [self._bucket_order.obstacle()]
         unknown = comm_hooks.unknown_state(self._ddp)
         if unknown is not None:
-            found.append(
+            reasons.append(
                 f"the communication hook's {unknown} is not saved because it has no state_dict() and load_state_dict()"
             )
-        return [text for text in found if text]
+        return [text for text in reasons if text]
 
     def save(self, shards: list[Shard], values: dict[str, Any]) -> None:
         arrived = self._bucket_order.state()
@@ -46,9 +46,11 @@ class DdpState:
         """
         problem = self._bucket_order.resume(source.values.get(f"arrival/{self.name}"))
         warnings = [problem] if problem else []
+
         # A forward pass without gradients before the resume, such as Lightning's sanity check, makes DDP omit its next
         # broadcast of the buffers. Each rank would then go on from its own copy in the snapshot.
         self._ddp.require_forward_param_sync = True
+
         for index, state in enumerate(comm_hooks.list_states(self._ddp)):
             key = f"hook/{self.name}/{index}"
             kind = type(state).__qualname__
@@ -56,6 +58,7 @@ class DdpState:
             if saved is None:
                 warnings.append(f"the checkpoint has no state for the communication hook ({kind}), so it is reset")
                 continue
+
             if not source.same_world:
                 warnings.append(f"{kind}: per-rank gradient residuals cannot be restored at another world size")
             try:

@@ -82,12 +82,13 @@ def _suspend_hooks(params: Iterable[nn.Parameter]) -> Iterator[None]:
     """Temporarily remove the gradients and user hooks from the parameters."""
     originals: list[tuple[nn.Parameter, torch.Tensor | None, list[tuple[Any, dict[Any, Any]]]]] = []
     for parameter in params:
-        found = [getattr(parameter, name, None) for name in ("_backward_hooks", "_post_accumulate_grad_hooks")]
-        originals.append((parameter, parameter.grad, [(hooks, dict(hooks)) for hooks in found if hooks]))
+        hook_tables = [getattr(parameter, name, None) for name in ("_backward_hooks", "_post_accumulate_grad_hooks")]
+        originals.append((parameter, parameter.grad, [(hooks, dict(hooks)) for hooks in hook_tables if hooks]))
         parameter.grad = None
-        for hooks in found:
+        for hooks in hook_tables:
             if hooks:
                 hooks.clear()
+
     try:
         yield
     finally:
@@ -221,6 +222,7 @@ class BucketOrder:
         problem = find_obstacle(self._ddp)
         if saved is None or problem is not None:
             return None  # the obstacle is already reported at every start
+
         static = isinstance(saved, dict)
         if static != bool(self._ddp.static_graph):
             return f"DDP's static_graph setting differs from the checkpoint: {INEXACT}"
@@ -229,6 +231,7 @@ class BucketOrder:
         params = parameters(self._ddp)
         if counts.keys() - params.keys() or (not static and params.keys() - counts.keys()):
             return f"the trainable parameters changed since the checkpoint: {INEXACT}"
+
         self._now, self._counts = {}, dict(counts)
         if order is not None:
             self._order = list(order)

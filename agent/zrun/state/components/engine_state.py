@@ -1,4 +1,9 @@
-"""The state that the engines in a Session's models hold outside their modules, as their adapters describe it."""
+"""Saves and loads the state that an engine, such as DeepSpeed or FSDP1, holds outside the model's modules.
+
+An engine may keep the weights in flat tensors, its *partitions*, in which each parameter has a *segment*. It may also
+have an optimizer, a scheduler, and master weights in a higher precision. The engine's adapter describes these, so that
+TrainState can save them under the names of the original parameters.
+"""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,7 +25,7 @@ _MANAGED_BY: Final = {"ds_tensor": "DeepSpeed", "_hp_mapping": "DeepSpeed", "_fs
 
 
 class EngineState:
-    """Valid as long as the indexes of `models` are."""
+    """The engines inside some models. Create a new instance whenever the `models` are indexed again."""
 
     def __init__(self, models: Mapping[str, ModuleIndex]) -> None:
         self._models = models
@@ -29,7 +34,7 @@ class EngineState:
             for component, model in models.items()
             for name, adapter in model.adapters.items()
         }
-        self.weights = {id(one.tensor): one for model in models.values() for one in model.partitions}
+        self.weights = {id(partition.tensor): partition for model in models.values() for partition in model.partitions}
         """The partitions of sharded parameters, by the id of their tensor."""
         self._masters = {
             id(adapter.optimizer()): groups
@@ -41,27 +46,31 @@ class EngineState:
         """Add the engines' optimizers and schedulers, once each, whether or not the script has passed them too."""
         for path, adapter in self.adapters.items():
             if (optimizer := adapter.optimizer()) is not None:
-                given = [name for name, one in optimizers.items() if _is_same_optimizer(one, optimizer)]
-                optimizers[given[0] if given else _free_name("optimizer", path, optimizers)] = optimizer
+                passed_names = [
+                    name for name, candidate in optimizers.items() if _is_same_optimizer(candidate, optimizer)
+                ]
+                optimizers[passed_names[0] if passed_names else _free_name("optimizer", path, optimizers)] = optimizer
             scheduler = adapter.scheduler()
-            if scheduler is not None and not any(one is scheduler for one in stateful.values()):
+            if scheduler is not None and not any(candidate is scheduler for candidate in stateful.values()):
                 stateful[_free_name("scheduler", path, stateful)] = scheduler
 
     def check_supported(self, components: Mapping[str, Any]) -> None:
         """Raise CheckpointError if a model or another component has state that no adapter describes."""
-        found = list(components.items())
+        candidates = list(components.items())
         for component, model in self._models.items():
             inside = {id(module) for adapter in model.adapters.values() for module in adapter.engine.modules()}
-            for module in (one for one in model.modules.values() if id(one) not in inside):
+            for module in (part for part in model.modules.values() if id(part) not in inside):
                 parameters = list(module.parameters(recurse=False))
-                found += [(component, one) for one in (module, *parameters)]
+                candidates += [(component, part) for part in (module, *parameters)]
                 for mark, engine in _MANAGED_BY.items():
-                    if any(mark in vars(one) for one in parameters):
+                    if any(mark in vars(parameter) for parameter in parameters):
                         raise unsupported(
                             f"{component} without the {engine} wrapper that manages its parameters",
                             "pass the engine or wrapper to Session, not the module inside it",
                         )
-        for name, value in {type(value): (name, value) for name, value in found}.values():
+
+        # One value of each class is enough.
+        for name, value in {type(value): (name, value) for name, value in candidates}.values():
             if needs_adapter(value):
                 raise unsupported(f"{name}, which uses {type(value).__module__}.{type(value).__qualname__}")
 
@@ -74,16 +83,21 @@ class EngineState:
         """Return what the optimizer updates, group by group, or None if these are all ordinary parameters."""
         if id(optimizer) in self._masters or not self.weights:
             return self._masters.get(id(optimizer))
-        groups = [[self.weights.get(id(one), one) for one in group["params"]] for group in optimizer.param_groups]
-        return groups if any(isinstance(one, Partition) for group in groups for one in group) else None
+        groups = [
+            [self.weights.get(id(parameter), parameter) for parameter in group["params"]]
+            for group in optimizer.param_groups
+        ]
+        return groups if any(isinstance(member, Partition) for group in groups for member in group) else None
 
     def master_shards(self) -> list[Shard]:
         segments = self._master_segments()
-        return [shard for name, tensor, one in segments for shard in shards_of(f"master/{name}", tensor, one)]
+        return [shard for name, tensor, segment in segments for shard in shards_of(f"master/{name}", tensor, segment)]
 
     def master_bytes(self) -> int:
         """Return the size of the master weights of all ranks together."""
-        sizes = {name: math.prod(one.shape) * tensor.element_size() for name, tensor, one in self._master_segments()}
+        sizes = {
+            name: math.prod(segment.shape) * tensor.element_size() for name, tensor, segment in self._master_segments()
+        }
         return sum(sizes.values())
 
     def load_masters(self, source: CheckpointReader, skip: frozenset[str]) -> None:
@@ -94,15 +108,19 @@ class EngineState:
                     fill_converted(source, shard)
 
     def _master_segments(self) -> Iterator[tuple[str, torch.Tensor, Segment]]:
+        """Yield each parameter's name, the flat tensor with its master weights, and its segment of that tensor."""
         if not self._masters:
             return
+
+        # In reverse, so that a parameter that several models share gets its first name.
         names = {
             id(parameter): f"{component}/{name}"
             for component, model in reversed(list(self._models.items()))
             for name, parameter in model.parameters.items()
         }
-        weights = {one.tensor.untyped_storage().data_ptr() for one in self.weights.values()} - {0}
-        for partition in (one for groups in self._masters.values() for group in groups for one in group):
+
+        weights = {partition.tensor.untyped_storage().data_ptr() for partition in self.weights.values()} - {0}
+        for partition in (partition for groups in self._masters.values() for group in groups for partition in group):
             if partition.tensor.untyped_storage().data_ptr() in weights:
                 continue  # in full precision, the master weights may be the weights
             for segment in partition.segments:
@@ -123,12 +141,12 @@ def fill_converted(source: CheckpointReader, shard: Shard) -> None:
 
 
 def _is_same_optimizer(given: Any, inner: Optimizer) -> bool:
-    """Wrappers share the groups of the optimizer inside."""
+    """Whether `given` is `inner` or wraps it. A wrapper shares the groups of the optimizer inside."""
     return any(group is inner.param_groups[0] for group in getattr(given, "param_groups", ()))
 
 
 def _free_name(kind: str, path: str, taken: Mapping[str, Any]) -> str:
-    """`optimizer` for the engine `model`, and `optimizer:actor` for `model:actor`."""
+    """Return an unused name: `optimizer` for the engine `model`, and `optimizer:actor` for `model:actor`."""
     _, colon, key = path.partition("/")[0].partition(":")
     while (name := f"{kind}{colon}{key}") in taken:
         kind += ":engine"

@@ -56,6 +56,7 @@ def shared_modules(model: ModuleIndex) -> dict[str, str]:
 def expand_shared(keys: Iterable[str], shared: Mapping[str, str]) -> dict[str, str]:
     """Map the further state dict keys that `shared_modules` implies to those in `keys`."""
     known = {key: key for key in keys}
-    for alias, first in sorted(shared.items(), key=lambda item: -item[0].count(".")):
+    # The deepest first, so that an outer alias also repeats the keys of the inner ones.
+    for alias, first in sorted(shared.items(), key=lambda pair: -pair[0].count(".")):
         known |= {alias + key[len(first) :]: same for key, same in known.items() if key.startswith(f"{first}.")}
     return {key: same for key, same in known.items() if key != same}

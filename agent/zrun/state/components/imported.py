@@ -45,10 +45,12 @@ def adapt(manifest: Manifest, train_state: TrainState) -> Manifest:
     """Return the manifest in the script's names and dtypes. One that zrun saved is returned unchanged."""
     if manifest.strategy != IMPORTED:
         return manifest
+
     layout = train_state.layout()
     models = {component: index_module(model) for component, model in train_state.models.items()}
     masters = [shard.name for shard in EngineState(models).master_shards() if shard.local.dtype == torch.float32]
     matcher = _Matcher(manifest, layout, {name.removeprefix("master/") for name in masters})
+
     for component, model in models.items():
         matcher.match_model(component, model)
     for component, optimizer in train_state.optimizers.items():
@@ -61,6 +63,8 @@ def adapt(manifest: Manifest, train_state: TrainState) -> Manifest:
 
 
 class _Matcher:
+    """Rewrites a manifest's `tensors` and `values`, one component at a time, to the script's names and dtypes."""
+
     def __init__(self, manifest: Manifest, layout: Layout, with_master: set[str]) -> None:
         self.tensors = dict(manifest.tensors)
         self.values: dict[str, Any] = manifest.values | {STORED_DTYPES: {}}
@@ -75,27 +79,34 @@ class _Matcher:
         known = {name.removeprefix(prefix): name for name in self._layout.tensors if name.startswith(prefix)}
         known |= {alias: prefix + first for alias, first in model.aliases.items()}
         known |= {alias: known[first] for alias, first in expand_shared(known, shared_modules(model)).items()}
+
         names = [name for name in self.tensors if name.startswith(prefix) and "._extra_state" not in name]
         saved = {name.removeprefix(prefix): self.tensors.pop(name) for name in names}
         strip, add = _choose_prefix(saved, known, getattr(model.modules[""], "base_model_prefix", ""))
         obsolete = getattr(model.modules[""], "_keys_to_ignore_on_load_unexpected", None) or ()
+
         for key, entry in saved.items():
-            own = _rename(key, strip, add)
-            if own not in known and (own in model.non_persistent or any(re.search(one, own) for one in obsolete)):
+            renamed = _rename(key, strip, add)
+            if renamed not in known and (
+                renamed in model.non_persistent or any(re.search(pattern, renamed) for pattern in obsolete)
+            ):
                 continue
-            name = known.get(own, prefix + own)
+            name = known.get(renamed, prefix + renamed)
             if _content(self.tensors.setdefault(name, entry)) != _content(entry):
-                self.tensors[f"{prefix}{own} (not tied)"] = entry
+                self.tensors[f"{prefix}{renamed} (not tied)"] = entry
             self._spellings.setdefault(name, set()).update({key, f"{component.rpartition(':')[2]}.{key}"})
+
         for name in set(known.values()) & self.tensors.keys() & self._layout.tensors.keys():
             if name in self._with_master:
                 self.tensors[f"master/{name}"] = self.tensors[name]
             self._cast(name, self._layout.tensors[name][0])
+
         for name in [name for name in self.values if name.startswith(prefix)]:
             module = _rename(name.removeprefix(prefix), strip, add).removesuffix("_extra_state").rstrip(".")
             self.values[f"{prefix}{module}._extra_state"] = self.values.pop(name)
 
     def match_optimizer(self, component: str, settings: Mapping[str, Any]) -> None:
+        """Assign the saved state to the script's parameters. A misfit goes into `kind`, and is reported from there."""
         saved = self.values[component]["groups"]
         wanted = self._layout.groups[component]
         kind = self._layout.optimizers[component]
@@ -120,6 +131,7 @@ class _Matcher:
         self.values[f"{component}/{parameter}"] = state = copy(state)
         if not isinstance(state, dict) or parameter not in self._layout.tensors:
             return True
+
         dtype, *shape = self._layout.tensors[parameter]
         for field in state:
             if (entry := self.tensors.get(f"{component}/state/{key}/{field}")) is None:
@@ -137,6 +149,7 @@ class _Matcher:
         if self.values[component] == {"aliases": {}}:  # a dict of tensors, which the import took for a module's
             names = [name for name in self.tensors if name.startswith(f"{component}/")]
             self.values[component] = {name.partition("/")[2]: {"~tensor": name} for name in names}
+
         kind = self._layout.stateful[component]
         if component.startswith("scheduler") and isinstance(self.values[component], dict):
             differing = _public_fields(stateful.state_dict()) ^ _public_fields(self.values[component])
@@ -152,12 +165,15 @@ class _Matcher:
 
 
 def _public_fields(state: Mapping[str, Any]) -> set[str]:
-    """`verbose` depends on the torch version, and DCP drops empty dicts, such as those in `lr_lambdas`."""
+    """Return the keys by which a scheduler's class is recognized.
+
+    `verbose` depends on the torch version, and DCP drops empty dicts, such as those in `lr_lambdas`.
+    """
     return {key for key, value in state.items() if key[:1] != "_" and value != {}} - {"verbose", "lr_lambdas"}
 
 
 def _same_algorithm(saved: Mapping[str, Any], here: Mapping[str, Any]) -> bool:
-    decay = {one["decoupled_weight_decay"] for one in (saved, here) if "decoupled_weight_decay" in one}
+    decay = {settings["decoupled_weight_decay"] for settings in (saved, here) if "decoupled_weight_decay" in settings}
     return len(decay) < 2 and not (saved.keys() ^ here.keys()) & _ALGORITHM_SETTINGS
 
 

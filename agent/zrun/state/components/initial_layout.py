@@ -37,6 +37,7 @@ class InitialLayout:
             for name, buffer in model.buffers.items()
             for key, tensor in inner_tensors(f"{component}/{name}", buffer).items()
         }
+
         self._parameters = _parameter_shapes(models)
         self._lazy = {
             f"{component}/{name}"
@@ -45,6 +46,7 @@ class InitialLayout:
             if is_lazy(parameter)
         }
         self._cast_by_load: set[str] = set()
+
         self._requires_grad = {
             f"{component}/{name}": parameter.requires_grad
             for component, model in models.items()
@@ -68,17 +70,18 @@ class InitialLayout:
 
     def changed(self, component: str, model: ModuleIndex) -> dict[str, Any]:
         """Return the checkpoint values for resized or cast buffers, and for cast parameters."""
-        found: dict[str, Any] = {}
+        initial_shapes: dict[str, Any] = {}
         for name, buffer in model.buffers.items():
             began = self._began.get(f"{component}/{name}")
             if not (is_lazy(buffer) or is_wrapper(buffer)) and began != _shape(buffer):
-                found[name] = _encode_shape(name, began) if began is not None else None
+                initial_shapes[name] = _encode_shape(name, began) if began is not None else None
+
         for name, parameter in model.parameters.items():
             began = self._parameters.get(f"{component}/{name}")
             was_cast = began is not None and began[0] != parameter.dtype and began[1] == parameter.shape
             if began is not None and was_cast and model.can_cast(parameter):
-                found[name] = _encode_shape(name, began)
-        return {INITIAL_SHAPES_KEY: found} if found else {}
+                initial_shapes[name] = _encode_shape(name, began)
+        return {INITIAL_SHAPES_KEY: initial_shapes} if initial_shapes else {}
 
     def misfits(self, models: Mapping[str, ModuleIndex]) -> list[str]:
         """Describe the changes to parameters that a load cannot repeat in a script that begins as this one did."""
@@ -88,26 +91,27 @@ class InitialLayout:
             for component, model in models.items()
             for name in self.changed(component, model).get(INITIAL_SHAPES_KEY, ())
         }
-        found = [f"{name} was removed" for name in self._parameters if name not in now]
+
+        descriptions = [f"{name} was removed" for name in self._parameters if name not in now]
         for name, shape in now.items():
             began = self._parameters.get(name)
             if began is None and name not in self._lazy:
-                found.append(f"{name} was added")
+                descriptions.append(f"{name} was added")
             elif began is not None and began != shape and name not in recorded:
-                found.append(f"{name} has changed from {_describe(began)} to {_describe(shape)}")
-        return found
+                descriptions.append(f"{name} has changed from {_describe(began)} to {_describe(shape)}")
+        return descriptions
 
     def save_requires_grad(self, parameters: Mapping[str, nn.Parameter]) -> dict[str, Any]:
         """Return the checkpoint values for parameters whose `requires_grad` has changed."""
         current = {name: parameter.requires_grad for name, parameter in parameters.items()}
-        self._toggled |= {name for name, free in current.items() if free != self._requires_grad.get(name, free)}
-        return {_REQUIRES_GRAD_KEY: {name: free for name, free in current.items() if name in self._toggled}}
+        self._toggled |= {name for name, flag in current.items() if flag != self._requires_grad.get(name, flag)}
+        return {_REQUIRES_GRAD_KEY: {name: flag for name, flag in current.items() if name in self._toggled}}
 
     def load_requires_grad(self, parameters: Mapping[str, nn.Parameter], source: CheckpointReader) -> None:
         """Restore the `requires_grad` flags. Call it last, so that DDP priming does not see the change."""
-        for name, free in source.values.get(_REQUIRES_GRAD_KEY, {}).items():
+        for name, flag in source.values.get(_REQUIRES_GRAD_KEY, {}).items():
             if name in parameters:
-                parameters[name].requires_grad = free
+                parameters[name].requires_grad = flag
                 self._toggled.add(name)
 
     def adopt(self, component: str, model: ModuleIndex, source: CheckpointReader, skip: Collection[str]) -> None:
@@ -115,6 +119,7 @@ class InitialLayout:
         for name, tensor in (model.parameters | model.buffers).items():
             if is_lazy(tensor) and source.has(full := f"{component}/{name}"):
                 tensor.materialize(source.shape(full), dtype=source.dtype(full))
+
         for name, parameter in model.parameters.items():
             full = f"{component}/{name}"
             if full in skip or not source.has(full) or source.dtype(full) == parameter.dtype:
@@ -139,6 +144,7 @@ class InitialLayout:
                 if full not in self._began:  # left by a newer checkpoint that failed to load
                     model.put(name, None)
                 continue
+
             shape = source.shape(full)
             dtype = source.dtype(full)
             if buffer is not None and (is_sharded(buffer) or _shape(buffer) == (dtype, shape)):
@@ -146,12 +152,13 @@ class InitialLayout:
             device = placement.find_device(source, full)
             if device is None or device.type == model.device.type:
                 device = model.device
-            made = torch.zeros(shape, dtype=dtype, device=device)
-            if buffer is not None and (buffer.dtype, buffer.device) == (dtype, made.device):
+
+            resized = torch.zeros(shape, dtype=dtype, device=device)
+            if buffer is not None and (buffer.dtype, buffer.device) == (dtype, resized.device):
                 # In place: DDP may hold a reference.
-                buffer.set_(made.untyped_storage(), 0, made.shape, made.stride())
+                buffer.set_(resized.untyped_storage(), 0, resized.shape, resized.stride())
             else:
-                model.put(name, made)
+                model.put(name, resized)
 
 
 class OwnModuleDtypes:
@@ -188,13 +195,13 @@ def _cast(tensor: torch.Tensor, dtype: torch.dtype) -> None:
 
 
 def _parameter_shapes(models: Mapping[str, ModuleIndex]) -> dict[str, _Shape]:
-    found: dict[str, _Shape] = {}
+    shapes: dict[str, _Shape] = {}
     for component, model in models.items():
         for name, parameter in model.parameters.items():
             for key, tensor in inner_tensors(f"{component}/{name}", parameter).items():
                 shape, dtype = model.describe(tensor)
-                found[key] = dtype, shape
-    return found
+                shapes[key] = dtype, shape
+    return shapes
 
 
 def _describe(shape: _Shape) -> str:

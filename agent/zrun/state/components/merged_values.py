@@ -21,7 +21,8 @@ def sha(value: Any) -> str:
 
 
 def collect_values(parts: Parts, values: Sequence[Values], strategy: str) -> Callable[[], Values]:
-    """Collective. Call the result on rank 0."""
+    """Send rank 0 the `values` of this rank's parts. Collective. On rank 0, call the result to merge them."""
+    # Each part sends a digest of its keys, and one of its values.
     digests = parts.collect([[sha(sorted(own))[:32], sha(own)[:32]] for own in values])
     groups: dict[str, list[int]] = {}
     for part, (keys, _) in enumerate(digests if parts.consensus.rank == 0 else ()):
@@ -32,15 +33,24 @@ def collect_values(parts: Parts, values: Sequence[Values], strategy: str) -> Cal
 
     leading = parts.answer(lambda: [part == first for part, first in enumerate(firsts())])
     bases = parts.collect([own if leads else None for own, leads in zip(values, leading, strict=True)])
-    given = parts.answer(
-        lambda: [None if digests[at] == digests[one] else bases[one] for at, one in enumerate(firsts())]
+
+    # A part that differs from its group's first gets the values of that one, and answers with the differences.
+    references = parts.answer(
+        lambda: [None if digests[part] == digests[first] else bases[first] for part, first in enumerate(firsts())]
     )
-    changes = parts.collect([_differing(own, base) if base else {} for own, base in zip(values, given, strict=True)])
+    changes = parts.collect(
+        [_differing(own, base) if base else {} for own, base in zip(values, references, strict=True)]
+    )
     return lambda: merge([(bases[group[0]], group) for group in groups.values()], strategy, changes)
 
 
 def merge(groups: Sequence[tuple[Values, Sequence[int]]], strategy: str, changes: Sequence[Values] = ()) -> Values:
-    """`groups`: values and the ranks that have them, by lowest rank. `changes`: each rank's exceptions from those."""
+    """Return the values that a manifest stores for all ranks.
+
+    `groups` pairs values with the ranks that have them, ordered by their lowest rank. `changes` has each rank's
+    exceptions from its group's values. In the result, RANKS has what a rank does not share with the others, and HOLDERS
+    has the ranks of each key that some ranks lack.
+    """
     shared: Values = {}
     own: dict[int, Values] = {}
     holding: dict[str, list[int]] = {}
@@ -50,18 +60,25 @@ def merge(groups: Sequence[tuple[Values, Sequence[int]]], strategy: str, changes
             holding.setdefault(key, []).append(number)
         differing = _differing(values, shared)
         for rank in ranks:
-            if mine := _differing(differing | changes[rank], shared) if changes and changes[rank] else differing:
-                own[rank] = mine
+            if exceptions := _differing(differing | changes[rank], shared) if changes and changes[rank] else differing:
+                own[rank] = exceptions
+
     # These partition one logical optimizer state, of which any rank may need any part after a change of strategy.
     partitioned = ("optimizer", f"{placement.PREFIX}optimizer") if strategy in ("zero1", "fsdp1", "") else ()
-    rare = {k: tuple(held) for k, held in holding.items() if len(held) < len(groups) and not k.startswith(partitioned)}
+    rare = {
+        key: tuple(held) for key, held in holding.items() if len(held) < len(groups) and not key.startswith(partitioned)
+    }
     holders = {held: sorted(rank for number in held for rank in groups[number][1]) for held in set(rare.values())}
+
     by_rank = {RANKS: {str(rank): own[rank] for rank in sorted(own)}} if own else {}
     return shared | by_rank | ({HOLDERS: {key: holders[held] for key, held in rare.items()}} if rare else {})
 
 
 def _differing(values: Mapping[str, Any], others: Mapping[str, Any]) -> Values:
-    """Compared as text: equal numbers of different types (1 and 1.0, 0.0 and -0.0) are not the same value."""
+    """Return the `values` that differ from the `others`.
+
+    They are compared as text, because 1 and 1.0, or 0.0 and -0.0, are equal numbers but not the same value.
+    """
     return {
         key: value
         for key, value in values.items()

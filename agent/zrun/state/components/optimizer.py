@@ -37,9 +37,13 @@ def is_paged(optimizer: Optimizer) -> bool:
 
 
 def _find_paged(optimizer: Optimizer) -> Any:
-    for one in with_nested({"": local_optimizer(optimizer)}).values():
-        if vars(one).get("is_paged") and hasattr(one, "init_state") and one.state is local_optimizer(optimizer).state:
-            return one
+    for candidate in with_nested({"": local_optimizer(optimizer)}).values():
+        if (
+            vars(candidate).get("is_paged")
+            and hasattr(candidate, "init_state")
+            and candidate.state is local_optimizer(optimizer).state
+        ):
+            return candidate
     return None
 
 
@@ -47,7 +51,9 @@ def _find_paged(optimizer: Optimizer) -> Any:
 def same_containers(optimizers: Iterable[Optimizer]) -> Iterator[None]:
     """Undo load_state_dict()'s replacement of `state` and `param_groups`, which wrappers and CUDA graphs share."""
     originals = [
-        (vars(one), key, vars(one)[key]) for one in optimizers for key in {"state", "param_groups"} & {*vars(one)}
+        (vars(optimizer), key, vars(optimizer)[key])
+        for optimizer in optimizers
+        for key in {"state", "param_groups"} & {*vars(optimizer)}
     ]
     try:
         yield
@@ -166,6 +172,7 @@ class OptimizerState:
         if self._inner is self.optimizer and self.began() != group_names:
             values[self.name]["began"] = self.began()
         shards.extend(make_shard(name, tensor, Replication.OWN) for name, tensor in tensors.items())
+
         for parameter, state in self._inner.state.items():
             if isinstance(parameter, torch.Tensor):
                 self._save_entry(parameter, state, shards, values)
@@ -218,6 +225,7 @@ class OptimizerState:
         wanted = [group["names"] for group in saved["groups"]] if same else self.began()
         if self._inner is not self.optimizer or wanted == self.names():
             return
+
         del self.optimizer.param_groups[len(wanted) :]
         for group in self.optimizer.param_groups:
             group["params"].clear()  # in place: LBFGS keeps a reference to the list
@@ -235,6 +243,7 @@ class OptimizerState:
         """
         self._regroup(source.values[self.name])
         self._allocate_paged_state(source, skip)
+
         state = self._inner.state
         shared = self.shared_state()
         taken = {_address(parameter) for parameter in self._parameters.values()} | {0}
@@ -248,11 +257,12 @@ class OptimizerState:
         if (key := f"{self.name}/shared") in source.values:
             state.update(self._read(loading, key, shared, StateAllocator(source)))
         source.finish()
-        for mine, saved in zip(self.optimizer.param_groups, source.values[self.name]["groups"], strict=True):
+
+        for live_group, saved in zip(self.optimizer.param_groups, source.values[self.name]["groups"], strict=True):
             for key, value in saved["settings"].items():
-                current = mine.get(key)
+                current = live_group.get(key)
                 default = current.device if isinstance(current, torch.Tensor) else placement.HOST
-                _set(mine, key, decode(value, partial(placement.read, source, default=default)))
+                _set(live_group, key, decode(value, partial(placement.read, source, default=default)))
         if self._inner is not self.optimizer:
             for outer, inner in zip(self.optimizer.param_groups, self._inner.param_groups, strict=True):
                 inner.update({key: value for key, value in outer.items() if key != "params"})
@@ -311,7 +321,7 @@ def _plain(state: Any) -> Any:
 
 
 def _address(tensor: torch.Tensor) -> int:
-    """0 for a tensor that cannot be filled in place."""
+    """Return the address of a tensor's memory, or 0 if it cannot be filled in place."""
     local = local_of(tensor)
     return local.data_ptr() if is_dense(local) and 0 not in local.stride() else 0
 

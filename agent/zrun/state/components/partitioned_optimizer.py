@@ -31,7 +31,10 @@ _SCALARS: Final = ("/step", "/mu_product", "/eta", "/mu")
 
 
 class PartitionedOptimizerState(OptimizerState):
-    """`groups` has the partitions and ordinary parameters of each group, and `weights` all partitions of weights."""
+    """Saves and loads an optimizer of an engine, such as DeepSpeed or FSDP1.
+
+    `groups` has the partitions and ordinary parameters of each group, and `weights` all partitions of weights.
+    """
 
     def __init__(
         self,
@@ -44,11 +47,11 @@ class PartitionedOptimizerState(OptimizerState):
         weights: Mapping[int, Partition],
     ) -> None:
         super().__init__(name, optimizer, parameters, copies, began)
-        listed = {id(one.tensor): one for group in groups for one in group if isinstance(one, Partition)}
+        listed = {id(member.tensor): member for group in groups for member in group if isinstance(member, Partition)}
         self._partitions = {**weights, **listed}
         self._masters: Groups | None = None
         if not listed.keys() <= weights.keys():  # the engine manages the groups, and may empty them between steps
-            self._masters = [[one.tensor for one in group if isinstance(one, Partition)] for group in groups]
+            self._masters = [[member.tensor for member in group if isinstance(member, Partition)] for group in groups]
             self._began = self._masters
 
     def _updated(self) -> Groups:
@@ -61,7 +64,9 @@ class PartitionedOptimizerState(OptimizerState):
         return self._names_of(self._began)
 
     def _names_of(self, groups: Groups) -> list[list[str]]:
-        names = [[self._name(one) for tensor in group for one in self._originals(tensor)] for group in groups]
+        names = [
+            [self._name(parameter) for tensor in group for parameter in self._originals(tensor)] for group in groups
+        ]
         if self._masters or all(id(tensor) in self._names for group in groups for tensor in group):
             return names
         # The script passed flat parameters. Without the engine, it would have passed these in the model's order.
@@ -73,17 +78,25 @@ class PartitionedOptimizerState(OptimizerState):
         return [tensor] if partition is None else [segment.parameter for segment in partition.segments]
 
     def _resolve(self, names: Sequence[str]) -> list[torch.Tensor]:
-        homes = {id(segment.parameter): one.tensor for one in self._partitions.values() for segment in one.segments}
-        return list(dict.fromkeys(homes.get(id(one), one) for one in super()._resolve(names)))
+        homes = {
+            id(segment.parameter): partition.tensor
+            for partition in self._partitions.values()
+            for segment in partition.segments
+        }
+        return list(dict.fromkeys(homes.get(id(parameter), parameter) for parameter in super()._resolve(names)))
 
     def _key(self, segment: Segment) -> str:
         return f"{self.name}/{self._name(segment.parameter)}"
 
     def _bound_key(self, partition: Partition) -> str:
+        """Return the key for state that cannot be split by parameter, and so is bound to this rank's partition."""
         return f"partition/{dist.get_rank() if dist.is_initialized() else 0}/{self._key(partition.segments[0])}"
 
     def _layout(self, partition: Partition) -> list[Any]:
-        return [partition.tensor.numel(), *([self._key(s), s.start, s.length, s.offset] for s in partition.segments)]
+        return [
+            partition.tensor.numel(),
+            *([self._key(segment), segment.start, segment.length, segment.offset] for segment in partition.segments),
+        ]
 
     def _save_entry(self, parameter: torch.Tensor, state: Any, shards: list[Shard], values: dict[str, Any]) -> None:
         partition = self._partitions.get(id(parameter))
@@ -92,34 +105,38 @@ class PartitionedOptimizerState(OptimizerState):
             return
         if not state or not parameter.numel():
             return
+
         key = self._bound_key(partition)
         tensors: dict[str, torch.Tensor] = {}
         encoded = encode(dict(state), key, tensors)
-        if any(one.dim() and one.shape != parameter.shape for one in tensors.values()):
+        if any(tensor.dim() and tensor.shape != parameter.shape for tensor in tensors.values()):
             values |= {key: encoded, f"layout/{key}": self._layout(partition)}
             values |= dict.fromkeys(map(self._key, partition.segments), PARTITION_BOUND)
-            shards += [Shard.whole(name, one.detach()) for name, one in tensors.items()]
+            shards += [Shard.whole(name, tensor.detach()) for name, tensor in tensors.items()]
             return
+
         for segment in partition.segments:
             key = self._key(segment)
             tensors = {}
             values[key] = encode(dict(state), key, tensors)
-            for name, one in tensors.items():
-                shards += shards_of(name, one, segment) if one.dim() else [Shard.whole(name, one.detach())]
+            for name, tensor in tensors.items():
+                shards += shards_of(name, tensor, segment) if tensor.dim() else [Shard.whole(name, tensor.detach())]
 
     def _load_entry(self, loading: Loading, parameter: torch.Tensor, group: Mapping[str, Any]) -> Any:
         partition = self._partitions.get(id(parameter))
         if partition is None:
             return super()._load_entry(loading, parameter, group)
+
         source = loading.source
         previous = loading.previous.get(parameter)
         segments = [
-            one
-            for one in partition.segments
-            if source.values.get(self._key(one)) and self._name(one.parameter) not in loading.skip
+            segment
+            for segment in partition.segments
+            if source.values.get(self._key(segment)) and self._name(segment.parameter) not in loading.skip
         ]
         if not segments or not parameter.numel():
             return None
+
         saved_name = self._name(segments[0].parameter)
         if source.has(f"master/{saved_name}"):
             saved_name = f"master/{saved_name}"
@@ -127,14 +144,16 @@ class PartitionedOptimizerState(OptimizerState):
         key = self._bound_key(partition)
         if source.values.get(f"layout/{key}") == self._layout(partition):
             return self._read(loading, key, previous, allocator)
+
+        # Otherwise assemble the state from that of the parameters. The one with the most dimensions is the template.
         for segment in segments:
             require_portable(source, self._key(segment))
-        first = max(segments, key=lambda one: len(one.shape))
+        first = max(segments, key=lambda segment: len(segment.shape))
         key = self._key(first)
         existing: dict[str, torch.Tensor] = {}
         encode(dict(previous or {}), key, existing)
 
-        stored = {one: _tensor_names(source.values[self._key(one)]) for one in segments}
+        stored = {segment: _tensor_names(source.values[self._key(segment)]) for segment in segments}
         paths = {name: path for path, name in stored[first].items()}
 
         def read(name: str) -> torch.Tensor:
@@ -143,6 +162,7 @@ class PartitionedOptimizerState(OptimizerState):
                 target = allocator.allocate(name) if target is None else target
                 fill_converted(source, Shard.whole(name, target))
                 return target
+
             if target is None:
                 dtype = source.dtype(name)
                 if (
@@ -153,6 +173,7 @@ class PartitionedOptimizerState(OptimizerState):
                     dtype = parameter.dtype  # saved without master weights, perhaps in half precision
                 device = placement.find_device(source, name, allocator.parameter)
                 target = torch.zeros_like(parameter.detach(), dtype=dtype, device=device)
+
             for segment in segments:
                 for shard in shards_of(stored[segment][paths[name]], target, segment):
                     fill_converted(source, shard)

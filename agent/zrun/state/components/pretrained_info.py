@@ -68,7 +68,11 @@ def _describe_model(model: Any) -> dict[str, Any]:
 
 
 def _describe_adapters(model: Any, base: Any, trained: list[str]) -> dict[str, Any]:
-    """`injected`: no PeftModel wraps the model. `also_trained`: the trained parameters that belong to no adapter."""
+    """Describe a model's PEFT adapters.
+
+    `injected` says that no PeftModel wraps the model. `also_trained` lists the trained parameters that belong to no
+    adapter.
+    """
     configs = {name: config.to_dict() for name, config in model.peft_config.items()}
     return {
         "adapters": json.loads(json.dumps(configs, default=sorted)),  # the names of modules are sets

@@ -35,7 +35,10 @@ class Divergence:
 
 
 class Replicas:
-    """Used on the training thread. `on_divergence` is called on the lowest rank that holds the diverged weights."""
+    """Keeps the result of the last full comparison, and confirms or renews it at each `compare`.
+
+    Use it on the training thread. `on_divergence` is called on the lowest rank that holds diverged weights.
+    """
 
     def __init__(
         self, consensus: Consensus, on_divergence: Callable[[list[Divergence]], None], writers: range | None = None
@@ -52,12 +55,19 @@ class Replicas:
         """Weights that were seen to change and stay equal: the script synchronizes them itself."""
 
     def compare(self, shards: Sequence[Shard], weights: Collection[str], problem: str | None = None) -> Comparison:
-        """Collective. `weights` names the parameters. Raises CheckpointError on every rank if any has a `problem`."""
-        layout = [(b.name, b.local.dtype, b.shape, b.offsets, b.local.shape, b.copies) for b in shards]
+        """Return which ranks hold shards equal to this rank's, and who writes them. Collective.
+
+        `weights` names the parameters. Raises CheckpointError on every rank if any has a `problem`.
+        """
+        layout = [
+            (shard.name, shard.local.dtype, shard.shape, shard.offsets, shard.local.shape, shard.copies)
+            for shard in shards
+        ]
         sums: dict[int, str] = {}
         self._count += 1
 
         def group_digests() -> dict[str, str] | None:
+            """Return a digest for each replica group, or None to ask for a full comparison."""
             if problem is not None:
                 raise CheckpointError(problem)
             if layout != self._layout or self._may_have_converged():
@@ -80,6 +90,7 @@ class Replicas:
             self._raise_everywhere(failure or late_failure)
             (self._comparison,) = compare_parts(Parts(self.consensus), [described], checksums_of, None, self._writers)
             self._layout, self._groups = layout, _replica_groups(shards, self._comparison.equal)
+
         self._check_weights(shards, weights, sums)
         return self._comparison
 
@@ -98,6 +109,7 @@ class Replicas:
             )
 
     def _check_weights(self, shards: Sequence[Shard], weights: Collection[str], sums: Mapping[int, str]) -> None:
+        """Report weights that differ although DDP or the script has kept them equal so far."""
         diverged: list[Divergence] = []
         for index, checksum in sums.items():
             shard = shards[index]
@@ -133,10 +145,10 @@ def _add_checksums(sums: dict[int, str], shards: Sequence[Shard], indices: Seque
 def _replica_groups(shards: Sequence[Shard], equal: Sequence[Ranks]) -> dict[str, tuple[str, list[int]]]:
     """For each group of ranks, a digest of the shards that they share, and their indices in an order common to all."""
     groups: dict[Ranks, list[int]] = {}
-    for index in sorted(range(len(shards)), key=lambda at: shards[at].key):
+    for index in sorted(range(len(shards)), key=lambda index: shards[index].key):
         if len(equal[index]) > 1:
             groups.setdefault(equal[index], []).append(index)
-    return {str(ranks.packed): (sha([shards[at].key for at in group]), group) for ranks, group in groups.items()}
+    return {str(ranks.packed): (sha([shards[index].key for index in group]), group) for ranks, group in groups.items()}
 
 
 def _consistent(digests: Sequence[Mapping[str, str] | None]) -> bool:

@@ -50,6 +50,7 @@ def apply(state: dict[str, Any]) -> list[str]:
             warnings.append(f"RNG states of {len(state['cuda'])} CUDA devices were saved, {len(here)} are in use here")
         for generator, saved in zip(here, state["cuda"], strict=False):
             generator.set_state(saved)
+
     (version, words, gauss), of_numpy = state["python"], None
     if "numpy" in state and numpy_random() is None:
         warnings.append("NumPy's RNG state was saved, but the script has not imported NumPy before its loop")

@@ -113,6 +113,9 @@ class TrainState:
 
     Create it on every rank before training, so that it can record DDP's bucket order. With `streams`, the generator
     states are included.
+
+    A save calls `flatten`, which indexes the models anew, because training may have changed them. A restore compares
+    `layout` with the checkpoint, calls `load`, and once that has succeeded on every rank, `resume`.
     """
 
     def __init__(
@@ -131,28 +134,36 @@ class TrainState:
         modules = {
             name: value
             for name, value in extra.items()
-            if isinstance(value, nn.Module) and not any(overrides_state_dict(type(one)) for one in value.modules())
+            if isinstance(value, nn.Module)
+            and not any(overrides_state_dict(type(module)) for module in value.modules())
         }
         self.models: dict[str, nn.Module] = _by_name("model", model) | modules
-        for one in self.models.values():
-            check_adapters(one)
+        for root in self.models.values():
+            check_adapters(root)
+
         self._newest: dict[str, ModuleIndex] = {}
         self._engines = EngineState({})
         models = self._named()
-        given = _by_name("optimizer", optimizers)
+
+        named_optimizers = _by_name("optimizer", optimizers)
         stateful = _by_name("scheduler", schedulers) | _by_name("scaler", scalers)
         stateful |= {name: value for name, value in extra.items() if name not in modules}
-        self._engines.add_components(given, stateful)
-        self._engines.check_supported(given | stateful)
+        self._engines.add_components(named_optimizers, stateful)
+        self._engines.check_supported(named_optimizers | stateful)
         self.optimizers: dict[str, Optimizer] = {
-            name: value for name, value in given.items() if hasattr(value, "param_groups") and hasattr(value, "state")
+            name: value
+            for name, value in named_optimizers.items()
+            if hasattr(value, "param_groups") and hasattr(value, "state")
         }
-        self.stateful = {name: value for name, value in given.items() if name not in self.optimizers} | stateful
+        self.stateful = {
+            name: value for name, value in named_optimizers.items() if name not in self.optimizers
+        } | stateful
         for name, value in self.stateful.items():
             if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
                 raise CheckpointError(
                     f"{name} is a {type(value).__qualname__} without state_dict() and load_state_dict()"
                 )
+
         self._streams = streams
         self.loader = loader
         self._sampled = loader if loader is not None and loader.sampler is not None else None
@@ -160,6 +171,8 @@ class TrainState:
         """Called by `flatten` with the values, and with the reason for each piece of state that it had to omit."""
         self._deferred: list[Callable[[], None]] = []
         """Read by `load`, applied by `resume`: an older checkpoint would not overwrite it if this load fails."""
+
+        # How the script has set things up, so that a save can tell what training has changed.
         self._initial = InitialLayout(models)
         self._groups = {name: get_groups(optimizer) for name, optimizer in with_nested(self.optimizers).items()}
         self._non_persistent = {
@@ -216,12 +229,13 @@ class TrainState:
         ]
         warnings += [
             f"{name} updates flat partitions, so only its state and groups are saved, and not its custom state_dict()"
-            for name, one in with_nested(self.optimizers).items()
-            if has_custom_state(one) and name not in self._custom_optimizers()
+            for name, optimizer in with_nested(self.optimizers).items()
+            if has_custom_state(optimizer) and name not in self._custom_optimizers()
         ]
         return warnings
 
     def _named(self) -> dict[str, ModuleIndex]:
+        """Index the models and their engines anew, and return the indexes by component."""
         for model in self.models.values():
             for module in model.modules():
                 # Parameters that an evaluation left unsharded would look like whole ones.
@@ -234,34 +248,39 @@ class TrainState:
     def _all_modules(self) -> dict[str, ModuleIndex]:
         """The models, and the extras that are modules but are saved through their own state_dict()."""
         return self._newest | {
-            name: index_module(one) for name, one in self.stateful.items() if isinstance(one, nn.Module)
+            name: index_module(stateful) for name, stateful in self.stateful.items() if isinstance(stateful, nn.Module)
         }
 
     def _custom_optimizers(self) -> dict[str, CustomState]:
         optimizers = with_nested(self.optimizers)
         return {
-            name: CustomState(name, one)
-            for name, one in optimizers.items()
-            if has_custom_state(one) and self._engines.partitions(one) is None
+            name: CustomState(name, optimizer)
+            for name, optimizer in optimizers.items()
+            if has_custom_state(optimizer) and self._engines.partitions(optimizer) is None
         }
 
     def _master_weights(self) -> dict[str, torch.Tensor]:
         """Tensors that only an inner optimizer holds, such as float32 copies of half-precision parameters."""
         known = {id(parameter) for parameter in self.parameters().values()} | self._engines.weights.keys()
-        found: dict[str, torch.Tensor] = {}
+        masters: dict[str, torch.Tensor] = {}
         for name, optimizer in with_nested(self.optimizers).items():
             if _forwards(optimizer, self.optimizers[name.partition("/")[0]]):
                 continue
-            for index, parameter in enumerate(one for group in get_groups(optimizer) for one in group):
+            for index, parameter in enumerate(member for group in get_groups(optimizer) for member in group):
                 if id(parameter) not in known:
                     known.add(id(parameter))
-                    found[f"{name}/master-{index}"] = parameter
-        return found
+                    masters[f"{name}/master-{index}"] = parameter
+        return masters
 
     def _optimizer_states(self) -> list[OptimizerState]:
         parameters = self._master_weights()
+        # A parameter that several models share keeps only its first name.
         first_names = dict[int, str]()
-        parameters |= {name: p for name, p in self.parameters().items() if first_names.setdefault(id(p), name) == name}
+        parameters |= {
+            name: parameter
+            for name, parameter in self.parameters().items()
+            if first_names.setdefault(id(parameter), name) == name
+        }
         synced = {f"{component}/{name}" for component, model in self._newest.items() for name in model.synced}
 
         def copies(name: str) -> Replication:
@@ -269,7 +288,7 @@ class TrainState:
 
         states: list[OptimizerState] = []
         for name, optimizer in with_nested(self.optimizers).items():
-            if name in self.optimizers or not any(_forwards(optimizer, one.optimizer) for one in states):
+            if name in self.optimizers or not any(_forwards(optimizer, state.optimizer) for state in states):
                 began = self._groups.setdefault(name, get_groups(optimizer))
                 groups = self._engines.partitions(optimizer)
                 weights = self._engines.weights
@@ -287,35 +306,40 @@ class TrainState:
         shards: list[Shard] = []
         values: dict[str, Any] = {}
         omitted: list[str] = []
-        added: list[Shard] = []
+        custom_shards: list[Shard] = []
+
         for component, model in models.items():
             if custom := _custom_modules(component, model):
                 known = by_location(_tensors_of(component, model))
-                omitted += [reason for state in custom for reason in state.save(known, added, values)]
+                omitted += [reason for state in custom for reason in state.save(known, custom_shards, values)]
                 models[component] = index_module(self.models[component])  # a hook may have replaced buffers
         for component, model in models.items():
             shards += _model_shards(component, model)
             values[component] = {"aliases": model.aliases, **self._initial.changed(component, model)}
+
         omitted += self._save_optimizers(shards, values)
         shards += self._engines.master_shards()
         for path, adapter in self._engines.adapters.items():
             if own := adapter.state_dict():
                 flatten_into(f"engine/{path}", own, shards, values)
+
         for component, model in self._all_modules().items():
             values[f"eval/{component}"] = _in_eval(model)
             values[f"began-in-eval/{component}"] = self._began_in_eval[component]
             flatten_into(f"buffers/{component}", self._non_persistent[component].changed(model), shards, values)
             if component in self._own_dtypes and (cast := self._own_dtypes[component].changed(model)):
                 values[f"dtypes/{component}"] = cast
+
         if self._sampled is not None:
             try:
                 flatten_into(SAMPLER, self._sampled.sampler_state(), shards, values)
             except CheckpointError as error:
                 omitted.append(str(error))
-        more, others = self._others()
-        shards += added + more
+
+        other_shards, other_values = self._others()
+        shards += custom_shards + other_shards
         _check_unique_names(shards)
-        values |= others | self._initial.save_requires_grad(self.parameters())
+        values |= other_values | self._initial.save_requires_grad(self.parameters())
         if self.on_capture is not None:
             self.on_capture(values, omitted)
         return shards, values | placement.record(shards, self._model_device())
@@ -390,9 +414,9 @@ class TrainState:
     def parameters(self) -> dict[str, nn.Parameter]:
         """Return the parameters of all models by full name, as of the last `flatten`."""
         return {
-            f"{component}/{name}": p
+            f"{component}/{name}": parameter
             for component, model in self._newest.items()
-            for name, p in model.parameters.items()
+            for name, parameter in model.parameters.items()
         }
 
     def param_groups(self) -> list[dict[str, Any]]:
@@ -401,13 +425,13 @@ class TrainState:
 
     def parameter_shapes(self) -> dict[str, list[Any]]:
         """Return [dtype, *shape] of each whole parameter, as of the last `flatten`."""
-        found: dict[str, list[Any]] = {}
+        shapes: dict[str, list[Any]] = {}
         for component, model in self._newest.items():
             for name, parameter in model.parameters.items():
                 for key, tensor in inner_tensors(f"{component}/{name}", parameter).items():
                     shape, dtype = model.describe(tensor)
-                    found[key] = [dtype, *map(int, shape)]
-        return found
+                    shapes[key] = [dtype, *map(int, shape)]
+        return shapes
 
     def misfits(self) -> list[str]:
         """Return why a restarted script could not load the state of the last `flatten`, if it sets up as before."""
@@ -425,7 +449,9 @@ class TrainState:
             | self._initial.shapes(),
             optimizers={name: get_class_name(optimizer) for name, optimizer in self.optimizers.items()},
             groups={component.name: component.began() for component in self._optimizer_states()},
-            lazy=frozenset(name for item in models.items() for name, t in _tensors_of(*item).items() if is_lazy(t)),
+            lazy=frozenset(
+                name for pair in models.items() for name, tensor in _tensors_of(*pair).items() if is_lazy(tensor)
+            ),
         )
 
     def load(self, source: CheckpointReader, skip: frozenset[str] = frozenset()) -> None:
@@ -436,6 +462,7 @@ class TrainState:
         models = self._named()
         self._engines.apply_casts()
         source.model_device = self._model_device()
+
         for component, model in models.items():
             if component in skip:
                 continue
@@ -447,8 +474,10 @@ class TrainState:
             if custom:  # the round trip through state_dict() may be lossy, for example if it casts to half precision
                 models[component] = index_module(self.models[component])
                 _load_model(component, models[component], source, skip)
+
         self._engines.load_masters(source, skip)
         self._load_optimizers(source, skip)
+
         for name, stateful in self.stateful.items():
             if name in skip:
                 continue
@@ -481,6 +510,7 @@ class TrainState:
             lambda name: placement.read(source, name, current.get(name), default=model.device),
         )
         self._deferred.append(partial(self._non_persistent[component].load, model, buffers, are_placed=True))
+
         in_eval = set(source.values[f"eval/{component}"])
         names = set(training_flags(model))
         if not _interrupted(source):
@@ -504,8 +534,9 @@ class TrainState:
         return warnings + (self._streams.resume(source) if self._streams else [])
 
 
-def _forwards(one: Optimizer, other: Optimizer) -> bool:
-    return one.state is other.state and one.param_groups is other.param_groups
+def _forwards(optimizer: Optimizer, other: Optimizer) -> bool:
+    """Whether one optimizer only wraps the other, so that both have the same state and groups."""
+    return optimizer.state is other.state and optimizer.param_groups is other.param_groups
 
 
 def _in_eval(model: ModuleIndex) -> list[str]:
@@ -520,7 +551,7 @@ def _interrupted(source: CheckpointReader) -> bool:
 
 def _custom_modules(component: str, model: ModuleIndex) -> list[CustomState]:
     """The outermost modules with a custom state_dict(), which includes that of their submodules."""
-    found: list[CustomState] = []
+    states: list[CustomState] = []
     covered = {id(adapter.engine) for adapter in model.adapters.values()}
     modules = model.wrappers | model.modules
     custom_classes = set(filter(overrides_state_dict, set(map(type, modules.values()))))
@@ -528,12 +559,12 @@ def _custom_modules(component: str, model: ModuleIndex) -> list[CustomState]:
         if id(module) not in covered and (type(module) in custom_classes or has_custom_hooks(module)):
             covered.update(map(id, module.modules()))
             inside = index_module(module)
-            if inside.adapters or any(id(one) in model.replaced for one in module.modules()):
-                found.append(OmittedState(f"{component}/{name}", module))
+            if inside.adapters or any(id(inner) in model.replaced for inner in module.modules()):
+                states.append(OmittedState(f"{component}/{name}", module))
                 continue
             standard = {*inside.parameters, *inside.buffers, *inside.aliases}
-            found.append(CustomState(f"{component}/{name}", module, standard))
-    return found
+            states.append(CustomState(f"{component}/{name}", module, standard))
+    return states
 
 
 def _tensors_of(component: str, model: ModuleIndex) -> dict[str, torch.Tensor]:

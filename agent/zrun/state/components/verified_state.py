@@ -20,7 +20,10 @@ from zrun.watch.objects.shards import Shard
 
 @dataclass(frozen=True, slots=True)
 class CapturedState:
-    """`shards` are the live tensors: copy them before training continues. Everything else is already a copy."""
+    """The result of `capture`.
+
+    `shards` are the live tensors, so copy them before training continues. Everything else is already a copy.
+    """
 
     shards: list[Shard]
     values: dict[str, Any]
@@ -43,9 +46,10 @@ class HostCopy:
 def capture(
     train_state: TrainState, progress: Progress, replicas: Replicas, aborted: Callable[[], bool]
 ) -> CapturedState:
-    """Collective. Raises CheckpointError on every rank if the state of any rank cannot be saved or trusted.
+    """List this rank's state, wait for its devices, and compare it with the other ranks' replicas. Collective.
 
-    A device error is raised unchanged: it comes from a kernel of the script.
+    Raises CheckpointError on every rank if the state of any rank cannot be saved or trusted. A device error is raised
+    unchanged, because it comes from a kernel of the script.
     """
     shards: list[Shard] = []
     values: dict[str, Any] = {}
@@ -59,11 +63,13 @@ def capture(
         problem = str(error)
     except Exception as error:  # from a state_dict() of the script; the other ranks are waiting
         problem = f"{type(error).__name__}: {message_of(error)}"
+
     used = devices.accelerators(shard.local for shard in shards)
     devices.synchronize(used)
     # Only now: it may be the abort itself that let the device finish.
     if used and (failure := "a communicator was aborted" if aborted() else devices.communicator_failure(used)):
         problem = f"{failure}, so the state on the device may be incomplete"
+
     parameters = train_state.parameters()
     comparison = replicas.compare(shards, parameters, problem)
     frozen = frozenset(name for name, parameter in parameters.items() if not parameter.requires_grad)

@@ -17,7 +17,10 @@ Seeder = Callable[[int], object]
 
 
 class _GeneratorSearch(Walker):
-    """Seeds and saved states go by a generator's position among those found, so the order must never change."""
+    """A short walk that looks for generators.
+
+    Seeds and saved states go by a generator's position among those found, so the order must never change.
+    """
 
     max_entered = 2000
     """A dataset may hold millions of objects, and generators are rarely deeply nested."""
@@ -27,19 +30,19 @@ class _GeneratorSearch(Walker):
     def generators(self, holders: Iterable[Any]) -> list[Found]:
         """Return those that this search has not met before."""
         generators = []
-        for found in self.walk((f"{len(self.paths)}/{index}", one) for index, one in enumerate(holders)):
-            if is_generator(found.value) and id(found.value) not in self.paths:
-                self.pass_over(found.value)
-                generators.append(found)
+        for entry in self.walk((f"{len(self.paths)}/{index}", holder) for index, holder in enumerate(holders)):
+            if is_generator(entry.value) and id(entry.value) not in self.paths:
+                self.pass_over(entry.value)
+                generators.append(entry)
         return generators
 
-    def items(self, found: Found) -> list[tuple[Any, Any]] | None:
-        return items_of(found.value, self.max_items) if _is_collection(found.value) else None
+    def items(self, entry: Found) -> list[tuple[Any, Any]] | None:
+        return items_of(entry.value, self.max_items) if _is_collection(entry.value) else None
 
-    def members(self, found: Found) -> Mapping[str, Any] | None:
-        if isinstance(found.value, logging.Logger):  # it leads to all loggers of the process, and their handlers
+    def members(self, entry: Found) -> Mapping[str, Any] | None:
+        if isinstance(entry.value, logging.Logger):  # it leads to all loggers of the process, and their handlers
             return None
-        return None if _is_collection(found.value) else members_of(found.value)
+        return None if _is_collection(entry.value) else members_of(entry.value)
 
 
 def _is_collection(value: Any) -> bool:
@@ -49,7 +52,7 @@ def _is_collection(value: Any) -> bool:
 
 def find_seeders(*holders: Any) -> list[Seeder]:
     """Return a seeding function for each generator reachable from `holders`, in a deterministic order."""
-    return [_seeder(one) for one in find_generators(*holders)]
+    return [_seeder(generator) for generator in find_generators(*holders)]
 
 
 def find_generators(*holders: Any, excluded: Any = None) -> list[Any]:
@@ -57,10 +60,13 @@ def find_generators(*holders: Any, excluded: Any = None) -> list[Any]:
     search = _GeneratorSearch()
     search.pass_over(excluded)
     generators = search.generators(holders)
+
     # If the first items of a long list have generators, as the parts of a ConcatDataset may, so do the others.
-    long = {one.path: one.value for found in generators for one in found.holders() if one.path in search.cut}
-    rest = [item for container in long.values() for _, item in items_of(container, search.max_entered)]
-    return [found.value for found in generators + search.generators(rest)]
+    long_containers = {
+        holder.path: holder.value for entry in generators for holder in entry.holders() if holder.path in search.cut
+    }
+    rest = [item for container in long_containers.values() for _, item in items_of(container, search.max_entered)]
+    return [entry.value for entry in generators + search.generators(rest)]
 
 
 def _seeder(generator: Any) -> Seeder:

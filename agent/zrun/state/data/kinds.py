@@ -18,6 +18,7 @@ def kind_of(dataset: Any, sampler: Any, shuffle: bool | None) -> Literal["sample
     _refuse_split(dataset)
     indexed = _has_own(dataset, "__getitem__") and not isinstance(dataset, IterableDataset)
     by_index = indexed and hasattr(dataset, "__len__")
+
     if sampler is not None:
         if shuffle:
             raise UsageError(
@@ -27,14 +28,16 @@ def kind_of(dataset: Any, sampler: Any, shuffle: bool | None) -> Literal["sample
             raise UsageError("a sampler needs a dataset with __len__ and __getitem__", _STREAM)
         validate_sampler(sampler)
         return "sampler"
+
     if by_index:
         return "samples"
     if is_sharded(dataset):
         return "shards"
+
     if not callable(getattr(dataset, "stream", None)):
-        why = "has no __len__" if indexed else "can only be read from its beginning"
+        reason = "has no __len__" if indexed else "can only be read from its beginning"
         raise UsageError(
-            f"{type(dataset).__qualname__} {why}, so its position cannot be restored after a restart", _STREAM
+            f"{type(dataset).__qualname__} {reason}, so its position cannot be restored after a restart", _STREAM
         )
     if shuffle:
         raise UsageError(

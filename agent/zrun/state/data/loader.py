@@ -111,6 +111,7 @@ class Loader:
         clash = _RESERVED_OPTIONS & options.keys()
         if clash:
             raise UsageError(f"Loader does not take {', '.join(sorted(clash))}", "use global_batch and sampler")
+
         self._kind = kind_of(dataset, sampler, shuffle)
         self.dataset = ShardedDataset(dataset) if self._kind == "shards" else dataset
         self.global_batch = global_batch
@@ -123,6 +124,7 @@ class Loader:
         self._seed = self._own_seed = seed
         self._collate = options.pop("collate_fn", None) or default_collate
         self._options = options
+
         self._fingerprint: str | None = None
         self._place: tuple[int, int] | None = None
         self._ordinal_done = 0
@@ -137,6 +139,7 @@ class Loader:
         """Ordinal -> indices that the sampler has given for batches not yet consumed."""
         self.digest = 0
         """Running checksum of the global batches consumed in this process; equal on ranks that see the same data."""
+
         if self._kind in {"samples", "shards"}:
             self._batches()  # reject an empty or too small dataset early
 
@@ -242,8 +245,8 @@ class Loader:
         if self._fingerprint is None:  # cached, because it may be expensive
             own = getattr(self._user_dataset, "fingerprint", None)
             kind = type(self._user_dataset)
-            many = "stream" if self._kind == "stream" else len(self.dataset)
-            self._fingerprint = str(own()) if callable(own) else f"{kind.__module__}.{kind.__qualname__}:{many}"
+            length = "stream" if self._kind == "stream" else len(self.dataset)
+            self._fingerprint = str(own()) if callable(own) else f"{kind.__module__}.{kind.__qualname__}:{length}"
         return self._fingerprint
 
     def facts(self) -> DataFacts:
@@ -258,6 +261,7 @@ class Loader:
                 self._drawn = epochs if isinstance(epochs, samplers.MaterializedOrder) else None
             elif self._kind == "samples" and self.shuffle and len(self.dataset):
                 epochs = CachedShuffle(len(self.dataset), self.seed)
+
             samples = epochs.size if epochs is not None else 0 if self._kind == "stream" else len(self.dataset)
             shards = self.dataset.lengths if self._kind == "shards" else []
             facts = DataFacts(
@@ -309,6 +313,7 @@ class Loader:
         """Plan the first batch after `after` that is not quarantined. Return None if the data is exhausted."""
         if self._place is None:
             raise UsageError("this Loader is not attached to a rank", "pass it to Session(data=loader)")
+
         batches = self._batches()
         skipped = []
         while True:
@@ -323,12 +328,13 @@ class Loader:
             if not (self._quarantined and name.is_in(self._quarantined)):
                 break
             skipped.append(name)
+
         share = cut(len(indices), *self._place, self.micro_batch)
         # A sampler may repeat an index within an epoch, so its samples are seeded by position.
         draws = range(span.start, span.start + span.size) if self._kind == "sampler" else indices
         keys = [(span.epoch, index, draw) for index, draw in zip(indices, draws, strict=True)]
         # An empty micro-batch must still join the step's collectives, so it gets one sample with weight 0.
-        return BatchPlan(name, skipped, share, [keys[a:b] or keys[:1] for a, b in share.ranges])
+        return BatchPlan(name, skipped, share, [keys[start:stop] or keys[:1] for start, stop in share.ranges])
 
     def upcoming(self) -> BatchId | None:
         """Return the id of the next batch without reading it, or None if the data is exhausted.
@@ -359,6 +365,7 @@ class Loader:
             raise UsageError("the Loader is already being iterated")
         if self._place is None:
             raise UsageError("this Loader is not attached to a rank", "pass it to Session(data=loader)")
+
         self._reading = True
         # A separate generator keeps DataLoader from consuming the script's random numbers.
         generator = self._options.pop("generator", None) or torch.Generator().manual_seed(self.seed & 0x7FFFFFFF)
@@ -377,7 +384,9 @@ class Loader:
             plan = plans.arrived()
             self._ordinal_done = plan.batch_id.ordinal
             if self._sampler is not None:
-                self._planned = {at: indices for at, indices in self._planned.items() if at > self._ordinal_done}
+                self._planned = {
+                    ordinal: indices for ordinal, indices in self._planned.items() if ordinal > self._ordinal_done
+                }
                 self.digest = crc32(str(plan.batch_id).encode(), self.digest)
             share = self._share(plan.batch_id, micro_batches, plan.cut.weights, plan.cut.samples, plan.skipped)
             yield replace(share, indices=[index for keys in plan.keys for _, index, _ in keys])

@@ -26,15 +26,15 @@ class OrderState:
         self._attributes = SamplerState(source, self._excluded, attributes_only=True)
 
     def _generators(self) -> list[Any]:
-        found = find_generators(getattr(self._loader, "generator", None), self._source, excluded=self._excluded)
-        return [one for one in found if not isinstance(one, random.SystemRandom)]
+        generators = find_generators(getattr(self._loader, "generator", None), self._source, excluded=self._excluded)
+        return [generator for generator in generators if not isinstance(generator, random.SystemRandom)]
 
     def state_dict(self) -> dict[str, Any]:
         return {
             "attributes": deepcopy(self._attributes.state_dict()),
-            "generators": [[type(one).__module__, _get_state(one)] for one in self._generators()],
+            "generators": [[type(generator).__module__, _get_state(generator)] for generator in self._generators()],
             "iteration": vars(self._loader).get("iteration"),  # Accelerate's epoch counter
-            "counters": [dict(_integers(one).items() - initial.items()) for one, initial in self._wrappers],
+            "counters": [dict(_integers(wrapper).items() - initial.items()) for wrapper, initial in self._wrappers],
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -53,6 +53,6 @@ def _integers(owner: Any) -> dict[str, int]:
 
 
 def _get_state(generator: Any) -> Any:
-    """NumPy's is stored as text, because it has 128-bit integers."""
+    """Return a generator's state. NumPy's is stored as text, because it has 128-bit integers."""
     state = get_state(generator)
     return json.dumps(state) if type(generator).__module__.startswith("numpy.") else state

@@ -31,7 +31,7 @@ _UNWRAP: Final = "pass the DataLoader itself, and do the wrapper's work in the l
 
 @dataclass(frozen=True, slots=True)
 class EpochPlan:
-    """Positions count the batches of the epoch from 0."""
+    """Says where a pass starts, what it skips and how it is seeded. Positions count the epoch's batches from 0."""
 
     start: int
     quarantined: frozenset[int]
@@ -61,9 +61,14 @@ def layers(loader: Any, depth: int = _MAX_WRAPPERS) -> list[Any]:
         return [loader]
     if not depth or not hasattr(type(loader), "__iter__"):
         return []
-    held = {id(one): one for one in getattr(loader, "__dict__", {}).values() if not isinstance(one, IterableDataset)}
-    found = [inner for one in held.values() if (inner := layers(one, depth - 1))]
-    return [loader, *max(found, key=len)] if len({id(inner[-1]) for inner in found}) == 1 else []
+
+    held = {
+        id(member): member
+        for member in getattr(loader, "__dict__", {}).values()
+        if not isinstance(member, IterableDataset)
+    }
+    chains = [inner for member in held.values() if (inner := layers(member, depth - 1))]
+    return [loader, *max(chains, key=len)] if len({id(inner[-1]) for inner in chains}) == 1 else []
 
 
 def unwrap(loader: Any) -> Any:
@@ -77,7 +82,11 @@ def sampler_attribute(loader: Any) -> str:
 
 
 class IndexedPass:
-    """For a map-style dataset. It filters the sampler's indices, so skipped samples are not loaded.
+    """One pass over a map-style dataset. It filters the sampler's indices, so skipped samples are not loaded.
+
+    The first `read` starts the loader with `_requests` in the place of its sampler. The loader takes indices from there
+    as far ahead as it prefetches. `_unread` is a copy of that sequence which advances with the script's reads, so
+    `_next` has the position and the indices of the batch that the script gets next.
 
     A wrapper around the loader may read ahead, also in a thread, but must yield one batch for each that it reads.
     """
@@ -105,12 +114,14 @@ class IndexedPass:
                     batch = next(self._batches, END)  # Accelerate starts iterating only now
             else:
                 batch = next(self._batches, END)
+
         if self._wrapper and not self._sampled:
             raise UsageError(f"{self._wrapper} does not start a new pass over its DataLoader in __iter__", _UNWRAP)
         if batch is END and self._next is not None:
             if self._wrapper:
                 raise UsageError(f"{self._wrapper} yields fewer batches than its DataLoader", _UNWRAP)
             raise RuntimeError("the dataset or collate_fn raised StopIteration")
+
         with self._drawing:
             self._next = next(self._unread, None)
         return batch
@@ -138,11 +149,12 @@ class IndexedPass:
     def _deliver(self, original: Callable[[Any], Any], batches: Any) -> Any:
         batch = original(batches)
         if self._may_seed() and batches._dataset is self._base.dataset and self._requested:  # noqa: SLF001
+            # The negative position gives a seed that differs from those of the dataset's reads.
             seed_sample(self._plan.seed(-1 - self._requested.popleft()))
         return batch
 
     def _may_seed(self) -> bool:
-        """Another thread would change the script's generators in the middle of a step."""
+        """Whether this is the training thread. Another would change the script's generators in the middle of a step."""
         return threading.get_ident() == self._thread
 
     def state_dict(self) -> dict[str, Any]:
@@ -152,24 +164,27 @@ class IndexedPass:
         self._batches = None
 
     def _requests(self, order: Iterator[Any]) -> Iterator[Any]:
+        """Yield the indices of each batch to the loader, and seed whichever process will read them."""
         requests, self._unread = tee(self._remaining(order))
         self._next = next(self._unread, None)
-        own = find_seeders(self._base.dataset, self._base.collate_fn)
+        seeders = find_seeders(self._base.dataset, self._base.collate_fn)
         self._sampled = True
         self._requested.clear()
         self.current = self._next and self._next[1]
+
         while True:
             with self._drawing:
                 position, indices = next(requests, (-1, None))
             if position < 0:
                 return
+
             if self._wrapper and self._may_seed():
                 self._requested.append(position)
             if self._base.num_workers:
                 yield SeededRequest(indices, self._plan.seed(position), own=True)
                 continue
             if self._may_seed():
-                seed_sample(self._plan.seed(position), own)
+                seed_sample(self._plan.seed(position), seeders)
             yield indices
 
     def _remaining(self, order: Iterator[Any]) -> Iterator[tuple[int, Any]]:
@@ -180,6 +195,7 @@ class IndexedPass:
         order = (list(indices) if type(indices) is list else indices for indices in order)  # a list may be reused
         drawn = deque(islice(order, limit))
         plan.on_order(len(drawn) < limit)
+
         generators = PrivateRng(plan.order_seeds)
         for position in count():
             if not drawn:

@@ -36,6 +36,7 @@ class Plans:
         self._last = ordinal_done
         self._flight: deque[BatchPlan] = deque()
         self._made: BatchPlan | None = None
+        """The next plan, if it was made before DataLoader has asked for it."""
 
     def _make(self) -> BatchPlan | None:
         if self._made is None:
@@ -61,13 +62,15 @@ def compute_samples(order: Order, start: int, count: int) -> list[int]:
     """A vectorized `order.samples`, which is much faster for a large `count`."""
     if start < 0 or count < 0 or start + count > order.size:
         raise IndexError(f"positions {start}..{start + count} are not in an epoch of {order.size} samples")
-    at = order.permute(torch.arange(start, start + count, dtype=torch.int64, device="cpu"))
-    outside = at >= order.size
+
+    indices = order.permute(torch.arange(start, start + count, dtype=torch.int64, device="cpu"))
+    # The permutation covers more than the epoch, so it is applied again until each index lies inside.
+    outside = indices >= order.size
     while bool(outside.any()):
-        at[outside] = order.permute(at[outside])
-        outside = at >= order.size
-    found: list[int] = at.tolist()
-    return found
+        indices[outside] = order.permute(indices[outside])
+        outside = indices >= order.size
+    samples: list[int] = indices.tolist()
+    return samples
 
 
 class CachedShuffle:
@@ -77,10 +80,11 @@ class CachedShuffle:
         self.size = size
         self._seed = seed
         self._block: tuple[int, int, list[int]] = (-1, 0, [])
+        """The epoch, the first position and the samples of the cached block."""
 
     def samples(self, epoch: int, start: int, count: int) -> list[int]:
-        of, first, block = self._block
-        if of != epoch or not (first <= start and start + count <= first + len(block)):
+        cached_epoch, first, block = self._block
+        if cached_epoch != epoch or not (first <= start and start + count <= first + len(block)):
             length = min(max(_BLOCK_SIZE, count), self.size - start)
             first = start
             block = compute_samples(Order(self.size, self._seed, epoch), start, length)

@@ -51,18 +51,23 @@ def _is_plain_leaf(value: Any) -> bool:
 
 def inner_streams(owner: Any) -> dict[str, Any]:
     """The iterable datasets that `owner` holds, directly or in a list, tuple or dict, by their path."""
-    found = {}
+    streams = {}
     for name, value in attributes_of(owner).items():
         if isinstance(value, IterableDataset):
-            found[name] = value
+            streams[name] = value
         elif isinstance(value, list | tuple | dict) and not is_plain_data(value):
             items = enumerate(value.values() if isinstance(value, dict) else value)
-            found |= {f"{name}[{at}]": item for at, item in items if isinstance(item, IterableDataset)}
-    return found
+            streams |= {f"{name}[{index}]": member for index, member in items if isinstance(member, IterableDataset)}
+    return streams
 
 
 class SamplerState:
-    """Created before training. Unchanged attributes are not saved, so an edited script can set new values."""
+    """Saves and restores a sampler, and the samplers inside it. Create it before training.
+
+    It notes a signature of each attribute, and later saves those whose signature differs. Unchanged attributes are not
+    saved, so an edited script can set new values. A sampler's own state_dict() takes precedence, unless
+    `attributes_only` is set. `dataset` and the `outer` samplers are never entered.
+    """
 
     def __init__(
         self,
@@ -76,6 +81,7 @@ class SamplerState:
         self._own = has_state_dict(sampler) and not attributes_only
         self._sampler = sampler
         self._excluded = (dataset, sampler, *outer)
+
         attributes = self._attributes()
         self._initial = {name: signature_of(value) for name, value in attributes.items()}
         if baseline is Baseline.FIRST_SEEN:
@@ -83,6 +89,7 @@ class SamplerState:
                 self._initial = _first_seen.setdefault(sampler, self._initial)
         copied = attributes if baseline is Baseline.COPIED else {}
         self._copies = {name: deepcopy(value) for name, value in copied.items() if self._initial[name] is not None}
+
         inner = {
             name: value
             for name, value in attributes.items()
@@ -90,7 +97,7 @@ class SamplerState:
         }
         if attributes_only:
             streams = inner_streams(sampler).items()
-            inner |= {path: one for path, one in streams if all(one is not known for known in self._excluded)}
+            inner |= {path: stream for path, stream in streams if all(stream is not known for known in self._excluded)}
         self._inner = {
             name: SamplerState(value, dataset, self._excluded, attributes_only=attributes_only, baseline=baseline)
             for name, value in inner.items()
@@ -98,22 +105,28 @@ class SamplerState:
 
     def _attributes(self) -> dict[str, Any]:
         attributes = {} if self._own else attributes_of(self._sampler)
-        return {name: value for name, value in attributes.items() if all(value is not x for x in self._excluded)}
+        return {
+            name: value
+            for name, value in attributes.items()
+            if all(value is not excluded for excluded in self._excluded)
+        }
 
     def state_dict(self, *, undoing: bool = False) -> dict[str, Any]:
         """With `undoing`, return the state that undoes the changes, which requires Baseline.COPIED."""
         if self._own:
             return {"own": self._sampler.state_dict()}
+
         changed = {
             name: value
             for name, value in self._attributes().items()
             if signature_of(value) not in (None, self._initial.get(name))
         }
         if undoing:
+            # `self` stands for a missing default, because it is no plain data.
             defaults = {name: getattr(type(self._sampler), name, self) for name in changed}
             before = {name: value for name, value in defaults.items() if is_plain_data(value)} | self._copies
             changed = {name: before[name] for name in changed if name in before}
-        inner = {name: one.state_dict(undoing=undoing) for name, one in self._inner.items()}
+        inner = {name: sampler.state_dict(undoing=undoing) for name, sampler in self._inner.items()}
         return {"changed": changed, "inner": inner}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -66,11 +66,11 @@ class SeekableOrder:
         self.size = len(sampler)
 
     def samples(self, epoch: int, start: int, count: int) -> list[int]:
-        found = [int(index) for index in self._sampler.indices(epoch, start, count, self._seed)]
-        if len(found) != count:
-            raise UsageError(f"the sampler's indices({epoch}, {start}, {count}, …) returned {len(found)} samples")
-        _check_range(found, self._samples)
-        return found
+        indices = [int(index) for index in self._sampler.indices(epoch, start, count, self._seed)]
+        if len(indices) != count:
+            raise UsageError(f"the sampler's indices({epoch}, {start}, {count}, …) returned {len(indices)} samples")
+        _check_range(indices, self._samples)
+        return indices
 
 
 class MaterializedOrder:
@@ -84,6 +84,7 @@ class MaterializedOrder:
         self._sampler = sampler
         self._samples = samples
         self._seed = seed
+
         initial = deepcopy(sampler.state_dict()) if has_state_dict(sampler) else None
         self._cached = (0, self._draw(0))
         if initial is not None:
@@ -119,22 +120,23 @@ class MaterializedOrder:
     def _draw(self, epoch: int) -> "array[int]":
         if callable(set_epoch := getattr(self._sampler, "set_epoch", None)):
             set_epoch(epoch)
-        value = sample_seed(self._seed, epoch, -1)
-        own = getattr(self._sampler, "generator", None)
-        if isinstance(own, torch.Generator):
-            own.manual_seed(value)
+        seed = sample_seed(self._seed, epoch, -1)
+        generator = getattr(self._sampler, "generator", None)
+        if isinstance(generator, torch.Generator):
+            generator.manual_seed(seed)
+
         with preserve_states():
-            seed_sample(value)
+            seed_sample(seed)
             try:
-                found = array("q", self._sampler)
+                indices = array("q", self._sampler)
             except TypeError as error:
                 raise UsageError(f"{type(self._sampler).__qualname__} must yield integers: {error}") from error
-        _check_range(found, self._samples)
-        return found
+        _check_range(indices, self._samples)
+        return indices
 
 
-def _check_range(found: "list[int] | array[int]", samples: int) -> None:
-    if found and not (min(found) >= 0 and max(found) < samples):
+def _check_range(indices: "list[int] | array[int]", samples: int) -> None:
+    if indices and not (min(indices) >= 0 and max(indices) < samples):
         raise UsageError(
-            f"the sampler yields indices {min(found)} to {max(found)}, but the dataset has {samples} samples"
+            f"the sampler yields indices {min(indices)} to {max(indices)}, but the dataset has {samples} samples"
         )

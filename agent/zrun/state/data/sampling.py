@@ -18,6 +18,7 @@ from zrun.state.data.sharded import ShardedDataset
 Key = tuple[int, int, int]
 """(epoch, index, draw). `draw` determines the sample's seed, and equals the index unless indices can repeat."""
 _KNOWN: Final = 0x7A72756E
+"""An arbitrary seed, from which a batch is read to find out whether it draws random numbers."""
 
 
 class SeededDataset:
@@ -63,12 +64,12 @@ class SeededDataset:
         runs = self._dataset.runs if isinstance(self._dataset, ShardedDataset) else None
         indices = [index for _, index, _ in keys]
         samples: Iterator[Any] = map(self._dataset.__getitem__, indices) if runs is None else runs(indices)
-        found: list[Any] = []
+        batch: list[Any] = []
         for epoch, _, draw in keys:
             if not quiet:
                 seed_sample(sample_seed(self._seed, epoch, draw), self._own or ())
-            found.append(next(samples))
-        return found
+            batch.append(next(samples))
+        return batch
 
 
 def _draw() -> tuple[Any, ...]:

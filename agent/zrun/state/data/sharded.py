@@ -27,25 +27,26 @@ class ShardedDataset:
 
     def runs(self, indices: list[int]) -> Iterator[Any]:
         """Yield the samples in order, with one `read` for each run of consecutive indices in a shard."""
-        at = 0
-        while at < len(indices):
-            shard = bisect_right(self._first, indices[at]) - 1
+        start = 0
+        while start < len(indices):
+            shard = bisect_right(self._first, indices[start]) - 1
             count = 1
             while (
-                at + count < len(indices)
-                and indices[at + count] == indices[at] + count
-                and indices[at + count] < self._first[shard + 1]
+                start + count < len(indices)
+                and indices[start + count] == indices[start] + count
+                and indices[start + count] < self._first[shard + 1]
             ):
                 count += 1
-            given = 0
-            for sample in self._dataset.read(shard, indices[at] - self._first[shard], count):
-                given += 1
+
+            yielded = 0
+            for sample in self._dataset.read(shard, indices[start] - self._first[shard], count):
+                yielded += 1
                 yield sample
-                if given == count:
+                if yielded == count:
                     break
-            if given < count:
+            if yielded < count:
                 raise UsageError(
-                    f"read({shard}, {indices[at] - self._first[shard]}, {count}) returned {given} samples",
+                    f"read({shard}, {indices[start] - self._first[shard]}, {count}) returned {yielded} samples",
                     f"make it agree with shards(), which reports {self.lengths[shard]} samples for shard {shard}",
                 )
-            at += count
+            start += count

@@ -21,14 +21,15 @@ class Cut:
 
 def share_of(size: int, rank: int, world_size: int) -> tuple[int, int]:
     """[start, stop) of one rank's contiguous share; the first `size % world_size` ranks have one sample more."""
-    each, more = divmod(size, world_size)
-    start = rank * each + min(rank, more)
-    return start, start + each + (rank < more)
+    base, remainder = divmod(size, world_size)
+    start = rank * base + min(rank, remainder)
+    return start, start + base + (rank < remainder)
 
 
 def cut(size: int, rank: int, world_size: int, micro_batch: int | None) -> Cut:
     """One rank's share of a batch of `size`, in micro-batches of at most `micro_batch` samples (None: just one)."""
     start, stop = share_of(size, rank, world_size)
+    # `-(-a // b)` rounds up. The largest share sets the number of micro-batches for all ranks.
     largest = -(-size // world_size)
     step = micro_batch or largest
     ranges: list[tuple[int, int]] = []

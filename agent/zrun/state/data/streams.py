@@ -61,17 +61,19 @@ class DistributedStream(IterableDataset[StreamShare]):
 
     def __iter__(self) -> Iterator[StreamShare]:
         worker = get_worker_info()
-        mine, workers = (worker.id, worker.num_workers) if worker is not None else (0, 1)
+        worker_id, workers = (worker.id, worker.num_workers) if worker is not None else (0, 1)
         for number, (batch_id, skipped, samples, ended) in enumerate(self._batches()):
-            if number % workers == mine:
+            if number % workers == worker_id:
                 yield self._share(batch_id, skipped, samples, ended)
 
     def _batches(self) -> Iterator[tuple[BatchId, list[BatchId], list[Any], Ended]]:
+        """Yield each global batch's id, the batches skipped before it, its samples, and the epochs ended so far."""
         config = self._config
         ordinal = self._ordinal
         ended = [*self._ended]
         skipped: list[BatchId] = []
         stream: _Lookahead | None = None
+
         while config.max_epochs is None or len(ended) < config.max_epochs:
             epoch = len(ended)
             done = ordinal - sum(batches for batches, _ in ended)
@@ -81,6 +83,7 @@ class DistributedStream(IterableDataset[StreamShare]):
                 skipped.append(name)
                 ordinal, stream = ordinal + 1, None  # reopen after the batch, so that its samples are not read
                 continue
+
             stream = stream or _Lookahead(self._dataset, config.seed, epoch, start, warm=not skipped)
             samples = stream.take(config.global_batch)
             if not samples or (config.drop_last and len(samples) < config.global_batch):
@@ -90,6 +93,7 @@ class DistributedStream(IterableDataset[StreamShare]):
                 ended = [*ended, [done, start + len(samples)]]
                 stream = None
                 continue
+
             ordinal += 1
             if stream.over():
                 ended = [*ended, [done + 1, start + len(samples)]]
@@ -103,10 +107,11 @@ class DistributedStream(IterableDataset[StreamShare]):
         digest = 0
         with suppress(Exception):  # a sample that cannot be inspected is not compared
             digest = sampled_digest(samples[-1], sampled_digest(samples[0]))
+
         # Seed collate_fn from the batch id, so that read-ahead does not affect it.
         seed_sample(sample_seed(config.seed, batch_id.epoch, -batch_id.ordinal))
         # An empty micro-batch must still join the step's collectives, so it gets one sample with weight 0.
-        micro_batches = [config.collate(samples[a:b] or samples[:1]) for a, b in share.ranges]
+        micro_batches = [config.collate(samples[start:stop] or samples[:1]) for start, stop in share.ranges]
         return StreamShare(batch_id, skipped, micro_batches, share.weights, share.samples, ended, digest)
 
 
@@ -132,14 +137,15 @@ class _Lookahead:
 
     def take(self, count: int) -> list[Any]:
         """Up to `count` samples; fewer at the end."""
-        found: list[Any] = []
-        while len(found) < count and not self.over():
+        samples: list[Any] = []
+        while len(samples) < count and not self.over():
             if self._error is not None:
                 raise self._error
-            found.append(self._buffer.pop())
-        return found
+            samples.append(self._buffer.pop())
+        return samples
 
     def over(self) -> bool:
+        """Return whether the epoch has ended. To find out, it reads the next sample into the buffer."""
         if self._buffer or self._error is not None or self._over:
             return self._over
         seed_sample(sample_seed(self._seed, self._epoch, self._position))

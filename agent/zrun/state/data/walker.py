@@ -103,59 +103,62 @@ class Walker:
         """Yield the roots and all that they hold. A value is entered after the caller has seen it."""
         waiting = deque(Found(path, value, self.budget) for path, value in roots if _can_examine(value))
         while waiting:
-            found = waiting.popleft()
-            yield found
-            if id(found.value) in self.paths:
-                self.aliases[found.path] = self.paths[id(found.value)]
-            elif may_hold(found.value):
-                waiting.extend(self._enter(found))
+            entry = waiting.popleft()
+            yield entry
+            if id(entry.value) in self.paths:
+                self.aliases[entry.path] = self.paths[id(entry.value)]
+            elif may_hold(entry.value):
+                waiting.extend(self._enter(entry))
 
     def pass_over(self, value: Any) -> None:
         """Never enter this value."""
         self.paths.setdefault(id(value), "")
         self._alive.append(value)
 
-    def _enter(self, found: Found) -> list[Found]:
-        if len(self.paths) >= self.max_entered or found.depth >= self.max_depth:
-            self.cut[found.path] = found.value
+    def _enter(self, entry: Found) -> list[Found]:
+        if len(self.paths) >= self.max_entered or entry.depth >= self.max_depth:
+            self.cut[entry.path] = entry.value
             self.is_complete = False
             return []
-        items = self.items(found)
-        members = self.members(found)
+
+        items = self.items(entry)
+        members = self.members(entry)
         if items is None and members is None:
             return []
-        self.paths[id(found.value)] = found.path
-        self._alive.append(found.value)
+        self.paths[id(entry.value)] = entry.path
+        self._alive.append(entry.value)
+
         inside = []
-        depth = found.depth + 1
+        depth = entry.depth + 1
         if items is not None:
-            if not isinstance(found.value, torch.nn.Module) and len(items) < len(found.value):
-                self.cut[found.path] = found.value
-            share = found.budget // max(len(items), 2)
+            if not isinstance(entry.value, torch.nn.Module) and len(items) < len(entry.value):
+                self.cut[entry.path] = entry.value
+            share = entry.budget // max(len(items), 2)
             for position, (key, item) in enumerate(items):
                 if _can_examine(item) and type(item) not in SCALARS:
-                    path = f"{found.path}[{_label(key, position)}]"
-                    inside.append(Found(path, item, share, found, key, False, depth, found.context))
+                    path = f"{entry.path}[{_label(key, position)}]"
+                    inside.append(Found(path, item, share, entry, key, False, depth, entry.context))
+
         for name, value in (members or {}).items():
             if _can_examine(value):
-                path = f"{found.path}.{name}"
-                inside.append(Found(path, value, self.budget_inside(found), found, name, True, depth, found.context))
+                path = f"{entry.path}.{name}"
+                inside.append(Found(path, value, self.budget_inside(entry), entry, name, True, depth, entry.context))
         return inside
 
-    def items(self, found: Found) -> list[tuple[Any, Any]] | None:
+    def items(self, entry: Found) -> list[tuple[Any, Any]] | None:
         """Return the keys and items to follow, or None for a value that is not followed as a container."""
-        return self.sample(found.value, found.budget) if isinstance(found.value, CONTAINERS) else None
+        return self.sample(entry.value, entry.budget) if isinstance(entry.value, CONTAINERS) else None
 
-    def members(self, found: Found) -> Mapping[str, Any] | None:
+    def members(self, entry: Found) -> Mapping[str, Any] | None:
         """Return the attributes to follow, or None for a value that is not followed as an object."""
-        if isinstance(found.value, CONTAINERS):
+        if isinstance(entry.value, CONTAINERS):
             return None
-        members = members_of(found.value)
+        members = members_of(entry.value)
         if members is None:
-            self.opaque[found.path] = found.value
+            self.opaque[entry.path] = entry.value
         return members
 
-    def budget_inside(self, _found: Found) -> int:
+    def budget_inside(self, _entry: Found) -> int:
         """Return the budget of each attribute of an object."""
         return self.budget
 
@@ -250,8 +253,12 @@ def _read(read: Callable[[], list[Any]]) -> list[Any]:
 def members_of(value: Any) -> dict[str, Any] | None:
     """Return an object's attributes, or what a function is bound to. None if it keeps its state in native code."""
     if isinstance(value, partial):
-        arguments = {f"args[{index}]": one for index, one in enumerate(value.args)}
-        return {"func": value.func, **arguments, **{f"keywords[{key}]": one for key, one in value.keywords.items()}}
+        arguments = {f"args[{index}]": argument for index, argument in enumerate(value.args)}
+        return {
+            "func": value.func,
+            **arguments,
+            **{f"keywords[{key}]": argument for key, argument in value.keywords.items()},
+        }
     if isinstance(value, MethodType):
         return {"__self__": value.__self__, "__func__": value.__func__}
     if isinstance(value, FunctionType):
@@ -263,11 +270,11 @@ def members_of(value: Any) -> dict[str, Any] | None:
 
 def attributes_of(owner: Any) -> dict[str, Any]:
     """Return the attributes in an object's `__dict__`, then those in its slots. Runs none of its code."""
-    found = dict(dict_of(owner))
+    attributes = dict(dict_of(owner))
     for name, slot in _slots_of(type(owner)).items():
         with suppress(AttributeError):  # not set yet
-            found[name] = slot.__get__(owner)
-    return found
+            attributes[name] = slot.__get__(owner)
+    return attributes
 
 
 def dict_of(owner: Any) -> Mapping[str, Any]:
@@ -329,12 +336,12 @@ def _slots_of(kind: type) -> dict[str, Any]:
 
 def _bound_to(function: FunctionType) -> dict[str, Any]:
     """Return a function's defaults and closure values. Globals belong to its module and are excluded."""
-    found = {f"__defaults__[{index}]": one for index, one in enumerate(function.__defaults__ or ())}
-    found |= function.__kwdefaults__ or {}
+    bound = {f"__defaults__[{index}]": default for index, default in enumerate(function.__defaults__ or ())}
+    bound |= function.__kwdefaults__ or {}
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # not set yet
-            found[name] = cell.cell_contents
-    return found
+            bound[name] = cell.cell_contents
+    return bound
 
 
 def _label(key: Any, position: int) -> str:

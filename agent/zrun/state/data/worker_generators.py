@@ -48,47 +48,53 @@ def find_held(holders: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def find_global() -> dict[str, Any]:
-    """The functions of Python's and NumPy's modules are methods of one generator."""
+    """Return the global generators by name. The functions of Python's and NumPy's modules are methods of those."""
     modules: dict[str, Any] = {"python": random, "numpy": numpy_random()}
-    found = {name: module.random.__self__ for name, module in modules.items() if module is not None}
-    return found | {"torch": torch.default_generator}
+    by_name = {name: module.random.__self__ for name, module in modules.items() if module is not None}
+    return by_name | {"torch": torch.default_generator}
 
 
 def _named(candidates: list[tuple[str, Any]]) -> dict[str, Any]:
     """Give each generator a name that it has in another attempt too: its place, its class and a number."""
-    found = {}
+    by_name = {}
     seen = set(map(id, find_global().values()))
     counts: Counter[str] = Counter()
     for place, generator in candidates:
         if id(generator) not in seen and _has_state(generator):
             seen.add(id(generator))
             name = f"{place}:{type(getattr(generator, 'bit_generator', generator)).__name__}"
-            found[f"{name}:{counts[name]}"] = generator
+            by_name[f"{name}:{counts[name]}"] = generator
             counts[name] += 1
-    return found
+    return by_name
 
 
 def _held_by(holders: Mapping[str, Any]) -> list[tuple[str, Any]]:
-    return [(place, one) for place, holder in holders.items() for one in generators.find_generators(holder)]
+    return [(place, generator) for place, holder in holders.items() for generator in generators.find_generators(holder)]
 
 
 def _in_global_variables() -> list[tuple[str, Any]]:
-    """Libraries are left out: a forked worker gets its own copy of every page whose objects it looks at."""
+    """Return the generators in the global variables of the user's modules.
+
+    Libraries are left out, because a forked worker gets its own copy of every page whose objects it looks at.
+    """
     kinds: tuple[type, ...] = (random.Random, torch.Generator)
     if (numpy := numpy_random()) is not None:
         kinds += (numpy.Generator, numpy.RandomState)
-    found = []
+
+    candidates = []
     user_code = UserCode()
     for module_name, module in sorted(sys.modules.items()):
         variables = vars(module) if type(module) is ModuleType else {}
         file = variables.get("__file__")
         if isinstance(file, str) and user_code.has(file):
-            found += [(f"{module_name}.{name}", one) for name, one in variables.items() if issubclass(type(one), kinds)]
-    return found
+            candidates += [
+                (f"{module_name}.{name}", value) for name, value in variables.items() if issubclass(type(value), kinds)
+            ]
+    return candidates
 
 
 def _has_state(generator: Any) -> bool:
-    """A forked worker must not touch a device."""
+    """Whether the generator's state can be read here. A forked worker must not touch a device."""
     if isinstance(generator, torch.Generator):
         return generator.device.type == "cpu"
     return not isinstance(generator, random.SystemRandom)

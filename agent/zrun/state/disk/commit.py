@@ -50,6 +50,7 @@ def begin(directory: StoragePath, step: int, attempt: int, needed: int, warn: Ca
     """Create the directory for a new save. Raises OSError, or DiskFullError if `needed` bytes are not free."""
     if isinstance(directory, ObjectPath):
         return object_commit.begin(directory, step, attempt, warn)
+
     make_shared_folder(directory / CONTROL)
     unfinished = directory / folder_for(directory, step, attempt).name
     if commits_by_manifest(directory):
@@ -58,6 +59,7 @@ def begin(directory: StoragePath, step: int, attempt: int, needed: int, warn: Ca
         warn(
             f"{unfinished.name} was left unfinished by an interrupted save; moved to {set_aside(directory, unfinished)}"
         )
+
     free = free_bytes(directory)
     if 0 <= free < needed:
         raise make_disk_full_error(directory, needed, free)
@@ -72,12 +74,14 @@ def publish(unfinished: StoragePath, manifest: Manifest, warn: Callable[[str], N
     """
     if isinstance(unfinished, ObjectPath) or parse_prefix(unfinished.name):
         return object_commit.publish(unfinished, manifest, warn)
+
     directory = unfinished.parent
     final = directory / folder_name(manifest.step)
     reached("manifest")
     write_bytes(unfinished / MANIFEST, manifest.to_json().encode(), mode=FILE_MODE)
     if reads.exists(final) and not reads.exists(final / MANIFEST):
         warn(f"{final.name} has no manifest; moved to {set_aside(directory, final)}")
+
     reached("rename")
     if not final.exists():
         if not moves.try_rename(unfinished, final):
@@ -104,12 +108,12 @@ def _move_into_place(unfinished: Path, manifest: Manifest, warn: Callable[[str],
     return object_commit.publish(final, manifest, warn)
 
 
-def _exchange(one: Path, other: Path) -> bool:
+def _exchange(first: Path, second: Path) -> bool:
     """Swap two paths atomically. Return False if the file system does not support it."""
     rename = getattr(ctypes.CDLL(None, use_errno=True), "renameat2", None)
     if rename is None:
         return False
-    swapped: int = rename(_AT_FDCWD, os.fsencode(one), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE)
+    swapped: int = rename(_AT_FDCWD, os.fsencode(first), _AT_FDCWD, os.fsencode(second), _RENAME_EXCHANGE)
     return swapped == 0
 
 
@@ -146,8 +150,11 @@ def prune(
     Step `resumed_from` is retained even if the claim file that protects it has been removed.
     """
     reached("prune")
-    decided = pruning.plan_pruning(directory, scan(directory, tensors=False), RetentionPolicy(last, every))
-    for fate in decided:
+    fates = pruning.plan_pruning(directory, scan(directory, tensors=False), RetentionPolicy(last, every))
+    for fate in fates:
         if fate.has_added_files:
             warn(f"{fate.found.path} is not deleted, because {fate.reason}")
-    return [fate.found.step for fate in pruning.delete(directory, [f for f in decided if f.found.step != resumed_from])]
+    return [
+        fate.found.step
+        for fate in pruning.delete(directory, [fate for fate in fates if fate.found.step != resumed_from])
+    ]

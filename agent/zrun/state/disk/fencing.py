@@ -22,15 +22,15 @@ from zrun.state.disk.write_errors import describe_free_space, is_full
 
 def read_owners(directory: StoragePath) -> dict[int, str | None]:
     """The job of each claim, lowest attempt first, or None if its file cannot be parsed. Raises OSError."""
-    found: dict[int, str | None] = {}
+    owners: dict[int, str | None] = {}
     for attempt in claimed_by(directory):
         try:
-            found[attempt] = json.loads(get_storage(directory).read(claim_file(directory, attempt))).get("job")
+            owners[attempt] = json.loads(get_storage(directory).read(claim_file(directory, attempt))).get("job")
         except FileNotFoundError:  # archived concurrently
             continue
         except (ValueError, AttributeError):
-            found[attempt] = None
-    return found
+            owners[attempt] = None
+    return owners
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,9 +73,11 @@ def claim(directory: StoragePath, job: str, attempt: int, resumed_from: int) -> 
             hint="point checkpoint.dir elsewhere, or claim this directory with --fresh",
             code=ErrorCode.CHECKPOINT_UNUSABLE,
         )
+
     number = attempt or newest + 1
     if number < newest:
         raise CheckpointError(f"attempt {number} is not the newest: attempt {newest} has claimed {directory}")
+
     store = get_storage(directory)
     token = FencingToken(job, number, resumed_from, 0, by=secrets.token_hex(8))
     guarded = True
@@ -88,6 +90,7 @@ def claim(directory: StoragePath, job: str, attempt: int, resumed_from: int) -> 
         if not (resumed_from and is_full(error)):
             raise
         late = True
+
     device = reads.retry(partial(store.identity, directory))
     return replace(token, device=device, unguarded=not guarded, late=late)
 
@@ -143,6 +146,7 @@ def check_claim(directory: StoragePath, token: FencingToken) -> bool:
         with contextlib.suppress(FileNotFoundError):
             if get_storage(directory).read(claim_file(directory, token.attempt)) == token.text():
                 return True
+
     if _owner(read_owners(directory)) in {token.job, None}:
         if newest > token.attempt:
             raise CheckpointError(
@@ -157,9 +161,13 @@ def check_claim(directory: StoragePath, token: FencingToken) -> bool:
 
 def find_foreign(directory: StoragePath, job: str) -> list[StoragePath]:
     """Checkpoints and claims in the folder that belong to another job. Raises OSError."""
-    foreign = [f.path for f in scan(directory, tensors=False) if f.manifest is not None and f.manifest.job != job]
+    foreign = [
+        checkpoint.path
+        for checkpoint in scan(directory, tensors=False)
+        if checkpoint.manifest is not None and checkpoint.manifest.job != job
+    ]
     return foreign + [
-        claim_file(directory, n) for n, owner in read_owners(directory).items() if owner not in {job, None}
+        claim_file(directory, attempt) for attempt, owner in read_owners(directory).items() if owner not in {job, None}
     ]
 
 

@@ -90,12 +90,14 @@ class FrozenTensors:
         self._store = store
         self._warn = warn
         self._writers = writers
+
         self.files = ModelFiles(())
         self.bytes = 0
         """The size of what all ranks together expect to omit."""
         self._names: list[str] = []
         self._stamps: dict[str, list[int]] = {}
         """The stamps of the files, before the comparison."""
+
         self._began: dict[str, FrozenShard] = {}
         """By Shard.key, as are the next four."""
         self._owned: dict[str, FrozenShard] = {}
@@ -108,6 +110,7 @@ class FrozenTensors:
         self._in_files: set[str] | None = None
         """What a snapshot may omit, of all this rank's shards. None until every rank has ended its comparison."""
         self._changed: set[FrozenShard] = set()
+
         self._writer: FrozenWriter | None = None
         self._comparing = BackgroundTask("zrun-base-model")
         self._closed = threading.Event()
@@ -129,6 +132,7 @@ class FrozenTensors:
             replicas = Replicas(self._consensus, lambda _: None, self._writers).compare(shards, ())
         except CheckpointError:  # on every rank
             return
+
         self._owned = {shards[index].key: began[shards[index].key] for index in replicas.writes}
         self._replicated = {shard.key for shard, equal in zip(shards, replicas.equal, strict=True) if len(equal) > 1}
         as_set_up = {key for key, shard in began.items() if self._set_up.get(key) == shard}
@@ -142,6 +146,7 @@ class FrozenTensors:
             self._unfiled = set(self._owned)
         if from_scratch and not self.files.paths:
             self._may_be_rebuilt = as_set_up
+
         self._open_store()
         owned_bytes = sum(self._consensus.numbers(sum(shard.bytes for shard in self._owned.values())))
         unstored_bytes = sum(self._consensus.numbers(self._size_of(self._unstored())))
@@ -178,13 +183,16 @@ class FrozenTensors:
             on_their_way |= unstored & self._may_be_rebuilt
         needed = (uncompared | unstored) - on_their_way
         needed |= {key for key, shard in self._owned.items() if shard in self._changed}
-        told = self._consensus.distinct(sorted(needed & self._replicated))
-        needed.update(key for keys, _ in told for key in keys)
+        # An owner tells the other holders of a shard that it is needed.
+        needs_of_ranks = self._consensus.distinct(sorted(needed & self._replicated))
+        needed.update(key for keys, _ in needs_of_ranks for key in keys)
         if on_their_way and writer is not None:
             self._stop_by = stop_by
 
         written = {index: state.shards[index] for index in state.replicas.writes}
-        chosen = {index: one for index, one in written.items() if one.key in self._began and one.key not in needed}
+        chosen = {
+            index: shard for index, shard in written.items() if shard.key in self._began and shard.key not in needed
+        }
         return self._unchanged(chosen)
 
     def is_settled(self) -> bool:
@@ -196,8 +204,8 @@ class FrozenTensors:
         self._in_files = set()
         if not self._consensus.on_any_rank(any(map(may_be_rewritten, self.files.paths))):
             needed = self._owned.keys() - self._read_back
-            told = self._consensus.distinct(sorted(needed & self._replicated))
-            self._in_files = self._began.keys() - needed - {key for keys, _ in told for key in keys}
+            needs_of_ranks = self._consensus.distinct(sorted(needed & self._replicated))
+            self._in_files = self._began.keys() - needed - {key for keys, _ in needs_of_ranks for key in keys}
         return True
 
     def omitted_in_memory(self, shards: Mapping[int, Shard]) -> dict[int, str]:
@@ -215,14 +223,18 @@ class FrozenTensors:
             now = _describe(chosen.values())
         except (CheckpointError, MemoryError, RuntimeError):
             return {}
-        return {index: now[one.key].content_id for index, one in chosen.items() if now[one.key] == self._began[one.key]}
+        return {
+            index: now[shard.key].content_id
+            for index, shard in chosen.items()
+            if now[shard.key] == self._began[shard.key]
+        }
 
     def note(self) -> FrozenNote:
         """Return the findings so far, for zrun.state.snapshot.omission. Any thread may call it."""
         unsure = set(self._uncompared)  # first, because the comparison moves keys from here to the unfiled ones
         unsure |= self._unfiled
-        found = [shard.content_id for key, shard in self._owned.items() if key not in unsure]
-        return {"names": self._names, "found": found, "files": self._stamps}
+        in_files = [shard.content_id for key, shard in self._owned.items() if key not in unsure]
+        return {"names": self._names, "found": in_files, "files": self._stamps}
 
     def save_ended(self) -> None:
         """After a stop's checkpoint is committed, start storing what it has omitted."""
@@ -270,6 +282,7 @@ class FrozenTensors:
         self.close()
 
     def _identify(self, known: dict[str, FrozenShard] | None = None) -> tuple[list[Shard], dict[str, FrozenShard]]:
+        """Return the frozen shards that are large enough, and their descriptions by key, unless those are `known`."""
         try:
             shards = [shard for shard in self._train_state.frozen_shards() if shard.bytes >= _SMALLEST_SHARD]
             if known is None:
@@ -279,6 +292,7 @@ class FrozenTensors:
             return [], {}
 
     def _search_files(self, as_set_up: Collection[Shard]) -> None:
+        """Find the shards that the base model's files may have, and start comparing them in the background."""
         models = self._train_state.indexes()
         self.files = ModelFiles(find_model_files(models.values()))
         self._stamps = stamp_files(self.files.paths)
@@ -296,7 +310,7 @@ class FrozenTensors:
             self._comparing.start(lambda: self._compare(largest_first))
 
     def _compare(self, keys: list[str]) -> None:
-        """Runs in the background. A script may have changed a part of a tensor, such as the rows of new tokens."""
+        """Compare whole shards, in the background. A script may have changed a part, such as the rows of new tokens."""
         for key in keys:
             if self._closed.is_set():
                 return
@@ -335,7 +349,9 @@ class FrozenTensors:
         return {key for key, shard in shards.items() if shard.content_id not in stored and shard not in self._changed}
 
     def _live(self, keys: Collection[str]) -> list[tuple[FrozenShard, torch.Tensor]]:
-        return [(self._owned[one.key], one.local) for one in self._train_state.frozen_shards() if one.key in keys]
+        return [
+            (self._owned[shard.key], shard.local) for shard in self._train_state.frozen_shards() if shard.key in keys
+        ]
 
 
 def frozen_bytes(train_state: TrainState) -> int:

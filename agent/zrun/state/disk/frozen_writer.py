@@ -55,13 +55,15 @@ class FrozenWriter:
             if batch and room < 0:
                 break
             batch.append((shard, tensor))
+
         changed: list[FrozenShard] = []
         copies: dict[str, bytearray] = {}
-        for (shard, tensor), now in zip(batch, content_ids([tensor for _, tensor in batch]), strict=True):
-            if now == shard.content_id:
-                copies[now] = _copy_to_host(tensor)
+        for (shard, tensor), content_id in zip(batch, content_ids([tensor for _, tensor in batch]), strict=True):
+            if content_id == shard.content_id:
+                copies[content_id] = _copy_to_host(tensor)
             else:
                 changed.append(shard)
+
         if copies:
             self._batches += 1
             self._writing.start(lambda: self._write(copies))
@@ -107,6 +109,7 @@ class FrozenWriter:
         final = self._folder / f"{file_prefix(self._rank)}{secrets.token_hex(6)}.safetensors"
         unfinished = final.with_suffix(".tmp")
         head = encode_header([Entry(key, "U8", [len(data)], len(data)) for key, data in copies.items()], {})
+
         try:
             if self._batches == 1:  # later, a missing folder means that its space is needed
                 make_shared_folder(self._folder)

@@ -116,8 +116,9 @@ class Restorer:
                 return RestoreResult(progress, candidate.place, skipped, own=candidate.job == self._job)
             skipped.append({"path": candidate.path, "reason": reason})
             self._warn(f"{candidate.place.name} skipped: {reason}")
-        if skipped and not (started_fresh and all(c.state == "overtaken" for c in candidates)):
-            listed = "; ".join(f"{parse_location(s['path']).name}: {s['reason']}" for s in skipped)
+
+        if skipped and not (started_fresh and all(candidate.state == "overtaken" for candidate in candidates)):
+            listed = "; ".join(f"{parse_location(skip['path']).name}: {skip['reason']}" for skip in skipped)
             raise CheckpointError(
                 f"checkpoints exist in {directory}, but none is valid ({listed})",
                 hint=_FRESH_HINT,
@@ -187,7 +188,7 @@ class Restorer:
         if missing:
             raise CheckpointError(f"{missing} ({_MISSING_HINT})")
         candidates = [CheckpointFolder(*fields) for fields in listed]
-        foreign = sorted({c.job for c in candidates if c.job is not None} - {self._job})
+        foreign = sorted({candidate.job for candidate in candidates if candidate.job is not None} - {self._job})
         if foreign and not others:
             raise CheckpointError(
                 f"{directory} holds checkpoints of another run, {', '.join(foreign)}",
@@ -214,6 +215,7 @@ class Restorer:
         for retry in range(_MISSING_RETRIES):
             if not errnos or read_errors.STORE in errnos:
                 break
+            # One retry is enough, unless a file is missing on only some of the ranks.
             if retry and (errnos != {errno.ENOENT} or self._missing_everywhere(candidate.place)):
                 break
             time.sleep(reads.PAUSE_S * 2**retry)
@@ -234,6 +236,7 @@ class Restorer:
         return reason
 
     def _load(self, path: StoragePath, train_state: TrainState, fingerprint: dict[str, Any]) -> _Outcome:
+        """Load one checkpoint in place. The ranks agree on the outcome after its manifest, and after its tensors."""
         manifest = None
         failure = None
         mismatches = []
@@ -248,9 +251,11 @@ class Restorer:
         reason, errnos = self._agree(failure, trouble)
         if reason is not None or manifest is None:
             return reason, errnos
+
         fresh = imported.starts_fresh(manifest, train_state)
         self._check_compatible(path, [difference for difference in mismatches if difference.key not in fresh])
         skip = frozenset(name for difference in mismatches for name in difference.skip)
+
         damaged = False
         lacking: list[str] = []
         try:
@@ -262,6 +267,7 @@ class Restorer:
         except Exception as error:  # from a device or the script's load_state_dict(); the other ranks are waiting
             failure = f"{type(error).__name__}: {message_of(error)}"
             trouble = read_errors.RAISED
+
         reason, errnos = self._agree(failure, trouble)
         if reason is not None and not errnos:
             self._mark(path, manifest, reason, damaged=damaged)
@@ -282,11 +288,11 @@ class Restorer:
         """Combine the failure reasons and transient error numbers of all ranks."""
         seen = self._consensus.gather([failure, trouble])
         reasons = "; ".join(f"rank {rank}: {text}" for rank, (text, _) in enumerate(seen) if text is not None)
-        return reasons or None, {int(one) for _, one in seen} - {0}
+        return reasons or None, {int(number) for _, number in seen} - {0}
 
     def _check_compatible(self, path: StoragePath, mismatches: list[Difference]) -> None:
-        seen = self._consensus.distinct([[d.key, d.text] for d in mismatches])
-        texts = {text: key for found, _ in seen for key, text in found}
+        seen = self._consensus.distinct([[mismatch.key, mismatch.text] for mismatch in mismatches])
+        texts = {text: key for pairs, _ in seen for key, text in pairs}
         refused = {text: key for text, key in texts.items() if key not in self._allowed}
         if refused:
             keys = " ".join(f"--allow-changed {key}" for key in sorted(set(refused.values())))
@@ -313,11 +319,11 @@ def describe_missing(directory: StoragePath, committed: int | None, job: str) ->
     """
     if committed is None or scan(directory, tensors=False):
         return ""
-    there = read_owners(directory)
-    if any(owner not in {job, None} for owner in there.values()):
+    owners = read_owners(directory)
+    if any(owner not in {job, None} for owner in owners.values()):
         return ""
-    found = "which now has none: were they deleted?" if there else "which is empty now: is it mounted?"
-    return f"checkpoints up to step {committed} were saved in {directory}, {found}"
+    question = "which now has none: were they deleted?" if owners else "which is empty now: is it mounted?"
+    return f"checkpoints up to step {committed} were saved in {directory}, {question}"
 
 
 class Incomplete(NamedTuple):
@@ -339,6 +345,7 @@ def check_frozen(
     names = next((names for names, _ in seen if names), None)
     if names is None:
         return
+
     mismatch = "differ from the saved ones"
     if saved.manifest.world_size != consensus.world_size:
         mismatch += f", or are not sharded as by the {saved.manifest.world_size} ranks that saved"
@@ -407,16 +414,16 @@ def _find_candidates(
     """
 
     def look() -> list[CheckpointFolder]:
-        found = _scan_candidates(directory, job if others else None)
+        candidates = _scan_candidates(directory, job if others else None)
         for place in _resolve_locations(given, directory, job) if given is not None else ():
-            found += _scan_candidates(place)
-        return found
+            candidates += _scan_candidates(place)
+        return candidates
 
-    found = look()
-    if any(one.trouble for one in takewhile(lambda one: one.state != "complete", found)):
+    candidates = look()
+    if any(candidate.trouble for candidate in takewhile(lambda candidate: candidate.state != "complete", candidates)):
         time.sleep(reads.PAUSE_S)
-        found = look()
-    return found
+        candidates = look()
+    return candidates
 
 
 def _resolve_locations(given: StoragePath, directory: StoragePath, job: str) -> list[StoragePath]:
@@ -431,26 +438,34 @@ def _resolve_locations(given: StoragePath, directory: StoragePath, job: str) -> 
     return [given]
 
 
-def _same(one: StoragePath, other: StoragePath) -> bool:
-    return one.resolve() == other.resolve() if isinstance(one, Path) and isinstance(other, Path) else one == other
+def _same(first: StoragePath, second: StoragePath) -> bool:
+    return (
+        first.resolve() == second.resolve() if isinstance(first, Path) and isinstance(second, Path) else first == second
+    )
 
 
 def _scan_candidates(folder: StoragePath, own: str | None = None) -> list[CheckpointFolder]:
     """The checkpoints in a folder, or the folder itself if it is one; with `own`, that job's only."""
     if get_storage(folder).exists(folder / MANIFEST):
-        found = [f for f in scan(folder.parent, tensors=False) if f.path.name == folder.name]
-        if not found:
+        checkpoints = [
+            checkpoint for checkpoint in scan(folder.parent, tensors=False) if checkpoint.path.name == folder.name
+        ]
+        if not checkpoints:
             return [CheckpointFolder(str(folder), "complete", "", None)]
     else:
-        found = scan(folder, tensors=False)
+        checkpoints = scan(folder, tensors=False)
     return [
         CheckpointFolder(
-            str(f.path),
-            f.state,
-            f.reason,
-            f.manifest.job if f.manifest else None,
-            read_errors.transient_errno(f.trouble) if f.trouble else errno.ENOENT if f.missing else 0,
+            str(checkpoint.path),
+            checkpoint.state,
+            checkpoint.reason,
+            checkpoint.manifest.job if checkpoint.manifest else None,
+            read_errors.transient_errno(checkpoint.trouble)
+            if checkpoint.trouble
+            else errno.ENOENT
+            if checkpoint.missing
+            else 0,
         )
-        for f in found
-        if own is None or (f.manifest is not None and f.manifest.job == own)
+        for checkpoint in checkpoints
+        if own is None or (checkpoint.manifest is not None and checkpoint.manifest.job == own)
     ]

@@ -67,7 +67,11 @@ class StagedState:
 
 
 class DiskSaver:
-    """Saves one rank's shards into `directory`. `back` is used in the background."""
+    """Saves one rank's shards into `directory`.
+
+    `stage` makes the copy on the training thread, and `commit` writes it on a background thread. `back` is the
+    connection among the ranks that only the background thread uses.
+    """
 
     def __init__(self, directory: StoragePath, back: Consensus, cores: int, warn: Callable[[str], None]) -> None:
         self.directory = directory
@@ -103,18 +107,20 @@ class DiskSaver:
             if (listed := stored_as(describe_shard(state.shards[index]), names[index])) is not None:
                 staged.listed.append(listed)
                 staged.omitted.append((listed._replace(name=names[index]), content_id))
+
         keys: dict[int, str] = {}
         tensors: Mapping[int, torch.Tensor]
         try:
             if copy is not None:
                 self._buffers.release()
                 tensors, digests = copy.tensors, copy.digests
-                staged.digests = lambda: {keys[index]: one for index, one in digests().items() if index in keys}
+                staged.digests = lambda: {keys[index]: digest for index, digest in digests().items() if index in keys}
             elif fits:
                 tensors = self._buffers.copy(shards)
             else:
                 tensors = {index: dense(shard.local) for index, shard in shards.items()}
                 staged.live = True
+
             for index, source in shards.items():
                 if (listed := stored_as(describe_shard(source), names[index])) is None:
                     continue
@@ -135,6 +141,7 @@ class DiskSaver:
         self.doing = "is waiting for the other ranks"
         failed = self.back.problems(staged.problem)
         _raise_if({rank: [None, CheckpointError.code, text, ""] for rank, text in failed.items()})
+
         parts = Parts(self.back)
         progress = staged.progress
         values = collect_values(parts, [staged.values], progress.strategy)
@@ -196,12 +203,14 @@ class DiskSaver:
         def act() -> Any:
             if isinstance(unfinished, Path) and parse_prefix(unfinished.name) and self.collect is None:
                 unfinished.mkdir(exist_ok=True)  # in a mounted bucket, only its creator may see an empty folder
-            made = None
+            file_fields = None
             if staged.shards or staged.omitted:
-                made = get_storage(unfinished).retry(lambda: astuple(_write_shard(unfinished, self.back.rank, staged)))
+                file_fields = get_storage(unfinished).retry(
+                    lambda: astuple(_write_shard(unfinished, self.back.rank, staged))
+                )
             if staged.problem is not None:  # set while live tensors were being written
                 raise CheckpointError(staged.problem)
-            return made
+            return file_fields
 
         outcome = _outcome(act, unfinished)
         reached("part")
@@ -233,8 +242,8 @@ def _write_shard(folder: StoragePath, rank: int, staged: StagedState) -> ShardFi
 
     path = folder / f"rank-{rank}.safetensors"
     metadata = {"format": "pt", "step": str(staged.progress.step)}
-    done = write(path, {key: shard.local for key, shard in staged.shards.items()}, metadata, staged.digests(), index)
-    return ShardFile(path.name, done.bytes, done.digest, rank, done.spans[INDEX].start, done.spans[INDEX].digest)
+    file = write(path, {key: shard.local for key, shard in staged.shards.items()}, metadata, staged.digests(), index)
+    return ShardFile(path.name, file.bytes, file.digest, rank, file.spans[INDEX].start, file.spans[INDEX].digest)
 
 
 def _outcome(act: Callable[[], Any], path: StoragePath) -> list[Any]:
@@ -251,9 +260,10 @@ def _outcome(act: Callable[[], Any], path: StoragePath) -> list[Any]:
 
 
 def _raise_if(failed: dict[int, list[Any]]) -> None:
+    """Raise one error for the ranks that have `failed`, if any. Each has a list as `_outcome` returns it."""
     if not failed:
         return
-    kind = DiskFullError if any(f[1] == ErrorCode.DISK_FULL for f in failed.values()) else CheckpointError
+    kind = DiskFullError if any(outcome[1] == ErrorCode.DISK_FULL for outcome in failed.values()) else CheckpointError
     # List ranks with a full disk first: the other failures may be secondary.
     order = sorted(failed, key=lambda rank: (failed[rank][1] != ErrorCode.DISK_FULL, rank))
     _, code, _, hint = failed[order[0]]

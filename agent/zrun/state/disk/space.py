@@ -110,7 +110,11 @@ def measure_after(saved_bytes: int, directory: StoragePath) -> Room:
 def _sizes(directory: StoragePath) -> list[int]:
     """The sizes of the complete checkpoints, newest first."""
     try:
-        return [f.manifest.bytes for f in scan(directory, tensors=False) if f.state == "complete" and f.manifest]
+        return [
+            checkpoint.manifest.bytes
+            for checkpoint in scan(directory, tensors=False)
+            if checkpoint.state == "complete" and checkpoint.manifest
+        ]
     except OSError:
         return []
 
@@ -123,8 +127,11 @@ def estimate(train_state: TrainState) -> int:
             if not torch.nn.parameter.is_lazy(tensor):
                 shape, dtype = model.describe(tensor)  # an engine leaves the parameter itself empty, or a part
                 seen[id(tensor)] = math.prod(shape) * dtype.itemsize
+
     engines = train_state.engines
-    optimizers = sum(_estimate_optimizer(one, engines.partitions(one)) for one in train_state.optimizers.values())
+    optimizers = sum(
+        _estimate_optimizer(optimizer, engines.partitions(optimizer)) for optimizer in train_state.optimizers.values()
+    )
     return sum(seen.values()) + engines.master_bytes() + optimizers
 
 
@@ -147,7 +154,7 @@ def _estimate_optimizer(optimizer: Optimizer, partitions: Sequence[Sequence[Part
 
 def _trained_bytes(partition: Partition) -> int:
     """Return the size of the whole parameters that it has parts of, in its dtype."""
-    shapes = {id(one.parameter): one.shape for one in partition.segments if one.parameter.requires_grad}
+    shapes = {id(segment.parameter): segment.shape for segment in partition.segments if segment.parameter.requires_grad}
     return sum(map(math.prod, shapes.values())) * partition.tensor.element_size()
 
 

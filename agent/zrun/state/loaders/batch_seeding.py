@@ -70,12 +70,13 @@ class BatchSeeder:
         stream = batches._dataset_kind != dataloader._DatasetKind.Map  # noqa: SLF001 - they have no public names
         in_process = isinstance(batches, dataloader._SingleProcessDataLoaderIter)  # noqa: SLF001
         key = batches._num_yielded if stream else index  # noqa: SLF001
-        value = _derive_seed(self.seed, self.epoch, repr(key))
+        seed = _derive_seed(self.seed, self.epoch, repr(key))
+
         if in_process:
-            seed_sample(value)
+            seed_sample(seed)
         elif isinstance(index, list) and not stream:  # a stream's workers continue from their own seeds
             worker_pools.note_seeded(batches)
-            return SeededRequest(list(index), value, own=False)  # it is pickled later, and a sampler may reuse it
+            return SeededRequest(list(index), seed, own=False)  # it is pickled later, and a sampler may reuse it
         return index
 
 
@@ -92,6 +93,6 @@ def get_seeder() -> BatchSeeder | None:
     return seeder
 
 
-def _derive_seed(seed: int, epoch: int, what: str) -> int:
-    packed = struct.pack("<qq", seed & 0x7FFFFFFFFFFFFFFF, epoch) + what.encode()
+def _derive_seed(seed: int, epoch: int, key: str) -> int:
+    packed = struct.pack("<qq", seed & 0x7FFFFFFFFFFFFFFF, epoch) + key.encode()
     return int.from_bytes(hashlib.blake2b(packed, digest_size=8, person=b"zrun-reads").digest(), "little")

@@ -1,4 +1,9 @@
-"""What the cursor knows of Accelerate's wrappers around a DataLoader."""
+"""What the cursor knows of Accelerate's wrappers around a DataLoader.
+
+Under a DataLoaderShard, each rank reads its own batches. Under a DataLoaderDispatcher, rank 0 reads for all ranks, so
+one batch of the training may be a *round* of several reads. The cursor counts the reads of the inner loader, and has to
+convert.
+"""
 
 from collections.abc import Mapping
 from typing import Any, Final

@@ -1,4 +1,8 @@
-"""Saves the changed attributes of the loaders' datasets at the moments to which a resume returns them."""
+"""Saves the changed attributes of the loaders' datasets at the moments to which a resume returns them.
+
+A dataset may count or adapt while it is read. EpochReader resumes by starting the epoch again and repeating its last
+reads, so the attributes must have their earlier values at each of those moments.
+"""
 
 from collections import deque
 from collections.abc import Mapping, Sequence
@@ -76,7 +80,7 @@ class EpochDatasets:
             self._report_reset(saved)
 
     def _report_reset(self, saved: Mapping[str, Any]) -> None:
-        """A stream's attributes are its position, on which the resize itself reports."""
+        """Report the attributes that start over. A stream's are its position, on which the resize itself reports."""
         names: list[str] = []
         with self._guard:
             for dataset, packed in zip(self._datasets, saved["now"], strict=False):

@@ -1,4 +1,8 @@
-"""Tells from a stream's first batches that reading it again cannot lead to the saved position."""
+"""Tells from a stream's first batches that reading it again cannot lead to the saved position.
+
+A stream that cannot seek is read again from its start, which may take long. If it shuffles without a seed, that time is
+wasted. So a resume compares the first few batches with the earlier ones, and may then give up.
+"""
 
 from collections.abc import Mapping, Sequence
 from itertools import islice

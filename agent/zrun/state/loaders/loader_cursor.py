@@ -1,4 +1,8 @@
-"""The part of the cursor that follows one loader on one rank."""
+"""The part of the cursor that follows one loader on one rank.
+
+It counts the batches that the framework reads, and has the loader's Source take marks. In a resume, it loads a mark,
+reads up to the saved position, and judges the batches by their digests. cursor.py explains these terms.
+"""
 
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -319,7 +323,7 @@ class LoaderCursor:
 
 
 def _digest_of(batch: Any, batches: Iterator[Any]) -> int | None:
-    """Take that of the batch's id, unless a loader's own iterator may have changed the batch since it was named."""
+    """Return a batch's digest. Reuse that of its id, unless a loader's own iterator may have changed it since."""
     if type(batches).__module__ == DataLoader.__module__ and id(batch) in last_digest:
         return last_digest[id(batch)]
     return host_digest(batch)

@@ -69,6 +69,7 @@ class TrainingWorkers:
         first = followed.first if followed is not None and self._in_epoch else None
         if followed is None or first is None:
             return _between_passes(self.loader)
+
         first.pool.collect()
         state = _facts(self.loader, followed)
         if first.origin is not None:
@@ -130,7 +131,8 @@ class OtherLoaders:
     def state_dict(self, training: Collection[Any]) -> dict[str, Any]:
         """`training` has the DataLoaders that are saved elsewhere."""
         loaders = {name: base_of(loader) for name, loader in self.find(()).items()}
-        running = {name: one for name, one in loaders.items() if one is not None and _is_running(one)}
+        running = {name: loader for name, loader in loaders.items() if loader is not None and _is_running(loader)}
+
         known = set(map(id, [*training, *running.values()]))
         follower = get_follower()
         unknown = {
@@ -138,7 +140,10 @@ class OtherLoaders:
             for loader, pool in (follower.persistent() if follower is not None else ())
             if id(loader) not in known and pool.current is not None and pool.current.began > self._created
         }
-        return {"named": {name: _between_passes(one) for name, one in running.items()}, "unknown": sorted(unknown)}
+        return {
+            "named": {name: _between_passes(loader) for name, loader in running.items()},
+            "unknown": sorted(unknown),
+        }
 
     def restore(self, saved: Mapping[str, Any], *, quietly: bool = False) -> None:
         """Call before the rank's generators are restored."""
@@ -194,11 +199,13 @@ def _restore(loader: Any, saved: Mapping[str, Any], *, quietly: bool, seeks: boo
         followed.seeded = saved["seeded"]
     if is_own and not fits:
         _report_other_workers(loader, saved)
+
     if not loader.persistent_workers:
         return fits
     if not saved["running"]:
         stop_workers(loader)
         return fits
+
     origin = _unpack(saved["origin"]) if fits and saved["origin"] is not None else None
     if follower is not None:
         follower.start(loader, origin)
@@ -206,6 +213,7 @@ def _restore(loader: Any, saved: Mapping[str, Any], *, quietly: bool, seeks: boo
         iter(loader)
     if seeks:
         return fits
+
     name = type(loader.dataset).__name__
     if rank.rank == 0 and isinstance(loader.dataset, IterableDataset):
         rank.warn(f"the persistent workers of the stream {name} start again, and may have lost what it kept in them")
@@ -232,8 +240,11 @@ def _pack(mark: PoolMark | None, followed: Followed) -> dict[str, Any] | None:
     words = bytearray()
     workers: list[list[Any] | None] = []
     for states in mark.states:
-        workers.append(None if states is None else [[name, len(one.words), one.rest] for name, one in states.items()])
-        words += b"".join(one.words for one in (states or {}).values())
+        workers.append(
+            None if states is None else [[name, len(state.words), state.rest] for name, state in states.items()]
+        )
+        words += b"".join(state.words for state in (states or {}).values())
+
     may_need_probe = not followed.drawn <= GLOBAL_NAMES
     return {
         "seed": mark.seed,
@@ -249,6 +260,7 @@ def _unpack(saved: Mapping[str, Any]) -> PoolMark:
     if saved["words"] is not None:
         tensor = saved["words"].cpu().contiguous()
         words = ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
+
     offset = 0
     workers: list[States | None] = []
     for described in saved["workers"]:

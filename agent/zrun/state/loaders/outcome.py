@@ -5,10 +5,11 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 REREAD_LIMIT_S: Final = 120.0
+"""A doubtful seek is kept if reading the epoch again would take at least this long."""
 
 
 class Quality(IntEnum):
-    """From the best to the worst."""
+    """How well a seek has reached the saved position, from the best to the worst."""
 
     IDLE = 0
     """Another rank reads for this one."""
@@ -42,7 +43,10 @@ def combine(outcomes: Sequence[SeekOutcome]) -> SeekOutcome:
 
 
 def keeps_seek(outcome: SeekOutcome, *, strict: bool) -> bool:
-    """Otherwise every rank reads the epoch again, so that none waits for another in a collective meanwhile."""
+    """Whether the ranks continue from their seeks, given their combined `outcome`.
+
+    Otherwise every rank reads the epoch again, so that none waits for another in a collective meanwhile.
+    """
     if outcome.quality == Quality.DOUBTFUL:
         return not strict and outcome.read_s >= REREAD_LIMIT_S
     return outcome.quality != Quality.FAILED

@@ -109,10 +109,10 @@ class EpochReader:
 
     @property
     def _has_workers(self) -> bool:
-        return any(one.loader.num_workers for one in self._workers)
+        return any(workers.loader.num_workers for workers in self._workers)
 
     def state_dict(self) -> dict[str, Any]:
-        of_others = {name: _own_states(_find_generators(one)) for name, one in self._others.find(()).items()}
+        of_others = {name: _own_states(_find_generators(loader)) for name, loader in self._others.find(()).items()}
         datasets = self.datasets.state_dict()
         self._report_missing()
         return {
@@ -123,8 +123,8 @@ class EpochReader:
             "recent": [record.saved() for record in self._recent],
             "digest": self._digest(),
             "first_batches": self._first_batches.state_dict(),
-            "workers": [one.state_dict(_unread(self.batches)) for one in self._workers],
-            "others": self._others.state_dict([one.loader for one in self._workers]),
+            "workers": [workers.state_dict(_unread(self.batches)) for workers in self._workers],
+            "others": self._others.state_dict([workers.loader for workers in self._workers]),
             "own_of_others": {name: states for name, states in of_others.items() if states},
             "streams": self.cursor.state_dict(_unread(self.batches), self.batches),
             "datasets": datasets,
@@ -243,9 +243,11 @@ class EpochReader:
                 record = _GeneratorRecord(self._places_of_read)
                 if self.datasets.are_changing:
                     attributes = self.datasets.before_read()
+
         batch = fetch()
         self._first_batches.add(self.batches, batch)
         self.batches += 1
+
         if record is not None:
             with self._guard:
                 self._recent.append(record)
@@ -321,9 +323,9 @@ class EpochReader:
         self._return_to_start(saved)
 
     def _read_up_to(self, iterator: Iterator[Any], saved: dict[str, Any], *, by_index: bool, may_give_up: bool) -> bool:
-        """Return whether it has given up, because the stream has another order than before."""
+        """Read up to the saved position. Return True if that was given up, because the stream has another order now."""
         target = saved["batches"]
-        recent = [_GeneratorRecord(self._places, one) for one in saved["recent"]]
+        recent = [_GeneratorRecord(self._places, record) for record in saved["recent"]]
         unread = _unread(target)
         may_skip = by_index and unread > 0
         progress = RereadProgress(target, self.cursor.outcome.reason)
@@ -379,7 +381,7 @@ class EpochReader:
         )
 
     def _digest(self) -> int | None:
-        """None if the step has changed the batch in place."""
+        """Return the digest of the last batch, or None if there is none or the step has changed it in place."""
         if self._last is None or any(digests.version_of(leaf) != version for leaf, version in self._last):
             return None
 
@@ -420,7 +422,7 @@ def _find_generators(loader: Any) -> _Places:
                 seen.add(id(value))
                 owners.append((f"{path}.{name}", value))
             elif name == "loaders" and isinstance(value, list):
-                owners += [(f"{path}.{number}", one) for number, one in enumerate(value)]
+                owners += [(f"{path}.{number}", member) for number, member in enumerate(value)]
     return places
 
 
@@ -432,17 +434,18 @@ def _find_nested_generators(loaders: list[Any], known: _Places) -> _Places:
     holders: dict[str, Any] = {}
     for number, loader in enumerate(loaders):
         holders |= {f"{number}.dataset": loader.dataset, f"{number}.collate_fn": loader.collate_fn}
-    found = worker_generators.find_held(holders)
-    if len(found) > worker_generators.MAX_GENERATORS:
+    held = worker_generators.find_held(holders)
+    if len(held) > worker_generators.MAX_GENERATORS:
         return {}
+
     seen = {id(vars(owner)[name]) for owner, name in known.values()}
-    owner = SimpleNamespace(**found)
+    owner = SimpleNamespace(**held)
     prefix = f"nested.{current_rank().world_size}"
-    return {f"{prefix}.{name}": (owner, name) for name, generator in found.items() if id(generator) not in seen}
+    return {f"{prefix}.{name}": (owner, name) for name, generator in held.items() if id(generator) not in seen}
 
 
 def generator_state(generator: Any) -> Any:
-    """None for any other value."""
+    """Return the state of a random generator, or None for any other value."""
     kind = type(generator)
     of_numpy = kind.__module__.startswith("numpy.random") and kind.__name__ in {"Generator", "RandomState"}
     if of_numpy or kind is random.Random or isinstance(generator, torch.Generator):

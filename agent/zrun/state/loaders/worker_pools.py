@@ -105,6 +105,7 @@ class PoolPass:
     def start_from(self, mark: PoolMark) -> None:
         for worker, states in enumerate(mark.states):
             if states is not None:
+                # Position -1 is before the first batch.
                 self.add(worker, -1, states)
 
     def add(self, worker: int, position: int, states: States) -> None:
@@ -117,7 +118,7 @@ class PoolPass:
             return None
         states = []
         for history in self._history:
-            earlier = [one for at, one in history if at < position]
+            earlier = [recorded for after, recorded in history if after < position]
             if history and not earlier:
                 return None
             states.append(earlier[-1] if earlier else None)
@@ -140,11 +141,13 @@ class Pool:
         self.stream_states: dict[int, TakenState] = {}
         """The answers to `request_stream_states`, by the number of the batch that each has come with."""
         self.seeking: SeekingInit | None = None
+
         self._per_worker: int = loader.prefetch_factor + 1
         """How many answers a worker can owe."""
         self._inbox: deque[Report] = deque(maxlen=self.size * self._per_worker)  # nobody empties it after an error
         self.address = next(clock)
         worker_reports.inboxes[self.address] = self._inbox
+
         self._latest: list[States | None] = [None] * self.size
         self._unanswered: dict[int, Any] = {}
         """The requests of the current pass, by their number. Those for a stream are not kept."""
@@ -181,12 +184,14 @@ class Pool:
             self._latest[report.worker] = states
             self.followed.reported = True
             self.followed.drawn.update(report.changed)
+
             if isinstance(report.number, int):
                 self._unanswered.pop(report.number, None)
                 self._collect_for_cursor(self.current, report)
                 if report.initial is not None:
                     self.current.add(report.worker, -1, report.initial)
                 self.current.add(report.worker, self.current.skipped + report.number, states)
+
             if report.problem and not self.failed:
                 self.failed = True
                 current_rank().report_risk(
@@ -214,6 +219,7 @@ class Pool:
         self.collect()
         if batches._task_info is self._tasks:
             return
+
         # A new pass. torch has waited until all workers had answered everything from the previous one.
         origin = None if self.current is None else self.mark(self._latest)
         self.current = PoolPass(self, origin, self._per_worker + _LOOK_BACK + 1)
@@ -312,6 +318,7 @@ class PoolFollower:
         pool = self.pool_of(loader._iterator)
         if mark is not None and (pool is None or pool.seed != mark.seed or None in mark.states):
             stop_workers(loader)
+
         if loader._iterator is None:
             followed.idle = True
             followed.seed = None if mark is None else mark.seed
@@ -350,10 +357,12 @@ class PoolFollower:
                 plan = pool.followed.plan
                 saved_seed = pool.followed.seed if plan is None else plan[1].seed
                 pool.seed = batches._base_seed if saved_seed is None else saved_seed
-                (seed_at,) = (at for at, one in enumerate(arguments) if one is batches._base_seed)
+                (seed_at,) = (index for index, argument in enumerate(arguments) if argument is batches._base_seed)
                 arguments[seed_at] = pool.seed
                 answers = batches._worker_result_queue
-                (requests,) = (one for one in arguments if type(one) is type(answers) and one is not answers)
+                (requests,) = (
+                    argument for argument in arguments if type(argument) is type(answers) and argument is not answers
+                )
                 setup = Setup(pool.address, requests, answers, loader.collate_fn, loader.worker_init_fn, pool.seeking)
 
                 # The shield against SIGTERM and the stack dumps know a loader's worker by the name of its target.

@@ -100,7 +100,7 @@ def serve(setup: Setup, loop: Callable[..., None], arguments: list[Any]) -> None
         id(setup.requests): _Queue(setup.requests, get=worker.get),
         id(setup.answers): _Queue(setup.answers, put=worker.put),
     }
-    loop(*(stand_ins.get(id(one), one) for one in arguments))
+    loop(*(stand_ins.get(id(argument), argument) for argument in arguments))
 
 
 class _Queue:
@@ -132,10 +132,12 @@ class _ReportingWorker:
         """As of the last answer. None until the next request, at the start and after a Restore."""
         self._initial: States | None = None
         self._answered = 0
+
         self._steps: deque[Callable[[], tuple[None, Any] | None]] = deque()
         self._dropped_error: ExceptionWrapper | None = None
         self._problem = ""
         self._failed = False
+
         self._data: WorkerData | None = None
         self._wants_state = False
         self._stream_state: TakenState | None = None
@@ -171,6 +173,7 @@ class _ReportingWorker:
     def put(self, answer: tuple[Any, Any]) -> None:
         number, batch = answer
         raised = isinstance(batch, ExceptionWrapper)
+        # A request without a number is one of a Restore's steps.
         if number is None:
             if raised and self._dropped_error is None:
                 self._dropped_error = batch
@@ -180,10 +183,12 @@ class _ReportingWorker:
             if raised and self._dropped_error is not None and batch.exc_type is UnboundLocalError:
                 batch = self._dropped_error
             self._dropped_error = None
+
         changed = self._attempt(self._changes) or {}
         busy_s = time.monotonic() - self._asked_at
         of_data = (busy_s, self._stream_state, self._changed_counters)
         report = Report(self._info.id, number, self._initial, changed, self._problem, *of_data)
+
         self._stream_state = None
         self._changed_counters = []
         self._initial = None

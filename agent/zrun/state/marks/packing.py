@@ -38,7 +38,7 @@ def fits(value: Any, limit: int) -> bool:
 
 
 def pack(value: Any) -> str:
-    """Raises CheckpointError for a value that a checkpoint cannot hold."""
+    """Return the value as compressed text. Raises CheckpointError for a value that a checkpoint cannot hold."""
     tensors: dict[str, torch.Tensor] = {}
     encoded = encode(value, "state", tensors)
 

@@ -116,7 +116,7 @@ class StreamState:
         return TakenState(part, cost_s=time.perf_counter() - began_at)
 
     def load(self, part: Mapping[str, Any]) -> None:
-        """Raises whatever the owner's load_state_dict() raises."""
+        """Load a part that `take` has returned. Raises whatever the owner's load_state_dict() raises."""
         self._changed_by_reads |= {(path, name) for path, name in part["changed"]}
         self._baseline = self._attributes()
         self._owner.load_state_dict(packing.unpack(part["state"]))

@@ -1,4 +1,8 @@
-"""The record of one pass over a loader: its position, the digests of its last batches, and its marks."""
+"""The record of one pass over a loader: its position, the digests of its last batches, and its marks.
+
+A stream's state_dict() may be too slow to call at every batch. So it is taken now and then, as a *mark*. A resume loads
+a mark from before the saved position, reads the batches in between, and checks them by their digests.
+"""
 
 import time
 from collections import deque
@@ -105,7 +109,7 @@ class Track:
         return earlier[0] if earlier else None
 
     def state_dict(self, target: int) -> dict[str, Any]:
-        """`digests` are those of the last batches before `position`."""
+        """Return what a resume needs to reach `target`. `digests` are those of the last batches before `position`."""
         mark = self.mark_before(target)
         return {
             "position": self.position,

@@ -110,10 +110,12 @@ class MemoryCadence:
         self._every = every
         self._resumed = resumed
         self._nodes = nodes
+
         self._costs: deque[float] = deque(maxlen=_RECENT)
         self.next_at = self._earliest = max(1, resumed)
         self._delay = 1
         self._failures = 0
+
         self._began_s: float | None = None
         """The training time of the first try after a step."""
         self._taken_s = 0.0
@@ -121,6 +123,7 @@ class MemoryCadence:
         self._taken_step: int | None = None
         self._gap_s = math.inf
         """The time between the newest two."""
+
         self._free_s: float | None = None
         """What was spent outside the budget. None until the first snapshot is complete."""
         self._free_from_s: float | None = 0.0
@@ -129,8 +132,9 @@ class MemoryCadence:
         self._follows_costly_first = False
 
     def due(self, step: int, *, checkpoint: bool = False) -> bool:
-        """`checkpoint`: the step is also saved to disk. The save is written from its snapshot, and so needs no copy.
+        """Whether to try a snapshot of `step`.
 
+        With `checkpoint`, the step is also saved to disk. The save is written from its snapshot, and so needs no copy.
         That snapshot does not wait for the previous one to be mirrored; see `checkpoint_lead_s`.
         """
         return step >= (self._earliest if checkpoint and self._every == "auto" else self.next_at)
@@ -231,6 +235,7 @@ class MemoryCadence:
         self.next_at = max(self.next_at, self._earliest)
 
     def _interval(self, step: int, measured: Measurements) -> int:
+        """Return the number of steps until the next snapshot under `auto`."""
         done = step - self._resumed
         step_s = measured.step_s
         if measured.torn:
@@ -255,10 +260,11 @@ class MemoryCadence:
         return max(steps, self._steps_in(wait_s, step, measured))
 
     def _steps_in(self, seconds: float, step: int, measured: Measurements) -> int:
-        """At most doubling, because the steps so far may have been shorter than later ones."""
+        """Convert a time to steps, but to no more than were done so far, because later steps may be longer."""
         return max(1, min(math.ceil(seconds / measured.step_s), step - self._resumed))
 
     def _time_until(self, balance_s: float, measured: Measurements) -> float:
+        """Return the training time until the account has this balance. It is negative if the account has more."""
         charged_s = 0.0 if self._free_s is None else measured.spent_s - self._free_s
         earned_s = _OPENING_S + _BUDGET * measured.trained_s
         return (balance_s + charged_s - earned_s) / _BUDGET

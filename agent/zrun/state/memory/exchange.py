@@ -14,7 +14,10 @@ from zrun.watch.rank.consensus import Consensus
 
 
 class Readiness(NamedTuple):
-    """Equal on all ranks. `slot_lent`: a save is still writing from the slot that some rank would overwrite."""
+    """The result of a meeting, which is equal on all ranks.
+
+    `slot_lent` says that a save is still writing from the slot that some rank would overwrite.
+    """
 
     ready: bool
     slot_lent: bool
@@ -50,19 +53,23 @@ class SnapshotExchange:
         self._charged: Snapshot | None = None
 
     def step_done(self) -> None:
-        """A meeting lets the device run dry. It then idles for at most the lost lead, or the host's next step."""
+        """Charge the time for which the device has idled since the last meeting.
+
+        A meeting lets the device run dry. It then idles for at most the lost lead, or the host's next step.
+        """
         if self._lead_s:
             self._paused_s += min(self._lead_s, time.perf_counter() - self._continued)
             self._lead_s = 0.0
 
     def await_devices(self, devices: set[torch.device]) -> None:
-        """Queued kernels belong to the step: for the cadence, and for the watchdog if one of them is stuck."""
+        """Wait for the queued kernels. They belong to the step, for the cadence and for the watchdog alike."""
         started = time.perf_counter()
         synchronize(devices)
         self._lead_s += time.perf_counter() - started
 
     @contextmanager
     def pause(self) -> Iterator[None]:
+        """Surround work that holds up the training, and charge its time to the snapshots."""
         started = time.perf_counter()
         yield
         self._continued = time.perf_counter()
@@ -80,18 +87,23 @@ class SnapshotExchange:
         mirror_wait_s: float = 0.0,
         slot: SlotState = SlotState.READY,
     ) -> Readiness:
-        """`device_s`: the cost of an overlapped snapshot, as measured on the device. `last_step`: 0 if unknown."""
+        """Exchange the ranks' measurements, and return the worst of each. Collective.
+
+        `device_s` is the cost of an overlapped snapshot, as measured on the device. `last_step` is 0 if unknown.
+        """
         started = time.perf_counter()
         busy = snapshots.sealing
         previous = snapshots.pending
         lent_newer, lent_older = snapshots.lent()
         if step > self._last_step:
             self._step_s = (started - self._last_time) / (step - self._last_step)
-        new = previous if previous is not self._charged else None
+
+        uncharged = previous if previous is not self._charged else None
         spent_s = self._paused_s
-        if new is not None:  # a longer delay than the copy itself has another cause, such as an evaluation
-            spent_s = max(spent_s, min(device_s, spent_s + new.overlapped_s)) + new.contended_s
-        setup_s = new.setup_s if new is not None else 0.0
+        if uncharged is not None:  # a longer delay than the copy itself has another cause, such as an evaluation
+            spent_s = max(spent_s, min(device_s, spent_s + uncharged.overlapped_s)) + uncharged.contended_s
+        setup_s = uncharged.setup_s if uncharged is not None else 0.0
+
         own = {
             "lent_newer": lent_newer,
             "lent_older": lent_older,
@@ -105,7 +117,7 @@ class SnapshotExchange:
             "slot": int(slot),
             "earlier_s": self._earlier_s,
             "mirror_wait_s": mirror_wait_s,
-            "copy_s": spent_s - setup_s if new is not None else 0.0,
+            "copy_s": spent_s - setup_s if uncharged is not None else 0.0,
             "overlapped_s": previous.overlapped_s if previous is not None else 0.0,
             "torn": previous is not None and previous.torn,
             "bytes": previous.bytes * self._node_ranks if previous is not None else 0,
@@ -113,6 +125,7 @@ class SnapshotExchange:
             "exchange_s": -self._exchange_s,
         }
         worst = dict(zip(own, self._consensus.largest([*own.values()]), strict=True))
+
         self._continued = time.perf_counter()
         self._exchange_s = self._continued - started
         self._spent_s -= worst["exchange_s"]
@@ -122,6 +135,7 @@ class SnapshotExchange:
             self._cost_s = worst["copy_s"] - worst["exchange_s"] if worst["copy_s"] else self._cost_s
             self._paused_s, self._charged, self._last_step, self._last_time = 0.0, previous, step, self._continued
         self._spending.total_s = self._earlier_s + self._spent_s + self._setup_s
+
         return Readiness(
             not worst["not_ready"],
             bool(worst["lent_newer" if worst["unsealed"] else "lent_older"]),

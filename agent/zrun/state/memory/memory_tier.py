@@ -98,8 +98,9 @@ class NoMemoryTier:
 
 
 class MemoryTier:
-    """`files`: those of the ranks on this node. `in_memory`: the step `resumed` was restored from them.
+    """Takes one rank's snapshots, through the states that the module describes.
 
+    `files` are the slots of the ranks on this node. `in_memory` says that the step `resumed` was restored from them.
     `frozen` is given on all ranks or on none, and says what snapshots may omit.
     """
 
@@ -121,6 +122,7 @@ class MemoryTier:
         self._frozen = frozen
         self._unsettled = frozen
         """`frozen`, until the ranks know what to omit."""
+
         node = this_node(origin.world_size)
         threads = copy_threads(checkpoints.cores)
         self._cadence = MemoryCadence(context.settings.memory_every, resumed, node.nodes)
@@ -129,6 +131,7 @@ class MemoryTier:
         self._preparation = SlotPreparation(len(node.host_ranks), context.warn)
         self._guard = Guard("taking snapshots in memory", context.warn)
         self._overlap = SnapshotOverlap(train_state, context.warn, wanted=context.settings.memory_overlap)
+
         self._warned: set[str] = set()
         self._copying = False
         self._captured: CapturedState | None = None
@@ -147,6 +150,7 @@ class MemoryTier:
         self._device: torch.device | None = None
         self._freeing: threading.Thread | None = None
         self._has_answered = False
+
         context.pollers.extend((self._watch_for_fault, self._watch_budget))
         context.note(RankEventKind.HOLDS)
 
@@ -201,7 +205,7 @@ class MemoryTier:
         self._captured = None
 
     def supersede(self, step: int) -> None:
-        """The script saves `step` after its loop, and may have changed the state since the step ended."""
+        """Discard the snapshot of `step`. The script saves it after its loop, and may have changed the state since."""
         with in_phase(self._context, Phase.SAVE):
             self._checkpoints.wait()  # it may be reading a slot
         with self._slots_lock:
@@ -209,7 +213,7 @@ class MemoryTier:
             self._snapshots.discard(step)
 
     def leave(self) -> None:
-        """The script is raising an exception."""
+        """Finish the snapshot under way and keep the slots, because the script is raising an exception."""
         self._preparation.cancel()
         self._preparation.wait_briefly()  # not for a pinning, which may be stuck in the driver
         self._snapshots.wait()
@@ -217,7 +221,7 @@ class MemoryTier:
         self._close()
 
     def finish(self) -> None:
-        """The Session has ended normally, and no save is in flight."""
+        """Release the slots after a normal end. No save may be in flight."""
         with self._slots_lock:
             self._holding = False
             self._captured = None
@@ -276,6 +280,7 @@ class MemoryTier:
                 snapshots.wait()
         if occasion is Occasion.NEEDED:
             self._preparation.wait_briefly()
+
         heartbeat = self._context.heartbeat
         ready, slot_lent, measured = self._exchange.meet(
             snapshots,
@@ -290,6 +295,7 @@ class MemoryTier:
             self._overlap.give_up(snapshots.pending.error)
         elif snapshots.pending is not None and snapshots.pending.error:
             self._warn_once(snapshots.pending.error)
+
         if not ready:
             return
         self._cadence.observe(step, measured)
@@ -404,7 +410,7 @@ def open_memory_tier(
     in_memory: bool,
     frozen: FrozenTensors | None,
 ) -> MemoryTier | NoMemoryTier:
-    """Call it on every rank, after the restore. Collective."""
+    """Return the memory tier, or its stand-in if there can be no snapshots. Collective; call it after the restore."""
     if context.heartbeat is None or context.settings.memory_every == "off":
         return NoMemoryTier()
     ranks = this_node(origin.world_size).ranks

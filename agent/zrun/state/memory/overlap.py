@@ -55,7 +55,7 @@ class SnapshotOverlap:
         if self._stream is None or self._guard.disabled:
             return None
         parameters = self._train_state.parameters()
-        prefixes = tuple(f"{one}/" for one in self._train_state.optimizers)
+        prefixes = tuple(f"{optimizer}/" for optimizer in self._train_state.optimizers)
         return Overlap(self._stream, lambda name: name in parameters or name.startswith(prefixes))
 
     def _open(self, device: torch.device) -> None:
@@ -69,7 +69,7 @@ class SnapshotOverlap:
             switch_off(_FEATURE, "the device's checksums differ from the host's")
 
     def step_done(self, *, due: bool) -> None:
-        """Call before the snapshot, if one is `due`."""
+        """Mark the step's end on the device, if that is needed for timing. Call it before a snapshot that is `due`."""
         self._step_end = None
         timing = 0 < len(self._marks) < _MARKS
         if self._stream is not None and (due or timing):
@@ -78,7 +78,7 @@ class SnapshotOverlap:
                 self._marks.append(self._step_end)
 
     def begin_timing(self) -> None:
-        """The snapshot of this step is an ordinary one."""
+        """Start timing the next two steps. Call it only after a snapshot whose cost is typical."""
         self._marks = [self._step_end]
 
     def cancel_timing(self) -> None:
@@ -93,9 +93,9 @@ class SnapshotOverlap:
                 self._costs_s.append((marks[0].elapsed_time(marks[1]) - marks[1].elapsed_time(marks[2])) / 1000)
         return median(self._costs_s) if self._costs_s and self._stream is not None else 0.0
 
-    def give_up(self, why: str) -> None:
+    def give_up(self, reason: str) -> None:
         if self._stream is not None:
-            switch_off(_FEATURE, f"a snapshot was discarded ({why})")
+            switch_off(_FEATURE, f"a snapshot was discarded ({reason})")
         self.close()
 
     def close(self) -> None:

@@ -101,13 +101,14 @@ def _find_batch_sampler(base: Any) -> Any:
 
 
 def _name_stream(base: Any, turn: int) -> str:
-    """Several workers take turns, each with that many samples."""
+    """Name the order of a stream. Several workers take turns, each with `turn` samples."""
     if base.num_workers > 1:
         return f"stream of {base.num_workers} workers, {turn} at a time"
     return "stream"
 
 
 def _name_sampler(sampler: Any) -> str:
+    """Name the order of a sampler, so that equal names mean equal orders."""
     if type(sampler) is SequentialSampler:
         return f"{len(sampler)} in sequence"
     if type(sampler) is DistributedSampler:

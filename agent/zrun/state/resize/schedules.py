@@ -23,7 +23,7 @@ _RATE_TOLERANCE: Final = 0.05
 
 
 def find_schedules(schedulers: Iterable[Any]) -> list["Schedule"]:
-    """Return those that go by a count of steps. Call before their state is loaded."""
+    """Return a Schedule for each scheduler that goes by a count of steps. Call before their state is loaded."""
     schedules = []
     for outer in schedulers:
         scheduler = getattr(outer, "scheduler", outer)  # Accelerate's wrapper
@@ -76,7 +76,7 @@ class Schedule:
         return True
 
     def apply_lead(self) -> None:
-        """Call once in each attempt, because the script builds the functions again."""
+        """Make the scheduler read ahead by the lead. Call once in each attempt: the script builds its functions anew."""
         if self.lead is not None and isinstance(self.scheduler, LambdaLR):
             functions = self.scheduler.lr_lambdas
             self.scheduler.lr_lambdas = [partial(_read_ahead, function, self.lead) for function in functions]
@@ -196,7 +196,7 @@ def _read_ahead(function: Callable[[int], float], lead: Lead, count: int) -> flo
 
 
 def _interpolate(function: Callable[[int], float], point: float) -> float:
-    """The script's function may accept only whole numbers."""
+    """Evaluate a schedule between two counts. The script's function may accept only whole numbers."""
     count = math.floor(point)
     value = function(count)
     if point == count:
