@@ -54,7 +54,8 @@ def collect(back: Consensus, folder: StoragePath) -> Callable[[], None]:
 
     def write() -> None:
         for name, text in filter(None, sent):
-            with disk.new_file(folder / name, len(data := base64.b64decode(text))) as file:
+            data = base64.b64decode(text)
+            with disk.new_file(folder / name, len(data)) as file:
                 file.write(memoryview(data))
                 file.finish()
 
@@ -72,7 +73,8 @@ class FirstNodeDisk(LocalDisk):
 
     def read(self, place: StoragePath) -> bytes:
         with self.open_checkpoint(place.parent) as folder:
-            return read_range(file := folder.open(place.name), 0, file.bytes)
+            file = folder.open(place.name)
+            return read_range(file, 0, file.bytes)
 
     @contextmanager
     def open_checkpoint(self, folder: StoragePath, sizes: Mapping[str, int] | None = None) -> Iterator[OpenFolder]:  # noqa: ARG002
@@ -84,7 +86,8 @@ class FirstNodeDisk(LocalDisk):
     def new_file(self, place: StoragePath, size: int) -> Iterator[NewFile]:
         if size > self._limit:
             raise refusal()
-        yield (file := _Buffer())
+        file = _Buffer()
+        yield file
         self.unsent = {place.parent: (place.name, base64.b64encode(file).decode())}
 
 

@@ -232,7 +232,8 @@ class BucketOrder:
         if counts.keys() - params.keys() or (not static and params.keys() - counts.keys()):
             return f"the trainable parameters changed since the checkpoint: {INEXACT}"
 
-        self._now, self._counts = {}, dict(counts)
+        self._now = {}
+        self._counts = dict(counts)
         if order is not None:
             self._order = list(order)
             self._forget()

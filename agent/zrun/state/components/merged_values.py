@@ -60,7 +60,10 @@ def merge(groups: Sequence[tuple[Values, Sequence[int]]], strategy: str, changes
             holding.setdefault(key, []).append(number)
         differing = _differing(values, shared)
         for rank in ranks:
-            if exceptions := _differing(differing | changes[rank], shared) if changes and changes[rank] else differing:
+            exceptions = differing
+            if changes and changes[rank]:
+                exceptions = _differing(differing | changes[rank], shared)
+            if exceptions:
                 own[rank] = exceptions
 
     # These partition one logical optimizer state, of which any rank may need any part after a change of strategy.
@@ -70,8 +73,11 @@ def merge(groups: Sequence[tuple[Values, Sequence[int]]], strategy: str, changes
     }
     holders = {held: sorted(rank for number in held for rank in groups[number][1]) for held in set(rare.values())}
 
-    by_rank = {RANKS: {str(rank): own[rank] for rank in sorted(own)}} if own else {}
-    return shared | by_rank | ({HOLDERS: {key: holders[held] for key, held in rare.items()}} if rare else {})
+    if own:
+        shared[RANKS] = {str(rank): own[rank] for rank in sorted(own)}
+    if rare:
+        shared[HOLDERS] = {key: holders[held] for key, held in rare.items()}
+    return shared
 
 
 def _differing(values: Mapping[str, Any], others: Mapping[str, Any]) -> Values:

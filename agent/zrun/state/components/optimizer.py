@@ -79,9 +79,12 @@ def tensors_in(value: Any) -> Iterator[torch.Tensor]:
     """The tensors in nested mappings, lists and tuples."""
     if isinstance(value, torch.Tensor):
         yield value
-    elif isinstance(value, (Mapping, list, tuple)):
-        for item in value.values() if isinstance(value, Mapping) else value:
-            yield from tensors_in(item)
+    elif isinstance(value, Mapping):
+        for member in value.values():
+            yield from tensors_in(member)
+    elif isinstance(value, (list, tuple)):
+        for member in value:
+            yield from tensors_in(member)
 
 
 @dataclass(frozen=True, slots=True)

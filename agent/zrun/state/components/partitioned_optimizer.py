@@ -186,5 +186,10 @@ def _tensor_names(encoded: Any, path: tuple[Any, ...] = ()) -> dict[tuple[Any, .
     """The names of the tensors in an encoded value, by their position in it."""
     if path[-1:] == ("~tensor",):
         return {path: encoded}
-    items = encoded.items() if isinstance(encoded, dict) else enumerate(encoded) if isinstance(encoded, list) else ()
-    return {inner: name for key, item in items for inner, name in _tensor_names(item, (*path, key)).items()}
+
+    names: dict[tuple[Any, ...], str] = {}
+    if isinstance(encoded, (dict, list)):
+        members = encoded.items() if isinstance(encoded, dict) else enumerate(encoded)
+        for key, member in members:
+            names |= _tensor_names(member, (*path, key))
+    return names

@@ -89,7 +89,8 @@ class Replicas:
             described, late_failure = _attempt(lambda: [describe_shard(shard) for shard in shards])
             self._raise_everywhere(failure or late_failure)
             (self._comparison,) = compare_parts(Parts(self.consensus), [described], checksums_of, None, self._writers)
-            self._layout, self._groups = layout, _replica_groups(shards, self._comparison.equal)
+            self._groups = _replica_groups(shards, self._comparison.equal)
+            self._layout = layout
 
         self._check_weights(shards, weights, sums)
         return self._comparison

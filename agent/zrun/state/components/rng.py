@@ -51,7 +51,8 @@ def apply(state: dict[str, Any]) -> list[str]:
         for generator, saved in zip(here, state["cuda"], strict=False):
             generator.set_state(saved)
 
-    (version, words, gauss), of_numpy = state["python"], None
+    version, words, gauss = state["python"]
+    of_numpy = None
     if "numpy" in state and numpy_random() is None:
         warnings.append("NumPy's RNG state was saved, but the script has not imported NumPy before its loop")
     elif "numpy" in state:

@@ -292,11 +292,13 @@ class TrainState:
                 began = self._groups.setdefault(name, get_groups(optimizer))
                 groups = self._engines.partitions(optimizer)
                 weights = self._engines.weights
-                states.append(
-                    OptimizerState(name, optimizer, parameters, copies, began)
-                    if groups is None
-                    else PartitionedOptimizerState(name, optimizer, parameters, copies, began, groups, weights)
-                )
+                if groups is None:
+                    state = OptimizerState(name, optimizer, parameters, copies, began)
+                else:
+                    state = PartitionedOptimizerState(
+                        name, optimizer, parameters, copies, began, groups=groups, weights=weights
+                    )
+                states.append(state)
         return states
 
     def flatten(self) -> tuple[list[Shard], dict[str, Any]]:

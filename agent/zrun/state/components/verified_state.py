@@ -67,8 +67,10 @@ def capture(
     used = devices.accelerators(shard.local for shard in shards)
     devices.synchronize(used)
     # Only now: it may be the abort itself that let the device finish.
-    if used and (failure := "a communicator was aborted" if aborted() else devices.communicator_failure(used)):
-        problem = f"{failure}, so the state on the device may be incomplete"
+    if used:
+        failure = "a communicator was aborted" if aborted() else devices.communicator_failure(used)
+        if failure:
+            problem = f"{failure}, so the state on the device may be incomplete"
 
     parameters = train_state.parameters()
     comparison = replicas.compare(shards, parameters, problem)

@@ -262,17 +262,20 @@ class Loader:
             elif self._kind == "samples" and self.shuffle and len(self.dataset):
                 epochs = CachedShuffle(len(self.dataset), self.seed)
 
-            samples = epochs.size if epochs is not None else 0 if self._kind == "stream" else len(self.dataset)
+            if epochs is not None:
+                samples = epochs.size
+            else:
+                samples = 0 if self._kind == "stream" else len(self.dataset)
             shards = self.dataset.lengths if self._kind == "shards" else []
             facts = DataFacts(
-                self._kind,
-                self.fingerprint(),
-                self.seed,
-                self.global_batch,
-                self.drop_last,
-                self.shuffle,
-                samples,
-                shards,
+                kind=self._kind,
+                fingerprint=self.fingerprint(),
+                seed=self.seed,
+                global_batch=self.global_batch,
+                drop_last=self.drop_last,
+                shuffle=self.shuffle,
+                samples=samples,
+                shards=shards,
             )
             self._known = BatchIndex(facts, epochs)
         return self._known
@@ -393,15 +396,15 @@ class Loader:
 
     def _streamed(self, place: tuple[int, int], options: dict[str, Any]) -> Iterator[Share]:
         config = StreamConfig(
-            self.seed,
-            self.global_batch,
-            self.micro_batch,
-            self.drop_last,
-            place,
-            self._epochs,
-            self._quarantined,
-            self._batches().named,
-            self._collate,
+            seed=self.seed,
+            global_batch=self.global_batch,
+            micro_batch=self.micro_batch,
+            drop_last=self.drop_last,
+            place=place,
+            max_epochs=self._epochs,
+            quarantined=self._quarantined,
+            name=self._batches().named,
+            collate=self._collate,
         )
         stream = DistributedStream(self.dataset, config, self._ordinal_done, self._ended)
         for batch_id, skipped, micro, weights, samples, ended, digest in DataLoader(stream, batch_size=None, **options):
@@ -414,4 +417,12 @@ class Loader:
         self, batch_id: BatchId, micro_batches: list[Any], weights: list[float], samples: int, skipped: list[BatchId]
     ) -> Share:
         data = micro_batches[0] if self.micro_batch is None else micro_batches
-        return Share(batch_id, data, micro_batches, weights, samples, sum(weights), skipped)
+        return Share(
+            batch_id,
+            data,
+            parts=micro_batches,
+            part_weights=weights,
+            samples=samples,
+            weight=sum(weights),
+            skipped=skipped,
+        )

@@ -92,7 +92,9 @@ class IndexedPass:
     """
 
     def __init__(self, loader: Any, plan: EpochPlan) -> None:
-        self._loader, self._base, self._plan = loader, unwrap(loader), plan
+        self._loader = loader
+        self._base = unwrap(loader)
+        self._plan = plan
         self._sampler = getattr(self._base, sampler_attribute(self._base))
         self._batches: Iterator[Any] | None = None
         self._unread: Iterator[tuple[int, Any]] = iter(())
@@ -103,7 +105,8 @@ class IndexedPass:
         self._sampled = False
         self.current: Any = None
         """The indices of the batch that was read last, or that could not be read."""
-        self._thread, self._drawing = threading.get_ident(), threading.RLock()
+        self._thread = threading.get_ident()
+        self._drawing = threading.RLock()
 
     def read(self) -> Any:
         self.current = self._next and self._next[1]
@@ -233,7 +236,8 @@ class _SamplerProxy:
 @contextmanager
 def _sampling_with(loader: Any, iterate: Callable[[], Iterator[Any]]) -> Iterator[None]:
     """Replace the indices of an iteration that starts in this block. A later evaluation is unaffected."""
-    patches, name = require("session-loader"), sampler_attribute(loader)
+    patches = require("session-loader")
+    name = sampler_attribute(loader)
     sampler = getattr(loader, name)
     proxy = _SamplerProxy(sampler, iterate)
 

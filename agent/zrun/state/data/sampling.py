@@ -79,17 +79,18 @@ def _draw() -> tuple[Any, ...]:
     return random.getrandbits(64), drawn, numpy.random.random_sample() if numpy is not None else None
 
 
-_firsts: dict[bool, tuple[Any, ...]] = {}
+_first_draws: dict[str, tuple[Any, ...]] = {}
+"""What `_draw` gives after a reset. That changes once the script has imported NumPy."""
 
 
 def _reset_generators() -> tuple[Any, ...]:
     """Reset all generators to a known state, and return what `_draw` gives if nothing else uses them first."""
     seed_sample(_KNOWN)
-    with_numpy = "numpy" in sys.modules
-    if with_numpy not in _firsts:
-        _firsts[with_numpy] = _draw()
+    libraries = "with numpy" if "numpy" in sys.modules else "without numpy"
+    if libraries not in _first_draws:
+        _first_draws[libraries] = _draw()
         seed_sample(_KNOWN)
-    return _firsts[with_numpy]
+    return _first_draws[libraries]
 
 
 def as_is(micro_batches: Any) -> Any:

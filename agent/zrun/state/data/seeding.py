@@ -61,7 +61,8 @@ class GlobalSeeds(NamedTuple):
 def current_seeds() -> GlobalSeeds:
     """Draw a seed from each generator without advancing it."""
     with preserve_states():
-        numpy, for_torch = numpy_random(), int(torch.randint(1 << 62, (), device="cpu"))
+        numpy = numpy_random()
+        for_torch = int(torch.randint(1 << 62, (), device="cpu"))
         return GlobalSeeds(random.getrandbits(62), for_torch, int(numpy.randint(1 << 62)) if numpy else for_torch)
 
 

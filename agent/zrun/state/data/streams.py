@@ -81,7 +81,8 @@ class DistributedStream(IterableDataset[StreamShare]):
             name = config.name(epoch, ordinal + 1, range(start, start + config.global_batch))
             if name.is_in(config.quarantined):
                 skipped.append(name)
-                ordinal, stream = ordinal + 1, None  # reopen after the batch, so that its samples are not read
+                ordinal += 1
+                stream = None  # reopen after the batch, so that its samples are not read
                 continue
 
             stream = stream or _Lookahead(self._dataset, config.seed, epoch, start, warm=not skipped)
@@ -112,7 +113,9 @@ class DistributedStream(IterableDataset[StreamShare]):
         seed_sample(sample_seed(config.seed, batch_id.epoch, -batch_id.ordinal))
         # An empty micro-batch must still join the step's collectives, so it gets one sample with weight 0.
         micro_batches = [config.collate(samples[start:stop] or samples[:1]) for start, stop in share.ranges]
-        return StreamShare(batch_id, skipped, micro_batches, share.weights, share.samples, ended, digest)
+        return StreamShare(
+            batch_id, skipped, micro_batches, weights=share.weights, samples=share.samples, ended=ended, digest=digest
+        )
 
 
 class _Lookahead:

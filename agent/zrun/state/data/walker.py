@@ -137,12 +137,24 @@ class Walker:
             for position, (key, item) in enumerate(items):
                 if _can_examine(item) and type(item) not in SCALARS:
                     path = f"{entry.path}[{_label(key, position)}]"
-                    inside.append(Found(path, item, share, entry, key, False, depth, entry.context))
+                    inside.append(Found(path, item, share, holder=entry, key=key, depth=depth, context=entry.context))
 
         for name, value in (members or {}).items():
             if _can_examine(value):
                 path = f"{entry.path}.{name}"
-                inside.append(Found(path, value, self.budget_inside(entry), entry, name, True, depth, entry.context))
+                budget = self.budget_inside(entry)
+                inside.append(
+                    Found(
+                        path,
+                        value,
+                        budget,
+                        holder=entry,
+                        key=name,
+                        is_attribute=True,
+                        depth=depth,
+                        context=entry.context,
+                    )
+                )
         return inside
 
     def items(self, entry: Found) -> list[tuple[Any, Any]] | None:
@@ -323,10 +335,15 @@ def _can_examine(value: Any) -> bool:
 
 def _slots_of(kind: type) -> dict[str, Any]:
     """Return the descriptors of a class's slots by name, in the order of their declaration."""
+    if not hasattr(kind, "__slots__"):
+        return {}
+
     slots: dict[str, Any] = {}
-    for base in kind.__mro__ if hasattr(kind, "__slots__") else ():
+    for base in kind.__mro__:
         declared = vars(base).get("__slots__", ())
-        for name in [declared] if isinstance(declared, str) else declared:
+        if isinstance(declared, str):
+            declared = [declared]
+        for name in declared:
             is_private = name.startswith("__") and not name.endswith("__")
             stored = f"_{base.__name__.lstrip('_')}{name}" if is_private else name
             if type(vars(base).get(stored)).__name__ == "member_descriptor":

@@ -318,7 +318,10 @@ class FrozenTensors:
                 is_equal = self.files.read(self._owned[key]) is not None
             except (MemoryError, RuntimeError):
                 is_equal = False
-            (self._read_back if is_equal else self._unfiled).add(key)
+            if is_equal:
+                self._read_back.add(key)
+            else:
+                self._unfiled.add(key)
             self._uncompared.discard(key)
 
     def _open_store(self) -> None:
@@ -356,13 +359,18 @@ class FrozenTensors:
 
 def frozen_bytes(train_state: TrainState) -> int:
     """Return the size of the whole parameters that are frozen, or 0 if they are the smaller part of the models."""
-    sizes = {True: 0, False: 0}
+    trained = 0
+    frozen = 0
     for model in train_state.indexes().values():
         for tensor in (*model.parameters.values(), *model.buffers.values()):
             if not torch.nn.parameter.is_lazy(tensor):
                 shape, dtype = model.describe(tensor)
-                sizes[tensor.requires_grad] += torch.Size(shape).numel() * dtype.itemsize
-    return sizes[False] if sizes[False] >= sizes[True] else 0
+                size = torch.Size(shape).numel() * dtype.itemsize
+                if tensor.requires_grad:
+                    trained += size
+                else:
+                    frozen += size
+    return frozen if frozen >= trained else 0
 
 
 def _describe(shards: Collection[Shard]) -> dict[str, FrozenShard]:

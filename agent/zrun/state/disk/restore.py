@@ -247,7 +247,8 @@ class Restorer:
             self._manifest = stored if manifest is stored else None
             mismatches = find_differences(train_state.layout(), fingerprint, manifest, self._allowed)
         except (OSError, CheckpointError, UnicodeDecodeError) as error:
-            failure, trouble = str(error), read_errors.transient_errno(error)
+            failure = str(error)
+            trouble = read_errors.transient_errno(error)
         reason, errnos = self._agree(failure, trouble)
         if reason is not None or manifest is None:
             return reason, errnos
@@ -263,7 +264,9 @@ class Restorer:
                 source.lacking = lacking
                 train_state.load(source, skip)
         except (OSError, CheckpointError) as error:
-            failure, damaged, trouble = str(error), isinstance(error, DamagedError), read_errors.transient_errno(error)
+            failure = str(error)
+            damaged = isinstance(error, DamagedError)
+            trouble = read_errors.transient_errno(error)
         except Exception as error:  # from a device or the script's load_state_dict(); the other ranks are waiting
             failure = f"{type(error).__name__}: {message_of(error)}"
             trouble = read_errors.RAISED
@@ -415,12 +418,14 @@ def _find_candidates(
 
     def look() -> list[CheckpointFolder]:
         candidates = _scan_candidates(directory, job if others else None)
-        for place in _resolve_locations(given, directory, job) if given is not None else ():
-            candidates += _scan_candidates(place)
+        if given is not None:
+            for place in _resolve_locations(given, directory, job):
+                candidates += _scan_candidates(place)
         return candidates
 
     candidates = look()
-    if any(candidate.trouble for candidate in takewhile(lambda candidate: candidate.state != "complete", candidates)):
+    newer_than_complete = takewhile(lambda candidate: candidate.state != "complete", candidates)
+    if any(candidate.trouble for candidate in newer_than_complete):
         time.sleep(reads.PAUSE_S)
         candidates = look()
     return candidates
@@ -439,9 +444,9 @@ def _resolve_locations(given: StoragePath, directory: StoragePath, job: str) -> 
 
 
 def _same(first: StoragePath, second: StoragePath) -> bool:
-    return (
-        first.resolve() == second.resolve() if isinstance(first, Path) and isinstance(second, Path) else first == second
-    )
+    if isinstance(first, Path) and isinstance(second, Path):
+        return first.resolve() == second.resolve()
+    return first == second
 
 
 def _scan_candidates(folder: StoragePath, own: str | None = None) -> list[CheckpointFolder]:
@@ -454,18 +459,17 @@ def _scan_candidates(folder: StoragePath, own: str | None = None) -> list[Checkp
             return [CheckpointFolder(str(folder), "complete", "", None)]
     else:
         checkpoints = scan(folder, tensors=False)
-    return [
-        CheckpointFolder(
-            str(checkpoint.path),
-            checkpoint.state,
-            checkpoint.reason,
-            checkpoint.manifest.job if checkpoint.manifest else None,
-            read_errors.transient_errno(checkpoint.trouble)
-            if checkpoint.trouble
-            else errno.ENOENT
-            if checkpoint.missing
-            else 0,
-        )
-        for checkpoint in checkpoints
-        if own is None or (checkpoint.manifest is not None and checkpoint.manifest.job == own)
-    ]
+
+    candidates = []
+    for checkpoint in checkpoints:
+        job = checkpoint.manifest.job if checkpoint.manifest else None
+        if own is not None and job != own:
+            continue
+
+        trouble = 0
+        if checkpoint.trouble:
+            trouble = read_errors.transient_errno(checkpoint.trouble)
+        elif checkpoint.missing:
+            trouble = errno.ENOENT
+        candidates.append(CheckpointFolder(str(checkpoint.path), checkpoint.state, checkpoint.reason, job, trouble))
+    return candidates

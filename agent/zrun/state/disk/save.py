@@ -113,7 +113,8 @@ class DiskSaver:
         try:
             if copy is not None:
                 self._buffers.release()
-                tensors, digests = copy.tensors, copy.digests
+                tensors = copy.tensors
+                digests = copy.digests
                 staged.digests = lambda: {keys[index]: digest for index, digest in digests().items() if index in keys}
             elif fits:
                 tensors = self._buffers.copy(shards)
@@ -189,8 +190,10 @@ class DiskSaver:
     def _run_on_rank_zero(self, act: Callable[[], Any]) -> Any:
         """Run `act` on rank 0 and broadcast its result or its error."""
         answer = self.back.broadcast_from_rank_zero(_outcome(act, self.directory) if self.back.rank == 0 else None)
-        _raise_if({0: answer} if answer[1] else {})
-        return answer[0]
+        returned, error_code, _, _ = answer
+        if error_code:
+            _raise_if({0: answer})
+        return returned
 
     def _begin(self, step: int, needed: int, claim: FencingToken) -> StoragePath:
         if fencing.renew(self.directory, claim):

@@ -138,7 +138,8 @@ def estimate(train_state: TrainState) -> int:
 def _estimate_optimizer(optimizer: Optimizer, partitions: Sequence[Sequence[Partition | torch.Tensor]] | None) -> int:
     total = 0
     for index, group in enumerate(optimizer.param_groups):
-        for parameter in group["params"] if partitions is None else partitions[index]:
+        parameters = group["params"] if partitions is None else partitions[index]
+        for parameter in parameters:
             if isinstance(parameter, Partition):
                 total += _trained_bytes(parameter) * _count_state_tensors(get_class_name(optimizer), group)
                 continue

@@ -135,9 +135,10 @@ class OtherLoaders:
 
         known = set(map(id, [*training, *running.values()]))
         follower = get_follower()
+        pools = follower.persistent() if follower is not None else []
         unknown = {
             pool.followed.name
-            for loader, pool in (follower.persistent() if follower is not None else ())
+            for loader, pool in pools
             if id(loader) not in known and pool.current is not None and pool.current.began > self._created
         }
         return {

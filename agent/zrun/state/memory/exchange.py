@@ -132,24 +132,28 @@ class SnapshotExchange:
         if not worst["not_ready"]:
             self._spent_s += worst["spent_s"]
             self._setup_s += worst["setup_s"]
-            self._cost_s = worst["copy_s"] - worst["exchange_s"] if worst["copy_s"] else self._cost_s
-            self._paused_s, self._charged, self._last_step, self._last_time = 0.0, previous, step, self._continued
+            if worst["copy_s"]:
+                self._cost_s = worst["copy_s"] - worst["exchange_s"]
+            self._paused_s = 0.0
+            self._charged = previous
+            self._last_step = step
+            self._last_time = self._continued
         self._spending.total_s = self._earlier_s + self._spent_s + self._setup_s
 
         return Readiness(
-            not worst["not_ready"],
-            bool(worst["lent_newer" if worst["unsealed"] else "lent_older"]),
-            Measurements(
-                worst["step_s"],
-                None if worst["unsealed"] else self._cost_s,
-                worst["bytes"],
-                worst["overlapped_s"],
-                bool(worst["torn"]),
-                worst["trained_s"],
-                self._spent_s,
-                worst["steps_left"],
-                worst["earlier_s"],
-                worst["mirror_wait_s"],
-                SlotState(int(worst["slot"])),
+            ready=not worst["not_ready"],
+            slot_lent=bool(worst["lent_newer" if worst["unsealed"] else "lent_older"]),
+            measured=Measurements(
+                step_s=worst["step_s"],
+                cost_s=None if worst["unsealed"] else self._cost_s,
+                node_bytes=worst["bytes"],
+                overlapped_s=worst["overlapped_s"],
+                torn=bool(worst["torn"]),
+                trained_s=worst["trained_s"],
+                spent_s=self._spent_s,
+                steps_left=worst["steps_left"],
+                earlier_s=worst["earlier_s"],
+                mirror_wait_s=worst["mirror_wait_s"],
+                slot=SlotState(int(worst["slot"])),
             ),
         )
