@@ -1,4 +1,9 @@
-"""The checkpoints that zrun writes under a framework, although nobody has asked for them, are a cache."""
+"""Treats the checkpoints that zrun writes under Trainer or Lightning as a cache.
+
+Nobody has asked for them, so they must not fill the user's disk, or make the framework's own saves fail. zrun therefore
+keeps only one, writes it only while there is room, and deletes it once it is of no use. ManagedTraining asks the Cache
+before each timed checkpoint.
+"""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -51,15 +56,15 @@ def frugal(settings: RankSettings) -> RankSettings:
 
 
 def _sets_interval(settings: RankSettings) -> bool:
-    """A job that an earlier release has submitted shows this only by a value that is not the default."""
+    """Whether the job sets `checkpoint.every`. A job of an earlier release shows that only by an unusual value."""
     differs = not settings.save_every_auto and settings.save_every_steps != RankSettings().save_every_steps
     return settings.save_every_explicit or differs
 
 
 def _sets_retention(settings: RankSettings) -> bool:
-    given = (settings.keep_last, settings.keep_every_steps)
+    retention = (settings.keep_last, settings.keep_every_steps)
     usual = RankSettings()
-    return settings.keep_explicit or given != (usual.keep_last, usual.keep_every_steps)
+    return settings.keep_explicit or retention != (usual.keep_last, usual.keep_every_steps)
 
 
 class Cache:
@@ -133,7 +138,7 @@ class Cache:
         self._context.say(f"the disk of {self._directory} has room again, so zrun resumes its timed checkpoints")
 
     def training_begins(self, state: TrainState, keep_last: int) -> None:
-        """zrun's checkpoints must not be what makes the script's own save fail."""
+        """Check the disk's room, and arrange to delete the cache if the script's own save runs out of space."""
         room.holders[:] = [room.SpaceHolder(Path(str(self._directory)), self._give_way)] if self._enabled else []
         if self._context.rank != 0:
             return
@@ -151,11 +156,11 @@ class Cache:
                 is_requested=lambda step: step in self._requested_steps(),
             )
 
-    def _check_room(self, found: space.Room) -> None:
-        self._needed = found.needed
-        self._has_room = found.fits(self._copies)
+    def _check_room(self, disk: space.Room) -> None:
+        self._needed = disk.needed
+        self._has_room = disk.fits(self._copies)
         if not self.admits():
-            lack = f"has {format_size(found.free)} free and needs {format_size(found.needed * self._copies)}"
+            lack = f"has {format_size(disk.free)} free and needs {format_size(disk.needed * self._copies)}"
             self._context.warn(
                 f"zrun writes no timed checkpoints of this training, because the disk of {self._directory} "
                 f"{'has been full' if self._has_room else lack}; set checkpoint.dir to a larger disk"
@@ -176,21 +181,23 @@ class Cache:
         return self._has_room and not self.was_full
 
     def requested(self, step: int) -> None:
-        """The user has asked for the checkpoint of `step`, unless the supervisor has left its mark."""
+        """Record that the user has asked for the checkpoint of `step`, unless the supervisor has left its mark."""
         if self._context.rank == 0 and extra_saves_of(self._context).take_request(step):
             self._record(_REQUESTED, step=step)
 
     def save_ended(self, outcome: SaveOutcome) -> None:
-        """Runs on the thread that has written the checkpoint."""
+        """Check the room again, and delete what the save supersedes. Runs on the thread that has written it."""
         trains_on = self._context.rank == 0 and not training_of(self._context).stops.requested()
         if trains_on and outcome.saved is not None and self._has_room and not self.was_full:
             self._check_room(space.measure_after(outcome.saved.bytes, self._directory))
+
         if not self._enabled or self._context.rank != 0:
             return
         if isinstance(outcome.error, DiskFullError):
             self._record_full_disk()
         if (saved := outcome.saved) is None:
             return
+
         self._awaits_first = False
         # Pruning spares the one that this attempt has resumed from.
         self._delete(Successor(saved.step), _superseded)
@@ -203,21 +210,26 @@ class Cache:
                 )
 
     def training_ended(self, *, framework_saved: bool) -> None:
-        """On rank 0. `framework_saved`: the framework has a checkpoint of the last step."""
+        """Delete the cache, or mark it for deletion once the job has succeeded. Call it on rank 0.
+
+        `framework_saved` says that the framework has a checkpoint of the last step.
+        """
         if not self._enabled:
             return
+
         disposable: list[int] = []
         if recorder_of(self._context).finite_loss() is not False:  # otherwise the user may need to go back
             if framework_saved and not self._saver.checkpoints.unshared:
                 with self._guard:
                     self._delete(self._last_save())
             with self._guard:
-                disposable = [one.step for one in self._find(Occasion.JOB_SUCCEEDED)]
+                disposable = [checkpoint.step for checkpoint in self._find(Occasion.JOB_SUCCEEDED)]
+
         with self._guard:
             frozen_store.remove_unused(self._directory)
-            for one in scan(self._directory, tensors=False):
-                if added := find_added(one.path):
-                    self._context.say(f"{one.path} stays after the job, because {describe_added(added)}")
+            for checkpoint in scan(self._directory, tensors=False):
+                if added := find_added(checkpoint.path):
+                    self._context.say(f"{checkpoint.path} stays after the job, because {describe_added(added)}")
         self._context.note(RankEventKind.DISPOSABLE, pruned=disposable)
 
     def _last_save(self) -> Successor:
@@ -246,11 +258,11 @@ class Cache:
         if not self._enabled:
             return size
         with self._guard:
-            for one in self._find(ground, choose):
-                assert one.manifest is not None
+            for checkpoint in self._find(ground, choose):
+                assert checkpoint.manifest is not None
                 # Report it first: a rank that is failing may be ended during a long deletion.
-                self._context.note(RankEventKind.PRUNED, pruned=[one.step])
-                size += one.manifest.bytes * pruning.remove(self._directory, one.path)
+                self._context.note(RankEventKind.PRUNED, pruned=[checkpoint.step])
+                size += checkpoint.manifest.bytes * pruning.remove(self._directory, checkpoint.path)
             pruning.empty_trash(self._directory)  # another rank may have been first, and still be deleting
         if size:
             self._record(_DELETED)
@@ -258,10 +270,14 @@ class Cache:
 
     def _find(self, ground: Successor | Occasion, choose: _Choice = list) -> list[CheckpointInfo]:
         """Return those of the chosen checkpoints that belong to the cache and may go. Raises OSError."""
-        if not (found := scan(self._directory, tensors=False)):
+        if not (checkpoints := scan(self._directory, tensors=False)):
             return []
         # The checkpoints of a Session have no such key.
-        cached = [one for one in choose(found) if one.manifest is not None and "training" in one.manifest.fingerprint]
+        cached = [
+            checkpoint
+            for checkpoint in choose(checkpoints)
+            if checkpoint.manifest is not None and "training" in checkpoint.manifest.fingerprint
+        ]
         return pruning.select_deletable(self._directory, cached, ground, self._requested_steps())
 
     def _requested_steps(self) -> set[int]:
@@ -274,8 +290,8 @@ class Cache:
             self._tracker.ledger.append(event, **fields)
 
 
-def _superseded(found: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
-    return [fate.found for fate in apply_policy(found, RetentionPolicy(1), ProtectedSteps()) if not fate.keep]
+def _superseded(checkpoints: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
+    return [fate.found for fate in apply_policy(checkpoints, RetentionPolicy(1), ProtectedSteps()) if not fate.keep]
 
 
 def _find_full_disk(entries: Sequence[Entry]) -> Entry | None:

@@ -184,6 +184,7 @@ class ManagedTraining(Saver, DiskPolicy):
         owner = values.get("training")
         if is_leader and owner == self._checkpoints.id and sequence.settings.rollback_step is not None:
             self._checkpoints.roll_back()
+
         match = self._checkpoints.match(owner) if is_leader else None
         self.id, match = ranks.broadcast_from_rank_zero([self._checkpoints.id, match])
         if match is None:
@@ -254,6 +255,7 @@ class ManagedTraining(Saver, DiskPolicy):
         self._saver.start_snapshots(None)
         self._saver.policy = self
         self._saver.after_snapshot = self._snapshot_frameworks_save
+
         sequence.newest = None
         sequence.use = Use.TAKEN
         self._stage = _ManagedStage.RUNNING
@@ -280,6 +282,7 @@ class ManagedTraining(Saver, DiskPolicy):
                 problem = parts.attribute_state.unsavable_reason
         except Exception as error:
             problem = describe_error(error)
+
         if problems := self._sequence.open().problems(problem):
             raise CheckpointError(next(iter(problems.values())))
         self._saver.attach(state)
@@ -320,6 +323,7 @@ class ManagedTraining(Saver, DiskPolicy):
                 f"zrun's state of step {saved.step} turned out to be unusable",
                 hint="the next attempt resumes from the one before it",
             )
+
         verifier_of(context).framework_restored(SaveId(restored.run_state["attempt"], restored.step))
         self._generators = rng.capture()
         self._sequence.values = restored.run_state
@@ -330,6 +334,7 @@ class ManagedTraining(Saver, DiskPolicy):
             failed_restores.record_restore(saved.step)
         if (tracker := hooks.current()) is not None:
             tracker.resumed_elsewhere()
+
         message = f"resuming from zrun's state of step {saved.step}"
         if context.rank == 0 and self._reason == NEWEST:
             context.say_in_log(message)
@@ -445,7 +450,10 @@ class ManagedTraining(Saver, DiskPolicy):
             self._saver.snapshot(last=last)
 
     def _can_save_attributes(self) -> bool:
-        """Examine them after 1, 2, 4, ... steps, so that a loss is reported early even if snapshots are rare."""
+        """Return whether the attributes can be saved, and switch the saving off if not.
+
+        They are examined after 1, 2, 4, ... steps, so that a loss is reported early even if snapshots are rare.
+        """
         assert self._attribute_state is not None
         self._safe_points += 1
         if self._safe_points.bit_count() == 1:

@@ -90,20 +90,26 @@ class SealedCheckpoints(Saver):
         verifier_of(self.context).use_model(None)  # forget the script's previous training
         job = env.get(env.JOB)
         asked = requested.candidates if requested is not None else []
-        lists = [[[str(one.path), one.step] for one in some] for some in (own.candidates if job else [], asked)]
+        lists = [
+            [[str(candidate.path), candidate.step] for candidate in listing]
+            for listing in (own.candidates if job else [], asked)
+        ]
         listed, request = (
-            {Path(path): step for path, step in some} for some in self.consensus.broadcast_from_rank_zero(lists)
+            {Path(path): step for path, step in listing} for listing in self.consensus.broadcast_from_rank_zero(lists)
         )
+
         foreign = {path for paths in self.consensus.gather(_foreign(listed, job)) for path in paths}
         candidates = [
             Candidate(path, step, Origin.JOB if path in listed and str(path) not in foreign else Origin.OTHER)
             for path, step in (listed | request).items()
         ]
+
         chosen = chooser.select(candidates, list(request), functools.partial(self._inspect, find_defect, reader=reader))
         if chosen.path is None and chosen.skipped:
             source = requested or own
-            defects = "; ".join(f"{Path(one['path']).name}: {one['reason']}" for one in chosen.skipped)
+            defects = "; ".join(f"{Path(skipped['path']).name}: {skipped['reason']}" for skipped in chosen.skipped)
             raise CheckpointError(f"checkpoints exist in {source.place}, but none is complete ({defects})", source.hint)
+
         for text in chooser.rename_skipped(chosen) if self.rank == 0 else ():
             self.context.warn(text)
         if chosen.path is not None:
@@ -129,7 +135,7 @@ class SealedCheckpoints(Saver):
         self.seed = int(facts.get("seed", seed))
 
     def begin(self, chosen: Selection, models: list[Any]) -> dict[str, Any]:
-        """Call after loading and before the first step. Returns the metadata in the checkpoint's seal."""
+        """Restore DDP's buckets, and return the metadata in the seal. Call after loading, before the first step."""
         facts = chosen.seal.facts if chosen.seal is not None else {}
         self._bucket_orders = [BucketOrder(model) for model in models if isinstance(model, DistributedDataParallel)]
         saved_buckets = facts.get("arrivals", [])
@@ -140,6 +146,7 @@ class SealedCheckpoints(Saver):
             ):
                 if text:
                     self.warn(text)
+
         if chosen.seal is not None and chosen.seal.world_size != self.world_size:
             self.warn(
                 f"saved by {chosen.seal.world_size} ranks, resumed by {self.world_size}: the framework decides "
@@ -157,14 +164,15 @@ class SealedCheckpoints(Saver):
             with self._guard:
                 self._models = models()
             return
+
         self._models = models()
         try:
             saved = reads.insist(chosen.path, functools.partial(rank_files.read, chosen.path, rank, digests[rank]))
         except UnreadableError:
             raise
         except (OSError, CheckpointError) as error:
-            what = f"the module flags and non-persistent buffers of {chosen.path} cannot be restored: {error}"
-            self.context.report_risk(NOT_RESTORED, what, "Copy the hidden .zrun-rank files along with a checkpoint.")
+            message = f"the module flags and non-persistent buffers of {chosen.path} cannot be restored: {error}"
+            self.context.report_risk(NOT_RESTORED, message, "Copy the hidden .zrun-rank files along with a checkpoint.")
             return
         for model, changes in zip(self._models, saved, strict=True):
             model.restore(changes)
@@ -266,6 +274,7 @@ class SealedCheckpoints(Saver):
             digests, failures = zip(*self.consensus.gather(self._write_changes(checkpoint)), strict=True)
             if any(digests):
                 facts["rank_files"] = list(digests)
+
             problem = failures[self.rank]
             sealed = None
             if writer and not any(failures):
@@ -281,6 +290,7 @@ class SealedCheckpoints(Saver):
                 except OSError as error:
                     problem = f"{error.filename or checkpoint}: {error.strerror or error}"
             answers = self.consensus.gather([problem, sealed is not None])
+
         problems = [text for text, _ in answers if text is not None]
         if problems:
             text = "; ".join(problems)
@@ -288,7 +298,7 @@ class SealedCheckpoints(Saver):
             self.warn(f"cannot write checksums for {checkpoint.name}, so it cannot be verified later: {text}")
         elif self.rank == 0 and sealed is not None:
             self._report_saved(checkpoint, sealed, started_at)
-        if not problems and any(made for _, made in answers):
+        if not problems and any(is_sealed for _, is_sealed in answers):
             self._sealed_step = self._training.step
 
     def _write_changes(self, checkpoint: Path) -> tuple[str | None, str | None]:
@@ -328,9 +338,9 @@ def _is_foreign(path: Path, job: str) -> bool:
 
 def ddp_of(model: Any) -> list[Any]:
     """Return the model's DistributedDataParallel wrapper, also inside torch.compile, as a list of at most one."""
-    seen = model
-    while isinstance(seen, torch.nn.Module):
-        if isinstance(seen, DistributedDataParallel):
-            return [seen]
-        seen = getattr(seen, "_orig_mod", None)
+    wrapper = model
+    while isinstance(wrapper, torch.nn.Module):
+        if isinstance(wrapper, DistributedDataParallel):
+            return [wrapper]
+        wrapper = getattr(wrapper, "_orig_mod", None)
     return []

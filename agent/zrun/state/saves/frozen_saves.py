@@ -51,7 +51,7 @@ class FrozenSaves:
         return frozen.bytes if frozen is not None and self._is_cache else 0
 
     def set_up(self, train_state: TrainState) -> None:
-        """The script has built its state, and zrun has loaded nothing into it."""
+        """Start tracking the frozen tensors. Call once the script has built its state, before zrun loads into it."""
         least = _LEAST_BYTES if self._is_cache else _LEAST_BYTES_IF_OWNED
         may_store = self._may_store is not None and self._may_store()
         self._checkpoints.track_frozen(train_state, least, may_store=may_store)

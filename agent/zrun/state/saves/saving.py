@@ -49,6 +49,7 @@ _WAITED_S: Final = 1.0
 """Do not warn before training has waited this long for saves in total."""
 _WARN_EVERY_S: Final = 30.0
 _LATE: Final = 2
+"""The vote in `agreed` of a rank that cannot wait. The others vote 0 if they are ready, and 1 if not."""
 _ABANDONED_AFTER_S: Final = 10.0
 """How long a save in progress may take after training has raised. It is then abandoned."""
 _AWAITED_BYTES: Final = 32 << 20
@@ -89,7 +90,12 @@ class NoCheckpoints:
 
 
 class CheckpointManager:
-    """One rank's checkpoints in `directory`. The rank and world size are those of the default process group."""
+    """One rank's checkpoints in `directory`. The rank and world size are those of the default process group.
+
+    It adds policy to a Checkpointer: when a save is due, how failures count, and what the agent is told. StateSaver
+    calls `restore` or `adopt`, and then `initial`. After each step it asks `due`, and if the ranks have `agreed`, calls
+    `save` or `save_now`. `finish` or `abandon` ends the training.
+    """
 
     def __init__(
         self,
@@ -115,6 +121,7 @@ class CheckpointManager:
         """The job has no checkpoint of its own: it begins at step 0, from a snapshot, or from another run's."""
         self._from_other_run = False
         self._in_memory = False
+
         self._failures = 0
         self._last_error: CheckpointError | None = None
         self._requested_at = time.monotonic()
@@ -122,6 +129,7 @@ class CheckpointManager:
         """Training time from the last request to the moment at which the next save was due."""
         self._slowest = _SLOW
         self._waited_s = 0.0
+
         self._job = env.get(env.JOB) or "local"
         self._memory_only = False
         """The state is sharded over nodes that share no directory, so there are only snapshots."""
@@ -130,6 +138,7 @@ class CheckpointManager:
         self._clock = SaveClock(None if settings.save_every_auto else settings.save_every_s)
         self._previewed: Progress | None = None
         self._stage: tuple[int, int] | None = None
+
         self._checkpoints = Checkpointer(
             self._directory,
             job=self._job,
@@ -153,6 +162,7 @@ class CheckpointManager:
         self.frozen = FrozenSaves(context, self._checkpoints)
         self._retention: Retention | None = None
         """Set on rank 0 of a Session, until it has warned that these checkpoints will not fit."""
+
         if settings.rollback_step is not None and not self._training.has_restored:
             self._checkpoints.roll_back(settings.rollback_step)
         self._consensus, self.unshared = self._checkpoints.consensus, self._checkpoints.unshared
@@ -188,16 +198,16 @@ class CheckpointManager:
         return self._stage is not None
 
     def _load(self) -> RestoreResult:
-        """Checkpoints of a whole model, and those of zrun 0.1.0, have no stage in their names."""
+        """Restore, with or without the stage in the names. Checkpoints of a whole model, or of zrun 0.1.0, have none."""
         by_stage = self._previewed is None or self._previewed.strategy == stages.STRATEGY
         if self._stage is not None and by_stage:
             self._train_state.set_stage(*self._stage)
-        found = self._checkpoints.restore(self._train_state, self._settings.resume, self._fingerprint)
+        restored = self._checkpoints.restore(self._train_state, self._settings.resume, self._fingerprint)
         if self._stage is not None and not by_stage:
             self._train_state.set_stage(*self._stage)
-        if found.progress is not None and found.progress.step:
+        if restored.progress is not None and restored.progress.step:
             stages.isolate_shape_inference()
-        return found
+        return restored
 
     def restore(self, fingerprint: dict[str, Any], total: int | None) -> RestoreResult:
         """Load the newest state that all ranks agree on, if any, and fence off older attempts. Collective.
@@ -216,25 +226,28 @@ class CheckpointManager:
                 "another Session of this script has already trained, and a job can checkpoint only one Session",
                 "run each training as a separate job, or combine them in one loop",
             )
+
         self._training.has_restored = True
         self._fingerprint = fingerprint
         self.frozen.set_up(self._train_state)
-        found = self._load()
-        if (progress := found.progress) is not None:
-            self._begins = not found.own
-            self._in_memory = found.tier == "memory"
-            self._from_other_run = found.tier == "disk" and not found.own
-            self._saved_step = progress.step if found.tier == "disk" and found.own else None
+        restored = self._load()
+        if (progress := restored.progress) is not None:
+            self._begins = not restored.own
+            self._in_memory = restored.tier == "memory"
+            self._from_other_run = restored.tier == "disk" and not restored.own
+            self._saved_step = progress.step if restored.tier == "disk" and restored.own else None
             disk_step = (context.settings.committed or 0) if self._in_memory else progress.step
             self._clock.resumed(progress.step, disk_step)
+
         if self._rank == 0:
             keep = Retention(settings.keep_last, settings.keep_every_steps, total)
             resumed = progress is not None
             fits = space.check(self._train_state, self._directory, keep, resumed=resumed, warn=context.warn)
             self._retention = keep if fits and self._training.uses_session else None
+
         self.claim(progress.step if progress else 0)
         self.frozen.begin(restored=progress is not None, from_scratch=True)
-        return found
+        return restored
 
     def attach(self, train_state: TrainState) -> None:
         """Save and restore `train_state` from now on. No save may be in flight."""
@@ -315,6 +328,7 @@ class CheckpointManager:
             if self._training.uses_session:
                 raise error
             self._warn_on_rank_zero(f"{error}. Its snapshots survive a crash, but not a preemption: {error.hint}")
+
         if not (self._begins and self._settings.save_initial):
             return
         with in_phase(self._context, Phase.SAVE):
@@ -334,6 +348,7 @@ class CheckpointManager:
         self._checkpoints.start_writing()
         self.frozen.step_done()
         self._clock.step_done()
+
         if settings.save_every_auto:
             is_kept = not self._training.saves_for_framework and EverySteps(settings.keep_every_steps).due(step)
             may_be_due = self._cadence.due(step) or lead_s > 0
@@ -350,7 +365,7 @@ class CheckpointManager:
             return bool(self._consensus.broadcast_from_rank_zero(self._clock.is_due(lead_s)))
 
     def skip(self) -> None:
-        """The periodic save that is due will not be made."""
+        """Note that the periodic save that is due will not be made."""
         self._clock.save_skipped()
 
     def agreed(self, *, ready: bool, late: bool) -> bool:
@@ -412,14 +427,17 @@ class CheckpointManager:
         if self._memory_only:
             self._report_failure(step, first_node.refusal())
             return False
+
         self._cadence_s = time.monotonic() - self._requested_at
         waited_s = self._settle(due=step) if checkpoints.in_flight != step else 0.0
         if step in (self._saved_step, checkpoints.in_flight):
             return False
+
         self._requested_at = time.monotonic()
         self._clock.save_began()
         if self._rank == 0:
             self._context.note(RankEventKind.SAVE_REQUESTED, step=step, batch=progress.batch, waited_s=waited_s)
+
         plan = self.frozen.plan(step)
         # A snapshot may copy frozen tensors that this save omits, and the save would wait for their digests.
         state, copy = reusable() if reusable is not None and not plan.omit_frozen else (None, None)
@@ -441,6 +459,7 @@ class CheckpointManager:
                 f"training is waiting for the save of step {checkpoints.in_flight}, which {checkpoints.doing} "
                 f"(started {time.monotonic() - self._requested_at:.0f} s ago)"
             )
+
         saved = None
         try:
             saved = checkpoints.settle()
@@ -450,6 +469,7 @@ class CheckpointManager:
             if saved is not None:
                 self._saved_step = saved.step
                 self._failures = 0
+
         if due is None:
             return 0.0
         waited_s = time.monotonic() - begun
@@ -483,6 +503,7 @@ class CheckpointManager:
                 pruned=saved.pruned,
             )
             self._check_room(saved.bytes)
+
         if self.on_end is not None:
             self.on_end(outcome)
 

@@ -34,6 +34,7 @@ def number_stages(ranks: Sequence[tuple[int, str, Sequence[int]]]) -> list[int]:
     Two ranks are in one stage if they are peers, which shard or replicate the same tensors, or if they have the same
     position and signature in their replicas.
     """
+    # A union-find structure. The root of each stage is its lowest rank.
     parent = list(range(len(ranks)))
 
     def root(rank: int) -> int:
@@ -48,6 +49,7 @@ def number_stages(ranks: Sequence[tuple[int, str, Sequence[int]]]) -> list[int]:
         for peer in (first.setdefault((position[replica], signature), rank), *peers):
             low, high = sorted((root(rank), root(peer)))
             parent[high] = low
+
     numbers: dict[int, int] = {}
     return [numbers.setdefault(root(rank), len(numbers)) for rank in range(len(ranks))]
 
@@ -62,10 +64,10 @@ def isolate_shape_inference() -> None:
 def _without_effects(patches: Patches, stage: Any, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     patches.remove()
     generators = rng.capture()
-    before = {name: one.clone() for name, one in stage.submod.named_buffers() if not is_lazy(one)}
-    result = original(*args, **kwargs)
+    before = {name: buffer.clone() for name, buffer in stage.submod.named_buffers() if not is_lazy(buffer)}
+    output = original(*args, **kwargs)
     rng.apply(generators)
     for name, buffer in stage.submod.named_buffers():
         if name in before and before[name].shape == buffer.shape and 0 not in buffer.stride():
             buffer.data.copy_(before[name])  # through `data`, because a backward pass may follow
-    return result
+    return output

@@ -87,6 +87,7 @@ class StateSaver(Saver):
         """Called at each safe point, before any save."""
         self.save_due = False
         """A save is pending. The loop may set it, on every rank in the same step."""
+
         self._context = context
         self._position = position
         self._memory: MemoryTier | NoMemoryTier = NoMemoryTier()
@@ -142,22 +143,24 @@ class StateSaver(Saver):
         """Load the newest state that matches `fingerprint`, if any. The caller then moves to its position."""
         self._strategy = stages.STRATEGY if self.checkpoints.detect_stages(data_rank) else strategy
         began_at = time.monotonic()
-        found = self.checkpoints.restore(fingerprint, total)
-        step = found.progress.step if found.progress else 0
-        self._from_disk = found.tier == "disk"
+        restored = self.checkpoints.restore(fingerprint, total)
+        step = restored.progress.step if restored.progress else 0
+        self._from_disk = restored.tier == "disk"
+
         self._context.note(
             RankEventKind.SESSION,
             resumed_step=step,
             seconds=time.monotonic() - began_at,
             total_steps=total,
-            tier=found.tier if found.progress else None,
-            checkpoint=str(found.path) if found.progress and found.path is not None else None,
-            skipped=[{"path": str(item["path"]), "reason": item["reason"]} for item in found.skipped],
+            tier=restored.tier if restored.progress else None,
+            checkpoint=str(restored.path) if restored.progress and restored.path is not None else None,
+            skipped=[{"path": str(skip["path"]), "reason": skip["reason"]} for skip in restored.skipped],
         )
+
         env.put(env.RESUME_STEP, str(step))
         if step:
             verifier_of(self._context).restored(self._state(), step)
-        return found.progress
+        return restored.progress
 
     def save_initial(self, restored: Progress | None) -> None:
         """Start the schedule of checkpoints, and write the first one if the job has none."""
@@ -195,6 +198,7 @@ class StateSaver(Saver):
                 f"{name} keeps gradients across steps in which another optimizer runs, and gradients are not saved",
                 "Accumulate within one step of run.steps(), or call zero_grad() if these gradients are not needed.",
             )
+
         if not last and self._memory.needs_step(self._position.step):
             self._update_memory_tier()
         if self.after_snapshot is not None:
@@ -310,10 +314,10 @@ class StateSaver(Saver):
         """Whether no rank is accumulating gradients, or one cannot wait any longer. Collective."""
         stop_is_overdue = self._stop_by is not None and time.time() >= self._stop_by
         late = stop_is_overdue or self._accumulated_steps >= _MAX_ACCUMULATED_STEPS
-        may = self.checkpoints.agreed(ready=not self.accumulating, late=late)
-        if may and self.accumulating and self._rank == 0:
+        may_save = self.checkpoints.agreed(ready=not self.accumulating, late=late)
+        if may_save and self.accumulating and self._rank == 0:
             self._context.warn(
                 f"step {self._position.step} is saved although no optimizer has stepped for "
                 f"{self._accumulated_steps} steps: resuming from it loses the accumulated gradients"
             )
-        return may
+        return may_save

@@ -1,4 +1,9 @@
-"""Reads from the script's source how it uses a Session's attributes. Without the source, every test is false."""
+"""Reads from the script's source how it uses a Session's attributes.
+
+Some uses go wrong after a resume, such as counting `run.batches()` from 0, or reading `run.state` before it is
+restored. The Session warns of these, unless a test here shows that the use is harmless. Without the source, every test
+is false.
+"""
 
 import ast
 import linecache
@@ -47,6 +52,7 @@ def _uses(site: CallSite, attribute: str) -> tuple[list[ast.AST], _Parents]:
 
 
 def _is_iterated(node: ast.AST, parents: _Parents, followed: tuple[str, ...] = ()) -> bool:
+    """Whether the value of `node` is only looped over. `followed` has the variables that are being checked."""
     match parent := parents[node]:
         case ast.For() | ast.comprehension():
             return True
@@ -56,13 +62,15 @@ def _is_iterated(node: ast.AST, parents: _Parents, followed: tuple[str, ...] = (
             return _is_iterated(parent, parents, followed)
         case ast.Attribute(attr=name):  # of a progress bar, whose `n` is its count
             return name != "n"
+
         case ast.Assign(targets=[ast.Name(id=name)]) | ast.withitem(optional_vars=ast.Name(id=name)):
+            # It gets a name, so every use of that name in the enclosing function must qualify.
             while not isinstance(node, ast.FunctionDef | ast.Module):
                 node = parents[node]
             return name in followed or all(
-                _is_iterated(one, parents, (*followed, name))
-                for one in ast.walk(node)
-                if isinstance(one, ast.Name) and one.id == name and isinstance(one.ctx, ast.Load)
+                _is_iterated(use, parents, (*followed, name))
+                for use in ast.walk(node)
+                if isinstance(use, ast.Name) and use.id == name and isinstance(use.ctx, ast.Load)
             )
     return False
 

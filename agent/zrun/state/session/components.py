@@ -1,4 +1,4 @@
-"""The objects that a script passes to Session, and what follows from them."""
+"""Holds the objects that a script passes to Session, and derives its TrainState and data-parallel rank from them."""
 
 from dataclasses import dataclass
 from typing import Any

@@ -64,6 +64,7 @@ class DataLoaderFeeder(Feeder):
         *wrappers, inner = self._layers
         if not getattr(inner, "in_order", True):
             raise UsageError("in_order=False is not supported", "remove it: exact resume requires a fixed batch order")
+
         super().__init__(context)
         self.source = self
         self._loader: Any = loader
@@ -71,13 +72,18 @@ class DataLoaderFeeder(Feeder):
         self.dataset: Any = base.dataset if isinstance(base, DataLoader) else base
         self._iterable = isinstance(self.dataset, IterableDataset)
         self.sampler = self.dataset if self._iterable else getattr(base, passes.sampler_attribute(base))
+
         self._stateful = base is loader and has_state_dict(loader) and has_state_dict(self.dataset)
+        """The loader and its dataset both have a state_dict()."""
         self._custom = isinstance(base, DataLoader) and not type(base).__iter__.__module__.startswith(_KNOWN_LOADERS)
+        """The loader's class overrides `__iter__`."""
         direct = base is inner or (type(inner).__name__ == "DataLoaderShard" and not getattr(inner, "skip_batches", 0))
         direct &= passes.length_of(loader) in (None, passes.length_of(inner))  # otherwise a wrapper regroups batches
         self._indexed = direct and not (self._iterable or self._stateful or self._custom)
+        """Batches can be skipped by their indices, with an IndexedPass. Otherwise it takes a StreamPass."""
         self._order = OrderState(inner, self.sampler, wrappers)
         self._length = passes.length_of(loader)
+
         self.epoch = self.batch_index = 0
         self._begun = -1
         """The last epoch that `before_step` has begun."""
@@ -93,6 +99,7 @@ class DataLoaderFeeder(Feeder):
         """The position and digest of the batch that was next when the state was saved, until it has been seen."""
         self._script_rng: GlobalStates | None = None
         self._compared = False
+
         self._resizer = Resizer(context)
         self._limit: int | None = None
         self._planned_steps: int | None = None
@@ -121,10 +128,12 @@ class DataLoaderFeeder(Feeder):
         self._layout = [world_size, replica.size, self.length]
         if not self._indexed:
             self._layout += [getattr(self._base, name, None) for name in ("num_workers", "batch_size")]
-        own = getattr(self.dataset, "fingerprint", None)
+
+        fingerprint = getattr(self.dataset, "fingerprint", None)
         kind = type(self.dataset)
         size = "stream" if self._iterable else passes.length_of(self.dataset)
-        name = str(own()) if callable(own) else f"{kind.__module__}.{kind.__qualname__}:{size}"
+        name = str(fingerprint()) if callable(fingerprint) else f"{kind.__module__}.{kind.__qualname__}:{size}"
+
         seeds = sampled_digest([torch.initial_seed(), self._order.state_dict()["generators"]])
         names, lengths, all_seeds = zip(*self._ranks.gather([name, self.length, seeds]), strict=True)
         if len(set(lengths)) > 1 and self._indexed:
@@ -134,6 +143,7 @@ class DataLoaderFeeder(Feeder):
             )
         self._fingerprint = names[0]
         self._seeded_equally = len(set(all_seeds)) == 1
+
         if self._custom:
             self._risk(f"{type(self._base).__name__} overrides __iter__ and may keep state", "use a plain DataLoader")
         elif not self._indexed and getattr(self._base, "persistent_workers", False):
@@ -141,8 +151,8 @@ class DataLoaderFeeder(Feeder):
         self._batching = dealing.describe(self._loader, replica.size, 1, self.length)
         return {"data": self._fingerprint, "order": self.kind, "batching": asdict(self._batching)}
 
-    def _risk(self, what: str, hint: str) -> None:
-        self._context.report_risk(Risk.INEXACT_RESUME, what, hint)
+    def _risk(self, message: str, hint: str) -> None:
+        self._context.report_risk(Risk.INEXACT_RESUME, message, hint)
 
     # Saving and restoring
 
@@ -152,7 +162,10 @@ class DataLoaderFeeder(Feeder):
         return {"dataset": None if restored else self.dataset, "collate_fn": getattr(self._base, "collate_fn", None)}
 
     def sampler_state(self) -> dict[str, Any]:
-        """Saved for each rank, whereas only rank 0's cursor is. Streams may end their epochs at different steps."""
+        """Return this rank's position and order.
+
+        Each rank saves its own, whereas only rank 0's cursor is saved: streams may end their epochs at different steps.
+        """
         samples = self._resizer.record(self.epoch, self.batch_index)
         own = {"rank": {"cursor": self.cursor(), "seeds": list(self._seeds), "samples": samples}}
         if self._pass is None:
@@ -195,6 +208,7 @@ class DataLoaderFeeder(Feeder):
         if progress is None:
             self._begin_resizer()
             return
+
         own = self._saved.pop("rank", None)
         if own is not None and own["cursor"]["dataloader"]["layout"][:2] == self._layout[:2]:  # the same ranks
             cursor = own["cursor"]
@@ -208,6 +222,7 @@ class DataLoaderFeeder(Feeder):
                 self._context.warn(f"the checkpoint has no position in this data, so epoch {self.epoch} starts over")
             self._begin_resizer()
             return
+
         self.batch_index = cursor["batch_index"]
         if own is not None:
             self._resizer.load(own.get("samples"), progress.step)
@@ -218,6 +233,7 @@ class DataLoaderFeeder(Feeder):
             self._rescale(before["length"])
         elif own is not None:
             self._seeds = GlobalSeeds(*own["seeds"])
+
         if self._indexed and self.epoch and self._base.persistent_workers:
             with preserve_states():  # starting workers draws a seed, which only the first epoch may do
                 passes.start_workers(self._loader)
@@ -237,7 +253,7 @@ class DataLoaderFeeder(Feeder):
             self._keep_shared_state()
 
     def _keep_shared_state(self) -> None:
-        """The saved state may be another rank's."""
+        """Keep only what is equal on all ranks, because the saved state may be another rank's."""
         saved = self._saved
         self._saved = {}
         if saved:
@@ -281,12 +297,13 @@ class DataLoaderFeeder(Feeder):
             return
         self._begun = self.epoch
         self.begin_epoch(self.epoch)
-        found = list(self._layers)
-        for owner in found:
+
+        owners = list(self._layers)
+        for owner in owners:
             inner = [getattr(owner, name, None) for name in ("batch_sampler", "sampler", "dataset")]
             if not hasattr(owner, "set_epoch"):
-                inner += [one for name, one in inner_streams(owner).items() if name != "dataset"]
-            found += [one for one in inner if one is not None and all(one is not known for known in found)]
+                inner += [stream for name, stream in inner_streams(owner).items() if name != "dataset"]
+            owners += [part for part in inner if part is not None and all(part is not known for known in owners)]
             if callable(getattr(owner, "set_epoch", None)):
                 owner.set_epoch(self.epoch)
 
@@ -315,17 +332,20 @@ class DataLoaderFeeder(Feeder):
             finally:
                 indices = getattr(self._pass, "current", None)
                 self._record_samples(step, indices)
+
         if isinstance(self._pass, StreamPass) and self._pass.has_given_up:
             self._expected = None
             OTHER_ORDER.report(self._context)
         elif self._expected is not None and self._expected[0] <= self.batch_index:
             self._expected = None
             self._other_data().report(self._context)
+
         self._pass_quarantined(step)
         if batch is passes.END:
             if not self.batch_index:
                 raise UsageError(f"the DataLoader yields no batch in epoch {self.epoch}", "give every rank some data")
             return None
+
         if not self._compared:
             self._compare_ranks(self._pass, batch)
         name = self._batch_id(self.batch_index)
@@ -333,7 +353,7 @@ class DataLoaderFeeder(Feeder):
         return Share(name, batch, [batch], [1.0], 0, 1.0, indices=indices)
 
     def _record_samples(self, step: int, indices: Any) -> None:
-        """For `zrun batches`."""
+        """Record which samples the step has got, for `zrun batches`."""
         record = self._context.batch_record
         if record is not None and indices is not None and (samples := describe_indices(indices)):
             record.write(str(self.upcoming()), samples=samples, step=step)
@@ -343,8 +363,8 @@ class DataLoaderFeeder(Feeder):
     def _other_data(self) -> FoundRisk:
         if self._iterable:
             return stream_differs(self.dataset, f"in epoch {self.epoch}")
-        what = f"after the resume, the DataLoader yields other data in epoch {self.epoch} than it did before"
-        return FoundRisk(Risk.BATCH_DIFFERS, what, "seed every shuffle by the epoch")
+        message = f"after the resume, the DataLoader yields other data in epoch {self.epoch} than it did before"
+        return FoundRisk(Risk.BATCH_DIFFERS, message, "seed every shuffle by the epoch")
 
     def _advance(self) -> None:
         self._ordinal += 1
@@ -405,7 +425,7 @@ class DataLoaderFeeder(Feeder):
 
         first = self._batch_id(0).ordinal
         positions = (ordinal_of(name) - first for name in self._quarantined)
-        quarantined = frozenset(at for at in positions if self._batch_id(at).is_in(self._quarantined))
+        quarantined = frozenset(position for position in positions if self._batch_id(position).is_in(self._quarantined))
         seed = partial(sample_seed, sample_seed(self._context.settings.seed, -1, self._replica.rank), self.epoch)
         order_seeds = current_seeds().derive(self.epoch, 1)
         plan = EpochPlan(self.batch_index, quarantined, seed, order_seeds, on_order, self._on_pass)

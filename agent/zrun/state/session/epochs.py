@@ -41,11 +41,13 @@ class EpochLoop:
                 "epochs() requires a DataLoader, or a Loader with a length",
                 "pass it as Session(data=...), or use steps()",
             )
+
         loop.require_unused("epochs")
         if loop.stage is Stage.CREATED:
             loop.run_state.report_early_reads()
             loop.enter()
             self._exits = True
+
         try:
             loop.start(None, len(numbers))
             yield from self._run_epochs(numbers)
@@ -81,11 +83,13 @@ class EpochLoop:
                 if loop.step > before and not loop.in_step and loop.stage is Stage.LOOPING:
                     feeder.end_epoch(epoch, loop.step)  # for a save after early stopping
                 raise
+
             if self._batches is not None:
                 raise UsageError(
                     f"epoch {numbers[epoch]} ended without a call of run.batches()",
                     "replace `for batch in loader` with `for batch in run.batches()`",
                 )
+
             if loop.in_step:  # the script left the inner loop early
                 loop.complete_step(self.count.check)
             feeder.require_equal_steps(loop.step)
@@ -103,6 +107,7 @@ class EpochLoop:
             if repeated is not None:
                 repeated.undo()
             del repeated  # it holds copies of tensors
+
             more = (upcoming := loop.feeder.upcoming()) is not None and upcoming.epoch == epoch
             if context.phase()[0] is Phase.EVAL:
                 context.enter_phase(Phase.STEP)
@@ -137,13 +142,15 @@ class RepeatedPrologue:
         self._train_state = train_state
         self._state = state
         self._values = deepcopy(state.values)
-        self._stateful = [(one, _copied(one.state_dict())) for one in train_state.stateful.values()]
+        self._stateful = [(owner, _copied(owner.state_dict())) for owner in train_state.stateful.values()]
         self._groups = [_copied(group | {"params": None}) for group in self._train_state.param_groups()]
         self._versions = self._live_versions()
         self._rng = rng.capture() if context.settings.rng == "stream" else None
 
     def _live_versions(self) -> list[int]:
-        return [one._version for one in self._train_state.parameters().values() if not one.is_inference()]  # noqa: SLF001
+        return [
+            parameter._version for parameter in self._train_state.parameters().values() if not parameter.is_inference()
+        ]  # noqa: SLF001
 
     def undo(self) -> None:
         if self._versions != self._live_versions() or len(self._groups) != len(self._train_state.param_groups()):
@@ -152,6 +159,7 @@ class RepeatedPrologue:
                 "the code before run.batches() changes weights or parameter groups, and ran twice in the resumed epoch",
                 "run it only `if run.batch_index == 0`",
             )
+
         for owner, state in self._stateful:
             owner.load_state_dict(state)
         for group, saved in zip(self._train_state.param_groups(), self._groups, strict=False):
@@ -166,7 +174,7 @@ class RepeatedPrologue:
 
 
 def _copied(value: Any) -> Any:
-    """Unlike deepcopy, this accepts tensors that are part of an autograd graph."""
+    """Return a deep copy. Unlike deepcopy, this accepts tensors that are part of an autograd graph."""
     if isinstance(value, torch.Tensor):
         return value.detach().clone()
     if type(value) is dict:

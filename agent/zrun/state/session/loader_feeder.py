@@ -25,7 +25,7 @@ _MAX_WARNINGS: Final = 10
 
 
 class LoaderFeeder(Feeder):
-    """The position is the Loader's own. The Loader moves from one epoch to the next by itself."""
+    """Feeds a Session from a Loader, which keeps the position and moves from one epoch to the next by itself."""
 
     def __init__(self, context: RankContext, loader: Loader) -> None:
         super().__init__(context)
@@ -53,9 +53,11 @@ class LoaderFeeder(Feeder):
             self.skipped = list(progress.quarantined)
             own = cursor.get("job") == env.get(env.JOB)
             self._inherited = list(cursor.get("inherited", []) if own else known.get("skip", []))
+
         ordered = self._context.settings.quarantined
         for batch in sorted({*self._inherited} - {*ordered})[:_MAX_WARNINGS] if self._rank == 0 else ():
             self._context.warn(f"batch {batch} is skipped: the run that wrote this checkpoint had found it bad")
+
         done = cursor.get("ordinal", progress.step if progress is not None else 0)
         self.loader.seek(done, {*ordered, *self._inherited}, known.get("ended", ()))
         self._write_data_file()

@@ -60,6 +60,7 @@ class Loop:
         self.weight = 1.0
         self.in_step = False
         """Set while the script has the step's batch."""
+
         self.run_state = RunState(context)
         self.saver = StateSaver(context, self)
         self.feeder = Feeder(context)
@@ -97,26 +98,29 @@ class Loop:
     def start(self, total: int | None, epochs: int | None = None) -> None:
         """Attach the data and restore the newest state, for a run of `total` steps or of `epochs`. Collective."""
         context = self.context
-        given = self.components
+        components = self.components
         settings = context.settings
         self.stage = Stage.LOOPING
-        strategy = strategy_of(given.model, given.optimizer)
+        strategy = strategy_of(components.model, components.optimizer)
         if context.first_steps is not None:
-            context.first_steps.parallelism = inspect_model(given.model, given.optimizer, self._world_size)
-        replica = given.find_replica(context, self.rank, self._world_size)
+            context.first_steps.parallelism = inspect_model(components.model, components.optimizer, self._world_size)
+        replica = components.find_replica(context, self.rank, self._world_size)
         self._rng.rank = replica.rank
         self._data.replica = replica.rank
+
         # Between epochs, other loaders' reads are progress.
-        context.has_loader = isinstance(given.feeder.source, Loader) and epochs is None
-        self.feeder = given.feeder
+        context.has_loader = isinstance(components.feeder.source, Loader) and epochs is None
+        self.feeder = components.feeder
         fingerprint = {"seed": settings.seed, "total_steps": total, "rng": settings.rng}
         fingerprint |= self.feeder.attach(replica, self.rank, self._world_size, epoch_loop=epochs is not None)
+
         limit = total
         if epochs is not None:
             fingerprint["total_epochs"] = epochs
             total = epochs * self.feeder.length if self.feeder.length else None
         if context.heartbeat is not None and total is not None:
             context.heartbeat.set_total(total)
+
         self.feeder.note_plan(self.train_state.stateful.values(), limit, total)
         self._resume(fingerprint, total, strategy)
         if context.heartbeat is not None and total is not None:
@@ -157,6 +161,7 @@ class Loop:
         feeder = self.feeder
         if total is not None:
             total += feeder.added_steps
+
         try:
             while total is None or self.step < total:
                 feeder.before_step()
@@ -181,6 +186,7 @@ class Loop:
         upcoming = self.feeder.upcoming()
         if upcoming is None and self.feeder.source is not None:
             return END_OF_DATA
+
         self.training.begin_step(step, upcoming, began_at=began_at)
         self.step = step
         self.weight = 1.0
@@ -188,6 +194,7 @@ class Loop:
         if batch is END_OF_DATA:
             self.step -= 1
             return batch
+
         if context.settings.rng != "stream":
             rng.seed_step(context.settings.seed, self._rng.rank, step)
         if context.device_steps is not None:
@@ -282,23 +289,24 @@ class Loop:
         self._metrics.watch(step, values, announce=not (self._losses.active and LOSS in values))  # or it is an incident
 
     def _flush_computed_reports(self) -> None:
-        """After an error, the device may never finish, or may raise when it is asked."""
+        """Publish only the metrics that are ready. After an error, the device may never finish, or may raise."""
         with suppress(RuntimeError):
             self._reports.flush(wait=False)
 
     # After the last step
 
     def leave(self) -> None:
-        """The script has left the loop, for any reason."""
+        """Stop reading and saving steps, because the script has left the loop for any reason."""
         self.stage = Stage.LEFT
         self.training.remove_saver(self.saver)
         self.feeder.close()
 
     def exit(self, error: BaseException | None) -> None:
-        """The script has left the `with` block."""
+        """End the `with` block: report the script's `error`, or else finish the saves and reports."""
         context = self.context
         saver = self.saver
         self.training.remove_saver(self.saver)
+
         if error is not None and report.is_failure(error):
             # Report now, because the script's cleanup may be slow. The report is final once the script has ended.
             report.send(context, error, final=False)
@@ -318,6 +326,7 @@ class Loop:
                     shards = [shard for shard in shards if not shard.name.startswith(SAMPLER)]
                     values.pop(SAMPLER, None)
                 context.trace.record_final_state(self.step, shards, values)
+
         context.enter_phase(Phase.EXIT)
         self._audit.close(failed=error is not None)
 

@@ -34,9 +34,9 @@ class ReplayLoop(Loop):
             raise SystemExit("zrun: there is no batch to replay: this Session has no Loader")
         left_out = {*self.context.settings.quarantined} - {str(batch), any_batch_at(batch.ordinal)}
         loader.seek(batch.ordinal - 1, left_out, self._request["ended"])
-        if (found := loader.batch_id(batch.ordinal)) != batch:
+        if (actual := loader.batch_id(batch.ordinal)) != batch:
             raise SystemExit(  # the mistake is on the command line, so the script's traceback would not help
-                f"zrun: batch {batch.ordinal} now has the id {found}, not {batch}\n"
+                f"zrun: batch {batch.ordinal} now has the id {actual}, not {batch}\n"
                 "  check the id, or restore the data, order, seed and global batch size of the original run"
             )
         self.step = batch.ordinal - 1 - skipped_before(batch.ordinal, left_out)
@@ -59,7 +59,7 @@ def _user_frame(frame: FrameType | None) -> FrameType | None:
     """Return the innermost user frame, skipping wrappers such as a progress bar."""
     script = getattr(sys.modules.get("__main__"), "__file__", None)
     users = UserCode((user_code.folder(Path(script).parent),) if script else ())
-    found = frame
-    while found is not None and not users.has(found.f_code.co_filename):
-        found = found.f_back
-    return found or frame
+    candidate = frame
+    while candidate is not None and not users.has(candidate.f_code.co_filename):
+        candidate = candidate.f_back
+    return candidate or frame

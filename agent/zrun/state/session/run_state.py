@@ -1,4 +1,8 @@
-"""`run.state`: filled on entering the Session, and set to the restored values when the loop begins."""
+"""Keeps `run.state`, the dict in which a Session's script stores its own values, such as the best loss.
+
+The script may read it as soon as it has entered the Session, but the checkpoint is restored only when the loop begins.
+So the values are filled in twice: on entry from a preview of the checkpoint, and then from the restore itself.
+"""
 
 from collections import deque
 from typing import Any
@@ -10,7 +14,11 @@ from zrun.watch.rank.context import RankContext
 
 
 class RunState:
-    """The model is restored only when the loop begins, so on entry the values come from a preview of that restore."""
+    """Holds the dict as `values`. The Loop calls `preview` on entry, and `restore` when the loop begins.
+
+    Both update the dict and the containers in it in place, because the script may already refer to them. If the restore
+    has fallen back to another state, the script may have seen wrong values, and that is reported.
+    """
 
     def __init__(self, context: RankContext) -> None:
         self._context = context
@@ -18,11 +26,15 @@ class RunState:
         self.accessed = False
         """The script has asked for `values`."""
         self._previewed: Any = {}
+        """The previewed values in their encoded form, which the script's later changes do not affect."""
         self.early_uses: set[CallSite] = set()
         """Where the script asked for `values` before the Session was entered."""
 
     def report_early_reads(self) -> None:
-        """The preview is collective, so it cannot run on demand when one rank reads a value."""
+        """Report a risk if the script has read `run.state` before the Session was entered.
+
+        Such a read cannot fetch the saved values on demand, because the preview is collective.
+        """
         if not all(map(only_writes_state, self.early_uses)):
             self._context.report_risk(
                 "inexact-resume",
@@ -49,6 +61,7 @@ class RunState:
                 "other values, because the newest saved state could not be read",
                 "read run.state inside the loop, or restart the job",
             )
+
         if progress is not None:
             _assign(self.values, restored, set())
         else:
@@ -62,6 +75,7 @@ def _assign(target: Any, source: Any, used: set[int]) -> Any:
     if target is source or id(target) in used:
         return source
     used.add(id(target))
+
     if isinstance(target, dict) and isinstance(source, dict) and isinstance(target, type(source)):
         items = [(key, _assign(target.get(key), value, used)) for key, value in source.items()]
         target.clear()

@@ -51,7 +51,6 @@ Invariants
 Errors
     An exception of the script is reported at once and then propagates. No collective is started, since a peer may be
     dead: the rank keeps its snapshots, and gives a save in progress ten seconds.
-    After a peer's fault, a rank whose CPU state is still that of the last safe point copies it, so no step is repeated.
     A failed snapshot or audit is a warning. So is a failed save, until three have failed in a row.
     If checkpoints exist but none can be restored, every rank raises CheckpointError, and none starts over.
     A stop saves, and then raises SystemExit(0) from the loop, so that the code after it does not run. If the script
@@ -131,6 +130,7 @@ class Session:
         if hasattr(mesh, "state_dict"):  # state to save that happens to have this name
             extras["mesh"] = mesh
             mesh = None
+
         self._context = context = current_rank()
         if data is None:
             feeder = Feeder(context)
@@ -139,8 +139,9 @@ class Session:
         else:
             feeder = DataLoaderFeeder(context, data)
             if scaler is None:  # Accelerate creates one itself, and hands it to the optimizers that it prepares
-                prepared = (one for one in each(optimizer) if type(one).__name__ == "AcceleratedOptimizer")
-                scaler = next((one.scaler for one in prepared), None)
+                prepared = (wrapper for wrapper in each(optimizer) if type(wrapper).__name__ == "AcceleratedOptimizer")
+                scaler = next((wrapper.scaler for wrapper in prepared), None)
+
         components = Components(model, optimizer, scheduler, scaler, extras, mesh, feeder)
         loop = Loop
         if env.get(env.REPLAY):

@@ -1,4 +1,8 @@
-"""Reads one epoch of a script's own loader that cannot skip by index, starting at any batch."""
+"""Reads one epoch of a script's own loader that cannot skip by index, starting at any batch.
+
+A stream has no indices, so the only ways to a batch are the stream's own state and reading all batches before it.
+DataLoaderFeeder uses a StreamPass for such a loader, and an IndexedPass (zrun.state.data.passes) for any other.
+"""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -13,10 +17,12 @@ from zrun.watch.objects.digests import sampled_digest
 
 
 class StreamPass:
-    """The cursor seeks to just before the plan's start if it can, and the first read drops the batches up to there.
+    """One pass over a stream. Call `begin` for a new epoch or `resume` for a saved one, and then `read`.
+
+    In a resume, the cursor seeks to just before the plan's start if it can. The first `read` then drops the batches up
+    to that start. A stream shows its end only when it is read, so `has_next` fetches one batch ahead and keeps it.
 
     The reads draw from generators of their own. With `seeds_reads`, those are seeded by each position.
-    Call `begin` or `resume` first.
     """
 
     def __init__(self, loader: Any, plan: EpochPlan, cursor: Cursor, *, seeds_reads: bool) -> None:
@@ -24,6 +30,7 @@ class StreamPass:
         """The number of batches in the epoch, once its end has been read."""
         self.has_given_up = False
         """The stream has another order than before, so it was not read up to the plan's start."""
+
         self._may_give_up = False
         self._first_batches = FirstBatches([loader])
         self._loader = loader
@@ -31,11 +38,14 @@ class StreamPass:
         self._cursor = cursor
         self._seeds_reads = seeds_reads
         self._generators = PrivateRng(plan.order_seeds)
+
         self._batches: Iterator[Any] = iter(())
         self._fetched = 0
+        """The position of the next batch that the loader will yield."""
         self._delivered = plan.start
         """The position after the last batch that the script has received."""
         self._next: tuple[int, Any] | None = None
+        """The position and the batch that `has_next` has fetched ahead."""
         self._progress = RereadProgress(plan.start)
 
     def begin(self) -> None:
@@ -46,7 +56,11 @@ class StreamPass:
     def resume(
         self, saved: Mapping[str, Any], return_to_origin: Callable[[], None], *, may_give_up: bool = True
     ) -> None:
-        """See `EpochReader.replay` for `may_give_up`."""
+        """Start the pass from its `saved` state.
+
+        `return_to_origin` resets the loader to the start of the epoch, after a failed seek. With `may_give_up`, a
+        stream that has another order now is not read up to the plan's start, and counts as being there.
+        """
 
         def reset() -> None:
             return_to_origin()
@@ -56,6 +70,8 @@ class StreamPass:
         self._may_give_up = may_give_up
         self._first_batches.load_state_dict(saved.get("first_batches"))
         self._cursor.load_state_dict(saved.get("streams"))
+
+        # Releases up to 0.5.0 saved the loader's own state.
         if saved.get("loader") is not None:
             self._cursor.load_unchecked([saved["loader"]], start)
             self._fetched = start
@@ -81,7 +97,7 @@ class StreamPass:
         return self._next[1] is not END
 
     def state_dict(self) -> dict[str, Any]:
-        """There is no next batch if the script has left the loop in the middle of a step."""
+        """Return what `resume` needs. `next` is None if the script has left the loop in the middle of a step."""
         return {
             "next": self._next and [self._next[0], sampled_digest(self._next[1])],
             "streams": self._cursor.state_dict(_unread(self._delivered), self._delivered),
@@ -100,6 +116,7 @@ class StreamPass:
             yield
 
     def _fetch(self) -> tuple[int, Any]:
+        """Return the next batch to train on, or END, with its position. Drops earlier and quarantined batches."""
         while True:
             position = self._fetched
             self._fetched += 1
@@ -124,4 +141,5 @@ class StreamPass:
 
 
 def _unread(batches: int) -> int:
+    """Return how many of the trained batches a seek passes over. The cursor needs the last one read again."""
     return max(0, batches - 1)

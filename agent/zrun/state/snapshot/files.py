@@ -37,9 +37,11 @@ def this_node(world_size: int) -> Node:
     if uneven := env.get(env.NODE_RANKS):
         return Node(number, nodes, range(*map(int, uneven.split(":"))), peers.sibling_ranks)
 
-    each = world_size // nodes
-    sibling_ranks = tuple(sibling * each + local_rank for sibling in peers.siblings for local_rank in range(each))
-    return Node(number, nodes, range(number * each, (number + 1) * each), sibling_ranks)
+    per_node = world_size // nodes
+    sibling_ranks = tuple(
+        sibling * per_node + local_rank for sibling in peers.siblings for local_rank in range(per_node)
+    )
+    return Node(number, nodes, range(number * per_node, (number + 1) * per_node), sibling_ranks)
 
 
 def find_local_files() -> dict[int, SnapshotPaths]:

@@ -134,6 +134,7 @@ class SnapshotIndex:
         slots = self.by_rank[key]
         if rank not in slots:
             raise CheckpointError(f"rank {rank} has no sealed snapshot of that step")
+
         own = slots[rank]
         shards = [self._present(key, rank, shard) for shard in own.shards]
         for holder, (name, _, _, offsets, local, _) in own.header.get("shared", ()):
@@ -147,14 +148,15 @@ class SnapshotIndex:
         """The shard, or if its mirror omits it, the same bytes in a replica's slot. Nearby ranks are tried first."""
         if shard.file:
             return shard
+
         slots = self.by_rank[key]
         ranks = slots[rank].replicas.get(shard.place, [])
         start = bisect(ranks, rank)
         for other in (ranks[(start + step) % len(ranks)] for step in range(len(ranks))):
             if other in slots and (key, other) not in self.sparse:
-                found = slots[other].by_place.get(shard.place)
-                if found is not None and found.digest == shard.digest:
-                    return shard._replace(file=found.file, start=found.start, end=found.end)
+                replica = slots[other].by_place.get(shard.place)
+                if replica is not None and replica.digest == shard.digest:
+                    return shard._replace(file=replica.file, start=replica.start, end=replica.end)
         raise CheckpointError(f"rank {rank} has only a mirror without {shard.name}, which no replica still holds")
 
 
@@ -167,6 +169,7 @@ def build_index(places: Mapping[int, SnapshotPaths], job: str) -> SnapshotIndex:
             sealed = read_sealed(slot)
             if sealed is None or (header := sealed.header)["job"] != job or header["rank"] != rank:
                 continue
+
             file = label(rank, kind)
             memory.files[file] = slot
             key = SnapshotKey(int(header["attempt"]), int(header["step"]))
@@ -184,12 +187,15 @@ def _located(described: Sequence[Sequence[Any]], spans: Sequence[Sequence[Any]],
     ]
 
 
-def _manifest(key: SnapshotKey, given: Mapping[int, RankSnapshot], world_size: int) -> Manifest:
-    """A shard that differs from the first holder's in its digest, dtype or whole shape gets a per-rank name."""
+def _manifest(key: SnapshotKey, by_rank: Mapping[int, RankSnapshot], world_size: int) -> Manifest:
+    """Describe the ranks' shards and values as one manifest.
+
+    A shard that differs from the first holder's in its digest, dtype or whole shape gets a per-rank name.
+    """
     tensors: dict[str, TensorEntry] = {}
     digests: dict[Place, str] = {}
-    for rank in sorted(given):
-        for place, shard in given[rank].by_place.items():
+    for rank in sorted(by_rank):
+        for place, shard in by_rank[rank].by_place.items():
             entry = tensors.get(shard.name) or tensors.setdefault(shard.name, TensorEntry(shard.dtype, shard.shape, []))
             if (entry.dtype, entry.shape) != (shard.dtype, shard.shape) or digests.get(
                 place, shard.digest
@@ -199,8 +205,9 @@ def _manifest(key: SnapshotKey, given: Mapping[int, RankSnapshot], world_size: i
             elif place not in digests:
                 digests[place] = shard.digest
                 entry.chunks.append(shard.chunk)
-    bare = bare_manifest(key, given[min(given)].header, world_size)
-    values = merge([(given[rank].header["values"], [rank]) for rank in sorted(given)], bare.strategy)
+
+    bare = bare_manifest(key, by_rank[min(by_rank)].header, world_size)
+    values = merge([(by_rank[rank].header["values"], [rank]) for rank in sorted(by_rank)], bare.strategy)
     return replace(bare, tensors=tensors, values=values)
 
 

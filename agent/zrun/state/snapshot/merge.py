@@ -44,13 +44,13 @@ def merge_nodes(
     """An index of all nodes' files, ignoring None. Whole copies are preferred, and then those on node `here`."""
     slots: Copies = {}
     merged = SnapshotIndex(files=memory.files)
-    for node in sorted(filter(None, nodes), key=lambda one: one["node"] != here):
-        at = "" if node["node"] == here else f"@{node['node']}"
+    for node in sorted(filter(None, nodes), key=lambda listing: listing["node"] != here):
+        suffix = "" if node["node"] == here else f"@{node['node']}"
         if node["slots"]:
             merged.worlds[key] = node["world"]
         for rank, file, seal, sparse in node["slots"]:
             if rank not in slots or ((key, rank) in merged.sparse and not sparse):
-                slots[rank] = file + at, seal
+                slots[rank] = file + suffix, seal
                 (merged.sparse.add if sparse else merged.sparse.discard)((key, rank))
     merged.by_rank[key] = _Fetched(slots, memory.files, memory.by_rank.get(key, {}))
     return merged
@@ -62,7 +62,7 @@ class _Fetched(Mapping[int, RankSnapshot]):
     def __init__(self, copies: Copies, paths: Mapping[str, str], local: Mapping[int, RankSnapshot]) -> None:
         self._copies = copies
         self._paths = paths
-        self._found = {rank: one for rank, one in local.items() if rank in copies and "@" not in copies[rank][0]}
+        self._found = {rank: part for rank, part in local.items() if rank in copies and "@" not in copies[rank][0]}
 
     def __getitem__(self, rank: int) -> RankSnapshot:
         if rank not in self._found:
@@ -105,6 +105,7 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
     """Collective. Return the snapshot `key` of a merged index, or on every rank the reason why it is incomplete."""
     if key not in index.worlds:
         return "no node holds it"
+
     parts = Parts(consensus, index.worlds[key])
     problem = None
     own: dict[int, RankSnapshot] = {}
@@ -118,10 +119,15 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
         problem = describe_error(error)
     if failed := consensus.problems(problem):
         return failed[min(failed)]
+
     try:
         plans = compare_parts(parts, described, lambda _: digests, FEW_WRITERS)
         stored = [
-            [one for index, name in plan.writes.items() if (one := stored_as(shards[index], name))]
+            [
+                shard_metadata
+                for index, name in plan.writes.items()
+                if (shard_metadata := stored_as(shards[index], name))
+            ]
             for shards, plan in zip(described, plans, strict=True)
         ]
         catalog = collect_catalog(parts, stored)

@@ -19,7 +19,7 @@ from zrun.state.tensors.frozen_sources import FrozenShard, ModelFiles, StoredSha
 
 
 class Omission:
-    """`notes` are those of the ranks' slots. Without any, nothing is omitted."""
+    """Judges one snapshot's shards by the `notes` in the ranks' slots. Without any note, nothing is omitted."""
 
     def __init__(self, notes: Sequence[FrozenNote], store: Path | None) -> None:
         self._names = {name for note in notes for name in note["names"]}

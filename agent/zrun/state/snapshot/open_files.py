@@ -24,7 +24,7 @@ class SnapshotFiles(ExitStack):
         self._peers: dict[int, PeerMemory] = {}
 
     def open(self, name: str) -> OpenFile:
-        """Raises OSError."""
+        """Open a local file by its name, or `FILE@NODE` through that node's agent. Raises OSError."""
         file, _, node = name.partition("@")
         if node:
             return PeerFile(self._peer(int(node)), file)
@@ -48,10 +48,12 @@ def read_header(file: OpenFile, name: str, seal: str) -> SlotHeader:
 
 def read_range(file: OpenFile, start: int, end: int) -> bytes:
     data = bytearray(end - start)
-    at = 0
-    while at < len(data) and (got := file.read_into(memoryview(data)[at : at + file.block], start + at)):
-        at += got
-    return bytes(data[:at])
+    filled = 0
+    while filled < len(data) and (
+        count := file.read_into(memoryview(data)[filled : filled + file.block], start + filled)
+    ):
+        filled += count
+    return bytes(data[:filled])
 
 
 def _verified(data: bytes, name: str, checksum: str) -> bytes:

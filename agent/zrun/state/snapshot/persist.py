@@ -173,7 +173,10 @@ class NodeWriter:
         return rank
 
     def _remove_lone_drafts(self) -> None:
-        """Other writers' files may be in use, by nodes that this one cannot reach. The next attempt removes those."""
+        """Remove the unfinished drafts to which only this writer has contributed.
+
+        Other writers' files may be in use, by nodes that this one cannot reach. The next attempt removes those.
+        """
         for draft, layout in self._begun:
             with suppress(OSError):
                 if draft.missing_ranks(layout):
@@ -192,7 +195,10 @@ def _check_fence(directory: StoragePath, job: str) -> None:
 
 
 def _find_newest(directory: StoragePath, job: str) -> CheckpointInfo | None:
-    """One that stays unreadable does not count: it is better to write a step twice than not at all."""
+    """Return the job's newest complete checkpoint.
+
+    One that stays unreadable does not count, because it is better to write a step twice than not at all.
+    """
     checkpoints = scan(directory, tensors=False)
     if any(checkpoint.trouble for checkpoint in checkpoints):
         time.sleep(reads.PAUSE_S)

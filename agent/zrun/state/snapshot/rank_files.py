@@ -47,9 +47,10 @@ An omitted one has its content id as its digest.
 
 
 class RankFiles:
-    """The layout follows from the slots' headers alone, so every node computes the same one.
+    """The files of the checkpoint that one snapshot becomes.
 
-    What a file omits is decided only when it is written, by the node that reads its bytes anyway.
+    The layout follows from the slots' headers alone, so every node computes the same one. What a file omits is decided
+    only when it is written, by the node that reads its bytes anyway.
     """
 
     def __init__(self, snapshot: GatheredSnapshot, directory: StoragePath, name: str) -> None:

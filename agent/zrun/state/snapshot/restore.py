@@ -64,7 +64,7 @@ class SnapshotRestorer:
 
         Raises FrozenMissingError on every rank if omitted tensors cannot be found, unless that change is `allowed`.
         """
-        for key, here, snapshot in self._candidates(directory):
+        for key, is_local, snapshot in self._candidates(directory):
             reason = self._try(snapshot, train_state, fingerprint, allowed)
             if reason is not None and self._load_has_raised:
                 reason = self._try(snapshot, train_state, fingerprint, allowed)
@@ -73,7 +73,7 @@ class SnapshotRestorer:
             if reason is None and not isinstance(snapshot, str):
                 with self._source(snapshot) as source:
                     progress = finish_restore(source, train_state, self._warn)
-                return RestoreResult(progress, None, tier="memory" if here else "peer", own=self._has_checkpoint)
+                return RestoreResult(progress, None, tier="memory" if is_local else "peer", own=self._has_checkpoint)
             if not isinstance(snapshot, str):
                 self._warn(f"step {key.step} in memory skipped: {reason}")
             else:  # the normal result of a fault in the middle of a step or of a snapshot
@@ -104,8 +104,9 @@ class SnapshotRestorer:
                     offered[key] = snapshot
         except Exception as error:  # perhaps written by another zrun version; the other ranks are waiting
             self._warn(f"the snapshots in memory cannot be read: {type(error).__name__}: {error}")
-        for key, here in self._choices(directory, memory, list(offered), refused):
-            yield key, here, offered[key] if here else self._assemble_across_nodes(memory, key)
+
+        for key, is_local in self._choices(directory, memory, list(offered), refused):
+            yield key, is_local, offered[key] if is_local else self._assemble_across_nodes(memory, key)
 
     def _scattered(self, memory: SnapshotIndex) -> list[SnapshotKey]:
         """Return the snapshots that may need other nodes, or that have another world size."""
@@ -122,6 +123,7 @@ class SnapshotRestorer:
                 disk = reads.retry(partial(self._survey_disk, directory))
             except OSError as error:  # the storage may have a newer checkpoint or a superseding claim
                 disk = {"error": str(error)}
+
         own = [offered, refused[:1], disk, self._scattered(memory)]
         reports = [report for report, _ in self._consensus.distinct(own)]
         if "error" in reports[0][2]:
@@ -131,19 +133,21 @@ class SnapshotRestorer:
         self._has_checkpoint = reports[0][2]["newest"] is not None
         newest = reports[0][2]["newest"] or 0
         claimed = {int(attempt): step for attempt, step in reports[0][2]["claims"]}
+
         whole = [key for key in offered if all(list(key) in keys for keys, _, _, _ in reports)]
         # A mirrored snapshot loses a tie with the disk: the script may have saved that step again after its loop.
         # It wins against its own copy, because memory is faster to read.
         scattered = {SnapshotKey(*key) for *_, keys in reports for key in keys}
         newer = {key for key in scattered if key.step > newest or list(key) == reports[0][2]["written"]}
         distributed = sorted(newer.difference(whole), key=lambda key: key.age)[:_MAX_ASSEMBLED]
+
         chosen = [
             (key, key in whole)
             for key in (*whole, *distributed)
             if key.step >= newest and overtaken_by(key.attempt, key.step, claimed) is None
         ]
         self._incomplete = [
-            f"step {step}: {why}" for _, reasons, _, _ in reports for step, why in reasons if step > newest
+            f"step {step}: {reason}" for _, reasons, _, _ in reports for step, reason in reasons if step > newest
         ]
         return sorted(chosen, key=lambda choice: (-choice[0].step, not choice[1], choice[0].age))
 
@@ -158,17 +162,20 @@ class SnapshotRestorer:
         """Assemble a snapshot from all nodes, or return why it is incomplete. All ranks must call this."""
         if key in self._gathered:
             return self._gathered[key]
-        mine = None
+        listing = None
         if self._first:
             try:
-                mine = merge.describe_node(memory, key, self._node.number)
+                listing = merge.describe_node(memory, key, self._node.number)
             except Exception as error:  # the other ranks are waiting
                 self._warn(f"the snapshots in memory cannot be listed: {type(error).__name__}: {error}")
-        merged = merge.merge_nodes(key, [node for node, _ in self._consensus.distinct(mine)], self._node.number, memory)
-        found = merge.gather_snapshot(self._consensus, key, merged)
-        if not isinstance(found, str):
-            self._gathered[key] = found
-        return found
+
+        merged = merge.merge_nodes(
+            key, [node for node, _ in self._consensus.distinct(listing)], self._node.number, memory
+        )
+        snapshot = merge.gather_snapshot(self._consensus, key, merged)
+        if not isinstance(snapshot, str):
+            self._gathered[key] = snapshot
+        return snapshot
 
     def _try(
         self, snapshot: Snapshot | str, train_state: TrainState, fingerprint: dict[str, Any], allowed: Collection[str]
@@ -179,11 +186,12 @@ class SnapshotRestorer:
         try:
             if failure is None and not isinstance(snapshot, str):
                 mismatches = find_differences(train_state.layout(), fingerprint, snapshot.manifest, frozenset())
-                failure = "; ".join(d.text for d in mismatches) or None
+                failure = "; ".join(mismatch.text for mismatch in mismatches) or None
         except CheckpointError as error:
             failure = str(error)
         if (reason := self._agree(failure)) is not None or isinstance(snapshot, str):
             return reason
+
         self.overwritten = True
         lacking: list[str] = []
         sources = ""
@@ -195,6 +203,7 @@ class SnapshotRestorer:
         except Exception as error:  # the other ranks are waiting, and all can fall back to disk
             failure = message_of(error) or type(error).__name__
             self._load_has_raised = not isinstance(error, CheckpointError | TimeoutError)
+
         if (reason := self._agree(failure)) is None:
             saved = Incomplete(f"the snapshot of step {snapshot.key.step}", snapshot.manifest, sources)
             check_frozen(self._consensus, allowed, self._warn, saved, lacking)

@@ -80,14 +80,17 @@ class _Share:
 
 
 class Snapshots:
-    """`paths`: the slots of each rank on this node. `resumed`: the step that this attempt resumed from."""
+    """One rank's two slots. `take` writes the first, and `confirm` swaps them once all ranks have sealed it.
+
+    `paths` has the slots of each rank on this node. `resumed` is the step that this attempt resumed from.
+    """
 
     def __init__(self, paths: Mapping[int, Sequence[str]], origin: CopyOrigin, threads: int, resumed: int) -> None:
         self._origin, self._neighbours, self._threads = origin, frozenset(paths), threads
         self._host_ranks = self._neighbours.union(this_node(origin.world_size).sibling_ranks)
         # The first slot is written next.
         ordered = sorted(paths[origin.rank], key=lambda path: _usefulness(path, origin.job, resumed))
-        self._slots = [Slot(path, [one for own in paths.values() for one in own]) for path in ordered]
+        self._slots = [Slot(path, [sibling for own in paths.values() for sibling in own]) for path in ordered]
         self._sealing = BackgroundTask("zrun-snapshot")
         self._share: _Share | None = None
         self.pending: Snapshot | None = None
@@ -138,25 +141,29 @@ class Snapshots:
         omitted = omitted or {}
         self.wait()
         self.pending = None
+
         share = self._share_of(state)
         own = [state.shards[index] for index in share.indices]
         header = cast("SlotHeader", {**self._origin.header(state.progress, state.values), **share.described})
-        content_ids = {at: omitted[index] for at, index in enumerate(share.indices) if index in omitted}
-        copied = {at: shard for at, shard in enumerate(own) if at not in content_ids}
+        content_ids = {position: omitted[index] for position, index in enumerate(share.indices) if index in omitted}
+        copied = {position: shard for position, shard in enumerate(own) if position not in content_ids}
         tensors = self._tensors(state, omitted)
+
         slot = self._slots[0]
         started = time.perf_counter()
         slot.reserve(tensors)
         setup_s = time.perf_counter() - started
         snapshot = Snapshot(state.progress.step, self.size_of(state, omitted), setup_s, share.indices, bool(omitted))
-        frozen = {at: shard.local for at, shard in copied.items() if shard.name in state.frozen}
+
+        frozen = {position: shard.local for position, shard in copied.items() if shard.name in state.frozen}
         later = {
-            at
-            for at, one in copied.items()
-            if overlap and overlap.waits(one.name) and overlap.stream.accepts(one.local)
+            position
+            for position, shard in copied.items()
+            if overlap and overlap.waits(shard.name) and overlap.stream.accepts(shard.local)
         }
         left = slot.fill(tensors, self._threads, _fingerprints(frozen), later)
         slot.omit(content_ids)
+
         self._side, contended = None, self._threads == 1 or all(tensor.is_cpu for tensor in tensors)
         if overlap and left:
 
@@ -164,7 +171,7 @@ class Snapshots:
                 self._sealing.start(lambda: _seal(slot, header, snapshot, contended, side=copy, threads=self._threads))
 
             try:
-                self._side = overlap.stream.start([*left.values()], [own[at].name for at in left], finish)
+                self._side = overlap.stream.start([*left.values()], [own[position].name for position in left], finish)
             except BaseException:
                 slot.distrust()
                 raise
@@ -187,7 +194,7 @@ class Snapshots:
 
         def digests() -> dict[int, str]:
             snapshot.finished.wait()
-            return {snapshot.indices[index]: one for index, one in slot.digests.items()}
+            return {snapshot.indices[index]: digest for index, digest in slot.digests.items()}
 
         self._lent = slot
         self._in_use = in_use
@@ -208,7 +215,7 @@ class Snapshots:
         self._sealing.wait()
 
     def confirm(self) -> None:
-        """Every rank has sealed the pending snapshot, so the other slot may be overwritten."""
+        """Let the other slot be overwritten. Call it once every rank has sealed the pending snapshot."""
         self.pending = None
         self._slots.reverse()
 
@@ -253,6 +260,7 @@ def _seal(
     side: SideCopy | None = None,
     threads: int = 1,
 ) -> None:
+    """Seal the slot on the background thread, after finishing a `side` copy. The outcome goes into `snapshot`."""
     started = time.thread_time()
     started_at = time.perf_counter()
     try:
@@ -266,6 +274,7 @@ def _seal(
         slot.distrust()
         snapshot.torn = side is not None
         snapshot.error = describe_error(error)
+
     if side is not None:
         snapshot.overlapped_s = time.perf_counter() - started_at
     if contended:
@@ -304,9 +313,12 @@ def _holders(state: CapturedState, own: int, neighbours: Container[int]) -> list
     shards = state.shards
     local = {ranks: [rank for rank in ranks if rank in neighbours] for ranks in set(state.replicas.writers)}
     writers = [local[ranks] for ranks in state.replicas.writers]
+
     holders = [0] * len(shards)
     loads: dict[Ranks, dict[int, int]] = {}
-    for index in sorted(range(len(shards)), key=lambda at: (not writers[at], -shards[at].bytes, shards[at].name)):
+    for index in sorted(
+        range(len(shards)), key=lambda index: (not writers[index], -shards[index].bytes, shards[index].name)
+    ):
         group = state.replicas.equal[index]
         if group not in loads:
             loads[group] = {rank: 0 for rank in group if rank in neighbours}

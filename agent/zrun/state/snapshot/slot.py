@@ -115,7 +115,7 @@ class Slot:
             self._map(size, tensors)
 
     def allocate_piece(self) -> None:
-        """Raises CheckpointError if the training has meanwhile taken the memory."""
+        """Allocate the next piece. Raises CheckpointError if the training has meanwhile taken the memory."""
         assert self._buffer is not None
         self._check_room(self._size)
         # Reading a page of a file in memory allocates it. Unlike MAP_POPULATE, that blocks no other thread's mmap.
@@ -164,9 +164,13 @@ class Slot:
         """
         unchanged = {index for index, _ in self._fingerprints.items() & (fingerprints or {}).items()}
         self._fingerprints = {}
-        self.digests = {index: one for index, one in self.digests.items() if index in unchanged}
-        pairs = {at: pair for at, pair in enumerate(zip(self.copies, tensors, strict=True)) if at not in unchanged}
-        copy_pairs([(target, _detached(source)) for at, (target, source) in pairs.items() if at not in later], threads)
+        self.digests = {index: digest for index, digest in self.digests.items() if index in unchanged}
+        pairs = {
+            index: pair for index, pair in enumerate(zip(self.copies, tensors, strict=True)) if index not in unchanged
+        }
+        copy_pairs(
+            [(target, _detached(source)) for index, (target, source) in pairs.items() if index not in later], threads
+        )
         self._fingerprints = dict(fingerprints or {})
         return {index: pair for index, pair in pairs.items() if index in later}
 
@@ -209,7 +213,7 @@ class Slot:
         return Path(self.path).stat().st_size - SEAL.size < size
 
     def _map(self, size: int, tensors: Sequence[torch.Tensor]) -> None:
-        """The pages of an earlier attempt are reused, because allocating them takes several times as long as a copy."""
+        """Map the file. An earlier attempt's pages are reused: allocating takes several times as long as a copy."""
         self.release()
         is_small = size <= _PIECE_BYTES
         flags = mmap.MAP_SHARED
@@ -228,7 +232,7 @@ class Slot:
         self._buffer = HostBuffer(data, accelerators(tensors), pin_later=not is_small)
 
     def _check_room(self, size: int) -> None:
-        """A copy must never trigger the out-of-memory killer."""
+        """Raise CheckpointError unless the node's slots fit. A copy must never trigger the out-of-memory killer."""
         wanted = size * len(self._group)
         allowed = allowed_bytes(RankMemory.SNAPSHOTS, sum(min(size, allocated_bytes(path)) for path in self._group))
         if wanted > allowed:
@@ -252,14 +256,14 @@ def _detached(tensor: torch.Tensor) -> torch.Tensor:
 def spans_of(tensors: Sequence[torch.Tensor]) -> tuple[list[tuple[int, int]], int]:
     """Aligned byte ranges for the tensors, and the total size."""
     spans: list[tuple[int, int]] = []
-    at = 0
+    offset = 0
     for tensor in tensors:
-        spans.append((at, at + tensor.numel() * tensor.element_size()))
-        at = aligned(spans[-1][1])
-    return spans, at
+        spans.append((offset, offset + tensor.numel() * tensor.element_size()))
+        offset = aligned(spans[-1][1])
+    return spans, offset
 
 
 def read(path: str) -> SlotHeader | None:
     """The header of a sealed slot, or None."""
-    found = read_sealed(path)
-    return found.header if found is not None else None
+    sealed = read_sealed(path)
+    return sealed.header if sealed is not None else None

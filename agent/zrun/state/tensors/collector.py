@@ -15,7 +15,7 @@ _is_paused = threading.Event()
 
 @contextmanager
 def collector_paused() -> Iterator[None]:
-    """Also a decorator. A collector that the script has turned off stays off."""
+    """Pause the collector in a block or a decorated function. One that the script has turned off stays off."""
     if not gc.isenabled():
         yield
         return

@@ -3,6 +3,8 @@
 A model has many tensors of few shapes, and a rank holds the same part of all those of one shape. It therefore describes
 its shards as a *pattern*, which sorts the names into classes and is the same on most ranks, and one *place* per class.
 Tensors that share a class in every pattern form a *family*. They have the same holders, so one plan serves them all.
+
+A *unit* is one rank's shards of one family and class. Ranks compare their shards a unit at a time.
 """
 
 import math
@@ -60,7 +62,11 @@ def describe_shard(shard: Shard) -> ShardMetadata:
 
 
 def condense(shards: Sequence[ShardMetadata]) -> tuple[Any, Any]:
-    """One rank's pattern and places, as JSON."""
+    """Return one rank's pattern and places, as JSON.
+
+    The pattern is [the shards' names, the class of each, the (dtype, shape, tag) of each class]. A place is the
+    (offsets, local shape) of a class.
+    """
     classes: dict[tuple[Any, ...], int] = {}
     numbers = [classes.setdefault(shard[1:], len(classes)) for shard in shards]
     kinds = [(dtype, shape, tag) for dtype, shape, _, _, tag in classes]
@@ -73,6 +79,8 @@ def find_families(patterns: Sequence[Any], places: Sequence[Any]) -> tuple[list[
     for rank, pattern in enumerate(patterns):
         ranks.setdefault(id(pattern), []).append(rank)
     alike = list(ranks.values())
+
+    # A tensor's signature lists its pattern and class numbers in turn. Equal signatures make a family.
     classes: dict[str, list[int]] = {}
     for number, group in enumerate(alike):
         for name, kind in zip(*patterns[group[0]][:2], strict=True):

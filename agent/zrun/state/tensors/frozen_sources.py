@@ -83,10 +83,10 @@ class ModelFiles:
     def _candidates(self, shard: FrozenShard) -> list[_Candidate]:
         place = shard[1:]
         if place not in self._by_head:
-            found: dict[str, list[_Candidate]] = {}
+            by_head: dict[str, list[_Candidate]] = {}
             for head, candidate in self._read_heads(shard):
-                found.setdefault(head, []).append(candidate)
-            self._by_head[place] = found
+                by_head.setdefault(head, []).append(candidate)
+            self._by_head[place] = by_head
         head = shard.content_id.removeprefix(OMITTED).partition(":")[0]
         return self._by_head[place].get(head, [])
 
@@ -133,6 +133,7 @@ class StoredShards:
         if self._folder is not None:
             with suppress(OSError):
                 paths = sorted(self._folder.glob("*.safetensors"))
+        # The list is taken from its end, so this rank's files sort last.
         return sorted(paths, key=lambda path: path.name.startswith(file_prefix(self._rank)))
 
     def _places(self, shard: FrozenShard) -> Iterator[tuple[Path, HeaderEntry]]:

@@ -32,9 +32,9 @@ class Ranks(tuple[int, ...]):  # noqa: SLOT001 - a tuple's subclass can have no 
     _hash: int
 
     def __new__(cls, packed: list[list[int]]) -> Self:
-        made = super().__new__(cls, unpack_ranks(packed))
-        made.packed, made._hash = packed, tuple.__hash__(made)
-        return made
+        ranks = super().__new__(cls, unpack_ranks(packed))
+        ranks.packed, ranks._hash = packed, tuple.__hash__(ranks)
+        return ranks
 
     def __hash__(self) -> int:
         return self._hash
@@ -96,30 +96,36 @@ class Judge:
 
     def verdicts(self, digests: Sequence[Mapping[str, list[str]]]) -> list[dict[int, list[Verdict]]]:
         """For each unit, one verdict for all its shards or one for each."""
-        found: list[dict[int, list[Verdict]]] = [{} for _ in self.units]
+        by_rank: list[dict[int, list[Verdict]]] = [{} for _ in self.units]
         for index, rivals in enumerate(self._rivals):
+            # A column has the holders' digests of one tensor. Without a dispute, one column stands for all.
             columns: list[tuple[str, ...]] = [("",) * len(rivals.holders)]
             if index in self._disputed:
                 blank = [""] * rivals.tensors
                 rows = [digests[holder.piece.rank].get(str(holder.unit), blank) for holder in rivals.holders]
                 columns = list(zip(*rows, strict=True))
+
+            # Tensors whose holders fall into the same groups share their verdicts.
             known: dict[tuple[int, ...], list[Verdict]] = {}
             by_tensor = []
             for column in columns:
                 numbers: dict[str, int] = {}
                 contents = tuple(numbers.setdefault(digest, len(numbers)) for digest in column)
                 by_tensor.append(known.get(contents) or known.setdefault(contents, _judge(rivals, contents)))
-            for at, holder in enumerate(rivals.holders):
-                found[holder.piece.rank][holder.unit] = [one[at] for one in by_tensor[: 1 if len(known) == 1 else None]]
-        return found
+
+            for position, holder in enumerate(rivals.holders):
+                by_rank[holder.piece.rank][holder.unit] = [
+                    verdicts[position] for verdicts in by_tensor[: 1 if len(known) == 1 else None]
+                ]
+        return by_rank
 
     def _units_of(self, chosen: Iterable[_Rivals]) -> list[list[int]]:
-        found: list[list[int]] = [[] for _ in self.units]
+        by_rank: list[list[int]] = [[] for _ in self.units]
         for rivals in chosen:
             for holder in rivals.holders:
                 if holder.tag != Replication.FIRST:
-                    found[holder.piece.rank].append(holder.unit)
-        return found
+                    by_rank[holder.piece.rank].append(holder.unit)
+        return by_rank
 
 
 def _judge(rivals: _Rivals, contents: Sequence[int]) -> list[Verdict]:
@@ -129,6 +135,7 @@ def _judge(rivals: _Rivals, contents: Sequence[int]) -> list[Verdict]:
         if holder.tag != Replication.FIRST:
             ranks.setdefault(content, []).append(holder.piece.rank)
     packed = {content: pack_ranks(group) for content, group in ranks.items()}
+
     verdicts: list[Verdict] = []
     for holder, content in zip(rivals.holders, contents, strict=True):
         role = _OWN if content or not rivals.primary else _COMMON
@@ -156,9 +163,11 @@ def assign(
     def ranks_of(packed: list[list[int]]) -> Ranks:
         return known.get(str(packed)) or known.setdefault(str(packed), Ranks(packed))
 
-    decoded = {id(one): one for one in verdicts}
-    resolved = {key: (ranks_of(one[1]), [*map(ranks_of, one[2])]) for key, one in decoded.items()}
+    # Many shards share one verdict, whose ranks are unpacked only once.
+    decoded = {id(verdict): verdict for verdict in verdicts}
+    resolved = {key: (ranks_of(verdict[1]), [*map(ranks_of, verdict[2])]) for key, verdict in decoded.items()}
     equal = [resolved[id(verdict)][0] for verdict in verdicts]
+
     writers: list[tuple[int, ...]] = [()] * len(shards)
     writes: dict[int, str] = {}
     common: dict[Ranks, list[int]] = {}
@@ -167,12 +176,13 @@ def assign(
             writers[index], writes[index] = equal[index], per_rank_name(shards[index].name, rank)
         elif verdict[0] == _COMMON:
             common.setdefault(equal[index], []).append(index)
+
     for group, indices in common.items():
         sizes = {index: shards[index].bytes for index in indices}
-        able = [one for one in preferred or () if one in group] or group
+        able = [member for member in preferred or () if member in group] or group
         count = min(len(able), most_writers or max(FEW_WRITERS, sum(sizes.values()) // _BYTES_PER_WRITER))
         loads = [(0, able[number * len(able) // count]) for number in range(count)]  # spread over the nodes
-        for index in sorted(indices, key=lambda at: (-sizes[at], shards[at][:5])):
+        for index in sorted(indices, key=lambda index: (-sizes[index], shards[index][:5])):
             load, writer = loads[0]
             heapq.heapreplace(loads, (load + sizes[index], writer))
             writers[index] = (writer,)

@@ -84,6 +84,7 @@ class ReadQueue:
             if self._staging is None or size > len(self._staging):
                 self._staging = None  # free it first
                 self._staging = torch.empty(max(size, _STAGING_BYTES), dtype=torch.uint8, device="cpu")
+
         staged = self._staging[self._staged_bytes : self._staged_bytes + size]
         self._staged_bytes += aligned(size)
         self._start(source, staged, lambda: copy(staged))
@@ -106,7 +107,7 @@ class ReadQueue:
         self._reads, self._storages, self._staged_bytes = [], set(), 0
 
     def _claim(self, target: torch.Tensor) -> None:
-        """Tensors that may overlap are written in order."""
+        """Wait for the queued reads if one writes the same storage, so that overlapping tensors are written in order."""
         if target.is_cpu:
             storage = target.untyped_storage().data_ptr()
             if storage in self._storages:
@@ -127,6 +128,7 @@ class ReadQueue:
         except BaseException:
             self.close()
             raise
+
         self._reads.append(_Read(source, check, parts, then))
         if not threaded and len(self._reads) == 1:
             self.finish()  # the buffer is reused while it is still in the CPU's cache
@@ -141,10 +143,10 @@ def _check_for(source: StoredRange) -> digests.SplitCheck:
 
 def _read_part(source: StoredRange, into: torch.Tensor, part: digests.Part) -> None:
     view = view_of(into)[: part.end]
-    at = part.start
-    while at < part.end:
-        got = source.file.read_into(view[at : at + source.file.block], source.start + at)
-        if got == 0:
-            raise CheckpointError(f"{source.what}: the file ends at byte {source.start + at}")
-        part.hasher.update(view[at : at + got])
-        at += got
+    offset = part.start
+    while offset < part.end:
+        count = source.file.read_into(view[offset : offset + source.file.block], source.start + offset)
+        if count == 0:
+            raise CheckpointError(f"{source.what}: the file ends at byte {source.start + offset}")
+        part.hasher.update(view[offset : offset + count])
+        offset += count

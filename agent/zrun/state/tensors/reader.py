@@ -58,6 +58,7 @@ class CheckpointReader:
         self._rank = rank
         self.same_world = manifest.world_size == world_size
         """Whether the world size is unchanged. Only then is per-rank state restored."""
+
         self._reads = ReadQueue(cores_per_rank(world_size))
         self._files: dict[str, OpenFile] = {}
         self._indexes: dict[int, tuple[str, FileIndex]] = {}
@@ -68,6 +69,7 @@ class CheckpointReader:
         self.model_device = torch.device("cpu")
         """Where the model is that this state is loaded into. See `placement`."""
         self._place: OpenFolder | None = None
+
         own: Mapping[str, Mapping[str, Any]] = manifest.values.get(RANKS, {})
         holders: Mapping[str, list[int]] = manifest.values.get(HOLDERS, {}) if self.same_world else {}
         hidden = {RANKS, HOLDERS, *(key for key, ranks in holders.items() if rank not in ranks)}
@@ -107,11 +109,11 @@ class CheckpointReader:
 
     def whole(self, name: str) -> torch.Tensor:
         """The whole tensor on the CPU."""
-        made = torch.empty(self.shape(name), dtype=self.dtype(name), device="cpu")
-        self.fill(Shard.whole(name, made))
+        tensor = torch.empty(self.shape(name), dtype=self.dtype(name), device="cpu")
+        self.fill(Shard.whole(name, tensor))
         if self.lacking is not None and name in self.lacking:  # there is no value to leave
             raise self._missing(name)
-        return made
+        return tensor
 
     def is_available(self, name: str) -> bool:
         """Whether `whole` can be expected to find all of a tensor. Reads no more than a few elements."""
@@ -139,6 +141,7 @@ class CheckpointReader:
                 f"{shard.name} was saved as {entry.dtype}{entry.shape}, "
                 f"here it is {shard.local.dtype}{list(shard.shape)}"
             )
+
         missing = shard.local.numel()
         for chunk in self._chunks(name, shard) if missing else ():
             if missing <= 0:
@@ -197,6 +200,7 @@ class CheckpointReader:
             present = present.narrow(axis, begin - shard.offsets[axis], end - begin)
         if present.shape == frozen.local and content_ids([present]) == [frozen.content_id]:
             return
+
         content = self._stored.read(frozen)
         if content is None:
             content = self.model_files.read(frozen)
@@ -215,13 +219,14 @@ class CheckpointReader:
 
     def _copy(self, chunk: Chunk, shard: Shard, overlap: list[tuple[int, int]]) -> None:
         target = shard.local.detach()
-        what = f"{chunk.file}: {shard.name}"
-        source = StoredRange(self._file(chunk.file), chunk.start, chunk.end, chunk.digest, what)
+        label = f"{chunk.file}: {shard.name}"
+        source = StoredRange(self._file(chunk.file), chunk.start, chunk.end, chunk.digest, label)
         exact = chunk.offsets == list(shard.offsets) and chunk.shape == list(target.shape)
         stored = self.values.get(STORED_DTYPES, {}).get(shard.name)
         dtype = dtype_of(stored, shard.name) if stored else target.dtype
         if chunk.end - chunk.start != (needed := math.prod(chunk.shape) * dtype.itemsize):
-            raise CheckpointError(f"{what}: {chunk.end - chunk.start} bytes stored where {needed} are needed")
+            raise CheckpointError(f"{label}: {chunk.end - chunk.start} bytes stored where {needed} are needed")
+
         if exact and _is_plain(target) and dtype == target.dtype:
             self._reads.read(source, target)
         else:
@@ -284,9 +289,11 @@ def _overlap(chunk: Chunk, shard: Shard) -> list[tuple[int, int]] | None:
     if 0 in chunk.shape:
         return None
     shared: list[tuple[int, int]] = []
-    for at, size, mine, length in zip(chunk.offsets, chunk.shape, shard.offsets, shard.local.shape, strict=True):
-        begin = max(at, mine)
-        end = min(at + size, mine + length)
+    for start, size, shard_start, length in zip(
+        chunk.offsets, chunk.shape, shard.offsets, shard.local.shape, strict=True
+    ):
+        begin = max(start, shard_start)
+        end = min(start + size, shard_start + length)
         if begin >= end:
             return None
         shared.append((begin, end))

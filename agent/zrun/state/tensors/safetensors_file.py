@@ -62,9 +62,10 @@ def write(
         room = len(index(dict.fromkeys(sizes, Span(furthest, furthest, "0" * digests.LONGEST))))
         entries.append(Entry(INDEX, "U8", [room], room))
     head = encode_header(entries, metadata or {})
+
     taken = known or {}
     pending: dict[str, Future[str]] = {}
-    beside = ThreadPoolExecutor(1, "zrun-digest")  # hashing releases the GIL, so it overlaps with writing
+    pool = ThreadPoolExecutor(1, "zrun-digest")  # hashing releases the GIL, so it overlaps with writing
     with get_storage(path).new_file(path, len(head) + sum(sizes.values()) + room) as file:
         try:
             file.write(memoryview(head))
@@ -72,26 +73,29 @@ def write(
             for name, size in sizes.items():
                 tensor = on_cpu(tensors[name])
                 if name not in taken:
-                    pending[name] = beside.submit(digest_of, tensor)
+                    pending[name] = pool.submit(digest_of, tensor)
                 file.write(view_of(tensor))
                 if name in pending and tensor.data_ptr() != tensors[name].data_ptr():
                     pending[name].result()  # so that temporary copies do not pile up
+                # A point for injected faults, at the tensor that crosses the middle of the file.
                 if 0 <= half < size:
                     reached("write")
                 half -= size
-            spans, at = {}, len(head)
+
+            spans, offset = {}, len(head)
             for name, size in sizes.items():
-                spans[name] = Span(at, at + size, taken[name] if name in taken else pending[name].result())
-                at += size
+                spans[name] = Span(offset, offset + size, taken[name] if name in taken else pending[name].result())
+                offset += size
             if index is not None:
                 text = memoryview(index(spans).ljust(room))
                 file.write(text)
-                spans[INDEX] = Span(at, at + room, digests.digest(text))
+                spans[INDEX] = Span(offset, offset + room, digests.digest(text))
+
             reached("fsync")
             file.finish()
         finally:
-            beside.shutdown(cancel_futures=True)  # skip the remaining digests after a failed write
-    return WriteResult(at + room, digests.digest(memoryview(head)), spans)
+            pool.shutdown(cancel_futures=True)  # skip the remaining digests after a failed write
+    return WriteResult(offset + room, digests.digest(memoryview(head)), spans)
 
 
 def digest_of(tensor: torch.Tensor) -> str:
@@ -106,13 +110,13 @@ def _entry(name: str, tensor: torch.Tensor) -> Entry:
 def read_header(path: Path) -> Header:
     """Raises CheckpointError if the file is truncated or malformed."""
     header = parse_header(path)
-    at = header.data.start
-    for name, entry in sorted(header.tensors.items(), key=lambda item: (item[1].start, item[1].end)):
-        if entry.start != at or entry.end - entry.start != dtype_of(entry.dtype, name).itemsize * math.prod(
+    offset = header.data.start
+    for name, entry in sorted(header.tensors.items(), key=lambda pair: (pair[1].start, pair[1].end)):
+        if entry.start != offset or entry.end - entry.start != dtype_of(entry.dtype, name).itemsize * math.prod(
             entry.shape
         ):
             raise CheckpointError(f"{path.name}: {name} has a wrong offset or size")
-        at = entry.end
-    if at != header.data.stop:
-        raise CheckpointError(f"{path.name}: {header.data.stop} bytes but its header declares {at}")
+        offset = entry.end
+    if offset != header.data.stop:
+        raise CheckpointError(f"{path.name}: {header.data.stop} bytes but its header declares {offset}")
     return header

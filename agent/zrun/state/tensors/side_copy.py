@@ -42,7 +42,10 @@ class SideStream:
         return checksums([probe.to(self.device)]) == checksums([probe])
 
     def accepts(self, tensor: torch.Tensor) -> bool:
-        """Other layouts need a temporary tensor, whose memory the allocator would set aside for this stream."""
+        """Whether the tensor can be copied on this stream.
+
+        Other layouts need a temporary tensor, whose memory the allocator would set aside for this stream.
+        """
         return tensor.device == self.device and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
 
     def start(self, pairs: Sequence[Pair], names: Sequence[str], hand_over: Callable[["SideCopy"], None]) -> "SideCopy":
@@ -115,17 +118,19 @@ class SideCopy:
             self._queued.set()
             _poll(self._done)  # the targets may be freed after this call
             self._done = None
-        found = spread(lambda pack: Checksums([[targets[index] for index in pack]]).result(), self._packs)
-        for pack, checksum, (own,) in zip(self._packs, expected, found, strict=True):
+
+        actual = spread(lambda pack: Checksums([[targets[index] for index in pack]]).result(), self._packs)
+        for pack, checksum, (own,) in zip(self._packs, expected, actual, strict=True):
             if own != checksum:
                 others = f" or one of {len(pack) - 1} other tensors" if len(pack) > 1 else ""
                 raise CheckpointError(f"{self._names[pack[0]]}{others} changed before the optimizer's step")
         SideCopy.verified += 1
 
     def _queue(self) -> list[str]:
-        """Return the sources' checksums. They come first, because they occupy memory on the device."""
+        """Queue the copies, and return the sources' checksums. Those are fetched first, as they occupy device memory."""
         self._require_own_stream()
         expected = self._sums.result()
+
         try:
             for start in range(0, len(self._pairs), _PER_CALL):
                 self._require_own_stream()

@@ -90,22 +90,29 @@ class StagingBuffers:
         allowance.report_staged(0)
 
     def _places(self, shards: Mapping[int, Shard]) -> dict[int, torch.Tensor]:
+        """Return a host tensor for each shard. Buffers are reused, unless they are over twice as large as needed."""
         wanted = {key: (shard.key, shard.bytes) for key, shard in shards.items() if shard.bytes}
         if self.bytes > 2 * sum(aligned(size) for _, size in wanted.values()):
             self.release()
+
         missing = [slot for slot in dict.fromkeys(wanted.values()) if slot not in self._slots]
         size = sum(aligned(size) for _, size in missing)
         if size:
             self._unpinned.append(room := allocate_host(size))
+
         self._copies += 1
         while self._unpinned and self._copies > self._unpinned_copies:
-            self._buffers.append(HostBuffer(self._unpinned.pop(), accelerators(one.local for one in shards.values())))
-        at = 0
+            self._buffers.append(
+                HostBuffer(self._unpinned.pop(), accelerators(shard.local for shard in shards.values()))
+            )
+
+        offset = 0
         for slot in missing:
-            self._slots[slot] = room[at : at + slot[1]]
-            at += aligned(slot[1])
+            self._slots[slot] = room[offset : offset + slot[1]]
+            offset += aligned(slot[1])
         self.bytes += size
         allowance.report_staged(self.bytes)
+
         return {
             key: self._slots[wanted[key]].view(shard.local.dtype).view(shard.local.shape)
             if key in wanted
@@ -138,8 +145,8 @@ def _copy_on_host(pairs: list[Pair], threads: int) -> None:
         least = loads.index(min(loads))
         lots[least].append(piece)
         loads[least] += piece[0].nbytes
-    with ThreadPoolExecutor(threads, "zrun-copy") as beside:
-        for done in [beside.submit(_copy_all, lot) for lot in lots]:
+    with ThreadPoolExecutor(threads, "zrun-copy") as pool:
+        for done in [pool.submit(_copy_all, lot) for lot in lots]:
             done.result()
 
 

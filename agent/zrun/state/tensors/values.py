@@ -39,6 +39,7 @@ def encode(value: Any, where: str, tensors: dict[str, torch.Tensor] | None = Non
     if isinstance(value, float) and (kind is float or kind.__module__ == "numpy"):
         number = float(value)
         return number if math.isfinite(number) else {"~float": repr(number)}
+
     if kind is list:
         return _encode_all(value, where, tensors)
     if isinstance(value, dict):
@@ -52,6 +53,7 @@ def encode(value: Any, where: str, tensors: dict[str, torch.Tensor] | None = Non
             return _encode_wrapper(value, where, tensors)
         tensors[where] = value
         return {"~tensor": where}
+
     tagged = _encode_other(value, where, tensors)
     if tagged is None:
         raise CheckpointError(
@@ -72,11 +74,12 @@ def _encode_mapping(value: dict[Any, Any], where: str, tensors: dict[str, torch.
         raise CheckpointError(f"{where} is a {kind.__module__}.{kind.__qualname__}; only plain dicts can be saved")
     if name == "dict" and {*map(type, value)} <= {str} and not _looks_tagged(value):
         return {key: encode(item, f"{where}/{key}", tensors) for key, item in value.items()}
+
     pairs = [[encode(key, f"{where} (a key)"), encode(item, f"{where}/{key}", tensors)] for key, item in value.items()]
     factory = getattr(value, "default_factory", None)
-    for known, made in _FACTORIES.items():
-        if factory is made:
-            return {"~default": [known, pairs]}
+    for factory_name, supported in _FACTORIES.items():
+        if factory is supported:
+            return {"~default": [factory_name, pairs]}
     return {f"~{name or 'dict'}": pairs}
 
 
@@ -103,6 +106,7 @@ def _looks_tagged(value: Mapping[Any, Any]) -> bool:
 
 
 def _encode_other(value: Any, where: str, tensors: dict[str, torch.Tensor] | None) -> Any:
+    """Return the tagged form of a less common type, or None if it is not supported."""
     if type(value) is tuple:
         return {"~tuple": _encode_all(value, where, tensors)}
     if isinstance(value, torch.Size):
@@ -112,6 +116,7 @@ def _encode_other(value: Any, where: str, tensors: dict[str, torch.Tensor] | Non
         return {"~set" if isinstance(value, set) else "~frozenset": sorted(items, key=repr)}
     if type(value) is collections.deque:
         return {"~deque": [value.maxlen, _encode_all(value, where, tensors)]}
+
     if type(value) is bytes:
         return {"~bytes": value.hex()}
     if type(value) is complex:
@@ -120,6 +125,7 @@ def _encode_other(value: Any, where: str, tensors: dict[str, torch.Tensor] | Non
         return {"~dtype": str(value).removeprefix("torch.")}
     if isinstance(value, torch.device):
         return {"~device": str(value)}
+
     if is_array(value) and value.ndim and value.dtype.isnative and value.itemsize <= 8 and tensors is not None:
         shareable = value.flags.c_contiguous and value.flags.writeable
         return {"~array": encode(torch.from_numpy(value if shareable else value.copy()), where, tensors)}
