@@ -90,13 +90,13 @@ class SealedCheckpoints(Saver):
         verifier_of(self.context).use_model(None)  # forget the script's previous training
         job = env.get(env.JOB)
         asked = requested.candidates if requested is not None else []
+        own_candidates = own.candidates if job else []
         lists = [
-            [[str(candidate.path), candidate.step] for candidate in listing]
-            for listing in (own.candidates if job else [], asked)
+            [[str(candidate.path), candidate.step] for candidate in listing] for listing in (own_candidates, asked)
         ]
-        listed, request = (
-            {Path(path): step for path, step in listing} for listing in self.consensus.broadcast_from_rank_zero(lists)
-        )
+        own_pairs, asked_pairs = self.consensus.broadcast_from_rank_zero(lists)
+        listed = {Path(path): step for path, step in own_pairs}
+        request = {Path(path): step for path, step in asked_pairs}
 
         foreign = {path for paths in self.consensus.gather(_foreign(listed, job)) for path in paths}
         candidates = [
@@ -110,8 +110,9 @@ class SealedCheckpoints(Saver):
             defects = "; ".join(f"{Path(skipped['path']).name}: {skipped['reason']}" for skipped in chosen.skipped)
             raise CheckpointError(f"checkpoints exist in {source.place}, but none is complete ({defects})", source.hint)
 
-        for text in chooser.rename_skipped(chosen) if self.rank == 0 else ():
-            self.context.warn(text)
+        if self.rank == 0:
+            for text in chooser.rename_skipped(chosen):
+                self.context.warn(text)
         if chosen.path is not None:
             hooks.expect_resume(chosen.path, functools.partial(renamed_weights.reload, chosen.path))
         self.barrier()

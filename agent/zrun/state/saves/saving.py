@@ -165,7 +165,8 @@ class CheckpointManager:
 
         if settings.rollback_step is not None and not self._training.has_restored:
             self._checkpoints.roll_back(settings.rollback_step)
-        self._consensus, self.unshared = self._checkpoints.consensus, self._checkpoints.unshared
+        self._consensus = self._checkpoints.consensus
+        self.unshared = self._checkpoints.unshared
         self._training_thread = threading.get_ident()
         allowance.connect(context.heartbeat)
         context.pollers.append(self._watch_budget)

@@ -24,7 +24,13 @@ class Components:
 
     def train_state(self, streams: RngState | None) -> TrainState:
         return TrainState(
-            self.model, self.optimizer, self.scheduler, self.scaler, self.extras, streams, self.feeder.source
+            model=self.model,
+            optimizers=self.optimizer,
+            schedulers=self.scheduler,
+            scalers=self.scaler,
+            extras=self.extras,
+            streams=streams,
+            loader=self.feeder.source,
         )
 
     def find_replica(self, context: RankContext, rank: int, world_size: int) -> DataParallel:

@@ -108,7 +108,8 @@ class EpochLoop:
                 repeated.undo()
             del repeated  # it holds copies of tensors
 
-            more = (upcoming := loop.feeder.upcoming()) is not None and upcoming.epoch == epoch
+            upcoming = loop.feeder.upcoming()
+            more = upcoming is not None and upcoming.epoch == epoch
             if context.phase()[0] is Phase.EVAL:
                 context.enter_phase(Phase.STEP)
             while more and (batch := loop.begin_step()) is not END_OF_DATA:

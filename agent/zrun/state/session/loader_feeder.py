@@ -55,8 +55,9 @@ class LoaderFeeder(Feeder):
             self._inherited = list(cursor.get("inherited", []) if own else known.get("skip", []))
 
         ordered = self._context.settings.quarantined
-        for batch in sorted({*self._inherited} - {*ordered})[:_MAX_WARNINGS] if self._rank == 0 else ():
-            self._context.warn(f"batch {batch} is skipped: the run that wrote this checkpoint had found it bad")
+        if self._rank == 0:
+            for batch in sorted({*self._inherited} - {*ordered})[:_MAX_WARNINGS]:
+                self._context.warn(f"batch {batch} is skipped: the run that wrote this checkpoint had found it bad")
 
         done = cursor.get("ordinal", progress.step if progress is not None else 0)
         self.loader.seek(done, {*ordered, *self._inherited}, known.get("ended", ()))
@@ -107,8 +108,9 @@ class LoaderFeeder(Feeder):
         # A Loader without workers reseeds this process, which must not affect the script's RNG streams.
         with preserve_states() if self._context.settings.rng == "stream" else nullcontext():
             share = next(self._shares, None)
-        for batch in share.skipped if share is not None else ():
-            self._record_skipped(str(batch), step)
+        if share is not None:
+            for batch in share.skipped:
+                self._record_skipped(str(batch), step)
         self._write_data_file()
         return share
 

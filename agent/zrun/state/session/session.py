@@ -142,7 +142,7 @@ class Session:
                 prepared = (wrapper for wrapper in each(optimizer) if type(wrapper).__name__ == "AcceleratedOptimizer")
                 scaler = next((wrapper.scaler for wrapper in prepared), None)
 
-        components = Components(model, optimizer, scheduler, scaler, extras, mesh, feeder)
+        components = Components(model, optimizer, scheduler, scaler, extras=extras, mesh=mesh, feeder=feeder)
         loop = Loop
         if env.get(env.REPLAY):
             from zrun.state.session.replay import ReplayLoop  # it imports the debugger

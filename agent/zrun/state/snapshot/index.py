@@ -175,15 +175,18 @@ def build_index(places: Mapping[int, SnapshotPaths], job: str) -> SnapshotIndex:
             key = SnapshotKey(int(header["attempt"]), int(header["step"]))
             by_rank.setdefault(key, {})[rank] = RankSnapshot.of(header, file, sealed.seal)
             memory.worlds[key] = int(header["world_size"])
-            (memory.sparse.add if header.get("absent") else memory.sparse.discard)((key, rank))
+            if header.get("absent"):
+                memory.sparse.add((key, rank))
+            else:
+                memory.sparse.discard((key, rank))
     memory.by_rank.update(by_rank)
     return memory
 
 
 def _located(described: Sequence[Sequence[Any]], spans: Sequence[Sequence[Any]], file: str) -> list[StoredShard]:
     return [
-        StoredShard(name, dtype, shape, offsets, local, copies, file, *span)
-        for (name, dtype, shape, offsets, local, copies), span in zip(described, spans, strict=True)
+        StoredShard(name, dtype, shape, offsets, local, copies, file=file, start=start, end=end, digest=digest)
+        for (name, dtype, shape, offsets, local, copies), (start, end, digest) in zip(described, spans, strict=True)
     ]
 
 
@@ -197,9 +200,9 @@ def _manifest(key: SnapshotKey, by_rank: Mapping[int, RankSnapshot], world_size:
     for rank in sorted(by_rank):
         for place, shard in by_rank[rank].by_place.items():
             entry = tensors.get(shard.name) or tensors.setdefault(shard.name, TensorEntry(shard.dtype, shard.shape, []))
-            if (entry.dtype, entry.shape) != (shard.dtype, shard.shape) or digests.get(
-                place, shard.digest
-            ) != shard.digest:
+            has_other_form = (entry.dtype, entry.shape) != (shard.dtype, shard.shape)
+            has_other_content = digests.get(place, shard.digest) != shard.digest
+            if has_other_form or has_other_content:
                 own = TensorEntry(shard.dtype, shard.shape, [])
                 tensors.setdefault(per_rank_name(shard.name, rank), own).chunks.append(shard.chunk)
             elif place not in digests:

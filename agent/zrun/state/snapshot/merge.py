@@ -51,7 +51,10 @@ def merge_nodes(
         for rank, file, seal, sparse in node["slots"]:
             if rank not in slots or ((key, rank) in merged.sparse and not sparse):
                 slots[rank] = file + suffix, seal
-                (merged.sparse.add if sparse else merged.sparse.discard)((key, rank))
+                if sparse:
+                    merged.sparse.add((key, rank))
+                else:
+                    merged.sparse.discard((key, rank))
     merged.by_rank[key] = _Fetched(slots, memory.files, memory.by_rank.get(key, {}))
     return merged
 

@@ -126,19 +126,20 @@ class SnapshotRestorer:
 
         own = [offered, refused[:1], disk, self._scattered(memory)]
         reports = [report for report, _ in self._consensus.distinct(own)]
-        if "error" in reports[0][2]:
+        _, _, disk, _ = reports[0]  # rank 0's
+        if "error" in disk:
             if any(local or remote for local, _, _, remote in reports):
-                raise UnreadableError(f"{directory} could not be read: {reports[0][2]['error']}")
+                raise UnreadableError(f"{directory} could not be read: {disk['error']}")
             return []
-        self._has_checkpoint = reports[0][2]["newest"] is not None
-        newest = reports[0][2]["newest"] or 0
-        claimed = {int(attempt): step for attempt, step in reports[0][2]["claims"]}
+        self._has_checkpoint = disk["newest"] is not None
+        newest = disk["newest"] or 0
+        claimed = {int(attempt): step for attempt, step in disk["claims"]}
 
         whole = [key for key in offered if all(list(key) in keys for keys, _, _, _ in reports)]
         # A mirrored snapshot loses a tie with the disk: the script may have saved that step again after its loop.
         # It wins against its own copy, because memory is faster to read.
         scattered = {SnapshotKey(*key) for *_, keys in reports for key in keys}
-        newer = {key for key in scattered if key.step > newest or list(key) == reports[0][2]["written"]}
+        newer = {key for key in scattered if key.step > newest or list(key) == disk["written"]}
         distributed = sorted(newer.difference(whole), key=lambda key: key.age)[:_MAX_ASSEMBLED]
 
         chosen = [

@@ -86,7 +86,9 @@ class Snapshots:
     """
 
     def __init__(self, paths: Mapping[int, Sequence[str]], origin: CopyOrigin, threads: int, resumed: int) -> None:
-        self._origin, self._neighbours, self._threads = origin, frozenset(paths), threads
+        self._origin = origin
+        self._neighbours = frozenset(paths)
+        self._threads = threads
         self._host_ranks = self._neighbours.union(this_node(origin.world_size).sibling_ranks)
         # The first slot is written next.
         ordered = sorted(paths[origin.rank], key=lambda path: _usefulness(path, origin.job, resumed))
@@ -164,7 +166,8 @@ class Snapshots:
         left = slot.fill(tensors, self._threads, _fingerprints(frozen), later)
         slot.omit(content_ids)
 
-        self._side, contended = None, self._threads == 1 or all(tensor.is_cpu for tensor in tensors)
+        self._side = None
+        contended = self._threads == 1 or all(tensor.is_cpu for tensor in tensors)
         if overlap and left:
 
             def finish(copy: SideCopy) -> None:
@@ -186,7 +189,8 @@ class Snapshots:
 
     def lend(self, step: int, in_use: Callable[[], bool]) -> HostCopy | None:
         """Lend the pending snapshot if it is of `step` and complete. Its slot must stay while `in_use` is true."""
-        snapshot, slot = self.pending, self._slots[0]
+        snapshot = self.pending
+        slot = self._slots[0]
         if snapshot is None or snapshot.step != step or snapshot.omits:
             return None
         if self._side is not None and not self._side.wait():  # before training continues, so that it is not torn

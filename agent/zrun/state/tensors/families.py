@@ -83,7 +83,8 @@ def find_families(patterns: Sequence[Any], places: Sequence[Any]) -> tuple[list[
     # A tensor's signature lists its pattern and class numbers in turn. Equal signatures make a family.
     classes: dict[str, list[int]] = {}
     for number, group in enumerate(alike):
-        for name, kind in zip(*patterns[group[0]][:2], strict=True):
+        shard_names, shard_classes, _ = patterns[group[0]]
+        for name, kind in zip(shard_names, shard_classes, strict=True):
             classes.setdefault(name, []).extend((number, kind))
     names: dict[tuple[int, ...], list[str]] = {}
     for name in sorted(classes):
@@ -95,14 +96,15 @@ def find_families(patterns: Sequence[Any], places: Sequence[Any]) -> tuple[list[
         holders: list[Holder] = []
         for number, kind in zip(signature[::2], signature[1::2], strict=True):
             unit = units[number].setdefault((len(families), kind), len(units[number]))
-            holders += _holders(alike[number], patterns[alike[number][0]][2][kind], places, kind, unit)
+            _, _, kinds = patterns[alike[number][0]]
+            holders += _holders(alike[number], kinds[kind], places, kind, unit)
         families.append(Family(members, sorted(holders, key=lambda holder: holder.piece.rank)))
 
     family_of = {name: index for index, family in enumerate(families) for name in family.names}
-    by_pattern = {
-        key: [own[family_of[name], kind] for name, kind in zip(*patterns[group[0]][:2], strict=True)]
-        for (key, group), own in zip(ranks.items(), units, strict=True)
-    }
+    by_pattern: dict[int, list[int]] = {}
+    for (key, group), own in zip(ranks.items(), units, strict=True):
+        shard_names, shard_classes, _ = patterns[group[0]]
+        by_pattern[key] = [own[family_of[name], kind] for name, kind in zip(shard_names, shard_classes, strict=True)]
     return families, [by_pattern[id(pattern)] for pattern in patterns]
 
 

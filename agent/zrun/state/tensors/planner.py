@@ -33,7 +33,8 @@ class Ranks(tuple[int, ...]):  # noqa: SLOT001 - a tuple's subclass can have no 
 
     def __new__(cls, packed: list[list[int]]) -> Self:
         ranks = super().__new__(cls, unpack_ranks(packed))
-        ranks.packed, ranks._hash = packed, tuple.__hash__(ranks)
+        ranks.packed = packed
+        ranks._hash = tuple.__hash__(ranks)
         return ranks
 
     def __hash__(self) -> int:
@@ -113,10 +114,10 @@ class Judge:
                 contents = tuple(numbers.setdefault(digest, len(numbers)) for digest in column)
                 by_tensor.append(known.get(contents) or known.setdefault(contents, _judge(rivals, contents)))
 
+            if len(known) == 1:
+                by_tensor = by_tensor[:1]
             for position, holder in enumerate(rivals.holders):
-                by_rank[holder.piece.rank][holder.unit] = [
-                    verdicts[position] for verdicts in by_tensor[: 1 if len(known) == 1 else None]
-                ]
+                by_rank[holder.piece.rank][holder.unit] = [verdicts[position] for verdicts in by_tensor]
         return by_rank
 
     def _units_of(self, chosen: Iterable[_Rivals]) -> list[list[int]]:
@@ -139,11 +140,13 @@ def _judge(rivals: _Rivals, contents: Sequence[int]) -> list[Verdict]:
     verdicts: list[Verdict] = []
     for holder, content in zip(rivals.holders, contents, strict=True):
         role = _OWN if content or not rivals.primary else _COMMON
+        is_lowest = not verdicts
         if holder.tag == Replication.FIRST:
-            role = _DROPPED if role == _COMMON and verdicts else role
+            if role == _COMMON and not is_lowest:
+                role = _DROPPED
             verdicts.append([role, pack_ranks([holder.piece.rank]), []])
         else:
-            verdicts.append([role, packed[content], [] if verdicts else list(packed.values())])
+            verdicts.append([role, packed[content], list(packed.values()) if is_lowest else []])
     return verdicts
 
 
@@ -171,10 +174,11 @@ def assign(
     writers: list[tuple[int, ...]] = [()] * len(shards)
     writes: dict[int, str] = {}
     common: dict[Ranks, list[int]] = {}
-    for index, verdict in enumerate(verdicts):
-        if verdict[0] == _OWN:
-            writers[index], writes[index] = equal[index], per_rank_name(shards[index].name, rank)
-        elif verdict[0] == _COMMON:
+    for index, (role, _, _) in enumerate(verdicts):
+        if role == _OWN:
+            writers[index] = equal[index]
+            writes[index] = per_rank_name(shards[index].name, rank)
+        elif role == _COMMON:
             common.setdefault(equal[index], []).append(index)
 
     for group, indices in common.items():

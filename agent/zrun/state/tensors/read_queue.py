@@ -97,14 +97,18 @@ class ReadQueue:
         except BaseException:
             self.close()
             raise
-        self._reads, self._storages, self._staged_bytes = [], set(), 0
+        self._reads = []
+        self._storages = set()
+        self._staged_bytes = 0
 
     def close(self) -> None:
         """Abandon the queued reads. No target is written after this returns."""
         if self._pool is not None:
             self._pool.shutdown(cancel_futures=True)
         self._pool = self._staging = None
-        self._reads, self._storages, self._staged_bytes = [], set(), 0
+        self._reads = []
+        self._storages = set()
+        self._staged_bytes = 0
 
     def _claim(self, target: torch.Tensor) -> None:
         """Wait for the queued reads if one writes the same storage, so that overlapping tensors are written in order."""

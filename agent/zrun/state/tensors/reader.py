@@ -143,7 +143,9 @@ class CheckpointReader:
             )
 
         missing = shard.local.numel()
-        for chunk in self._chunks(name, shard) if missing else ():
+        if not missing:
+            return
+        for chunk in self._chunks(name, shard):
             if missing <= 0:
                 break
             overlap = _overlap(chunk, shard)

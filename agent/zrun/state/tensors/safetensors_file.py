@@ -82,7 +82,8 @@ def write(
                     reached("write")
                 half -= size
 
-            spans, offset = {}, len(head)
+            spans: dict[str, Span] = {}
+            offset = len(head)
             for name, size in sizes.items():
                 spans[name] = Span(offset, offset + size, taken[name] if name in taken else pending[name].result())
                 offset += size
@@ -112,9 +113,8 @@ def read_header(path: Path) -> Header:
     header = parse_header(path)
     offset = header.data.start
     for name, entry in sorted(header.tensors.items(), key=lambda pair: (pair[1].start, pair[1].end)):
-        if entry.start != offset or entry.end - entry.start != dtype_of(entry.dtype, name).itemsize * math.prod(
-            entry.shape
-        ):
+        size = entry.end - entry.start
+        if entry.start != offset or size != dtype_of(entry.dtype, name).itemsize * math.prod(entry.shape):
             raise CheckpointError(f"{path.name}: {name} has a wrong offset or size")
         offset = entry.end
     if offset != header.data.stop:

@@ -98,7 +98,8 @@ class StagingBuffers:
         missing = [slot for slot in dict.fromkeys(wanted.values()) if slot not in self._slots]
         size = sum(aligned(size) for _, size in missing)
         if size:
-            self._unpinned.append(room := allocate_host(size))
+            room = allocate_host(size)
+            self._unpinned.append(room)
 
         self._copies += 1
         while self._unpinned and self._copies > self._unpinned_copies:
