@@ -108,7 +108,7 @@ class AttributeState:
         self.restored: dict[str, Any] = {}
         """By `owner.attribute`: a `state`, a `module`, a `generator`, any other value as `tensors`, or `omitted`."""
 
-        self._found = finder
+        self._finder = finder
         self._restores_state_dicts = restores_state_dicts
         self._loaded = loaded or LoadedAttributes()
         self._source = MethodSource()
@@ -148,14 +148,14 @@ class AttributeState:
         self._has_stepped = True
         self._record()
         if self._saved_hooks is not None and self._resumed_hooks is not None:
-            now = hook_counts.count_hooks(self._found)
+            now = hook_counts.count_hooks(self._finder)
             for difference in hook_counts.differences(self._saved_hooks, self._resumed_hooks, now):
                 current_rank().report_risk(NOT_RESTORED, f"after the resume, {difference}", _HOOKS_HINT)
 
     def _begin(self, saves: Callable[[str, list[torch.Tensor]], bool], *, by_hook: bool = True) -> AttributeSurvey:
         """Take new fingerprints. `saves` decides whether a value that is new since the last ones is saved."""
         built = self._restoration.built if self._restoration is not None else set()
-        survey = self._found.find(lambda path, _: path in built)
+        survey = self._finder.find(lambda path, _: path in built)
         for path, entry in (*survey.owners.items(), *survey.attributes.items()):
             if path not in built:
                 self._objects[path] = type(entry.value)
@@ -167,13 +167,13 @@ class AttributeState:
             self._initial[path] = state
 
             value = entry.value
-            leaves = _leaves(self._found.tensors_of(value) if isinstance(value, nn.Module) else value)
-            tensors = [leaf for leaf in leaves if isinstance(leaf, torch.Tensor) and not self._found.is_known(leaf)]
+            leaves = _leaves(self._finder.tensors_of(value) if isinstance(value, nn.Module) else value)
+            tensors = [leaf for leaf in leaves if isinstance(leaf, torch.Tensor) and not self._finder.is_known(leaf)]
             was_loaded = path in self._loaded.paths
             wanted = saves(path, tensors) or was_loaded or self._loaded.is_derived(entry, state)
             if _is_exported(survey, entry) or is_generator(value):
                 self._changed.add(path)
-            elif wanted or by_hook or entry.key in self._found.loaded:
+            elif wanted or by_hook or entry.key in self._finder.loaded:
                 self._try(survey, entry, wanted=wanted, by_hook=by_hook)
         return survey
 
@@ -184,10 +184,10 @@ class AttributeState:
         except CheckpointError as error:
             if by_hook:
                 self._created.add(entry.path)
-            is_frameworks = entry.key in self._found.names(owner_of(entry)).inherited
+            is_frameworks = entry.key in self._finder.names(owner_of(entry)).inherited
             was_loaded = entry.path in self._loaded.paths and not is_frameworks
-            may_be_loaded = entry.key in self._found.loaded and not callable(entry.value)
-            if was_loaded or (may_be_loaded and not self._found.is_owner(entry.value)):
+            may_be_loaded = entry.key in self._finder.loaded and not callable(entry.value)
+            if was_loaded or (may_be_loaded and not self._finder.is_owner(entry.value)):
                 self._report(entry, str(error), is_loaded=True)
         else:
             if wanted:
@@ -213,7 +213,7 @@ class AttributeState:
     def state_dict(self) -> dict[str, Any]:
         state: dict[str, Any] = {}
         exported: set[int] = set()
-        survey = self._found.find(self._is_late)
+        survey = self._finder.find(self._is_late)
 
         for path, entry in survey.attributes.items():
             if path not in self._changed and self._initial.get(path) == survey.state_of(entry):
@@ -245,7 +245,7 @@ class AttributeState:
         self._report_unreachable(survey, state)
         if self.unsavable_reason is not None and self._training:
             raise CheckpointError(self.unsavable_reason)
-        hooks = hook_counts.count_hooks(self._found)
+        hooks = hook_counts.count_hooks(self._finder)
         return state | ({_HOOKS: hooks} if hooks else {})
 
     def _serialize(self, survey: AttributeSurvey, entry: Found) -> tuple[dict[str, Any], list[torch.Tensor]]:
@@ -273,7 +273,7 @@ class AttributeState:
         """Return the form in which a value is saved, and its content. Raises CheckpointError if it has none."""
         value = entry.value
         if isinstance(value, nn.Module):
-            return "module", self._found.tensors_of(value)
+            return "module", self._finder.tensors_of(value)
         if _is_exported(survey, entry):
             return "state", value.state_dict()
         if is_generator(value):
@@ -287,7 +287,7 @@ class AttributeState:
             raise CheckpointError(f"{entry.key} names a temporary file, which a restart may not find")
 
         # What a load hook restores is meant to outlive the process.
-        judge = None if entry.key in self._found.loaded else self._clocks
+        judge = None if entry.key in self._finder.loaded else self._clocks
         return "tensors", Packer(survey, entry, judge).pack()
 
     def _report_unreachable(self, survey: AttributeSurvey, state: dict[str, Any]) -> None:
@@ -306,7 +306,7 @@ class AttributeState:
             lacking = [
                 member_path
                 for member_path in paths
-                if member_path not in state and not self._found.is_exempt(member_path, owner)
+                if member_path not in state and not self._finder.is_exempt(member_path, owner)
             ]
             if lacking or not can_be_built(type(owner)):
                 attribute = next(holder for holder in (entry, *entry.holders()) if holder.is_attribute)
@@ -319,12 +319,12 @@ class AttributeState:
         label = type(owner).__name__
         if entry.key == SELF:
             is_loaded = self._restores_state_dicts
-        elif not self._found.loaded.isdisjoint(re.findall(r"\.(\w+)", entry.path)):
+        elif not self._finder.loaded.isdisjoint(re.findall(r"\.(\w+)", entry.path)):
             is_loaded = True
 
         if is_loaded:
             self.unsavable_reason = f"{label}.{reason}, and the framework's checkpoint restores it"
-        elif self._training and entry.key not in self._found.names(owner).framework:
+        elif self._training and entry.key not in self._finder.names(owner).framework:
             name = "state_dict()" if entry.key == SELF else entry.key
             message = f"{label}.{name} changed during training but is not saved"
             FoundRisk(Risk.STATE_NOT_SAVED, message, f"{label}.{reason}. {HINT}").report(current_rank())
@@ -341,7 +341,7 @@ class AttributeState:
         # A state without outlines may be from a release that did not count hooks.
         counted = _HOOKS in state or any("outline" in record for record in state.values())
         self._saved_hooks = self.restored.pop(_HOOKS, {}) if counted else None
-        self._restoration = Restoration(self._found, self.restored, self._outlines, self._source, self._clocks)
+        self._restoration = Restoration(self._finder, self.restored, self._outlines, self._source, self._clocks)
 
     def apply(self, *, final: bool, quiet: bool = False) -> None:
         """Put the restored state into the attributes. The `final` call reports what does not fit, unless `quiet`."""
@@ -351,7 +351,7 @@ class AttributeState:
         self._changed |= restoration.apply(set_up=self._created | self._changed, final=final)
         if final:
             self.restored = {}
-            self._resumed_hooks = hook_counts.count_hooks(self._found)
+            self._resumed_hooks = hook_counts.count_hooks(self._finder)
             self._record()
             restoration.report(quiet=quiet)
 
@@ -359,7 +359,7 @@ class AttributeState:
         """Record for `zrun describe` what was restored, what was not, and what zrun sees only in part."""
         if current_rank().rank != 0:
             return
-        survey = self._found.find(self._is_late)
+        survey = self._finder.find(self._is_late)
         unseen = {
             path: f"only a sample of its {len(container)} items is examined"
             for path, container in _long(survey).items()

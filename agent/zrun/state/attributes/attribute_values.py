@@ -41,14 +41,14 @@ class Packer:
 
     def __init__(self, survey: AttributeSurvey, attribute: Found, judge: Clocks | None) -> None:
         self._survey = survey
-        self._found = attribute
+        self._attribute = attribute
         self._judge = judge
 
     def pack(self) -> Any:
         """Return the value with stand-ins. It shares tensors with the original."""
-        is_history = any(isinstance(holder.value, (list, deque)) for holder in self._found.holders())
+        is_history = any(isinstance(holder.value, (list, deque)) for holder in self._attribute.holders())
         # An attribute of an object in a list starts at depth 2, where clock readings are kept as they are.
-        return self._pack(self._found.value, self._found.path, depth=2 * is_history)
+        return self._pack(self._attribute.value, self._attribute.path, depth=2 * is_history)
 
     def _pack(self, value: Any, path: str, depth: int) -> Any:
         """`depth` is 0 outside any sequence, 1 for an item of one, and more inside such an item."""
@@ -84,7 +84,7 @@ class Packer:
         """A single reading starts over in the new process. A series of them keeps its distances."""
         if self._judge is None:
             return value
-        clock = self._judge.clock_of(value, type(owner_of(self._found)), self._found.key)
+        clock = self._judge.clock_of(value, type(owner_of(self._attribute)), self._attribute.key)
         if clock is None:
             return value
         seconds = clocks.offset_s(clock, value) if in_sequence else self._judge.lead_s(path, clock, value)
@@ -101,7 +101,7 @@ class Unpacker:
     def __init__(
         self, finder: Attributes, objects: dict[str, Any], fill: Callable[[str, Any, list[str]], None]
     ) -> None:
-        self._found = finder
+        self._finder = finder
         self._objects = objects
         self._fill = fill
         self._written: set[int] = set()
@@ -147,7 +147,7 @@ class Unpacker:
 
     def _defaultdict(self, factory: list[str] | None) -> Any:
         kind = find_class(*factory) if factory is not None else None
-        if kind is None or not (kind is deque or self._found.is_script(kind) or can_be_built(kind)):
+        if kind is None or not (kind is deque or self._finder.is_script(kind) or can_be_built(kind)):
             raise CheckpointError("it is a defaultdict that does not exist when training begins")
         return defaultdict(kind)
 
@@ -173,11 +173,11 @@ class Unpacker:
         """Copy `saved` into `live` if that fits and may be written. Otherwise return a tensor with the saved values."""
         device = placement.destination_of(saved)
         if not isinstance(live, torch.Tensor) or (live.shape, live.dtype) != (saved.shape, saved.dtype):
-            return saved.to(device or self._found.device, copy=True)
+            return saved.to(device or self._finder.device, copy=True)
         if not placement.is_on(live, device):
             return saved.to(device, copy=True)
 
-        if id(live) in self._written or self._found.is_known(live) or live.is_inference() or 0 in live.stride():
+        if id(live) in self._written or self._finder.is_known(live) or live.is_inference() or 0 in live.stride():
             duplicate = saved.to(live.device, copy=True)  # `live` must not be written
             return live if address(live) and torch.equal(live, duplicate) else duplicate
         self._written.add(id(live))

@@ -74,7 +74,7 @@ class DoneMarkers:
     """
 
     def __init__(self, finder: Attributes, source: MethodSource, is_saved: Callable[[Any, str], bool]) -> None:
-        self._found = finder
+        self._finder = finder
         self._source = source
         self._is_saved = is_saved
 
@@ -177,12 +177,12 @@ class DoneMarkers:
             return False
         is_data = type(value) in SCALARS or isinstance(value, (torch.Tensor, *CONTAINERS)) or is_array(value)
         is_saved_whole = isinstance(value, nn.Module) or is_stateful(value) or is_generator(value)
-        return is_data or is_saved_whole or self._found.is_known(value) or self._found.is_owner(value)
+        return is_data or is_saved_whole or self._finder.is_known(value) or self._finder.is_owner(value)
 
     def _is_tracked(self, value: Any) -> bool:
         """Whether a global variable is a part of the training that zrun saves."""
-        is_root = any(value is owner for owner in self._found.owners().values())
-        return is_root or (self._found.is_known(value) and self._is_state(value))
+        is_root = any(value is owner for owner in self._finder.owners().values())
+        return is_root or (self._finder.is_known(value) and self._is_state(value))
 
 
 def _resolve(names: list[str], owner: Any) -> Any:

@@ -64,7 +64,7 @@ class Restoration:
         """The paths of the objects that the script has not created."""
         self.is_over = False
 
-        self._found = finder
+        self._finder = finder
         self._records = records
         self._outlines = outlines
         self._clocks = clocks
@@ -81,9 +81,9 @@ class Restoration:
 
     def apply(self, set_up: Collection[str], *, final: bool) -> set[str]:
         """Restore what can be, and return those paths. `set_up` has what this process has created or changed."""
-        survey = self._found.find(lambda path, _: path in self.built)
+        survey = self._finder.find(lambda path, _: path in self.built)
         self._owners = {path: owner.value for path, owner in survey.owners.items()}
-        self._unpacker = Unpacker(self._found, self._owners, self._fill)
+        self._unpacker = Unpacker(self._finder, self._owners, self._fill)
         self.restored = set()
         self.problems = {}
         self._follow_aliases(survey.aliases)
@@ -117,7 +117,7 @@ class Restoration:
             self.is_over = True
             self._records = {}
             self._owners.clear()
-            self._unpacker = Unpacker(self._found, {}, lambda *_: None)
+            self._unpacker = Unpacker(self._finder, {}, lambda *_: None)
         return self.restored
 
     def report(self, *, quiet: bool) -> None:
@@ -192,13 +192,13 @@ class Restoration:
         name, key = _split(path)
         owner = self._owners.get(name)
         record = self._records[path]
-        if self._found.is_exempt(path, owner):
+        if self._finder.is_exempt(path, owner):
             self.left[path] = "it is exempt"
         elif owner is None or name in self.built:
             return False
         elif "omitted" in record:
             # A stock callback's own state_dict() covers what it needs, such as the scheduler of Lightning's SWA.
-            return key in self._found.names(owner).framework and is_stateful(owner)
+            return key in self._finder.names(owner).framework and is_stateful(owner)
         elif self._was_removed(path, owner):
             self.left[path] = _REMOVED
         elif self._verdict(path, owner) is Verdict.PROCESS:
@@ -210,7 +210,7 @@ class Restoration:
     def _was_removed(self, path: str, owner: Any) -> bool:
         key = _split(path)[1]
         was_set_up = "outline" in self._records[path] and key != SELF
-        is_mentioned = key in self._found.names(owner).script or key in self._found.names(owner).inherited
+        is_mentioned = key in self._finder.names(owner).script or key in self._finder.names(owner).inherited
         return was_set_up and not is_mentioned and key not in attributes_of(owner) and not hasattr(type(owner), key)
 
     def _verdict(self, path: str, owner: Any) -> Verdict:
@@ -224,7 +224,7 @@ class Restoration:
             saved = record.get("tensors")
             live = attributes_of(owner).get(key, inspect.getattr_static(type(owner), key, None))
             may_be_marker = "tensors" in record and (type(saved) in SCALARS or isinstance(saved, set))
-            is_candidate = may_be_marker and key not in self._found.loaded and not _equal(live, saved)
+            is_candidate = may_be_marker and key not in self._finder.loaded and not _equal(live, saved)
             self._verdicts[path] = self._judge(owner, key) if is_candidate else Verdict.STATE
         return self._verdicts[path]
 
@@ -232,7 +232,7 @@ class Restoration:
         """One verdict holds for all instances of a class."""
         if (type(owner), key) not in self._by_class:
             try:
-                verdict = DoneMarkers(self._found, self._source, self._is_saved).judge(owner, key)
+                verdict = DoneMarkers(self._finder, self._source, self._is_saved).judge(owner, key)
             except Exception:  # odd source must not cost the whole state
                 verdict = Verdict.UNSURE
             self._by_class[type(owner), key] = verdict
@@ -249,7 +249,7 @@ class Restoration:
             return
 
         owner = self._owners[name]
-        live = owner if key == SELF else attributes_of(owner).get(key, self._found.names(owner).shared.get(key))
+        live = owner if key == SELF else attributes_of(owner).get(key, self._finder.names(owner).shared.get(key))
         if sources.was_edited() and self._may_undo_edit(path, owner, live):
             self._replaced.add(path)
 
@@ -271,7 +271,7 @@ class Restoration:
         """Whether `live` may come from an edit, by the set-up or by a start hook, and is about to be replaced."""
         name, key = _split(path)
         record = self._records[path]
-        names = self._found.names(owner)
+        names = self._finder.names(owner)
         if not names.script or key in names.framework or name in self.built:
             return False
         if "tensors" in record and (is_clock(record["tensors"]) or _equal(live, record["tensors"])):
@@ -299,7 +299,7 @@ class Restoration:
         set_attribute(owner, key, self._unpacker.merged(live, saved, is_reading))
 
     def _restore_module(self, module: Any, saved: Mapping[str, torch.Tensor]) -> None:
-        tensors = self._found.tensors_of(module)
+        tensors = self._finder.tensors_of(module)
         for name, tensor in saved.items():
             if name not in tensors or tensors[name].shape != tensor.shape:
                 raise CheckpointError(f"it has no tensor {name} of shape {list(tensor.shape)} now")
@@ -330,7 +330,7 @@ class Restoration:
         self.built.add(name)
         for key in keys:
             path = f"{name}.{key}"
-            if self._found.is_exempt(path, built):
+            if self._finder.is_exempt(path, built):
                 set_attribute(built, key, None)
             elif "tensors" in self._records.get(path, ()):
                 self._restore(path, final=False)

@@ -144,6 +144,7 @@ class _AttributeFlow:
             return self._assign(node, fresh)
         if isinstance(node, ast.Call):
             return self._call(node, fresh)
+
         if isinstance(node, _BRANCHES):
             fresh = self._visit(node.test, fresh)
             if_true, if_false = (

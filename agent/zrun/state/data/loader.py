@@ -264,8 +264,10 @@ class Loader:
 
             if epochs is not None:
                 samples = epochs.size
+            elif self._kind == "stream":
+                samples = 0
             else:
-                samples = 0 if self._kind == "stream" else len(self.dataset)
+                samples = len(self.dataset)
             shards = self.dataset.lengths if self._kind == "shards" else []
             facts = DataFacts(
                 kind=self._kind,

@@ -76,7 +76,7 @@ class Schedule:
         return True
 
     def apply_lead(self) -> None:
-        """Make the scheduler read ahead by the lead. Call once in each attempt: the script builds its functions anew."""
+        """Make the scheduler read ahead by the lead. Call once per attempt: the script builds its functions anew."""
         if self.lead is not None and isinstance(self.scheduler, LambdaLR):
             functions = self.scheduler.lr_lambdas
             self.scheduler.lr_lambdas = [partial(_read_ahead, function, self.lead) for function in functions]

@@ -199,7 +199,7 @@ class CheckpointManager:
         return self._stage is not None
 
     def _load(self) -> RestoreResult:
-        """Restore, with or without the stage in the names. Checkpoints of a whole model, or of zrun 0.1.0, have none."""
+        """Restore, with or without the stage in the names. Checkpoints of a whole model or of zrun 0.1.0 have none."""
         by_stage = self._previewed is None or self._previewed.strategy == stages.STRATEGY
         if self._stage is not None and by_stage:
             self._train_state.set_stage(*self._stage)

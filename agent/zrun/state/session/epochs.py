@@ -149,9 +149,8 @@ class RepeatedPrologue:
         self._rng = rng.capture() if context.settings.rng == "stream" else None
 
     def _live_versions(self) -> list[int]:
-        return [
-            parameter._version for parameter in self._train_state.parameters().values() if not parameter.is_inference()
-        ]  # noqa: SLF001
+        parameters = self._train_state.parameters().values()
+        return [parameter._version for parameter in parameters if not parameter.is_inference()]  # noqa: SLF001
 
     def undo(self) -> None:
         if self._versions != self._live_versions() or len(self._groups) != len(self._train_state.param_groups()):

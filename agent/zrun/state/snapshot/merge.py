@@ -65,14 +65,14 @@ class _Fetched(Mapping[int, RankSnapshot]):
     def __init__(self, copies: Copies, paths: Mapping[str, str], local: Mapping[int, RankSnapshot]) -> None:
         self._copies = copies
         self._paths = paths
-        self._found = {rank: part for rank, part in local.items() if rank in copies and "@" not in copies[rank][0]}
+        self._parts = {rank: part for rank, part in local.items() if rank in copies and "@" not in copies[rank][0]}
 
     def __getitem__(self, rank: int) -> RankSnapshot:
-        if rank not in self._found:
+        if rank not in self._parts:
             name, checksum = self._copies[rank]
             with SnapshotFiles(self._paths) as files:
-                self._found[rank] = RankSnapshot.of(read_header(files.open(name), name, checksum), name, checksum)
-        return self._found[rank]
+                self._parts[rank] = RankSnapshot.of(read_header(files.open(name), name, checksum), name, checksum)
+        return self._parts[rank]
 
     def __contains__(self, rank: object) -> bool:
         return rank in self._copies

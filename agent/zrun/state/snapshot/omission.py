@@ -27,7 +27,7 @@ class Omission:
         self.files = ModelFiles(sorted(now))
         self._stored = StoredShards(store, 0)
         current = [note for note in notes if note["files"] and note["files"].items() <= now.items()]
-        self._found = {content_id for note in current for content_id in note["found"]}
+        self._in_files = {content_id for note in current for content_id in note["found"]}
 
     def applies_to(self, shard: StoredShard) -> bool:
         """Whether the shard is a candidate."""
@@ -37,7 +37,7 @@ class Omission:
         """Return the id of a candidate that need not be written. Raises OSError if `source` cannot be read."""
         try:
             frozen = _identify(shard, source)
-            is_known = frozen.content_id in self._found or self._stored.locate(frozen) is not None
+            is_known = frozen.content_id in self._in_files or self._stored.locate(frozen) is not None
             return frozen.content_id if is_known or self.files.read(frozen) is not None else None
         except (MemoryError, RuntimeError):  # writing it needs less memory
             return None

@@ -111,7 +111,7 @@ class ReadQueue:
         self._staged_bytes = 0
 
     def _claim(self, target: torch.Tensor) -> None:
-        """Wait for the queued reads if one writes the same storage, so that overlapping tensors are written in order."""
+        """Wait for the queued reads if one writes the same storage. Overlapping tensors must be written in order."""
         if target.is_cpu:
             storage = target.untyped_storage().data_ptr()
             if storage in self._storages:

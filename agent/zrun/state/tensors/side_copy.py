@@ -127,7 +127,7 @@ class SideCopy:
         SideCopy.verified += 1
 
     def _queue(self) -> list[str]:
-        """Queue the copies, and return the sources' checksums. Those are fetched first, as they occupy device memory."""
+        """Queue the copies, and return the sources' checksums. Those are fetched first, to free device memory."""
         self._require_own_stream()
         expected = self._sums.result()
 
