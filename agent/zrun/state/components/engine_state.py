@@ -140,9 +140,9 @@ def fill_converted(source: CheckpointReader, shard: Shard) -> None:
         shard.local.copy_(staged)
 
 
-def _is_same_optimizer(given: Any, inner: Optimizer) -> bool:
-    """Whether `given` is `inner` or wraps it. A wrapper shares the groups of the optimizer inside."""
-    return any(group is inner.param_groups[0] for group in getattr(given, "param_groups", ()))
+def _is_same_optimizer(optimizer: Any, inner: Optimizer) -> bool:
+    """Whether `optimizer` is `inner` or wraps it. A wrapper shares the groups of the optimizer inside."""
+    return any(group is inner.param_groups[0] for group in getattr(optimizer, "param_groups", ()))
 
 
 def _free_name(kind: str, path: str, taken: Mapping[str, Any]) -> str:

@@ -69,18 +69,18 @@ class DataSource(Protocol):
     def load_sampler_state(self, state: dict[str, Any]) -> None: ...
 
 
-def _by_name(kind: str, given: Any) -> dict[str, Any]:
+def _by_name(kind: str, components: Any) -> dict[str, Any]:
     """Name the components given as one object, a list or a mapping."""
-    if given is None:
+    if components is None:
         return {}
-    if isinstance(given, Mapping):
-        for key in given:
+    if isinstance(components, Mapping):
+        for key in components:
             if not isinstance(key, str) or set(key) & set("/#~"):
                 raise CheckpointError(f"{kind} {key!r}: names must be strings without '/', '#' and '~'")
-        return {f"{kind}:{key}": value for key, value in given.items()}
-    if isinstance(given, (list, tuple)):
-        return {f"{kind}:{index}": value for index, value in enumerate(given)}
-    return {kind: given}
+        return {f"{kind}:{key}": value for key, value in components.items()}
+    if isinstance(components, (list, tuple)):
+        return {f"{kind}:{index}": value for index, value in enumerate(components)}
+    return {kind: components}
 
 
 class _Generator:

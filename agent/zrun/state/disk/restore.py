@@ -95,19 +95,19 @@ class Restorer:
     def restore(
         self,
         directory: StoragePath,
-        given: StoragePath | None,
+        start_from: StoragePath | None,
         train_state: TrainState,
         fingerprint: dict[str, Any],
         *,
         others: bool,
         committed: int | None = None,
     ) -> RestoreResult:
-        """Restore from `directory`, or else from `given`. `others` ignores other runs in `directory`.
+        """Restore from `directory`, or else from `start_from`. `others` ignores other runs in `directory`.
 
         `committed` is a step that this job has saved in `directory`. Raises CheckpointError if it is set and no
         checkpoint is left.
         """
-        candidates, started_fresh = self._candidates(directory, given, committed, others=others)
+        candidates, started_fresh = self._candidates(directory, start_from, committed, others=others)
         skipped: list[dict[str, str]] = []
         for candidate in candidates:
             reason = self._try(candidate, partial(self._load, candidate.place, train_state, fingerprint))
@@ -124,21 +124,21 @@ class Restorer:
                 hint=_FRESH_HINT,
                 code=ErrorCode.CHECKPOINT_UNUSABLE,
             )
-        if given is not None and not candidates:
+        if start_from is not None and not candidates:
             raise CheckpointError(
-                f"there is no checkpoint in {given}",
+                f"there is no checkpoint in {start_from}",
                 hint="specify a step-N directory or its parent",
                 code=ErrorCode.CHECKPOINT_UNUSABLE,
             )
         return RestoreResult(None, None, skipped)
 
-    def preview(self, directory: StoragePath, given: StoragePath | None, *, others: bool) -> Progress | None:
+    def preview(self, directory: StoragePath, start_from: StoragePath | None, *, others: bool) -> Progress | None:
         """Return the progress in the checkpoint that `restore` tries first, or None if no checkpoint is valid.
 
         Raises UnreadableError on every rank if any cannot tell.
         """
         try:
-            candidates, _ = self._candidates(directory, given, None, others=others)
+            candidates, _ = self._candidates(directory, start_from, None, others=others)
         except UnreadableError:
             raise
         except CheckpointError:  # they are another run's, which `restore` reports
@@ -158,7 +158,7 @@ class Restorer:
         return self._agree(None, 0)
 
     def _candidates(
-        self, directory: StoragePath, given: StoragePath | None, committed: int | None, *, others: bool
+        self, directory: StoragePath, start_from: StoragePath | None, committed: int | None, *, others: bool
     ) -> tuple[list[CheckpointFolder], bool]:
         """Return rank 0's list of checkpoints, newest first, and whether the newest attempt started from scratch."""
 
@@ -166,7 +166,7 @@ class Restorer:
             commit.recover_replaced(directory)
             drafts.commit_finished(directory, self._job)
             return [
-                _find_candidates(directory, given, self._job, others=others),
+                _find_candidates(directory, start_from, self._job, others=others),
                 newest_resume_step(claims(directory)) == 0,
                 describe_missing(directory, committed, self._job),
             ]
@@ -409,7 +409,7 @@ def _name_for_user(key: str) -> str:
 
 
 def _find_candidates(
-    directory: StoragePath, given: StoragePath | None, job: str, *, others: bool
+    directory: StoragePath, start_from: StoragePath | None, job: str, *, others: bool
 ) -> list[CheckpointFolder]:
     """List the candidates in both locations, once more if a file is unreadable or missing. Raises OSError.
 
@@ -418,8 +418,8 @@ def _find_candidates(
 
     def look() -> list[CheckpointFolder]:
         candidates = _scan_candidates(directory, job if others else None)
-        if given is not None:
-            for place in _resolve_locations(given, directory, job):
+        if start_from is not None:
+            for place in _resolve_locations(start_from, directory, job):
                 candidates += _scan_candidates(place)
         return candidates
 
@@ -431,16 +431,16 @@ def _find_candidates(
     return candidates
 
 
-def _resolve_locations(given: StoragePath, directory: StoragePath, job: str) -> list[StoragePath]:
+def _resolve_locations(start_from: StoragePath, directory: StoragePath, job: str) -> list[StoragePath]:
     """Return the possible locations of the checkpoint that the job starts from.
 
     If it was in the job's own directory, an attempt that ended before its first save has archived it.
     """
-    if _same(given, directory):
-        return [*list_archives(directory, job), given]
-    if _same(given.parent, directory):
-        return [*(place / given.name for place in list_archives(directory, job)), given]
-    return [given]
+    if _same(start_from, directory):
+        return [*list_archives(directory, job), start_from]
+    if _same(start_from.parent, directory):
+        return [*(place / start_from.name for place in list_archives(directory, job)), start_from]
+    return [start_from]
 
 
 def _same(first: StoragePath, second: StoragePath) -> bool:
