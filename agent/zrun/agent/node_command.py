@@ -20,6 +20,8 @@ _OWN_FIELDS: Final = ("run", "workdir", "python", "active_python", "env", "numa_
 
 
 class NodeCommand:
+    """The files in that directory. The command writes its settings there, and the agent the job's exit code."""
+
     def __init__(self, folder: Path) -> None:
         self._command, self._exit_code = folder / "command.json", folder / "exit-code"
         self._replaced = folder / "replaced"
@@ -31,8 +33,8 @@ class NodeCommand:
 
     @cached_property
     def _own(self) -> dict[str, Any]:
-        own: dict[str, Any] = msgspec.json.decode(self._command.read_bytes())
-        return own
+        command: dict[str, Any] = msgspec.json.decode(self._command.read_bytes())
+        return command
 
     @property
     def patience_s(self) -> float:

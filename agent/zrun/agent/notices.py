@@ -31,6 +31,7 @@ class NoticeReader:
         self._node = node
         self._node_file = node_file
         self._began: dict[str, tuple[int, float]] = {}
+        """Each job's current attempt, and the Unix time at which it was first seen."""
 
     def poll(self, job: JobRunner) -> None:
         """Check for a notice. Called on every loop iteration, but reads files only just after an external kill."""
@@ -38,9 +39,13 @@ class NoticeReader:
         name = job.config.job
         if self._began.get(name, (0, 0.0))[0] != record.attempt:
             self._began[name] = (record.attempt, time.time())
-        killed = [s.ended_unix for s in record.workers.values() if s.signal and s.signalled_unix is None]
-        if record.notice or not killed or time.time() > max(killed) + LATE_S:
+
+        kill_times = [
+            worker.ended_unix for worker in record.workers.values() if worker.signal and worker.signalled_unix is None
+        ]
+        if record.notice or not kill_times or time.time() > max(kill_times) + LATE_S:
             return
+
         since = self._began[name][1] - SLACK_S
         with contextlib.suppress(StorageStalledError):
             if text := job.storage.thread.call(lambda: self._read(Path(job.config.run_dir), since)):

@@ -41,6 +41,7 @@ class SnapshotReplicator:
             # An idle node goes on serving, because another one may write the job's last snapshot to disk.
             if plan is None or plan.nnodes < 2 or shim is None:
                 continue
+
             folders[key_for(plan.key)] = f"/proc/{shim.pid}/fd"
             if is_persisting(state):
                 writers[key_for(plan.key)] = job.writer.status_file
@@ -49,9 +50,10 @@ class SnapshotReplicator:
                 checkpoints[key_for(plan.key)] = place
             if state.doing is Doing.RUNNING and job.spec.checkpoint.memory_every != "off":
                 job.missing_mirror = self._mirrors.setdefault(state.job, JobMirrors()).poll(job, plan, shim)
+
         self._port.serve(folders, checkpoints, writers)
-        for gone in self._mirrors.keys() - {job.machine.state.job for job in jobs}:
-            self._mirrors.pop(gone).close()
+        for name in self._mirrors.keys() - {job.machine.state.job for job in jobs}:
+            self._mirrors.pop(name).close()
 
     def close(self) -> None:
         for mirrors in self._mirrors.values():
@@ -101,6 +103,7 @@ class JobMirrors:
         return missing
 
     def _place(self, job: JobRunner, plan: LaunchPlan) -> None:
+        """Find out which nodes this one mirrors, whenever the attempt's layout has changed."""
         state = job.machine.state
         layout = (plan, len(state.record.workers))
         if layout == self._placed_for:  # there may be thousands of peers

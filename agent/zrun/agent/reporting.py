@@ -40,6 +40,7 @@ def build_job_report(
     waiting = attempt.watched.waiting(record.living_ranks, now) if attempt is not None else {}
     moved = {rank: moved_at(worker.heartbeat) for rank, worker in record.ranks.items() if worker.heartbeat is not None}
     standings = attempt.watched.standings(record.ranks, now) if attempt is not None else {}
+
     return JobReport(
         doing=state.doing,
         attempt=record.attempt,
@@ -119,12 +120,13 @@ def total_steps(state: NodeState) -> int:
 
 
 def _largest(of_ranks: list[float | None]) -> float | None:
-    """Return None unless every rank has a value."""
+    """Return the largest value, or None unless every rank has one."""
     known = [value for value in of_ranks if value is not None]
     return max(known) if known and len(known) == len(of_ranks) else None
 
 
 def _appended(state: NodeState, attempt: Attempt | None) -> list[str]:
+    """Return the data files that the ranks have opened for appending; after their end, only those that have grown."""
     sizes = {path: size for path, size in state.record.appended.items() if size is not None}
     ended = sizes and state.record.swept
     return grown_files(attempt.paths.mark, tuple(sizes.items())) if ended and attempt is not None else list(sizes)
@@ -196,7 +198,10 @@ def urgent_fields(state: NodeState) -> tuple[object, ...]:
         len(state.removed),
         len(record.resume_risks),
         tuple(record.bad_losses),
-        tuple((f.rank, f.kind, f.exit_code, f.signal, f.exception) for f in state.failures()),
+        tuple(
+            (failure.rank, failure.kind, failure.exit_code, failure.signal, failure.exception)
+            for failure in state.failures()
+        ),
         all(worker.heartbeat is not None and worker.heartbeat.completed > 0 for worker in record.ranks.values()),
         _pause_counter(state),
     )

@@ -69,12 +69,12 @@ class RunStorage:
 
     async def run(self, work: Callable[[], _T], on_stall: Callable[[], None]) -> _T:
         """Return the result of `work`, however long it takes. `on_stall` is called once if it meets a stall."""
-        result = asyncio.wrap_future(self.thread.start(work))
-        while not result.done() and self.thread.stalled_s < REPORT_AFTER_S:
-            await asyncio.wait([result], timeout=_CHECK_S)
-        if not result.done():
+        future = asyncio.wrap_future(self.thread.start(work))
+        while not future.done() and self.thread.stalled_s < REPORT_AFTER_S:
+            await asyncio.wait([future], timeout=_CHECK_S)
+        if not future.done():
             on_stall()
-        return await asyncio.shield(result)  # the thread does the work in any case
+        return await asyncio.shield(future)  # the thread does the work in any case
 
     def post(self, work: Callable[[], object]) -> None:
         """Do housekeeping now or after a stall. Errors are ignored."""

@@ -1,4 +1,8 @@
-"""Signs of work, other than CPU time, in a rank that makes no progress: files, network, output and child processes."""
+"""Looks for signs of work, other than CPU time, in a rank that makes no progress.
+
+A rank that downloads a file or waits for a child process completes no step, but does not hang. So heartbeats.py has
+this module compare the rank's files, connections and output from one sample to the next.
+"""
 
 import contextlib
 import functools
@@ -48,23 +52,28 @@ class Activity:
         return at < self._dumping_until
 
     def transfers(self, rank: int, family: Sequence[int], file_bytes: int, still_s: float, now: float) -> bool:
-        """Has a process of the rank moved data since the previous call in the same stall?"""
+        """Return whether the rank has moved data since the previous call in the same stall.
+
+        `family` has the pids of the rank and its descendants, and `still_s` is the length of the stall so far.
+        """
         before = self._samples.get(rank)
         sizes = _sizes(self.output_files.get(rank, []))
         after = self._samples[rank] = _Sample(now, file_bytes, self._sockets(family, now), sizes)
         if before is None or now - before.at > still_s:
             return False
+
         if self.storage_may_block(still_s):
             return True
         if after.output_sizes != before.output_sizes or after.sockets.keys() - before.sockets.keys():
             return True
-        moved = sum(count - before.sockets[inode] for inode, count in after.sockets.items())
+
+        moved_bytes = sum(count - before.sockets[inode] for inode, count in after.sockets.items())
         if before.at >= self._dumping_until:
-            moved += after.file_bytes - before.file_bytes
-        return moved >= LEAST_BYTES_PER_S * (now - before.at)
+            moved_bytes += after.file_bytes - before.file_bytes
+        return moved_bytes >= LEAST_BYTES_PER_S * (now - before.at)
 
     def _sockets(self, family: Sequence[int], now: float) -> dict[int, int]:
-        """Without the connections to torch's store, which NCCL's monitor threads poll during a hang too."""
+        """Return each TCP socket's bytes. Those to torch's store are left out: NCCL polls it during a hang too."""
         if now != self._tcp_read_at:
             self._tcp = tcp_bytes(self.store_port)
             self._tcp_read_at = now
@@ -74,11 +83,11 @@ class Activity:
 @functools.lru_cache(maxsize=16)
 def grown_files(_attempt: str, sizes: tuple[tuple[str, int], ...]) -> list[str]:
     """Return the files that are now larger than these sizes. They are examined once per attempt, after its end."""
-    return [path for path, size in sizes if any(now > size for now, _ in _sizes([Path(path)]))]
+    return [path for path, size in sizes if any(new_size > size for new_size, _ in _sizes([Path(path)]))]
 
 
 def has_new_child(descendants: Sequence[int], still_since: float) -> bool:
-    """Is a process alive that was started during the stall? It may work elsewhere, as ssh or `sbatch --wait` do."""
+    """Whether a process that began during the stall is alive. It may work elsewhere, as ssh or `sbatch --wait` do."""
     # In this order, a delay between the two clock reads cannot hide a child that started as the stall began.
     offset_s = time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
     stalled_at = (still_since + offset_s) * procfs.TICKS_S
@@ -87,10 +96,10 @@ def has_new_child(descendants: Sequence[int], still_since: float) -> bool:
 
 
 def _sizes(files: Sequence[Path]) -> list[tuple[int, int]]:
-    """Sizes also show a progress bar. The shim updates the times while a slow console holds the output back."""
+    """Return each file's size and time. The shim updates the time while a slow console holds the output back."""
     sizes = []
     for file in files:
         with contextlib.suppress(OSError):
-            found = file.stat()
-            sizes.append((found.st_size, found.st_mtime_ns))
+            status = file.stat()
+            sizes.append((status.st_size, status.st_mtime_ns))
     return sizes

@@ -27,11 +27,11 @@ class CommunicatorErrors:
             if message := logged_nccl_error(output):
                 self._logged[rank] = now, message[:_MESSAGE_CHARS]
             elif rank in self._logged:
-                at, begun = self._logged[rank]
-                self._logged[rank] = at, f"{begun}\n{output[:_MESSAGE_CHARS]}"[:_MESSAGE_CHARS]
+                at, message_so_far = self._logged[rank]
+                self._logged[rank] = at, f"{message_so_far}\n{output[:_MESSAGE_CHARS]}"[:_MESSAGE_CHARS]
 
     def unresolved(self, moved_at: Mapping[int, float]) -> dict[str, str]:
-        """Rank -> error, given when each rank last made progress."""
+        """Return the error of each rank that has not recovered. `moved_at` says when each rank last made progress."""
         return {
             str(rank): summarize(message).strip()[:_REPORTED_CHARS]
             for rank, (at, message) in self._logged.items()

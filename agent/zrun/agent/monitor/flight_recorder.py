@@ -48,22 +48,24 @@ async def collect(
     for rank, path in answers.items():
         path.unlink(missing_ok=True)
         heartbeats.request_flight_dump(rank)
+
     until = time.monotonic() + ANSWER_S
     for rank, path in answers.items():
         while not path.exists() and _is_alive(pids[rank]) and not leaving(rank) and time.monotonic() < until:  # noqa: ASYNC110 - polls for another process's file
             await asyncio.sleep(_POLL_S)
-    found = {rank: path for rank, path in answers.items() if path.exists()}
-    if not found:
+    dumps = {rank: path for rank, path in answers.items() if path.exists()}
+    if not dumps:
         return
+
     make_folder(into / "flight")
-    seen: dict[int, list[GroupFlight]] = {}
-    for rank, path in found.items():
+    positions: dict[int, list[GroupFlight]] = {}
+    for rank, path in dumps.items():
         text = path.read_text(errors="replace")
         path.unlink()
         write_text(into / "flight" / f"rank-{rank}.json", text)
-        seen[rank] = read(text)
-    if any(seen.values()):
-        write_text(into / "flight" / f"{node}.txt", table(seen))
+        positions[rank] = read(text)
+    if any(positions.values()):
+        write_text(into / "flight" / f"{node}.txt", table(positions))
 
 
 def copy_torch_dumps(attempt_dir: Path, into: Path) -> None:
@@ -74,8 +76,8 @@ def copy_torch_dumps(attempt_dir: Path, into: Path) -> None:
 
 
 def _is_alive(pid: int) -> bool:
-    found = procfs.read_stat(pid)
-    return found is not None and found.alive
+    stat = procfs.read_stat(pid)
+    return stat is not None and stat.alive
 
 
 def torch_dump_dir(attempt_dir: Path) -> Path:
@@ -92,6 +94,7 @@ def read(text: str) -> list[GroupFlight]:
         entries = [entry for entry in json.loads(text)["entries"] if isinstance(entry, dict)]
     except (ValueError, KeyError, TypeError):
         return []
+
     groups: dict[str, list[dict[str, Any]]] = {}
     for entry in entries:
         if not entry.get("is_p2p"):
@@ -102,11 +105,12 @@ def read(text: str) -> list[GroupFlight]:
 
 
 def _group(name: str, entries: list[dict[str, Any]]) -> GroupFlight:
-    open_ones = [entry for entry in entries if not entry.get("retired") and entry.get("state") != "completed"]
-    oldest = min(open_ones, key=_sequence, default=None)
-    finished = max((_sequence(entry) for entry in entries if entry not in open_ones), default=0)
+    unfinished = [entry for entry in entries if not entry.get("retired") and entry.get("state") != "completed"]
+    oldest = min(unfinished, key=_sequence, default=None)
+    finished = max((_sequence(entry) for entry in entries if entry not in unfinished), default=0)
     if oldest is None:
         return GroupFlight(name, max(map(_sequence, entries)), finished, "")
+
     op = str(oldest.get("profiling_name", "?")).rsplit(":", 1)[-1]
     description = f"{op} #{_sequence(oldest)} {oldest.get('input_sizes')} {oldest.get('state')}"
     return GroupFlight(name, max(map(_sequence, entries)), finished, description)
@@ -117,15 +121,17 @@ def _sequence(entry: Mapping[str, Any]) -> int:
     return value if isinstance(value, int) else 0
 
 
-def table(seen: Mapping[int, Sequence[GroupFlight]]) -> str:
+def table(positions: Mapping[int, Sequence[GroupFlight]]) -> str:
     """Format one line per rank and group, marking ranks that have enqueued fewer collectives than others."""
     lines: list[str] = []
-    for group in sorted({one.name for groups in seen.values() for one in groups}):
-        ranks = {rank: one for rank, groups in sorted(seen.items()) for one in groups if one.name == group}
-        most = max(one.enqueued for one in ranks.values())
+    for group in sorted({flight.name for groups in positions.values() for flight in groups}):
+        ranks = {
+            rank: flight for rank, groups in sorted(positions.items()) for flight in groups if flight.name == group
+        }
+        most_enqueued = max(flight.enqueued for flight in ranks.values())
         lines.append(f"group {group}:")
-        for rank, one in ranks.items():
-            behind = f", {most - one.enqueued} behind" if one.enqueued < most else ""
-            waits = f", waits for {one.waits_for}" if one.waits_for else ""
-            lines.append(f"  rank {rank}: {one.enqueued} enqueued{behind}, {one.finished} finished{waits}")
+        for rank, flight in ranks.items():
+            behind = f", {most_enqueued - flight.enqueued} behind" if flight.enqueued < most_enqueued else ""
+            waits = f", waits for {flight.waits_for}" if flight.waits_for else ""
+            lines.append(f"  rank {rank}: {flight.enqueued} enqueued{behind}, {flight.finished} finished{waits}")
     return "\n".join(lines) + "\n"

@@ -68,7 +68,7 @@ class GrowthMonitor:
         """Return what can explain a failure of this rank that has just happened."""
         self._take_results()
         suspects = self._detector.suspects(rank, time.monotonic(), in_step=self._in_step.get(rank, False))
-        limit = next((one.open_files_limit for one in self.usage.ranks if one.rank == rank), 0)
+        limit = next((usage.open_files_limit for usage in self.usage.ranks if usage.rank == rank), 0)
         return {
             "suspects": [growth.to_dict() for growth in suspects],
             "open_files_limit": limit,
@@ -81,6 +81,7 @@ class GrowthMonitor:
         self._wake.set()
 
     def _update_request(self, living: Sequence[WorkerRecord], zruns: ZrunMemory) -> None:
+        """Tell the thread what to measure next, and start it on the first call."""
         ranks = []
         step = self._request.step if self._request is not None else 0
         for worker in living:
@@ -91,6 +92,7 @@ class GrowthMonitor:
             step = max(step, beat.completed)
             if beat.phase not in {Phase.EXIT, Phase.DONE}:
                 self._in_step[worker.rank] = beat.phase in {Phase.FIRST_STEP, Phase.STEP}
+
         before = self._request
         self._request = _Request(ranks, zruns, step)
         if before is None:
@@ -102,18 +104,18 @@ class GrowthMonitor:
             self._wake.set()
 
     def _take_results(self) -> bool:
-        """Return whether there were any."""
-        found = bool(self._results)
+        """Pass the thread's samples to the detector, and return whether it had delivered anything."""
+        has_results = bool(self._results)
         while self._results:
-            result = self._results.popleft()
-            if isinstance(result, Exception):
-                self._warn(f"memory and open files are no longer watched: {type(result).__name__}: {result}")
+            outcome = self._results.popleft()
+            if isinstance(outcome, Exception):
+                self._warn(f"memory and open files are no longer watched: {type(outcome).__name__}: {outcome}")
                 self.usage = NodeUsage()
-            elif result[0].readings:
-                self._detector.add(result[0])
-                self._workers_peak |= _held_by_workers(result[0])
-                self.usage = result[1]
-        return found
+            elif outcome[0].readings:
+                self._detector.add(outcome[0])
+                self._workers_peak |= _held_by_workers(outcome[0])
+                self.usage = outcome[1]
+        return has_results
 
     def _run(self) -> None:
         try:
@@ -129,6 +131,7 @@ class GrowthMonitor:
             cpu_before = time.thread_time()
             self._results.append(meter.measure(*request, now))
             cost_s = time.thread_time() - cpu_before
+
             if request.step and young_until is None:
                 young_until = now + YOUNG_S
             if young_until is not None and now < young_until:
@@ -140,7 +143,7 @@ class GrowthMonitor:
 
 
 def _held_by_workers(sample: Sample) -> Counter[int]:
-    shares = next((one.shares for one in sample.readings if one.resource is Resource.HOST_MEMORY), {})
+    shares = next((reading.shares for reading in sample.readings if reading.resource is Resource.HOST_MEMORY), {})
     return Counter({holder.rank: used for holder, used in shares.items() if holder.role is Role.LOADER})
 
 
@@ -151,7 +154,7 @@ def _allocation_left_s() -> float:
 
 
 def _to_finding(growth: Growth, step: int) -> Finding:
-    """It has no subject, so that a leak on all nodes gives one warning."""
+    """Return the finding for a growth. It has no subject, so that a leak on all nodes gives one warning."""
     evidence = {**growth.to_dict(), "left_s": growth.left_s}
     # The status and the verdict repeat the line later, when less time is left.
     text = f"{growth.forecast()} (as of step {step})" if step else growth.forecast()

@@ -50,21 +50,32 @@ class _ProcessSample:
     """The latest sample of one rank's process."""
 
     state: str = "?"
+    """The letter from /proc: R runs, S sleeps, D waits for I/O, and T or t is stopped."""
     cpu_s: float = 0.0
     io: int = 0
     reported_cpu_s: float = 0.0
     reported_io: int = 0
     reported_at: float = 0.0
+    """The start of the current window. The two fields above are the totals at that time."""
     cpu: float = 0.0
+    """The cores used in the last window."""
     moving: bool = False
+    """Whether its I/O exceeded BUSY_IO."""
     transfers: bool = False
+    """Whether it has moved any notable data during a stall (activity.py)."""
     active: bool = False
+    """Whether it transfers, or has started a child during the stall."""
     worked_at: float = 0.0
     stopped_s: float = 0.0
 
 
 class HeartbeatMonitor:
-    """Monitors one attempt's local ranks. Raises OSError or ValueError if a heartbeat block cannot be mapped."""
+    """Monitors one attempt's local ranks.
+
+    On every poll, `read` returns their heartbeats and `sample` notes their process states. For each report, `rows` adds
+    their CPU use and other signs of work, from which the coordinator judges hangs. Requests to the ranks are written to
+    the same shared memory. Raises OSError or ValueError if a heartbeat block cannot be mapped.
+    """
 
     def __init__(self, shm_dir: Path, ranks: list[int], now: float, steps: LogSteps) -> None:
         self._pids: set[int] = set()
@@ -72,6 +83,7 @@ class HeartbeatMonitor:
         self._readers: dict[int, HeartbeatReader] = {}
         for rank in ranks:
             self.add_rank(rank, heartbeat_path(shm_dir, rank), now)
+
         self._clock = StallTolerantClock(now)
         self._waits = WaitShares()
         self._steps = steps
@@ -89,9 +101,9 @@ class HeartbeatMonitor:
             self._readers.popitem()[1].close()
 
     def read(self) -> dict[int, HeartbeatState]:
-        found = {rank: reader.read() for rank, reader in self._readers.items()}
-        self._waits.record(found)
-        return self._steps.apply_to({rank: self._with_exit_work(rank, state) for rank, state in found.items()})
+        heartbeats = {rank: reader.read() for rank, reader in self._readers.items()}
+        self._waits.record(heartbeats)
+        return self._steps.apply_to({rank: self._with_exit_work(rank, state) for rank, state in heartbeats.items()})
 
     def _with_exit_work(self, rank: int, heartbeat: HeartbeatState) -> HeartbeatState:
         """After the script's end, add when its process last showed work, by the same signs as in a stall."""
@@ -99,6 +111,7 @@ class HeartbeatMonitor:
         now = time.monotonic()
         if not heartbeat.flags & (Flag.FINISHED | Flag.ERROR_REPORT) or sample.state == "?":
             return heartbeat
+
         worker = WorkerRecord(rank, heartbeat.pid, heartbeat)
         cpu, moving = self._measure_usage(worker, sample, now, now - moved_at(heartbeat))
         if cpu >= WORKING_CPU or moving or sample.active or sample.state in "RD":
@@ -108,7 +121,9 @@ class HeartbeatMonitor:
     def working(self) -> frozenset[int]:
         """Return the ranks that computed, moved data or printed when the rows were last built."""
         samples = self._samples.items()
-        return frozenset(rank for rank, one in samples if one.cpu >= WORKING_CPU or one.moving or one.transfers)
+        return frozenset(
+            rank for rank, sample in samples if sample.cpu >= WORKING_CPU or sample.moving or sample.transfers
+        )
 
     def any_stopped(self) -> bool:
         """Return whether a signal or a debugger had stopped a rank at the last sample."""
@@ -123,7 +138,7 @@ class HeartbeatMonitor:
         The most recently used group is last. A group without recent collectives has position 0.
         """
         failed = any(not worker.alive and not worker.finished for worker in workers.values())
-        found: dict[int, list[GroupPosition]] = {}
+        positions: dict[int, list[GroupPosition]] = {}
         for rank, reader in self._readers.items():
             heartbeat = reader.read()
             if not heartbeat.coll_seq or (not failed and now - moved_at(heartbeat) < STILL_S):
@@ -131,14 +146,15 @@ class HeartbeatMonitor:
             members = workers[rank].groups if rank in workers else set()
             records = self.ring(rank)
             newest = positions_in(records, members)
-            found[rank] = list((newest | _device_positions(heartbeat, newest, records)).values())
-        return found
+            positions[rank] = list((newest | _device_positions(heartbeat, newest, records)).values())
+        return positions
 
     def waiting(self, living: Iterable[WorkerRecord], now: float) -> dict[int, Wait]:
         """Return how the suspects of a hang wait on purpose, if they do."""
         disturbed = self.activity.may_be_dumping(self._waiting_at)
         self._waiting_at = now
-        found = {}
+
+        waits = {}
         for worker in living:
             if worker.heartbeat is None or not worker.pid:
                 continue
@@ -146,8 +162,8 @@ class HeartbeatMonitor:
             if (stack := self.stack_activity.take_new(worker.heartbeat)) is not None:
                 self._waiting.examine(worker.rank, worker.pid, place, stack, worker.bound)
             if how := self._waiting.reason(worker.rank, worker.pid, place, now, disturbed=disturbed):
-                found[worker.rank] = how
-        return found
+                waits[worker.rank] = how
+        return waits
 
     def request_flight_dump(self, rank: int) -> None:
         """Ask a rank to dump torch's flight recorder."""
@@ -181,12 +197,12 @@ class HeartbeatMonitor:
 
     def sample(self, pids: dict[int, int], now: float) -> None:
         """Sample each live rank's process state and track how long it has been stopped."""
-        passed = self._clock.tick(now)
+        elapsed_s = self._clock.tick(now)
         self._pids = set(pids.values())
         for rank, sample in self._samples.items():
-            found = procfs.read_stat(pids[rank]) if rank in pids else None
-            sample.state = found.state if found else "?"
-            sample.stopped_s = sample.stopped_s + passed if sample.state in ("T", "t") else 0.0
+            stat = procfs.read_stat(pids[rank]) if rank in pids else None
+            sample.state = stat.state if stat else "?"
+            sample.stopped_s = sample.stopped_s + elapsed_s if sample.state in ("T", "t") else 0.0
 
     def rows(self, workers: dict[int, WorkerRecord], now: float) -> list[RankRow]:
         """Build one report row per rank. `now` is monotonic; CPU and I/O cover at least WINDOW_S."""
@@ -219,11 +235,12 @@ class HeartbeatMonitor:
                 state=sample.state,
                 flags=RowFlag.ALIVE if worker.alive and worker.pid else RowFlag(0),
             )
+
         cpu, moving = self._measure_usage(worker, sample, now, now - moved_at(heartbeat))
         stopped = sample.state in ("T", "t")
         flags = _flags(worker, heartbeat, moving=moving)
-        seen = not stopped and RowFlag.ALIVE in flags and RowFlag.UNSEEN not in flags
-        if seen and heartbeat.beat_at and now - heartbeat.beat_at >= BLOCKED_S:
+        is_observable = not stopped and RowFlag.ALIVE in flags and RowFlag.UNSEEN not in flags
+        if is_observable and heartbeat.beat_at and now - heartbeat.beat_at >= BLOCKED_S:
             flags |= RowFlag.GIL_HELD
         if sample.active:
             flags |= RowFlag.ACTIVE
@@ -231,6 +248,7 @@ class HeartbeatMonitor:
             flags |= RowFlag.AT_WORK
         if stopped and sample.stopped_s >= STOPPED_S and others_run:
             flags |= RowFlag.NODE_OTHERS_RUN
+
         coll_at = heartbeat.coll_entered_at if heartbeat.in_collective else heartbeat.coll_left_at
         coll_at = max(coll_at, heartbeat.device.moved_at if heartbeat.device else 0.0)
         return RankRow(
@@ -260,9 +278,10 @@ class HeartbeatMonitor:
 
         I/O from before the stall, such as the last step's save, is ignored.
         """
-        passed = now - sample.reported_at
-        if passed < WINDOW_S:
+        elapsed_s = now - sample.reported_at
+        if elapsed_s < WINDOW_S:
             return sample.cpu, sample.moving and worker.alive
+
         if worker.alive and worker.pid:
             family = [worker.pid, *procfs.descendants(worker.pid, self._pids)]
             sample.io = sum(_io_bytes(pid) for pid in family)
@@ -272,9 +291,10 @@ class HeartbeatMonitor:
             sample.active = sample.transfers or (
                 is_still and Flag.IN_LOADER not in worker.flags and has_new_child(family[1:], now - still_s)
             )
+
         if sample.cpu_s >= sample.reported_cpu_s:  # otherwise a process left the tree with its CPU time
-            sample.cpu = (sample.cpu_s - sample.reported_cpu_s) / passed
-        moving = sample.moving = still_s >= passed and (sample.io - sample.reported_io) / passed >= BUSY_IO
+            sample.cpu = (sample.cpu_s - sample.reported_cpu_s) / elapsed_s
+        moving = sample.moving = still_s >= elapsed_s and (sample.io - sample.reported_io) / elapsed_s >= BUSY_IO
         sample.reported_cpu_s, sample.reported_io, sample.reported_at = sample.cpu_s, sample.io, now
         return sample.cpu, moving and worker.alive
 
@@ -305,10 +325,11 @@ def _flags(worker: WorkerRecord, heartbeat: HeartbeatState, *, moving: bool) -> 
         RowFlag.STEPPING: heartbeat.completed > 0,
         RowFlag.UNSEEN: Flag.REPLACED in heartbeat.flags,
     }
-    return RowFlag(sum(flag.value for flag, true in conditions.items() if true))
+    return RowFlag(sum(flag.value for flag, applies in conditions.items() if applies))
 
 
 def moved_at(heartbeat: HeartbeatState) -> float:
+    """Return when the rank last made progress of any kind, on the host or on its device."""
     return max(
         heartbeat.progress_at,
         heartbeat.coll_entered_at,
@@ -323,8 +344,8 @@ def _age(at: float, now: float) -> float:
 
 def _cpu_s(pid: int) -> float:
     """Return CPU time including reaped children, so that a tree's total does not drop when one exits."""
-    found = procfs.read_stat(pid)
-    return found.cpu_s + found.reaped_cpu_s if found else 0.0
+    stat = procfs.read_stat(pid)
+    return stat.cpu_s + stat.reaped_cpu_s if stat else 0.0
 
 
 def _io_bytes(pid: int) -> int:

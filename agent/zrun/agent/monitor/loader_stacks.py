@@ -1,4 +1,8 @@
-"""Takes the stacks of a rank's DataLoader workers, which `zrun.watch.rank.stack_dumps` has prepared for that."""
+"""Takes the stacks of a rank's DataLoader workers.
+
+The stack of a rank that waits for a batch does not show why; that of a worker does. `zrun.watch.rank.stack_dumps` gives
+each worker a thread that answers a signal by appending the stacks to a file in memory.
+"""
 
 import asyncio
 import contextlib
@@ -16,9 +20,9 @@ from zrun.core.host import procfs, syscalls
 
 WORKER_SIGNAL: Final = signal.SIGURG
 STUCK_SIGNAL: Final = signal.SIGRTMIN + 5
-"""For a rank or worker in which native code holds the GIL."""
+"""Asks for the stack of a rank or worker in which native code holds the GIL."""
 NAME: Final = "zrun-stacks"
-"""Of the thread that answers, and of the file in memory to which it appends."""
+"""The name of the thread that answers, and of the file in memory to which it appends."""
 _ANSWER_S: Final = 0.75
 _POLL_S: Final = 0.02
 _HEADING: Final = re.compile(r"^(?:Thread|Current thread|Stack|Process|Python v)\b.*\n", re.MULTILINE)
@@ -59,6 +63,7 @@ def busy_line(stacks: Sequence[str], users: UserCode) -> tuple[str, int] | None:
 def _is_idle(stack: str) -> bool:
     """Whether the worker's loop only waits for its next task."""
     files = [file for file, _ in frames_in(stack)]
+    # The last frame is the worker's loop, so the one before it is what that loop has called.
     return len(files) < 2 or files[-2].endswith("multiprocessing/queues.py")
 
 

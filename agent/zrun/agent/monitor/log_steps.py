@@ -19,6 +19,8 @@ _BEFORE_STEPS: Final = {Phase.BOOT, Phase.SETUP}
 
 @dataclass(frozen=True, slots=True)
 class _Printed:
+    """The latest step that a rank has printed. `changes` counts how often it has printed a new one."""
+
     step: int
     at: float
     step_s: float = 0.0
@@ -38,9 +40,9 @@ class LogSteps:
             return
         for text in reversed(texts):
             for piece in _from_the_end(text) if isinstance(text, str) else reversed(text):
-                found = list(self._pattern.finditer(piece))
-                if found:
-                    self._record(rank, int(found[-1]["step"]), now)
+                matches = list(self._pattern.finditer(piece))
+                if matches:
+                    self._record(rank, int(matches[-1]["step"]), now)
                     return
 
     def _record(self, rank: int, step: int, now: float) -> None:
@@ -48,8 +50,8 @@ class LogSteps:
         if before is None:
             self._printed[rank] = _Printed(step, now)
         elif before.step != step:  # a repeated number is not progress
-            took = (now - before.at) / max(1, step - before.step)
-            self._printed[rank] = _Printed(step, now, took, before.changes + 1)
+            step_s = (now - before.at) / max(1, step - before.step)
+            self._printed[rank] = _Printed(step, now, step_s, before.changes + 1)
 
     def apply_to(self, heartbeats: Mapping[int, HeartbeatState]) -> dict[int, HeartbeatState]:
         """Return the heartbeats, with printed steps filled in where they have no step count."""
@@ -72,6 +74,7 @@ def _from_the_end(text: str) -> Iterator[str]:
 
 
 def _with(heartbeat: HeartbeatState, printed: _Printed) -> HeartbeatState:
+    """Return the heartbeat as if the rank had reported the printed step itself."""
     phase = heartbeat.phase
     if phase in _BEFORE_STEPS:
         phase = Phase.STEP if printed.changes > 1 else Phase.FIRST_STEP

@@ -37,30 +37,33 @@ class Profiles:
         self._busy: set[int] = set()
 
     async def take(
-        self, asked: Profile, steps: int, into: Path, is_alive: Callable[[], bool], report: Callable[[Profile], None]
+        self, profile: Profile, steps: int, into: Path, is_alive: Callable[[], bool], report: Callable[[Profile], None]
     ) -> Profile:
         """Return the result, with the trace in the directory `into`. `report` gets the states before it."""
-        rank = asked.rank
+        rank = profile.rank
         if rank in self._busy:
-            return replace(asked, state="refused", why="it is already recording a profile")
+            return replace(profile, state="refused", why="it is already recording a profile")
+
         self._busy.add(rank)
         self._serial += 1
         request = profiles.pack_request(self._serial, steps)
         trace = profiles.trace_path(self._spool_dir, rank)
         try:
             self._ask(rank, request)
-            report(replace(asked, state="waiting"))
+            report(replace(profile, state="waiting"))
             answer = await self._next_answer(rank, request, is_alive, after=None)
             if answer["state"] == "recording":
-                report(replace(asked, state="recording"))
+                report(replace(profile, state="recording"))
                 answer = await self._next_answer(rank, request, is_alive, after="recording")
+
             why = str(answer.get("why", ""))
             if answer["state"] != "done":
-                return replace(asked, state="refused" if answer["state"] == "refused" else "failed", why=why)
+                return replace(profile, state="refused" if answer["state"] == "refused" else "failed", why=why)
+
             copy = into / f"rank-{rank}.json"
             summary = await _summarize(trace, copy)
             return replace(
-                asked,
+                profile,
                 state="done" if summary.copied else "failed",
                 why="; ".join(filter(None, (why, summary.why))),
                 steps=answer["steps"],
@@ -79,6 +82,7 @@ class Profiles:
     async def _next_answer(
         self, rank: int, request: int, is_alive: Callable[[], bool], after: str | None
     ) -> dict[str, Any]:
+        """Wait until the rank's answer to `request` has another state than `after`."""
         deadline = time.monotonic() + ANSWER_S
         while time.monotonic() < deadline:
             was_alive = is_alive()
@@ -88,8 +92,9 @@ class Profiles:
             if not was_alive:
                 return {"state": "failed", "why": "the rank has ended"}
             await asyncio.sleep(_POLL_S)
-        what = "its recording" if after else "a step that zrun can see"
-        return {"state": "failed", "why": f"it did not end {what} within {ANSWER_S / 60:g} min"}
+
+        awaited = "its recording" if after else "a step that zrun can see"
+        return {"state": "failed", "why": f"it did not end {awaited} within {ANSWER_S / 60:g} min"}
 
 
 async def _summarize(trace: Path, copy: Path) -> Summary:

@@ -81,12 +81,17 @@ class StackActivity:
     def due(self, heartbeats: Mapping[int, HeartbeatState], now: float) -> list[int]:
         """Return the ranks to resample because they have made no progress since their last sample."""
         moved = [
-            rank for rank, s in self._samples.items() if rank not in heartbeats or place_of(heartbeats[rank]) != s.place
+            rank
+            for rank, sample in self._samples.items()
+            if rank not in heartbeats or place_of(heartbeats[rank]) != sample.place
         ]
         for rank in moved:
             del self._samples[rank]
+
         return [
-            rank for rank, s in self._samples.items() if now - s.at >= RESAMPLE_S and not heartbeats[rank].in_collective
+            rank
+            for rank, sample in self._samples.items()
+            if now - sample.at >= RESAMPLE_S and not heartbeats[rank].in_collective
         ]
 
     def is_busy(self, heartbeat: HeartbeatState, now: float, cpu: float) -> bool:

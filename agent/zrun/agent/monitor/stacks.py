@@ -81,7 +81,10 @@ async def take_stacks(targets: Sequence[DumpTarget], folder: Path, node: str, re
     """Write rank-R.txt and grouped-NODE.txt to `folder`. Raises OSError."""
     make_folder(folder)
     living = [target for target in targets if target.worker.alive and target.worker.pid]
-    taken = TakenStacks({s.worker.rank: text for s in targets if s not in living and (text := fatal_stack(s.dump))})
+    taken = TakenStacks(
+        {target.worker.rank: text for target in targets if target not in living and (text := fatal_stack(target.dump))}
+    )
+
     pids = [target.worker.pid for target in living]
     tasks = [asyncio.create_task(_store_stacks(taken, target, pids)) for target in living]
     if tasks:
@@ -89,6 +92,7 @@ async def take_stacks(targets: Sequence[DumpTarget], folder: Path, node: str, re
         for task in late:
             task.cancel()
         await asyncio.gather(*late, return_exceptions=True)
+
     texts = {rank: text + loader_stacks.format_workers(taken.workers.get(rank, ())) for rank, text in taken.own.items()}
     for rank in {*texts, *(target.worker.rank for target in living)}:
         write_text(folder / f"rank-{rank}.txt", redactor.text(texts.get(rank) or "no stack available\n"))
@@ -99,22 +103,23 @@ async def take_stacks(targets: Sequence[DumpTarget], folder: Path, node: str, re
 
 def user_lines(taken: TakenStacks, users: UserCode, start: Path) -> dict[int, str]:
     """Map ranks to the file:line of their innermost frame in user code, where there is one."""
-    found = {rank: users.in_stack(text) for rank, text in taken.own.items()}
-    return {rank: format_location(place, start) for rank, place in found.items() if place is not None}
+    places = {rank: users.in_stack(text) for rank, text in taken.own.items()}
+    return {rank: format_location(place, start) for rank, place in places.items() if place is not None}
 
 
 def library_calls(taken: TakenStacks, users: UserCode, *, in_torch: bool = False) -> dict[int, str]:
     """Map ranks to the library function that they are in, where there is one. See `UserCode.library_call`."""
-    dumps = {rank: text for rank, text in taken.own.items() if not text.startswith("Traceback")}  # in the other order
-    found = {rank: users.library_call(functions_in(text), in_torch=in_torch) for rank, text in dumps.items()}
-    found.update(dict.fromkeys(taken.in_meeting, "zrun's wait for all ranks"))
-    return {rank: call for rank, call in found.items() if call is not None}
+    # A traceback lists its frames in the opposite order to a dump, so it is left out.
+    dumps = {rank: text for rank, text in taken.own.items() if not text.startswith("Traceback")}
+    calls = {rank: users.library_call(functions_in(text), in_torch=in_torch) for rank, text in dumps.items()}
+    calls.update(dict.fromkeys(taken.in_meeting, "zrun's wait for all ranks"))
+    return {rank: call for rank, call in calls.items() if call is not None}
 
 
 def loader_lines(taken: TakenStacks, users: UserCode, start: Path) -> dict[int, str]:
     """Map ranks to the file:line of a busy worker of their loader, where there is one."""
-    found = {rank: loader_stacks.busy_line(stacks, users) for rank, stacks in taken.workers.items()}
-    return {rank: format_location(place, start) for rank, place in found.items() if place is not None}
+    places = {rank: loader_stacks.busy_line(stacks, users) for rank, stacks in taken.workers.items()}
+    return {rank: format_location(place, start) for rank, place in places.items() if place is not None}
 
 
 def fatal_stack(dump: Path) -> str:
@@ -126,22 +131,23 @@ def fatal_stack(dump: Path) -> str:
 
 async def _store_stacks(taken: TakenStacks, target: DumpTarget, rank_pids: list[int]) -> None:
     worker = target.worker
-    own = taken.own[worker.rank] = await stack_of(target)
+    stack = taken.own[worker.rank] = await stack_of(target)
     if Flag.MEETING in worker.flags:
         taken.in_meeting.add(worker.rank)
-    if Flag.IN_LOADER in worker.flags or "_try_get_data" in own:  # a prefetching thread does not raise the flag
+    if Flag.IN_LOADER in worker.flags or "_try_get_data" in stack:  # a prefetching thread does not raise the flag
         taken.workers[worker.rank] = await loader_stacks.stacks_of_workers(worker.pid, _spied_stack, rank_pids)
 
 
 async def stack_of(target: DumpTarget) -> str:
     """Return the rank's own stack dump, falling back to py-spy and then to an empty string."""
-    found = procfs.read_stat(target.worker.pid)
-    if found is None or not found.alive:
+    stat = procfs.read_stat(target.worker.pid)
+    if stat is None or not stat.alive:
         return ""
+
     if _blocked(target.worker) and (text := await _spied_stack(target.worker.pid)):
         return text  # a signal could interrupt the blocking call
-    if found.state not in ("T", "t") and Flag.DUMP_READY in target.worker.flags:
-        text = await _request_dump(target, found.proc)
+    if stat.state not in ("T", "t") and Flag.DUMP_READY in target.worker.flags:
+        text = await _request_dump(target, stat.proc)
         if text:
             return text
     if (report := target.worker.fatal_error) is not None:  # the rank is exiting and has reported its traceback
@@ -156,18 +162,21 @@ def _blocked(worker: WorkerRecord) -> bool:
 
 
 async def _request_dump(target: DumpTarget, proc: procfs.Proc) -> str:
+    """Signal the rank, and return what it appends to its dump file once that has stopped growing."""
     before = _size(target.dump)
     if not syscalls.send(proc.pid, STUCK_SIGNAL if _blocked(target.worker) else DUMP_SIGNAL, proc.started):
         return ""
-    began = grew = time.monotonic()
+
+    began = grew_at = time.monotonic()
     size = before
     while time.monotonic() < began + _dump_timeout_s(target.worker) and (
-        size == before or time.monotonic() < grew + QUIET_S
+        size == before or time.monotonic() < grew_at + QUIET_S
     ):
         await asyncio.sleep(QUIET_S / 5)
         if (newer := _size(target.dump)) != size:
             size = newer
-            grew = time.monotonic()
+            grew_at = time.monotonic()
+
     if size == before:
         return ""
     with target.dump.open("rb") as file:
@@ -186,10 +195,11 @@ async def _spied_stack(pid: int) -> str:
 
 
 async def _spy(pid: int) -> str:
-    beside = Path(sys.executable).parent / "py-spy"
-    program = str(beside) if beside.exists() else shutil.which("py-spy")
+    beside_python = Path(sys.executable).parent / "py-spy"
+    program = str(beside_python) if beside_python.exists() else shutil.which("py-spy")
     if program is None:
         return ""
+
     child = await asyncio.create_subprocess_exec(
         program,
         "dump",
@@ -201,6 +211,7 @@ async def _spy(pid: int) -> str:
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )
+
     try:
         out, stderr = await child.communicate()
     except asyncio.CancelledError:
@@ -213,18 +224,19 @@ async def _spy(pid: int) -> str:
 def _facts(target: DumpTarget, now: float) -> dict[str, Any]:
     worker = target.worker
     heartbeat = target.worker.heartbeat
-    found = procfs.read_stat(worker.pid) if worker.pid else None
+    stat = procfs.read_stat(worker.pid) if worker.pid else None
     fields: dict[str, Any] = {
         "rank": worker.rank,
         "pid": worker.pid,
         "alive": worker.alive,
-        "state": found.state if found else None,
-        "cpu_s": found.cpu_s if found else None,
+        "state": stat.state if stat else None,
+        "cpu_s": stat.cpu_s if stat else None,
         "wchan": procfs.read_or_empty(procfs.PROC / f"{worker.pid}/wchan").strip() or None,
         "exit_code": worker.exit_code,
         "signal": worker.signal,
         "last_words": worker.error_report or worker.candidate,
     }
+
     if heartbeat is not None:
         fields |= {
             "step": heartbeat.step,

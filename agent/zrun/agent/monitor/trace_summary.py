@@ -39,7 +39,7 @@ class _Trace(msgspec.Struct, rename="camel"):
 
 
 class Summary(msgspec.Struct):
-    """`why` says what could not be done."""
+    """What this program prints. `why` says what could not be done."""
 
     copied: bool = False
     why: str = ""
@@ -52,11 +52,12 @@ def top_operators(events: Iterable[Event]) -> list[Operator]:
     threads: dict[object, list[Event]] = defaultdict(list)
     for event in events:
         threads[event.pid, event.tid].append(event)
+
     calls: Counter[str] = Counter()
     own_us: dict[str, float] = defaultdict(float)
-    for of_thread in threads.values():
+    for thread_events in threads.values():
         callers: list[Event] = []
-        for event in sorted(of_thread, key=lambda one: (one.ts, -one.dur)):
+        for event in sorted(thread_events, key=lambda call: (call.ts, -call.dur)):
             while callers and callers[-1].ts + callers[-1].dur <= event.ts:
                 callers.pop()
             if callers:  # an asynchronous operator may outlast its caller
@@ -64,6 +65,7 @@ def top_operators(events: Iterable[Event]) -> list[Operator]:
             calls[event.name] += 1
             own_us[event.name] += event.dur
             callers.append(event)
+
     longest = sorted(own_us, key=lambda name: -own_us[name])[:TOP]
     return [Operator(name[:_LONGEST_NAME], calls[name], max(0.0, own_us[name]) / 1e6) for name in longest]
 
@@ -81,6 +83,7 @@ def summarize(trace: Path, copy: Path) -> Summary:
     except (OSError, ValueError, msgspec.DecodeError) as error:
         summary.why = f"the trace could not be {'read' if summary.copied else 'stored'}: {error}"
         return summary
+
     summary.operators = top_operators(event for event in events if event.cat in _ON_HOST)
     summary.kernels = top_operators(event for event in events if event.cat in _ON_DEVICE)
     return summary

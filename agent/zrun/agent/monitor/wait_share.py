@@ -1,6 +1,8 @@
-"""Derives from the ranks' time accounts the fraction of time that each has recently waited for the others.
+"""Derives the fraction of its time that each rank has recently waited for the others.
 
-A rank whose collectives run on a GPU measures the fraction itself (watch/collectives/device_waits.py).
+In a slow job, the rank that waits least holds the others up. Each heartbeat has a running *account* of where the rank's
+time went, and this module takes its difference over a window. A rank whose collectives run on a GPU measures the
+fraction itself (watch/collectives/device_waits.py).
 """
 
 from collections.abc import Mapping
@@ -26,6 +28,7 @@ class WaitShares:
         for rank, heartbeat in heartbeats.items():
             account = heartbeat.account
             if heartbeat.device_wait:
+                # The rank adds 1, because 0 means that it does not measure. A negative value has no result.
                 self._shares[rank] = heartbeat.device_wait - 1.0 if heartbeat.device_wait > 0 else None
             elif account is not None and account.sees & SEES_WAITS and heartbeat.coll_seq:
                 self._advance(rank, account)

@@ -41,7 +41,11 @@ class _Stall:
 
 
 class Waiting:
-    """Examines the local ranks of one attempt. Times are monotonic."""
+    """Examines the local ranks of one attempt. Times are monotonic.
+
+    `examine` looks for a reason in each new stack, in the source line that it names, and in the rank's sockets. If it
+    finds none, `reason` can still recognize polling by how often the rank wakes up.
+    """
 
     def __init__(self) -> None:
         self._stalls: dict[int, _Stall] = {}
@@ -52,6 +56,7 @@ class Waiting:
         if stall is None or stall.place != place:
             stall = self._stalls[rank] = _Stall(place)
         stall.stack = stack
+
         source, line = _user_source(stack)
         if "grpc/_server.py" in stack or listens([pid, *procfs.descendants(pid)], bound):
             stall.found = Wait.LISTENS
@@ -66,9 +71,9 @@ class Waiting:
         if stall is None or stall.place != place:
             return None
         before, stall.switches = stall.switches, {one: _switches(one) for one in _pollers(pid, stall.stack)}
-        woke = 0 if disturbed else sum(count - before.get(one, count) for one, count in stall.switches.items())
+        wake_ups = 0 if disturbed else sum(count - before.get(one, count) for one, count in stall.switches.items())
         recent = [at for at in stall.woke_at if now - at < WAKE_UP_WINDOW_S]
-        stall.woke_at = [*recent, *[now] * min(woke, WAKE_UPS)][-WAKE_UPS:]
+        stall.woke_at = [*recent, *[now] * min(wake_ups, WAKE_UPS)][-WAKE_UPS:]
         return stall.found or (Wait.POLLS if len(stall.woke_at) == WAKE_UPS else None)
 
 
@@ -105,8 +110,8 @@ def sleeps_in_polling_loop(source: str, line: int) -> bool:
         return False
 
     def sleeps(statement: ast.stmt) -> bool:
-        here = statement.lineno <= line <= (statement.end_lineno or 0)
-        call = statement.value if here and isinstance(statement, ast.Expr) else None
+        has_line = statement.lineno <= line <= (statement.end_lineno or 0)
+        call = statement.value if has_line and isinstance(statement, ast.Expr) else None
         return isinstance(call, ast.Call) and ast.unparse(call.func).endswith("sleep")
 
     for node in ast.walk(tree):
@@ -116,6 +121,7 @@ def sleeps_in_polling_loop(source: str, line: int) -> bool:
                     return True
                 if isinstance(node, ast.While | ast.For):
                     return _ends_on_condition(node)
+                # A sleep after an error or a failed check is a retry, if a while loop surrounds it.
                 if isinstance(node, ast.ExceptHandler) or (isinstance(node, ast.If) and block is node.orelse):
                     return any(isinstance(loop, ast.While) and node in ast.walk(loop) for loop in ast.walk(tree))
     return False
@@ -137,7 +143,7 @@ def _user_source(stack: str) -> tuple[str, int]:
 
 
 def _pollers(pid: int, stack: str) -> list[int]:
-    """A DataLoader always polls its workers and they poll it, so only workers that sleep count then."""
+    """Return the pids whose wake-ups count. A DataLoader and its workers always poll, so there only sleepers do."""
     if "_try_get_data" not in stack:
         return [pid]
     return [child for child in procfs.descendants(pid) if "nanosleep" in read_or_empty(procfs.PROC / f"{child}/wchan")]

@@ -33,6 +33,7 @@ _NO_PROXY: Final[dict[str, Any]] = {"proxy": None} if "proxy" in inspect.signatu
 """Before version 15, websockets has no such option, and uses no proxy."""
 LARGEST_DOWN: Final = 8 << 20
 RETRY_S: Final = (0.1, 2.0)
+"""The shortest and the longest pause before a new connection."""
 EVERY_S: Final = 1.0
 ADDRESS_POLL_S: Final = 0.05
 """Poll interval for the coordinator's address file. It is short because every launch waits for it."""
@@ -73,7 +74,12 @@ class _LastKnown:
 
 
 class CoordinatorClient:
-    """`address` and `token` are called for each connection, because an embedded coordinator may restart elsewhere."""
+    """Keeps the agent connected to the coordinator.
+
+    Each connection begins with `hello()`. One task then sends `report()` every second and after each call of `changed`,
+    while another passes what arrives to `on_message`. `address` and `token` are called for each connection, because an
+    embedded coordinator may restart elsewhere.
+    """
 
     def __init__(
         self,
@@ -91,20 +97,23 @@ class CoordinatorClient:
         self._report = report
         self._on_message = on_message
         self._log = log
+
         self._where = LeaderLocator()
         self._changed = asyncio.Event()
         self._awaited_change = asyncio.Event()
+
         self.opened: Callable[[str], Awaitable[None]] | None = None
         """Called with the local address of each new connection, before anything is sent."""
         self.beat_s: float | None = None
         """Another report interval, if needed. It also caps the reconnect backoff."""
         self.fixed_address = False
         """Whether the coordinator has a fixed address, so that a rejection is final."""
+
         self._refusals = 0
         self._outage_logged = self._was_accepted = False
         self.connected = False
         self.url = self.token = ""
-        """Those of the latest connection."""
+        """The address and the token of the latest connection."""
 
     def changed(self) -> None:
         """Send a report now instead of at the next interval."""
@@ -137,9 +146,9 @@ class CoordinatorClient:
 
     async def _connect(self) -> _Outcome:
         """Open one connection and use it until it closes."""
-        known = await self._wait_for_address()
+        addresses = await self._wait_for_address()
         try:
-            address, ping_s = websocket_address(self._where.now(known)), PING_S["," in known]
+            address, ping_s = websocket_address(self._where.now(addresses)), PING_S["," in addresses]
             token = self._token()
             async with connect(
                 address,
@@ -163,6 +172,7 @@ class CoordinatorClient:
                 return _Outcome.REJECTED
             self._log_outage(error)
             self._where.failed(_leader(error))
+
         was_connected, self.connected = self.connected, False
         return _Outcome.DISCONNECTED if was_connected else _Outcome.FAILED
 
@@ -180,6 +190,7 @@ class CoordinatorClient:
             await self.opened(str(socket.local_address[0]))
         await socket.send(encode_frame(self._hello()))
         self._changed.set()
+
         sending = asyncio.create_task(self._send(socket))
         receiving = asyncio.create_task(self._receive(socket))
         try:
@@ -223,6 +234,7 @@ class CoordinatorClient:
         why = _refusal(error)
         if not why or self._was_accepted or not self.fixed_address:
             return False
+
         self._refusals += 1
         if self._refusals <= self._address().strip(" ,").count(","):
             return False
@@ -233,15 +245,16 @@ class CoordinatorClient:
         if self._outage_logged:
             return
         self._outage_logged = True
-        what = f"refused with {error.response.status_code}" if isinstance(error, InvalidStatus) else str(error)
+
+        reason = f"refused with {error.response.status_code}" if isinstance(error, InvalidStatus) else str(error)
         if self._was_accepted:
-            self._log.warning("coordinator connection lost", error=what or type(error).__name__)
+            self._log.warning("coordinator connection lost", error=reason or type(error).__name__)
             return
         try:
             address = self._address()
         except (OSError, ValueError):  # an embedded coordinator has not published its address yet
             address = None
-        self._log.warning("waiting for coordinator", address=address, error=what or type(error).__name__)
+        self._log.warning("waiting for coordinator", address=address, error=reason or type(error).__name__)
 
 
 def _add_jitter(seconds: float) -> float:

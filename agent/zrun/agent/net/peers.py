@@ -48,7 +48,11 @@ def _sign(key: str, head: bytes) -> bytes:
 
 
 class PeerPort(asyncio.DatagramProtocol):
-    """`age_s()` gives the time since this agent's last coordinator contact; `on_answer(job, node, age_s)` a peer's."""
+    """Sends pings, and answers those of the other nodes.
+
+    An answer carries `age_s()`, the time since this agent's last contact with the coordinator. A peer's answer is
+    passed to `on_answer(job, node, age_s)`, so that decisions/partition.py can tell an outage from a partition.
+    """
 
     def __init__(self, age_s: Callable[[], float], on_answer: Callable[[str, str, float], None]) -> None:
         self._age_s = age_s
@@ -56,13 +60,14 @@ class PeerPort(asyncio.DatagramProtocol):
         self._transport: asyncio.DatagramTransport | None = None
         self._groups: dict[bytes, PeerGroup] = {}
         self._pending: dict[tuple[bytes, int], list[bytes]] = {}
+        """The nonces of the unanswered pings, by key id and node rank."""
 
     async def open(self, address: str) -> None:
         """Listen on all addresses of the family of `address`, since peers may use another one. Raises OSError."""
         if self._transport is None:
             loop = asyncio.get_running_loop()
-            every = "::" if ":" in address else "0.0.0.0"  # noqa: S104 - every datagram is authenticated
-            self._transport, _ = await loop.create_datagram_endpoint(lambda: self, local_addr=(every, 0))
+            wildcard = "::" if ":" in address else "0.0.0.0"  # noqa: S104 - every datagram is authenticated
+            self._transport, _ = await loop.create_datagram_endpoint(lambda: self, local_addr=(wildcard, 0))
 
     @property
     def port(self) -> int:
@@ -86,13 +91,15 @@ class PeerPort(asyncio.DatagramProtocol):
             if rank == plan.node_rank or not peer.port or self._transport is None:
                 continue
             nonce = secrets.token_bytes(16)
-            asked = (_id(plan.key), rank)
-            self._pending[asked] = [*self._pending.get(asked, []), nonce][-MAX_NONCES:]
+            target = (_id(plan.key), rank)
+            self._pending[target] = [*self._pending.get(target, []), nonce][-MAX_NONCES:]
             self._send(plan.key, PING, plan.node_rank, rank, 0, nonce, (peer.address, peer.port))
 
-    def _send(self, key: str, kind: int, own: int, to: int, age_ms: int, nonce: bytes, where: tuple[Any, ...]) -> None:
+    def _send(
+        self, key: str, kind: int, sender: int, receiver: int, age_ms: int, nonce: bytes, address: tuple[Any, ...]
+    ) -> None:
         assert self._transport is not None
-        self._transport.sendto(_sign(key, _HEAD.pack(MAGIC, kind, _id(key), own, to, age_ms, nonce)), where)
+        self._transport.sendto(_sign(key, _HEAD.pack(MAGIC, kind, _id(key), sender, receiver, age_ms, nonce)), address)
 
     def datagram_received(self, data: bytes, addr: tuple[Any, ...]) -> None:
         if len(data) != _HEAD.size + _MAC:
@@ -101,10 +108,12 @@ class PeerPort(asyncio.DatagramProtocol):
         group = self._groups.get(key_id)
         if magic != MAGIC or group is None or receiver != group.plan.node_rank:
             return
+
         key = group.plan.key
         peers = group.plan.peers
         if not hmac.compare_digest(_sign(key, data[: _HEAD.size]), data) or sender >= len(peers):
             return
+
         if kind == PING:
             age = min(int(self._age_s() * 1000), LARGEST_AGE_MS)
             self._send(key, PONG, receiver, sender, age, nonce, addr)

@@ -33,7 +33,11 @@ ACTIVE_STATES: Final = frozenset({Doing.SETUP, Doing.STARTING, Doing.RUNNING, Do
 
 
 class Reachability:
-    """One agent's connectivity monitor. With `alone`, no other node can join and no port is opened."""
+    """One agent's connectivity monitor.
+
+    Each `poll` pings the peers if that is due, notes the ranks' joint collectives, and asks the PartitionDetector,
+    `reach`, about each job that has a lease. With `alone`, no other node can join and no port is opened.
+    """
 
     def __init__(self, log: FilteringBoundLogger, *, alone: bool = False) -> None:
         self._log = log
@@ -42,9 +46,11 @@ class Reachability:
         self.port = PeerPort(lambda: self.reach.quiet_s, self._answered)
         self.memory = SnapshotServer()
         self.address = ""
+
         self._lease_s = 3.0
         self._pinged_at = -math.inf
         self._seen: dict[tuple[str, int, str], float] = {}
+        """When each peer last answered, by job, attempt and node. It is infinite after a warning about that peer."""
         self._groups: list[PeerGroup] = []
         self._joint: dict[tuple[str, int], JointProgress] = {}
         """By job and attempt."""
@@ -54,14 +60,14 @@ class Reachability:
         """Open the peer ports. The local address of the first coordinator connection is advertised to peers."""
         if self.address:
             return
-        for left in reversed(range(0 if self._alone else PORT_TRIES)):
+        for tries_left in reversed(range(0 if self._alone else PORT_TRIES)):
             try:
                 await self.port.open(address)
                 await self.memory.open(address, self.port.port)
                 break
             except OSError as error:  # the port may be free for UDP but not for TCP; try another
                 self.port.close()
-                if not left:
+                if not tries_left:
                     self._log.warning("cannot open peer port", address=address, error=str(error))
         self.address = address
 
@@ -75,6 +81,7 @@ class Reachability:
         self._lease_s = lease_s
         self.reach.tick(time.monotonic())
         self._observe_ranks(states)
+
         leased = [
             (state.doing, PeerGroup(state.job, plan))
             for state in states
@@ -83,15 +90,17 @@ class Reachability:
         self._groups = [group for doing, group in leased if doing in ACTIVE_STATES]
         self.port.serve([group for doing, group in leased if doing in ACTIVE_STATES | {Doing.FINISHED}])
         self._ping_peers()
+
         cut_off = self._find_lost_saves(states)
         away = ""
         for group in self._groups:
-            asked = group.others if group.plan.lease is Lease.SHARED else []
-            assessment = self.reach.assess(group.job, asked, lease_s, self._joint_at(group.job, group.plan.attempt))
+            peers = group.others if group.plan.lease is Lease.SHARED else []
+            assessment = self.reach.assess(group.job, peers, lease_s, self._joint_at(group.job, group.plan.attempt))
             if assessment.reading is Connectivity.CUT_OFF:
                 cut_off[group.job] = assessment.why
             elif assessment.reading in (Connectivity.COORDINATOR_AWAY, Connectivity.TRAINING):
                 away = assessment.why
+
         if away and not self._away:
             self._log.warning("continuing without coordinator", why=away)
         self._away = bool(away)
@@ -144,9 +153,10 @@ class Reachability:
             interval_s = min(interval_s, LEAVING_PING_S)
         if reach.elapsed - self._pinged_at < interval_s:
             return
+
         self._pinged_at = reach.elapsed
-        here = {(group.job, group.plan.attempt) for group in self._groups}
-        self._seen = {seen: at for seen, at in self._seen.items() if seen[:2] in here}
+        attempts = {(group.job, group.plan.attempt) for group in self._groups}
+        self._seen = {key: at for key, at in self._seen.items() if key[:2] in attempts}
         for group in self._groups:
             self.port.ping(group)
             self._warn_unreachable(group)
@@ -154,14 +164,14 @@ class Reachability:
     def _warn_unreachable(self, group: PeerGroup) -> None:
         """Warn once per outage about each peer that does not reply."""
         for node in group.others:
-            seen = (group.job, group.plan.attempt, node)
-            if self.reach.elapsed - self._seen.setdefault(seen, self.reach.elapsed) > PEER_WARNING_S:
-                self._seen[seen] = math.inf
+            key = (group.job, group.plan.attempt, node)
+            if self.reach.elapsed - self._seen.setdefault(key, self.reach.elapsed) > PEER_WARNING_S:
+                self._seen[key] = math.inf
                 why = "without the coordinator, this node will keep its workers only while they complete collectives"
                 self._log.warning("peer unreachable", job=group.job, other=node, why=why)
 
     def _answered(self, job: str, node: str, age_s: float) -> None:
-        group = next((c for c in self._groups if c.job == job), None)
+        group = next((group for group in self._groups if group.job == job), None)
         if group is not None:
             self._seen[job, group.plan.attempt, node] = self.reach.elapsed
             self.reach.answered(job, node, age_s, self._lease_s)

@@ -20,7 +20,7 @@ _MAX_CLIENTS: Final = 512
 
 
 class Referral:
-    """Open (listening) or closed. It never blocks, and a client that is dropped simply asks again."""
+    """A minimal HTTP server that `poll` drives. It never blocks, and a client that is dropped simply asks again."""
 
     def __init__(self, host: str, port: int) -> None:
         self._host = host
@@ -39,6 +39,7 @@ class Referral:
                 client, _ = self._listener.accept()
                 client.setblocking(False)
                 self._clients[client] = time.monotonic() + _REQUEST_S
+
         for client, deadline in list(self._clients.items()):
             if _answer(client, urlsplit(coordinator).port) or time.monotonic() >= deadline:
                 del self._clients[client]

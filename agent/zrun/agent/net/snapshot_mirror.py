@@ -3,6 +3,10 @@
 A thread fetches that node's new snapshots of the current attempt, at the pace of decisions/mirror_pace.py. Only
 periodic snapshots are mirrored, and of those only the shards that no other node holds: the others are holes in the
 file. Under DDP, little remains.
+
+Each rank has two snapshot files, its *slots*, which it overwrites in turn. A slot holds the data, a header, and last a
+*seal*, the header's checksum, which marks it as complete. The source keeps training during a copy, so a mirror is
+sealed only if the original's seal is unchanged afterwards.
 """
 
 import asyncio
@@ -177,6 +181,7 @@ class _Original:
         return sum(end - start for start, end in self.ranges())
 
     def trailer(self) -> bytes:
+        """Return the mirror's header and seal. One with holes gets a header that lists them and names the original."""
         if absent := self.header.get("elsewhere"):
             return pack_trailer(self.header | {"absent": absent, "mirror_of": self.copy.seal}, self.size)
         return self.text + SEAL.pack(SLOT_MAGIC, self.size, len(self.text), bytes.fromhex(self.copy.seal))
@@ -209,8 +214,8 @@ def sync_snapshots(
             return SyncResult(needs_files=True)
 
         slots = {rank: [files[rank][kind] for kind in SNAPSHOT_SLOTS] for rank in newest}
-        new = [copy for rank, copy in newest.items() if copy.seal not in map(_original_seal, slots[rank])]
-        originals = [one for copy in new if (one := _read_original(memory, copy)) is not None]
+        unmirrored = [copy for rank, copy in newest.items() if copy.seal not in map(_original_seal, slots[rank])]
+        originals = [one for copy in unmirrored if (one := _read_original(memory, copy)) is not None]
         if newest:
             _forget(files, {*source.ranks, *own})
 
@@ -227,19 +232,21 @@ def sync_snapshots(
         memory.close()
 
     steps = {copy.step for copy in newest.values()}
-    if len(newest) == len(source.ranks) and len(originals) == len(new) and len(steps) == 1:
+    if len(newest) == len(source.ranks) and len(originals) == len(unmirrored) and len(steps) == 1:
         return SyncResult(steps.pop())
     return SyncResult()
 
 
 def _original_seal(path: str) -> str:
-    one = read_sealed(path)
-    return one.header.get("mirror_of", one.seal) if one is not None else ""
+    """Return the seal of the snapshot that a local slot mirrors, or "" if the slot is incomplete."""
+    slot = read_sealed(path)
+    return slot.header.get("mirror_of", slot.seal) if slot is not None else ""
 
 
 def _age(path: str) -> tuple[int, int]:
-    one = read_sealed(path)
-    return (int(one.header["attempt"]), int(one.header["step"])) if one is not None else (-1, -1)
+    """Return a key that sorts slots from old to new, with an incomplete one first."""
+    slot = read_sealed(path)
+    return (int(slot.header["attempt"]), int(slot.header["step"])) if slot is not None else (-1, -1)
 
 
 def _read(memory: PeerMemory, name: str, at: int, count: int) -> bytes:
@@ -289,6 +296,7 @@ def _transfer(memory: PeerMemory, original: _Original, file: BinaryIO, limits: _
                 raise PeerMemoryError("the snapshot is being overwritten")
             file.write(buffer[:count])
             limits.copied_bytes += count
+
     if _header_bytes(memory, original.copy) is None:
         raise PeerMemoryError("the snapshot has been overwritten")
     file.seek(original.size)

@@ -43,6 +43,7 @@ class SnapshotCatalog:
     writer_status: Path | None = None
     """The status file of the node's snapshot writer, while that is running."""
     _known: dict[str, SealedSlot] = field(default_factory=dict)
+    """The slots of the last listing by their seals, so that their headers are not parsed again."""
     _listing_lock: threading.Lock = field(default_factory=threading.Lock)
 
     def listing(self) -> dict[str, Any]:
@@ -62,20 +63,20 @@ class SnapshotCatalog:
 
     def copies(self) -> list[PeerSnapshot]:
         """List the complete snapshots, both local and mirrored."""
-        found: list[PeerSnapshot] = []
+        copies: list[PeerSnapshot] = []
         known, self._known = self._known, {}
         for rank, kinds in snapshots.list_snapshot_files(self.folder).items():
             for kind in SNAPSHOT_SLOTS:
                 seal = snapshots.read_checksum(kinds[kind]) if kind in kinds else ""
-                one = known.get(seal) or (snapshots.read_sealed(kinds[kind]) if seal else None)
-                if one is not None:
-                    self._known[one.seal] = one
-                    header = one.header
+                slot = known.get(seal) or (snapshots.read_sealed(kinds[kind]) if seal else None)
+                if slot is not None:
+                    self._known[slot.seal] = slot
+                    header = slot.header
                     name = snapshots.label(rank, kind)
-                    found.append(
-                        PeerSnapshot(name, rank, int(header["attempt"]), int(header["step"]), one.bytes, one.seal)
+                    copies.append(
+                        PeerSnapshot(name, rank, int(header["attempt"]), int(header["step"]), slot.bytes, slot.seal)
                     )
-        return found
+        return copies
 
     def path(self, name: str) -> Path | None:
         """Return the path of the named snapshot file, or None. A name with a slash is a file of a checkpoint."""
@@ -83,8 +84,8 @@ class SnapshotCatalog:
             inside = not name.startswith("/") and ".." not in name.split("/")
             return self.checkpoints / name if inside and self.checkpoints else None
         rank, kind = snapshots.parse_label(name)
-        found = snapshots.list_snapshot_files(self.folder).get(rank, {}).get(kind)
-        return Path(found) if found is not None else None
+        file = snapshots.list_snapshot_files(self.folder).get(rank, {}).get(kind)
+        return Path(file) if file is not None else None
 
 
 class SnapshotServer:
@@ -96,8 +97,8 @@ class SnapshotServer:
 
     async def open(self, address: str, port: int) -> None:
         """Listen on all addresses of the family of `address`, since peers may use another one. Raises OSError."""
-        every = "::" if ":" in address else "0.0.0.0"  # noqa: S104 - a client without the key gets only a nonce
-        self._server = await asyncio.start_server(self._handle_connection, every, port, limit=MAX_MESSAGE_BYTES)
+        wildcard = "::" if ":" in address else "0.0.0.0"  # noqa: S104 - a client without the key gets only a nonce
+        self._server = await asyncio.start_server(self._handle_connection, wildcard, port, limit=MAX_MESSAGE_BYTES)
 
     def close(self) -> None:
         if self._server is not None:
@@ -124,11 +125,13 @@ class SnapshotServer:
         try:
             nonce = secrets.token_bytes(16)
             writer.write(HELLO.pack(MAGIC, nonce))
-            called, theirs = CALL.unpack(await asyncio.wait_for(reader.readexactly(CALL.size), _HANDSHAKE_TIMEOUT_S))
-            name = called.hex()
+            requested_id, client_nonce = CALL.unpack(
+                await asyncio.wait_for(reader.readexactly(CALL.size), _HANDSHAKE_TIMEOUT_S)
+            )
+            name = requested_id.hex()
             catalog = self._catalogs.get(name)
             if catalog is not None:
-                codec = MessageCodec(catalog.key, nonce + theirs)
+                codec = MessageCodec(catalog.key, nonce + client_nonce)
                 while self._catalogs.get(name) is catalog and await self._answer(catalog, codec, reader, writer):
                     pass
         except (OSError, ValueError, TypeError, KeyError, asyncio.IncompleteReadError):
@@ -148,10 +151,12 @@ class SnapshotServer:
         request = codec.decode(proof, await reader.readexactly(length)) if length <= MAX_MESSAGE_BYTES else None
         if request is None:
             return False
+
         if request["do"] == "list":
             writer.write(codec.encode(await asyncio.to_thread(catalog.listing)))
             await writer.drain()
             return True
+
         path = catalog.path(str(request["name"]))
         if path is None:
             writer.write(codec.encode({"error": f"no snapshot named {request['name']}"}))

@@ -42,7 +42,11 @@ class ExpectedRanks:
 
 
 class ChildWatch:
-    """Watches ranks and spawned processes. `reaped` is called with each child's pid just before it is reaped."""
+    """Watches ranks and spawned processes.
+
+    The shim reaps its own children. torchrun's ranks are not among those, so `turn` looks for them below torchrun until
+    all are known, and reads their exits from /proc. `reaped` is called with each child's pid just before it is reaped.
+    """
 
     def __init__(
         self, selector: selectors.BaseSelector, send: Callable[[ShimMessage], None], reaped: Callable[[int], None]
@@ -69,8 +73,8 @@ class ChildWatch:
 
     def add(self, pid: int, name: str, spawn: int, ranks: list[int] | None) -> None:
         """Watch a spawned process. With `ranks`, given as [first, count], also watch its children as ranks."""
-        found = procfs.read_stat(pid)
-        self._watch(Proc(pid, found.started if found else 0), name, None, spawn)
+        stat = procfs.read_stat(pid)
+        self._watch(Proc(pid, stat.started if stat else 0), name, None, spawn)
         if ranks is not None:
             self._expecting = ExpectedRanks(pid, ranks[0], ranks[1])
 
@@ -96,14 +100,14 @@ class ChildWatch:
 
         After any other signal, a process may still be writing a core dump.
         """
-        for watched in [w for w in self._watched.values() if w.rank is not None]:
-            found = procfs.read_stat(watched.proc.pid)
-            if found is not None and found.proc == watched.proc and found.exit_status == signal.SIGKILL:
-                self._ended(watched, found.exit_status, found.ppid)
+        for watched in [process for process in self._watched.values() if process.rank is not None]:
+            stat = procfs.read_stat(watched.proc.pid)
+            if stat is not None and stat.proc == watched.proc and stat.exit_status == signal.SIGKILL:
+                self._ended(watched, stat.exit_status, stat.ppid)
 
     @property
     def pids(self) -> list[int]:
-        """The processes that are no strays. A member that outlives its script is one."""
+        """The watched processes, without members. Whatever else outlives the ranks, a member too, is a *stray*."""
         return [pid for pid, watched in self._watched.items() if watched.name != MEMBER]
 
     def all_pidfds(self) -> list[int]:
@@ -127,7 +131,7 @@ class ChildWatch:
 
     def give_up(self, procs: Collection[Proc]) -> None:
         """Stop waiting for processes that cannot be killed."""
-        for watched in [w for w in self._watched.values() if w.proc in procs]:
+        for watched in [process for process in self._watched.values() if process.proc in procs]:
             self._ended(watched, None)
 
     def reap(self) -> None:
@@ -160,20 +164,22 @@ class ChildWatch:
         expecting = self._expecting
         if expecting is None:
             return
+
         unknown: list[procfs.ProcessStat] = []
         for pid in procfs.children(expecting.parent):
-            found = procfs.read_stat(pid)
-            if pid in self._watched or found is None:
+            stat = procfs.read_stat(pid)
+            if pid in self._watched or stat is None:
                 continue
             text = procfs.environ(pid).get(b"RANK", b"")
             if text.isdigit():
-                self._found_rank(found.proc, int(text))
-            elif not found.alive:
-                unknown.append(found)
+                self._found_rank(stat.proc, int(text))
+            elif not stat.alive:
+                unknown.append(stat)
+
         missing = sorted(set(range(expecting.first, expecting.first + expecting.count)) - expecting.known)
         if unknown and len(unknown) == len(missing):
-            for found, rank in zip(sorted(unknown, key=lambda s: (s.started, s.pid)), missing, strict=True):
-                self._found_rank(found.proc, rank)
+            for stat, rank in zip(sorted(unknown, key=lambda child: (child.started, child.pid)), missing, strict=True):
+                self._found_rank(stat.proc, rank)
         if len(expecting.known) == expecting.count or procfs.read_stat(expecting.parent) is None:
             self._expecting = None
 
@@ -187,11 +193,11 @@ class ChildWatch:
         for watched in [
             w for w in self._watched.values() if (w.pidfd is None or w.pidfd in fds) and w.rank is not None
         ]:
-            found = procfs.read_stat(watched.proc.pid)
-            if found is None or found.started != watched.proc.started:
+            stat = procfs.read_stat(watched.proc.pid)
+            if stat is None or stat.started != watched.proc.started:
                 self._ended(watched, None)
-            elif not found.alive and found.ppid != os.getpid():
-                self._ended(watched, found.exit_status if self._has_status else None, found.ppid)
+            elif not stat.alive and stat.ppid != os.getpid():
+                self._ended(watched, stat.exit_status if self._has_status else None, stat.ppid)
 
     def _ended(self, watched: WatchedProcess, status: int | None, parent: int = 0) -> None:
         if watched.pidfd is not None:
@@ -201,13 +207,13 @@ class ChildWatch:
         self._report_exit(watched, status, parent)
 
     def _report_exit(self, watched: WatchedProcess, status: int | None, parent: int = 0) -> None:
-        code, by = (None, None) if status is None else split_status(status)
+        code, signal_name = (None, None) if status is None else split_status(status)
         fields = ExitStatus(
             name=watched.name,
             id=watched.spawn,
             pid=watched.proc.pid,
             exit_code=code,
-            signal=by,
+            signal=signal_name,
             known=status is not None,
             at=self.woken_unix,
         )

@@ -41,6 +41,9 @@ class Leftovers:
 
     Files older than the Unix time `since` predate the job. `seen` maps the job's pids to their start times. `waiting`
     is called periodically during slow scans.
+
+    While the job runs, `register` and `scan` *claim* what its processes use. Once those have gone, `sweep` removes each
+    claimed resource that nobody else has open.
     """
 
     def __init__(self, shm: Path, since: float, seen: Mapping[int, int], waiting: Callable[[], None]) -> None:
@@ -122,8 +125,8 @@ class Leftovers:
         started = self._seen.get(pid)
         if started is None or at < procfs.unix_start(started) - CLOCKS_S:
             return False
-        now = procfs.read_stat(pid)
-        return now is None or now.started == started or at < procfs.unix_start(now.started) - CLOCKS_S
+        current = procfs.read_stat(pid)
+        return current is None or current.started == started or at < procfs.unix_start(current.started) - CLOCKS_S
 
     def _is_removable(self, key: Key) -> bool:
         path = Path(key[0])
@@ -146,21 +149,21 @@ class Leftovers:
 def _key(path: Path) -> Key | None:
     """Return the key of a file or directory owned by this user; None for links, devices and anything else."""
     try:
-        found = path.lstat()
+        status = path.lstat()
     except OSError:
         return None
-    plain = stat.S_ISREG(found.st_mode) or stat.S_ISDIR(found.st_mode)
-    return (str(path), found.st_dev, found.st_ino) if plain and found.st_uid == os.geteuid() else None
+    plain = stat.S_ISREG(status.st_mode) or stat.S_ISDIR(status.st_mode)
+    return (str(path), status.st_dev, status.st_ino) if plain and status.st_uid == os.geteuid() else None
 
 
-def _remove(path: Path, what: str, gone: list[str], left: list[str]) -> None:
+def _remove(path: Path, kind: str, gone: list[str], left: list[str]) -> None:
     with contextlib.suppress(OSError):
         size = path.lstat().st_size
     if path.is_dir():
         shutil.rmtree(path, ignore_errors=True)
-        description = f"{what} {path}"
+        description = f"{kind} {path}"
     else:
         with contextlib.suppress(OSError):
             path.unlink()
-        description = f"{what} {path} ({format_size(size)})"
+        description = f"{kind} {path} ({format_size(size)})"
     (left if path.exists() else gone).append(f"{description} cannot be removed" if path.exists() else description)

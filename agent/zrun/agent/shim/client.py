@@ -38,7 +38,7 @@ class ShimProcess(Protocol):
 
 
 ShimStarter = Callable[[Sequence[str], int, int, int], ShimProcess]
-"""Has the arguments of `start_shim`."""
+"""A function that starts a shim, with the arguments of `start_shim`."""
 
 
 class GuestShim:
@@ -55,7 +55,7 @@ class GuestShim:
             guests.send(self._takeover, {"do": guests.KILL_SHIM})
 
     def wait(self, timeout: float) -> None:
-        """The process is not the agent's child."""
+        """Do nothing, because the process is not the agent's child."""
 
 
 class KeepaliveThread:
@@ -101,7 +101,11 @@ class KeepaliveThread:
 
 
 class ShimClient:
-    """The connection to one shim. The callback gets each message, and a final "lost" when the shim is gone."""
+    """The connection to one shim.
+
+    Requests return at once, and their answers arrive later. One task passes each message to `on_message`, and a final
+    "lost" when the shim is gone. Another kills a shim that has been silent for too long.
+    """
 
     def __init__(
         self,
@@ -115,12 +119,14 @@ class ShimClient:
         self._extra_args = extra_args
         self._on_message = on_message
         self._starter = starter
+
         self._writer: asyncio.StreamWriter | None = None
         self._reading: asyncio.Task[None] | None = None
         self._beat_fd = -1
         self._process: ShimProcess | None = None
         self.pid: int | None = None
         self._watching: asyncio.Task[None] | None = None
+
         self._clock = StallTolerantClock(time.monotonic())
         self._last_message_at = 0.0
         self._leased = False
@@ -130,29 +136,31 @@ class ShimClient:
 
     async def start(self, job: str, boot: str, lock: Path, log: int) -> None:
         """Start the shim and connect to it. Takes over `log`, the descriptor for its output. Raises OSError."""
-        ours = self._start_process(job, boot, lock, log)
-        reader, self._writer = await asyncio.open_connection(sock=ours, limit=1 << 20)
+        agent_end = self._start_process(job, boot, lock, log)
+        reader, self._writer = await asyncio.open_connection(sock=agent_end, limit=1 << 20)
         self._reading = asyncio.create_task(self._read(reader))
         self._watching = asyncio.create_task(self._watch())
 
     def _start_process(self, job: str, boot: str, lock: Path, log: int) -> socket.socket:
-        ours, theirs = socket.socketpair()
+        agent_end, shim_end = socket.socketpair()
         beat_read, self._beat_fd = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(self._beat_fd, False)
+
         arguments = ["--job", job, "--boot", boot, "--lock", str(lock), *self._extra_args]
         try:
-            self._process = self._starter(arguments, theirs.fileno(), beat_read, log)
+            self._process = self._starter(arguments, shim_end.fileno(), beat_read, log)
         except OSError:
-            ours.close()
+            agent_end.close()
             os.close(self._beat_fd)
             raise
         finally:
-            theirs.close()
+            shim_end.close()
             os.close(beat_read)
             os.close(log)
+
         self.pid = self._process.pid
         self._keepalives.add(self._beat_fd)
-        return ours
+        return agent_end
 
     def spawn(
         self, name: str, argv: Sequence[str], env: dict[str, str], cwd: str, log: Path, ranks: tuple[int, int] | None
@@ -248,6 +256,7 @@ class ShimClient:
                     self.lease(self._lease_s)  # requests from now on take the kill into account
         except (OSError, ValueError):
             pass  # reported below as "lost"
+
         if self._watching is not None:
             self._watching.cancel()
         self._disconnect()
@@ -258,6 +267,7 @@ class ShimClient:
         while self._clock.time < self._last_message_at + SHIM_TIMEOUT_S:
             await asyncio.sleep(WATCH_S)
             self._clock.tick(time.monotonic())
+
         if self._process is not None:
             self._process.kill()  # an unreaped child, so its pid cannot have been reused
         self._on_message({"said": "still", "for_s": SHIM_TIMEOUT_S})

@@ -36,6 +36,7 @@ class ConsoleLink:
         link = cls()
         if not name:
             return link
+
         connection = socket.socket(socket.AF_UNIX)
         try:
             connection.settimeout(_GREETING_S)
@@ -50,6 +51,7 @@ class ConsoleLink:
                 connection.setblocking(False)
         except (OSError, ValueError):
             pass  # the command that started the job has exited
+
         if link.socket is None:
             connection.close()
         return link

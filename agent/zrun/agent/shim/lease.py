@@ -18,6 +18,8 @@ EXPIRE: Final = 0.9
 
 
 class LeaseGuard:
+    """Tracks when the lease began and when the agent last spoke. renewal.py calls it, and makes the requests."""
+
     def __init__(self, now: float, lease_s: float) -> None:
         self.lease_s = lease_s
         self._agent_seen = now

@@ -67,14 +67,14 @@ class ShimLock:
         text = os.pread(self._handle, 1 << 20, 0).decode("utf-8", "replace")
         try:
             # A shim that died between its write and the truncation has left the end of a longer inventory.
-            found: Any = json.JSONDecoder().raw_decode(text)[0]
+            fields: Any = json.JSONDecoder().raw_decode(text)[0]
             inventory = Inventory(
-                machine=str(found["machine"]),
-                holder=_pair(found["holder"]),
-                since=float(found["since"]),
-                boots=[str(boot) for boot in found["boots"]],
-                cgroups=[str(path) for path in found["cgroups"]],
-                unmarked=[_pair(pair) for pair in found["unmarked"]],
+                machine=str(fields["machine"]),
+                holder=_pair(fields["holder"]),
+                since=float(fields["since"]),
+                boots=[str(boot) for boot in fields["boots"]],
+                cgroups=[str(path) for path in fields["cgroups"]],
+                unmarked=[_pair(pair) for pair in fields["unmarked"]],
             )
         except (ValueError, KeyError, TypeError):
             return Inventory()
@@ -131,15 +131,16 @@ class LockWaiter:
     def poll(self, now: float) -> str:
         """Kill the holder if it is stopped. Return its description when a status message is due."""
         holder = self._lock.read().shim
-        found = procfs.read_stat(holder.pid)
-        stopped = found is not None and found.started == holder.started and found.state in "Tt"
+        stat = procfs.read_stat(holder.pid)
+        stopped = stat is not None and stat.started == holder.started and stat.state in "Tt"
         if not stopped:
             self._stopped_since = None
         elif self._stopped_since is None:
             self._stopped_since = now
         elif now >= self._stopped_since + STOPPED_S:
             kill([holder])
+
         if self._reported_at is not None and now < self._reported_at + REPORT_INTERVAL_S:
             return ""
         self._reported_at = now
-        return procfs.describe(holder) if found is not None else "an unknown process"
+        return procfs.describe(holder) if stat is not None else "an unknown process"

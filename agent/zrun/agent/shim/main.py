@@ -88,7 +88,12 @@ class MemoryFiles:
 
 
 class Shim:
-    """Supervises one job's processes for one incarnation of the agent."""
+    """Supervises one job's processes for one incarnation of the agent.
+
+    `run` takes the node's lock, kills what an earlier shim has left, and reports "ready". Each `_poll` then serves the
+    agent's requests, reports exits, and checks that the agent is alive. However the loop ends, all of the job's
+    processes are killed before the shim exits.
+    """
 
     def __init__(self, control: socket.socket, beats: int, job: str, boot: str, lock: Path, shm: Path) -> None:
         self._control = control
@@ -97,6 +102,7 @@ class Shim:
         self._boot = boot
         self._lock_path = lock
         self._shm = shm
+
         self._selector = selectors.DefaultSelector()
         self._process_tree: ProcessTree | None = None
         self._watch = ChildWatch(self._selector, self._send_after_output, self._reaped)
@@ -107,6 +113,7 @@ class Shim:
         self._spawned: dict[int, Spawned] = {}
         self._storage = StorageThread()
         self._memory = MemoryFiles()
+
         self._buffer = b""
         self._clock = StallTolerantClock(time.monotonic())
         self._last_message_at = self._scanned_at = 0.0
@@ -116,6 +123,7 @@ class Shim:
         self._agent_gone = ""
         self._stalled_s = 0.0
         self._outlive = False
+        """Whether to stay, with the snapshots, after killing the ranks of a stalled agent."""
         self._expired = False
         """The ranks were killed because the agent stalled, and the agent has not acknowledged that yet."""
         self._quit = False
@@ -126,14 +134,16 @@ class Shim:
         self._selector.register(self._control, selectors.EVENT_READ)
         self._selector.register(self._keepalives, selectors.EVENT_READ)
         self._send({"said": "hello", "pid": os.getpid()})
+
         lock = ShimLock(self._lock_path)
         if not self._acquire(lock):
             return 0
-        own = procfs.read_stat(os.getpid())
-        assert own is not None
+        own_stat = procfs.read_stat(os.getpid())
+        assert own_stat is not None
         process_tree = self._process_tree = ProcessTree(
-            self._job, self._boot, self._shm, lock, own.proc, self._send_keepalive
+            self._job, self._boot, self._shm, lock, own_stat.proc, self._send_keepalive
         )
+
         try:
             self._standbys = Standbys(self._selector, self._send, process_tree)
             swept = process_tree.kill_all(self._watch)
@@ -157,9 +167,9 @@ class Shim:
 
     def _acquire(self, lock: ShimLock) -> bool:
         """Wait for a previous shim to release the lock. Return False if the agent goes away first."""
-        queue = LockWaiter(lock)
+        waiter = LockWaiter(lock)
         while not lock.take():
-            if holder := queue.poll(self._clock.time):
+            if holder := waiter.poll(self._clock.time):
                 self._send({"said": "waiting", "lock": str(self._lock_path), "holder": holder})
             self._poll(quick=True)
             if self._over:
@@ -177,6 +187,7 @@ class Shim:
                 self._read_beats()
             elif self._standbys is not None:
                 self._standbys.read_status(key.fileobj)
+
         self._watch.turn([key.fd for key, _ in ready])
         self._watch.report_killed()
         self._clock.tick(time.monotonic())
@@ -188,15 +199,18 @@ class Shim:
             self._send({"said": "output-problem", "problem": f"the ranks' logs are missing output: {why}"})
 
     def _check_agent(self) -> None:
+        """Kill the ranks if the agent has stalled for longer than the lease allows."""
         if self._expired:
             if self._clock.time >= self._last_message_at + OUTLIVE_S:
                 self._agent_gone = self._agent_gone or "the agent is still unresponsive"
             return
+
         exceeded_s = self._renewer.poll() if self._renewer is not None else 0.0
         if self._clock.time >= self._last_message_at + self._lease_s:
             exceeded_s = self._lease_s
         if not exceeded_s or self._agent_gone:
             return
+
         why = f"the agent was unresponsive for {exceeded_s:g} s"
         if self._outlive and self._process_tree is not None:
             self._expired = True
@@ -278,6 +292,7 @@ class Shim:
                 self._standbys.hurry()
             case "activate" if self._standbys is not None:
                 self._activate(self._standbys, request)
+
             case "memory":
                 with contextlib.suppress(OSError):  # too many open files: continue without mirroring
                     self._memory.make(request["ranks"])
@@ -291,6 +306,7 @@ class Shim:
                 assert self._process_tree is not None
                 strays = self._process_tree.outwait_strays(self._watch) if request.get("name_strays") else []
                 self._send({"said": "swept", "id": request["id"], "strays": strays, **self._kill_all()})
+
             case "lease":
                 self._lease_s, self._outlive = float(request["lease_s"]), request.get("outlive", False)
                 self._expired, self._renewer = False, None if self._expired else self._renewer
@@ -351,6 +367,7 @@ class Shim:
         except OSError as error:
             self._send(_not_spawned(name, request["id"], error))
             return
+
         self._spawned[child.pid] = child
         self._watch.add(child.pid, name, request["id"], request.get("ranks"))
         self._send({"said": "spawned", "name": name, "id": request["id"], "pid": child.pid})
@@ -380,15 +397,19 @@ class Shim:
         if self._process_tree is not None:
             self._process_tree.reaped(pid)
 
-    def _send_after_output(self, line: ShimMessage) -> None:
+    def _send_after_output(self, message: ShimMessage) -> None:
         self._output.drain()
-        if line["said"] == "exited" and (child := self._spawned.pop(line["pid"], None)) and (error := child.close()):
-            line = _not_spawned(line["name"], line["id"], error)
-        self._send(line)
+        if (
+            message["said"] == "exited"
+            and (child := self._spawned.pop(message["pid"], None))
+            and (error := child.close())
+        ):
+            message = _not_spawned(message["name"], message["id"], error)
+        self._send(message)
 
-    def _send(self, line: ShimMessage) -> None:
+    def _send(self, message: ShimMessage) -> None:
         try:
-            self._control.sendall((json.dumps(line) + "\n").encode())
+            self._control.sendall((json.dumps(message) + "\n").encode())
         except OSError:
             self._agent_gone = self._agent_gone or "the agent is gone"
 
@@ -415,18 +436,20 @@ def main() -> int:
     parser.add_argument("--no-cgroup", action="store_true")
     parser.add_argument("--head-start", help="ignored; an agent of an earlier release may pass it")
     parser.add_argument("--shm", default="/dev/shm")  # noqa: S108 - the standard shared memory mount
-    given = parser.parse_args()
+    options = parser.parse_args()
+
     ctypes.CDLL(None, use_errno=True).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM):
         signal.signal(number, lambda *_: None)  # not SIG_IGN: that would be inherited by torchrun and the ranks
-    os.set_inheritable(given.control, False)
-    os.set_inheritable(given.beats, False)
-    control = socket.socket(fileno=given.control)
-    shim = Shim(control, given.beats, given.job, given.boot, Path(given.lock), Path(given.shm))
+    os.set_inheritable(options.control, False)
+    os.set_inheritable(options.beats, False)
+
+    control = socket.socket(fileno=options.control)
+    shim = Shim(control, options.beats, options.job, options.boot, Path(options.lock), Path(options.shm))
     # Under cgroup v1, Slurm's last SIGKILL would miss the processes of a cgroup below its own.
     is_in_slurm_job = bool(env.get("SLURM_JOB_ID"))
     try:
-        return shim.run(grouped=not (given.no_cgroup or is_in_slurm_job))
+        return shim.run(grouped=not (options.no_cgroup or is_in_slurm_job))
     except NoLocksError as error:
         sys.exit(f"{error}: {error.hint}")
 

@@ -22,7 +22,7 @@ class Command(TypedDict):
 
 
 class SpawnRequest(Command):
-    """With `ranks`, given as [first, count], the children of the process are watched as ranks."""
+    """Start a process. With `ranks`, given as [first, count], its children are watched as ranks."""
 
     do: Literal["spawn"]
     name: str
@@ -47,6 +47,8 @@ class ActivateRequest(TypedDict):
 
 
 class SnapshotFilesRequest(TypedDict):
+    """Create the files in memory that hold these ranks' snapshots."""
+
     do: Literal["memory"]
     ranks: list[int]
 
@@ -69,7 +71,7 @@ class AdmitRequest(TypedDict):
     rank: int
     pid: int
     runs_script: bool
-    """It also needs memory for snapshots, and the shim is to signal it."""
+    """Whether the rank runs the whole script. It then needs memory for snapshots, and the shim is to signal it."""
 
 
 class SignalRequest(TypedDict):
@@ -79,7 +81,7 @@ class SignalRequest(TypedDict):
 
 
 class KillRequest(TypedDict):
-    """With `name_strays`, processes that the ranks left running get a moment to end, and the others are named."""
+    """Kill the job's processes. With `name_strays`, first wait briefly for what the ranks left, and name the rest."""
 
     do: Literal["kill"]
     id: int
@@ -87,6 +89,8 @@ class KillRequest(TypedDict):
 
 
 class LeaseRequest(TypedDict):
+    """Set how long the shim tolerates a silent agent."""
+
     do: Literal["lease"]
     lease_s: float
     outlive: NotRequired[bool]

@@ -24,7 +24,10 @@ _TICK_S: Final = 0.25
 
 
 class _Stream:
-    """One pipe or pseudo-terminal, and the spool that it is copied to. The constructor raises OSError."""
+    """One pipe or pseudo-terminal, and the spool that it is copied to. The constructor raises OSError.
+
+    The rank opens it by a path, its *inlet*, and the shim reads from the descriptor `outlet`.
+    """
 
     def __init__(self, folder: Path, source: Source, terminal: int | None) -> None:
         self.source = source
@@ -37,6 +40,7 @@ class _Stream:
         self.lost_bytes = 0
         """Output that the spool has not taken since it last took any."""
         self.error = ""
+
         with contextlib.ExitStack() as stack:
             self._spool = open_append(spool_path(folder, source.rank, source.stream))
             stack.callback(os.close, self._spool)
@@ -103,6 +107,7 @@ class _Stream:
             return os.read(self.outlet, _PIPE_BYTES)
         if fcntl.ioctl(self.outlet, termios.FIONREAD, _NOTHING_UNREAD) == _NOTHING_UNREAD:
             return b""
+
         marker = os.pread(self._slot, LONGEST, 0).rstrip()
         piece = os.read(self.outlet, _PIPE_BYTES)
         # Output of another thread or process can arrive while the rank writes the slot, which is then torn.
@@ -163,6 +168,7 @@ class OutputRelay:
         except (OSError, termios.error) as error:
             self.close_streams(announce=False)
             raise OSError(*error.args) from error
+
         with self._lock:
             for opened in self._streams.values():
                 self._link.send(opened.source, b"")
@@ -231,6 +237,7 @@ class OutputRelay:
                 if not self._link.congested:
                     waiting.register(self._readable, select.POLLIN)
             waiting.poll(_TICK_S * 1000)
+
             with self._lock:
                 self._link.exchange()
                 for stream in self._streams.values():

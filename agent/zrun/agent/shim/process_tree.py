@@ -44,8 +44,8 @@ def should_give_up(states: Iterable[str], waited_s: float) -> bool:
 
 
 def _state(proc: Proc) -> str:
-    found = procfs.read_stat(proc.pid)
-    return found.state if found is not None else "X"
+    stat = procfs.read_stat(proc.pid)
+    return stat.state if stat is not None else "X"
 
 
 def _raise_priority(procs: Iterable[Proc]) -> None:
@@ -55,7 +55,12 @@ def _raise_priority(procs: Iterable[Proc]) -> None:
 
 
 class ProcessTree:
-    """A job's processes and resources, including those of previous shims. `waiting` is called during slow work."""
+    """A job's processes and resources, including those of previous shims.
+
+    `scan` periodically notes what the processes use, and keeps the inventory in the lock file (lock.py) current.
+    `kill_all` kills until no process is found, apart from spared ones such as standbys, and then removes what they have
+    left. `waiting` is called during slow work, so that the shim can send its keepalives.
+    """
 
     def __init__(
         self, job: str, boot: str, shm: Path, lock: ShimLock, holder: Proc, waiting: Callable[[], None]
@@ -65,10 +70,12 @@ class ProcessTree:
         self._boot = boot
         self._shm = shm
         self._lock = lock
+
         inventory = self._inventory = lock.read()
         inventory.machine, inventory.holder = this_machine(), (holder.pid, holder.started)
         inventory.since = inventory.since or time.time()
         inventory.boots = [*dict.fromkeys([*inventory.boots, boot])]
+
         self._cgroup: JobCgroup | None = None
         self._groups = [JobCgroup(Path(folder)) for folder in inventory.cgroups]
         """The job's cgroup, and those that previous shims have left."""
@@ -122,8 +129,8 @@ class ProcessTree:
 
     def reaped(self, pid: int) -> None:
         """Record an adopted orphan, which may exit before the next scan."""
-        if (found := procfs.read_stat(pid)) is not None:
-            self._seen[pid] = found.started
+        if (stat := procfs.read_stat(pid)) is not None:
+            self._seen[pid] = stat.started
 
     def scan(self) -> None:
         """Record the current processes and resources while their owners can be determined. Called periodically."""
@@ -144,22 +151,24 @@ class ProcessTree:
     def _find_all(self) -> set[Proc]:
         """Find live processes by every criterion. This scans the whole machine."""
         marks = [(f"{self._job}/".encode(), f"/{boot}".encode()) for boot in self._inventory.boots]
-        found = self._members() | set(procfs.find_by_environment(MARK, marks))
-        return self._track(found | set(filter(procfs.is_alive, self._inventory.unmarked_processes)))
+        procs = self._members() | set(procfs.find_by_environment(MARK, marks))
+        return self._track(procs | set(filter(procfs.is_alive, self._inventory.unmarked_processes)))
 
     def _find_near(self) -> set[Proc]:
         """Find processes cheaply, by ancestry and cgroup, and record unmarked ones for a successor."""
-        found = self._track(self._members())
+        procs = self._track(self._members())
         mark = f"{self._job}/".encode()
-        bare = {p for p in found - self._marked if not procfs.environ(p.pid).get(MARK, b"").startswith(mark)}
-        self._marked = found - bare
-        self._inventory.unmarked = sorted((proc.pid, proc.started) for proc in bare)
-        return found
+        unmarked = {
+            proc for proc in procs - self._marked if not procfs.environ(proc.pid).get(MARK, b"").startswith(mark)
+        }
+        self._marked = procs - unmarked
+        self._inventory.unmarked = sorted((proc.pid, proc.started) for proc in unmarked)
+        return procs
 
     def _members(self) -> set[Proc]:
         """Return the live descendants of the shim and members of the job's cgroups."""
         pids = {*procfs.descendants(os.getpid()), *(pid for group in self._groups for pid in group.pids())}
-        return {found.proc for found in map(procfs.read_stat, pids) if found is not None and found.alive}
+        return {stat.proc for stat in map(procfs.read_stat, pids) if stat is not None and stat.alive}
 
     def _track(self, procs: set[Proc]) -> set[Proc]:
         """Remember the processes, and return those that are not exempt."""
@@ -177,7 +186,9 @@ class ProcessTree:
         """Kill all processes, wait for them to exit and remove their leftovers."""
         scan_error = self._scan(closely=True)
         self.stuck = self._kill(watch)
-        stuck = [f"{procfs.describe(proc)} {UNKILLABLE_MARKER}" for proc in sorted(self.stuck, key=lambda p: p.pid)]
+        stuck = [
+            f"{procfs.describe(proc)} {UNKILLABLE_MARKER}" for proc in sorted(self.stuck, key=lambda proc: proc.pid)
+        ]
         removed, left = self._sweep()
         return CleanupResult(left=[*stuck, *left, *([scan_error] if scan_error else [])], removed=removed)
 
@@ -185,8 +196,8 @@ class ProcessTree:
         """Give the processes that outlive the ranks STRAYS_S to end, as libraries' helpers do. Describe the rest."""
         until = time.monotonic() + STRAYS_S
         while True:
-            ours = {pid for watched in watch.pids for pid in (watched, *procfs.descendants(watched))}
-            others = [proc for proc in self._find_near() if proc.pid not in ours]
+            watched_pids = {pid for watched in watch.pids for pid in (watched, *procfs.descendants(watched))}
+            others = [proc for proc in self._find_near() if proc.pid not in watched_pids]
             strays = [proc for proc in others if read_proc(proc.pid, "comm").strip() != STORE_PROCESS_NAME.encode()]
             if not strays or time.monotonic() >= until:
                 return [procfs.describe(proc) for proc in sorted(strays, key=lambda proc: proc.pid)]
@@ -205,17 +216,19 @@ class ProcessTree:
         began = time.monotonic()
         watch.expect_none()
         while True:
-            ours = self._find_all()
+            procs = self._find_all()
             waited_s = time.monotonic() - began
-            known = bool(ours) and ours <= self.stuck
-            if known or not (ours or watch) or should_give_up(map(_state, ours), waited_s):
-                watch.give_up(ours)
-                return ours
+            all_stuck = bool(procs) and procs <= self.stuck
+            if all_stuck or not (procs or watch) or should_give_up(map(_state, procs), waited_s):
+                watch.give_up(procs)
+                return procs
+
             for group in self._groups:
                 group.kill()
-            kill(ours)
+            kill(procs)
             if waited_s >= HURRY_S:
-                _raise_priority(ours)
+                _raise_priority(procs)
+
             time.sleep(QUICK_S)
             watch.woken_unix = time.time()
             watch.turn(watch.all_pidfds())
@@ -234,6 +247,6 @@ class ProcessTree:
         return removed, left + remaining
 
     def _write(self) -> None:
-        if (now := repr(self._inventory)) != self._written:
-            self._written = now
+        if (text := repr(self._inventory)) != self._written:
+            self._written = text
             self._lock.write(self._inventory)

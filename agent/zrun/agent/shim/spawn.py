@@ -60,6 +60,7 @@ def _run_child(
             signal.signal(number, signal.SIG_DFL)
         if prepare is not None:
             prepare()
+
         os.dup2(stdin if stdin >= 0 else os.open(os.devnull, os.O_RDWR), 0)
         _close_all_but(errors, *inherit)  # first, so that a stalled child holds none of the shim's sockets and locks
         for descriptor in inherit:
@@ -67,6 +68,7 @@ def _run_child(
         log = open_append(Path(command["log"]))
         os.dup2(log, 1)
         os.dup2(log, 2)
+
         os.chdir(command["cwd"])
         _execute(command["argv"], command["env"])
     except OSError as error:

@@ -42,7 +42,11 @@ class _Standby:
 
 
 class Standbys:
-    """The shim's standbys, at most one per rank."""
+    """The shim's standbys, at most one per rank.
+
+    Each has a socket to the shim, its `line`. It reports there when its imports are done, and `activate` later sends it
+    the rank's environment and arguments. From then on it is an ordinary process of the attempt.
+    """
 
     def __init__(
         self, selector: selectors.BaseSelector, send: Callable[[ShimMessage], None], spared: ProcessTree
@@ -65,22 +69,24 @@ class Standbys:
             ours.close()
             self._send({"said": "standby-gone", "rank": rank, "left_out": "", "why": str(error)})
             return
-        found = procfs.read_stat(child.pid)
+
+        stat = procfs.read_stat(child.pid)
         self._spared.spare(child.pid)
         ours.setblocking(False)
         self._selector.register(ours, selectors.EVENT_READ)
-        self._by_rank[rank] = _Standby(rank, Proc(child.pid, found.started if found else 0), ours, child)
+        self._by_rank[rank] = _Standby(rank, Proc(child.pid, stat.started if stat else 0), ours, child)
         self._send({"said": "standby-started", "rank": rank, "pid": child.pid})
 
     def read_status(self, fileobj: object) -> None:
         """Read a standby's status, "ready" or a package to exclude. Does nothing if `fileobj` is no standby's."""
-        standby = next((one for one in self._by_rank.values() if one.line is fileobj), None)
+        standby = next((candidate for candidate in self._by_rank.values() if candidate.line is fileobj), None)
         if standby is None:
             return
         try:
             text = standby.line.recv(4096).decode("utf-8", "replace").strip()
         except OSError:
             text = ""
+
         if text == "ready":
             standby.ready = True
             self._send({"said": "standby-ready", "rank": standby.rank, "pid": standby.proc.pid})
@@ -99,21 +105,23 @@ class Standbys:
         """Activate all requested standbys or none, and call `began` for each rank. Raises NotReadyError."""
         if first := request["first"]:
             self._offset_ranks(first)
-        wanted = {int(rank): text for rank, text in request["ranks"].items()}
-        for rank in wanted:
+        configs = {int(rank): text for rank, text in request["ranks"].items()}
+        for rank in configs:
             if rank not in self._by_rank or not self._by_rank[rank].ready:
                 raise NotReadyError(f"no standby is ready for rank {rank}")
+
         with ExitStack() as stack:
             listener = (
                 stack.enter_context(_open_listener(request["host"], request["port"])) if request["port"] else None
             )
             try:
-                for rank, text in wanted.items():
-                    self._hand_over(self._by_rank[rank], text, listener if rank == min(wanted) else None)
+                for rank, text in configs.items():
+                    self._hand_over(self._by_rank[rank], text, listener if rank == min(configs) else None)
             except OSError as error:
                 self.drop()  # some may already have been activated
                 raise NotReadyError(f"cannot reach a standby: {error}") from error
-        for rank in sorted(wanted):
+
+        for rank in sorted(configs):
             proc = self._by_rank[rank].proc
             self._forget(rank)
             self._spared.take(proc.pid)
@@ -158,10 +166,10 @@ class Standbys:
 
 def _open_listener(host: str, port: int) -> socket.socket:
     """Open the store's listening socket; without a host, on all addresses like torchrun. Raises NotReadyError."""
-    both = not host and socket.has_dualstack_ipv6()
-    family = socket.AF_INET6 if both or ":" in host else socket.AF_INET
+    is_dual_stack = not host and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if is_dual_stack or ":" in host else socket.AF_INET
     try:
-        return socket.create_server((host, port), family=family, backlog=_BACKLOG, dualstack_ipv6=both)
+        return socket.create_server((host, port), family=family, backlog=_BACKLOG, dualstack_ipv6=is_dual_stack)
     except OSError as error:
         raise NotReadyError(f"port {port}: {error}") from error
 
