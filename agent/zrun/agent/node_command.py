@@ -23,7 +23,8 @@ class NodeCommand:
     """The files in that directory. The command writes its settings there, and the agent the job's exit code."""
 
     def __init__(self, folder: Path) -> None:
-        self._command, self._exit_code = folder / "command.json", folder / "exit-code"
+        self._command = folder / "command.json"
+        self._exit_code = folder / "exit-code"
         self._replaced = folder / "replaced"
         self._earlier_attempts: int | None = None
 

@@ -45,7 +45,8 @@ class SnapshotReplicator:
             folders[key_for(plan.key)] = f"/proc/{shim.pid}/fd"
             if is_persisting(state):
                 writers[key_for(plan.key)] = job.writer.status_file
-            place = parse_location(job.written_spec.checkpoint.dir, root := job.storage.folder.root)
+            root = job.storage.folder.root
+            place = parse_location(job.written_spec.checkpoint.dir, root)
             if plan.node_rank == 0 and isinstance(place, Path) and place.is_relative_to(root):
                 checkpoints[key_for(plan.key)] = place
             if state.doing is Doing.RUNNING and job.spec.checkpoint.memory_every != "off":

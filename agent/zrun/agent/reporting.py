@@ -157,9 +157,9 @@ def newest_snapshot(workers: Collection[WorkerRecord]) -> MemoryCopy | None:
 
 def _measured(workers: Collection[WorkerRecord]) -> dict[str, Any]:
     """Return the combined measurements of the first steps, once every rank has reported them."""
-    return (
-        merge_measurements(worker.measured for worker in workers) if all(worker.measured for worker in workers) else {}
-    )
+    if not all(worker.measured for worker in workers):
+        return {}
+    return merge_measurements(worker.measured for worker in workers)
 
 
 def _sharded_modules(
@@ -212,12 +212,12 @@ def _pause_counter(state: NodeState) -> int:
 
     It stops at LONG_PAUSE_S: thousands of nodes may pause together, and one report per second is then enough.
     """
-    heartbeats = [
-        worker.heartbeat
-        for worker in state.record.living_ranks
-        if worker.heartbeat is not None and worker.heartbeat.completed
-    ]
-    still_s = max(
-        (state.now - moved_at(d) for d in heartbeats if state.now - moved_at(d) > PAUSE_FACTOR * d.step_s), default=0.0
-    )
+    still_s = 0.0
+    for worker in state.record.living_ranks:
+        heartbeat = worker.heartbeat
+        if heartbeat is None or not heartbeat.completed:
+            continue
+        pause_s = state.now - moved_at(heartbeat)
+        if pause_s > PAUSE_FACTOR * heartbeat.step_s:
+            still_s = max(still_s, pause_s)
     return int(still_s / PAUSE_REPORT_INTERVAL_S) if PAUSE_S <= still_s < LONG_PAUSE_S else 0

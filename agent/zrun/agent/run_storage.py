@@ -50,10 +50,11 @@ class RunStorage:
         return bool(self.thread.stalled_s)
 
     def _probe(self, folders: Sequence[Path]) -> None:
-        for self._in_use in folders:
+        for folder in folders:
+            self._in_use = folder  # if a call hangs, `poll` names this folder
             with contextlib.suppress(OSError):  # an error is an answer
-                self._in_use.stat()
-                os.statvfs(self._in_use)  # NFS may answer the former from its cache
+                folder.stat()
+                os.statvfs(folder)  # NFS may answer the former from its cache
 
     @contextlib.contextmanager
     def staged(self, target: Path) -> Iterator[Path]:

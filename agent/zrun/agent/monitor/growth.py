@@ -111,10 +111,13 @@ class GrowthMonitor:
             if isinstance(outcome, Exception):
                 self._warn(f"memory and open files are no longer watched: {type(outcome).__name__}: {outcome}")
                 self.usage = NodeUsage()
-            elif outcome[0].readings:
-                self._detector.add(outcome[0])
-                self._workers_peak |= _held_by_workers(outcome[0])
-                self.usage = outcome[1]
+                continue
+
+            sample, usage = outcome
+            if sample.readings:
+                self._detector.add(sample)
+                self._workers_peak |= _held_by_workers(sample)
+                self.usage = usage
         return has_results
 
     def _run(self) -> None:

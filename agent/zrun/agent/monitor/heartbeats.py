@@ -193,7 +193,7 @@ class HeartbeatMonitor:
         """Write a request to every rank's control block. `deadline` is Unix time."""
         confirmed = ask.sequence if ask.confirmed else 0
         for reader in self._readers.values():
-            reader.write_order(ask.kind, ask.sequence, ask.step, confirmed, deadline, why, ask.signal)
+            reader.write_order(ask.kind, ask.sequence, ask.step, confirmed, deadline, why, signal=ask.signal)
 
     def sample(self, pids: dict[int, int], now: float) -> None:
         """Sample each live rank's process state and track how long it has been stopped."""
@@ -295,7 +295,9 @@ class HeartbeatMonitor:
         if sample.cpu_s >= sample.reported_cpu_s:  # otherwise a process left the tree with its CPU time
             sample.cpu = (sample.cpu_s - sample.reported_cpu_s) / elapsed_s
         moving = sample.moving = still_s >= elapsed_s and (sample.io - sample.reported_io) / elapsed_s >= BUSY_IO
-        sample.reported_cpu_s, sample.reported_io, sample.reported_at = sample.cpu_s, sample.io, now
+        sample.reported_cpu_s = sample.cpu_s
+        sample.reported_io = sample.io
+        sample.reported_at = now
         return sample.cpu, moving and worker.alive
 
 
@@ -303,11 +305,15 @@ def _device_positions(
     heartbeat: HeartbeatState, host: dict[int, GroupPosition], records: list[CollectiveRecord]
 ) -> dict[int, GroupPosition]:
     """The device's position replaces the host's, except where only the host is blocked in a collective."""
-    return {
-        at.group: position_on_device(at, records)
-        for at in (heartbeat.device.positions if heartbeat.device else ())
-        if at.op < len(OPS) and (heartbeat.device_stalled or at.group not in host or not host[at.group].inside)
-    }
+    if not heartbeat.device:
+        return {}
+
+    positions = {}
+    for position in heartbeat.device.positions:
+        is_host_blocked = position.group in host and host[position.group].inside
+        if position.op < len(OPS) and (heartbeat.device_stalled or not is_host_blocked):
+            positions[position.group] = position_on_device(position, records)
+    return positions
 
 
 def _flags(worker: WorkerRecord, heartbeat: HeartbeatState, *, moving: bool) -> RowFlag:

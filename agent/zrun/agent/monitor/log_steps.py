@@ -39,7 +39,8 @@ class LogSteps:
         if self._pattern is None:
             return
         for text in reversed(texts):
-            for piece in _from_the_end(text) if isinstance(text, str) else reversed(text):
+            pieces = _from_the_end(text) if isinstance(text, str) else reversed(text)
+            for piece in pieces:
                 matches = list(self._pattern.finditer(piece))
                 if matches:
                     self._record(rank, int(matches[-1]["step"]), now)

@@ -169,9 +169,9 @@ async def _request_dump(target: DumpTarget, proc: procfs.Proc) -> str:
 
     began = grew_at = time.monotonic()
     size = before
-    while time.monotonic() < began + _dump_timeout_s(target.worker) and (
-        size == before or time.monotonic() < grew_at + QUIET_S
-    ):
+    while time.monotonic() < began + _dump_timeout_s(target.worker):
+        if size != before and time.monotonic() >= grew_at + QUIET_S:
+            break
         await asyncio.sleep(QUIET_S / 5)
         if (newer := _size(target.dump)) != size:
             size = newer

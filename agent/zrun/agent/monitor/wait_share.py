@@ -28,7 +28,7 @@ class WaitShares:
         for rank, heartbeat in heartbeats.items():
             account = heartbeat.account
             if heartbeat.device_wait:
-                # The rank adds 1, because 0 means that it does not measure. A negative value has no result.
+                # The rank adds 1, because 0 means that it does not measure. A negative value means unknown.
                 self._shares[rank] = heartbeat.device_wait - 1.0 if heartbeat.device_wait > 0 else None
             elif account is not None and account.sees & SEES_WAITS and heartbeat.coll_seq:
                 self._advance(rank, account)

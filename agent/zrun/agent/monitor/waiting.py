@@ -28,6 +28,14 @@ _READ_STDIN: Final = {"x86_64": "0 0x0 ", "aarch64": "63 0x0 ", "ppc64le": "3 0x
 _ASKS: Final = re.compile(r"(?<![\w.])input\(|\bsys\.stdin\b|\bgetpass\(")
 _LONGEST_SOURCE: Final = 1 << 20
 
+# Columns of /proc/net/tcp and /proc/net/unix
+_TCP_LOCAL: Final = 1
+_TCP_REMOTE: Final = 2
+_TCP_STATE: Final = 3
+_TCP_INODE: Final = 9
+_UNIX_FLAGS: Final = 3
+_UNIX_INODE: Final = 6
+
 
 @dataclass(slots=True)
 class _Stall:
@@ -70,8 +78,13 @@ class Waiting:
         stall = self._stalls.get(rank)
         if stall is None or stall.place != place:
             return None
-        before, stall.switches = stall.switches, {one: _switches(one) for one in _pollers(pid, stall.stack)}
-        wake_ups = 0 if disturbed else sum(count - before.get(one, count) for one, count in stall.switches.items())
+
+        before = stall.switches
+        stall.switches = {poller: _switches(poller) for poller in _pollers(pid, stall.stack)}
+        wake_ups = 0
+        if not disturbed:
+            wake_ups = sum(count - before.get(poller, count) for poller, count in stall.switches.items())
+
         recent = [at for at in stall.woke_at if now - at < WAKE_UP_WINDOW_S]
         stall.woke_at = [*recent, *[now] * min(wake_ups, WAKE_UPS)][-WAKE_UPS:]
         return stall.found or (Wait.POLLS if len(stall.woke_at) == WAKE_UPS else None)
@@ -84,16 +97,22 @@ def listens(family: Iterable[int], bound: Collection[int]) -> bool:
     store is its own client. So a socket counts if Python bound it, or else if neither is true of it.
     """
     held = {inode for pid in family for inode in sockets_of(pid)}
-    if any(row[3] == _UNIX_LISTENS and int(row[6]) in held and int(row[6]) in bound for row in socket_table("unix")):
-        return True
-    rows = [row for name in ("tcp", "tcp6") for row in socket_table(name) if int(row[9]) in held]
-    not_servers = {_NCCL_RAS_PORT, *(_port(row[2]) for row in rows)}
+    for row in socket_table("unix"):
+        if row[_UNIX_FLAGS] == _UNIX_LISTENS:
+            inode = int(row[_UNIX_INODE])
+            if inode in held and inode in bound:
+                return True
+
+    rows = [row for name in ("tcp", "tcp6") for row in socket_table(name) if int(row[_TCP_INODE]) in held]
+    not_servers = {_NCCL_RAS_PORT, *(_port(row[_TCP_REMOTE]) for row in rows)}
     low, high = map(int, (read_or_empty(procfs.PROC / "sys/net/ipv4/ip_local_port_range") or "32768 60999").split())
-    return any(
-        int(row[9]) in bound or not (low <= _port(row[1]) <= high or _port(row[1]) in not_servers)
-        for row in rows
-        if row[3] == _LISTEN
-    )
+    for row in rows:
+        if row[_TCP_STATE] == _LISTEN:
+            port = _port(row[_TCP_LOCAL])
+            may_be_torchs = low <= port <= high or port in not_servers
+            if int(row[_TCP_INODE]) in bound or not may_be_torchs:
+                return True
+    return False
 
 
 def reads_stdin(pid: int) -> bool:

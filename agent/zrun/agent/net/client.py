@@ -38,8 +38,10 @@ EVERY_S: Final = 1.0
 ADDRESS_POLL_S: Final = 0.05
 """Poll interval for the coordinator's address file. It is short because every launch waits for it."""
 MIN_REPORT_GAP_S: Final = 0.02
-PING_S: Final = (20.0, 3.0)
-"""Ping interval and timeout with one coordinator, and with several, where another may have become the leader."""
+PING_S: Final = 20.0
+"""The interval and the timeout of pings."""
+FAILOVER_PING_S: Final = 3.0
+"""The same with several coordinators, where another may have become the leader."""
 NOT_ACCEPTED: Final = frozenset({401, 403, 429})
 """Statuses for a rejected token: unknown, wrong scope, and too many failed attempts."""
 CONNECTION_ERRORS: Final = (OSError, WebSocketException, ValueError, ProtocolError, UsageError)
@@ -148,7 +150,8 @@ class CoordinatorClient:
         """Open one connection and use it until it closes."""
         addresses = await self._wait_for_address()
         try:
-            address, ping_s = websocket_address(self._where.now(addresses)), PING_S["," in addresses]
+            address = websocket_address(self._where.now(addresses))
+            ping_s = FAILOVER_PING_S if "," in addresses else PING_S
             token = self._token()
             async with connect(
                 address,
@@ -173,7 +176,8 @@ class CoordinatorClient:
             self._log_outage(error)
             self._where.failed(_leader(error))
 
-        was_connected, self.connected = self.connected, False
+        was_connected = self.connected
+        self.connected = False
         return _Outcome.DISCONNECTED if was_connected else _Outcome.FAILED
 
     async def _wait_for_address(self) -> str:
@@ -236,7 +240,8 @@ class CoordinatorClient:
             return False
 
         self._refusals += 1
-        if self._refusals <= self._address().strip(" ,").count(","):
+        coordinators = self._address().strip(" ,").count(",") + 1
+        if self._refusals < coordinators:
             return False
         self._on_message(Goodbye(why))
         return True

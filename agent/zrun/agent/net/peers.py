@@ -82,7 +82,9 @@ class PeerPort(asyncio.DatagramProtocol):
     def serve(self, groups: Iterable[PeerGroup]) -> None:
         """Reply only for these attempts. A node that has left an attempt must appear absent from it."""
         self._groups = {_id(group.plan.key): group for group in groups if group.plan.key}
-        self._pending = {asked: nonces for asked, nonces in self._pending.items() if asked[0] in self._groups}
+        self._pending = {
+            (key_id, rank): nonces for (key_id, rank), nonces in self._pending.items() if key_id in self._groups
+        }
 
     def ping(self, group: PeerGroup) -> None:
         """Ping every other node of the attempt."""
@@ -93,7 +95,7 @@ class PeerPort(asyncio.DatagramProtocol):
             nonce = secrets.token_bytes(16)
             target = (_id(plan.key), rank)
             self._pending[target] = [*self._pending.get(target, []), nonce][-MAX_NONCES:]
-            self._send(plan.key, PING, plan.node_rank, rank, 0, nonce, (peer.address, peer.port))
+            self._send(plan.key, PING, plan.node_rank, rank, age_ms=0, nonce=nonce, address=(peer.address, peer.port))
 
     def _send(
         self, key: str, kind: int, sender: int, receiver: int, age_ms: int, nonce: bytes, address: tuple[Any, ...]
@@ -116,7 +118,7 @@ class PeerPort(asyncio.DatagramProtocol):
 
         if kind == PING:
             age = min(int(self._age_s() * 1000), LARGEST_AGE_MS)
-            self._send(key, PONG, receiver, sender, age, nonce, addr)
+            self._send(key, PONG, sender=receiver, receiver=sender, age_ms=age, nonce=nonce, address=addr)
         elif kind == PONG and nonce in self._pending.get((key_id, sender), []):
             self._pending[key_id, sender].remove(nonce)
             self._on_answer(group.job, peers[sender].node, age_ms / 1000)

@@ -135,7 +135,8 @@ class Reachability:
         return self._was_cut_off and self.reach.quiet_s >= max(LEAVE_S, LEAVE_LEASES * self._lease_s)
 
     def _observe_ranks(self, states: Sequence[NodeState]) -> None:
-        known, self._joint = self._joint, {}
+        known = self._joint
+        self._joint = {}
         for state in states:
             key = (state.job, state.record.attempt)
             self._joint[key] = known.get(key) or JointProgress()

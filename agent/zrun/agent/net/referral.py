@@ -47,8 +47,10 @@ class Referral:
 
     def close(self) -> None:
         """Free the port at once."""
-        for one in (*self._clients, *([self._listener] if self._listener else [])):
-            one.close()
+        for client in self._clients:
+            client.close()
+        if self._listener is not None:
+            self._listener.close()
         self._listener = None
         self._clients = {}
 

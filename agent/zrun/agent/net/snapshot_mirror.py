@@ -171,8 +171,10 @@ class _Original:
         if not elsewhere:
             yield 0, self.size
             return
-        for absent, run in groupby(enumerate(self.header["spans"]), key=lambda pair: pair[0] in elsewhere):
-            if not absent:
+
+        # Consecutive spans that are all needed become one range.
+        for is_absent, run in groupby(enumerate(self.header["spans"]), key=lambda pair: pair[0] in elsewhere):
+            if not is_absent:
                 spans = [span for _, span in run]
                 yield spans[0][0], spans[-1][1]
 
@@ -201,21 +203,15 @@ def sync_snapshots(
     """
     memory = PeerMemory(source.address, source.port, source.key)
     try:
-        newest: dict[int, PeerSnapshot] = {}
-        for copy in memory.copies():
-            if (
-                copy.rank in source.ranks
-                and copy.attempt == source.attempt
-                and parse_label(copy.name)[1] in SNAPSHOT_SLOTS
-            ):
-                newest[copy.rank] = max(copy, newest.get(copy.rank, copy), key=lambda one: one.step)
+        newest = _newest_by_rank(memory, source)
         files = list_snapshot_files(folder)
         if newest.keys() - files.keys():
             return SyncResult(needs_files=True)
 
         slots = {rank: [files[rank][kind] for kind in SNAPSHOT_SLOTS] for rank in newest}
         unmirrored = [copy for rank, copy in newest.items() if copy.seal not in map(_original_seal, slots[rank])]
-        originals = [one for copy in unmirrored if (one := _read_original(memory, copy)) is not None]
+        candidates = [_read_original(memory, copy) for copy in unmirrored]
+        originals = [original for original in candidates if original is not None]
         if newest:
             _forget(files, {*source.ranks, *own})
 
@@ -227,7 +223,8 @@ def sync_snapshots(
             limits.check()
             on_copy()
             for original in originals:
-                _copy(memory, original, min(slots[original.copy.rank], key=_age), limits)
+                older_slot = min(slots[original.copy.rank], key=_age)
+                _copy(memory, original, older_slot, limits)
     finally:
         memory.close()
 
@@ -235,6 +232,18 @@ def sync_snapshots(
     if len(newest) == len(source.ranks) and len(originals) == len(unmirrored) and len(steps) == 1:
         return SyncResult(steps.pop())
     return SyncResult()
+
+
+def _newest_by_rank(memory: PeerMemory, source: MirrorSource) -> dict[int, PeerSnapshot]:
+    """Return the newest snapshot that each of the source's own ranks has taken in this attempt."""
+    newest: dict[int, PeerSnapshot] = {}
+    for copy in memory.copies():
+        if copy.rank not in source.ranks or copy.attempt != source.attempt:
+            continue
+        _, kind = parse_label(copy.name)
+        if kind in SNAPSHOT_SLOTS and (copy.rank not in newest or copy.step >= newest[copy.rank].step):
+            newest[copy.rank] = copy
+    return newest
 
 
 def _original_seal(path: str) -> str:
@@ -306,5 +315,6 @@ def _transfer(memory: PeerMemory, original: _Original, file: BinaryIO, limits: _
 def _forget(files: Mapping[int, Mapping[str, str]], wanted: Collection[int]) -> None:
     """Free the snapshots of ranks that have moved to other nodes."""
     for rank, kinds in files.items():
-        for path in kinds.values() if rank not in wanted else ():
-            os.truncate(path, 0)
+        if rank not in wanted:
+            for path in kinds.values():
+                os.truncate(path, 0)

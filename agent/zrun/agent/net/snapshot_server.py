@@ -64,7 +64,8 @@ class SnapshotCatalog:
     def copies(self) -> list[PeerSnapshot]:
         """List the complete snapshots, both local and mirrored."""
         copies: list[PeerSnapshot] = []
-        known, self._known = self._known, {}
+        known = self._known
+        self._known = {}
         for rank, kinds in snapshots.list_snapshot_files(self.folder).items():
             for kind in SNAPSHOT_SLOTS:
                 seal = snapshots.read_checksum(kinds[kind]) if kind in kinds else ""
@@ -128,6 +129,7 @@ class SnapshotServer:
             requested_id, client_nonce = CALL.unpack(
                 await asyncio.wait_for(reader.readexactly(CALL.size), _HANDSHAKE_TIMEOUT_S)
             )
+
             name = requested_id.hex()
             catalog = self._catalogs.get(name)
             if catalog is not None:

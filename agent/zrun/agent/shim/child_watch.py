@@ -190,9 +190,10 @@ class ChildWatch:
 
     def _check_exits(self, fds: Collection[int]) -> None:
         """A rank's exit status is read from its zombie: torchrun will not reap it for an hour."""
-        for watched in [
-            w for w in self._watched.values() if (w.pidfd is None or w.pidfd in fds) and w.rank is not None
-        ]:
+        ranks = [watched for watched in self._watched.values() if watched.rank is not None]
+        for watched in ranks:
+            if watched.pidfd is not None and watched.pidfd not in fds:
+                continue
             stat = procfs.read_stat(watched.proc.pid)
             if stat is None or stat.started != watched.proc.started:
                 self._ended(watched, None)

@@ -12,7 +12,7 @@ import shutil
 import stat
 from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from zrun.agent.host import kernel_tables
 from zrun.core.host import procfs
@@ -32,8 +32,17 @@ FOLDER: Final = "temporary folder"
 CLOCKS_S: Final = 1.0
 """Tolerance between the kernel's coarse clock and its tick count since boot."""
 
-Key = tuple[str, int, int]
-"""Path, device and inode, which distinguish a file from a later one with the same name."""
+
+class Key(NamedTuple):
+    """Distinguishes a file from a later one with the same name."""
+
+    path: str
+    device: int
+    inode: int
+
+    @property
+    def file_id(self) -> kernel_tables.FileId:
+        return self.device, self.inode
 
 
 class Leftovers:
@@ -72,37 +81,43 @@ class Leftovers:
             path = self._shm / note.name
             key = _key(path)
             segment = path.parent == self._shm
-            if key is not None and key[2] == note.inode and (segment or SOCKET_DIRS.fullmatch(path.name)):
+            if key is not None and key.inode == note.inode and (segment or SOCKET_DIRS.fullmatch(path.name)):
                 self._ours[key] = SEGMENT if segment else FOLDER
 
     def scan(self, procs: Collection[Proc], *, closely: bool = False) -> None:
         """Claim the resources that the live `procs` are using. Cheap if nothing is unclaimed."""
         unclaimed = {
-            key[1:]: key for path in list_or_empty(self._shm) if (key := self._unclaimed(path, closely=closely))
+            key.file_id: key for path in list_or_empty(self._shm) if (key := self._unclaimed(path, closely=closely))
         }
         bound = kernel_tables.unix_sockets(SOCKET_DIRS, self._temps)
         sockets = {inode: key for inode, folder in bound.items() if (key := self._unclaimed(folder, closely=closely))}
-        for proc in procs if unclaimed or sockets else ():
+        if not unclaimed and not sockets:
+            return
+
+        for proc in procs:
             self._waiting()
-            for place in kernel_tables.shared_writable(proc.pid) if unclaimed else ():
-                if place in unclaimed:
-                    self._ours[unclaimed[place]] = SEGMENT
-            for inode in procfs.sockets_of(proc.pid) if sockets else ():
-                if inode in sockets:
-                    self._ours[sockets[inode]] = FOLDER
+            if unclaimed:
+                for file_id in kernel_tables.shared_writable(proc.pid):
+                    if file_id in unclaimed:
+                        self._ours[unclaimed[file_id]] = SEGMENT
+            if sockets:
+                for inode in procfs.sockets_of(proc.pid):
+                    if inode in sockets:
+                        self._ours[sockets[inode]] = FOLDER
 
     def sweep(self) -> tuple[list[str], list[str]]:
         """Clean up after all job processes have exited. Return descriptions of what was and was not removed."""
         for path in [*list_or_empty(self._shm), *(entry for temp in self._temps for entry in list_or_empty(temp))]:
             self._claim_by_name(path)
-        mine = {key: what for key, what in self._ours.items() if self._is_removable(key)}
-        in_use = kernel_tables.find_in_use((key[1:] for key in mine), self._waiting) if mine else set()
-        gone = list[str]()
-        left = list[str]()
-        for key, what in mine.items():
-            if key[1:] not in in_use:
-                _remove(Path(key[0]), what, gone, left)
-        self._ours = {key: what for key, what in mine.items() if key[1:] in in_use}
+        claimed = {key: kind for key, kind in self._ours.items() if self._is_removable(key)}
+        in_use = kernel_tables.find_in_use((key.file_id for key in claimed), self._waiting) if claimed else set()
+
+        gone: list[str] = []
+        left: list[str] = []
+        for key, kind in claimed.items():
+            if key.file_id not in in_use:
+                _remove(Path(key.path), kind, gone, left)
+        self._ours = {key: kind for key, kind in claimed.items() if key.file_id in in_use}
         gone += self._sweep_system_v()
         return gone, left
 
@@ -112,7 +127,8 @@ class Leftovers:
         if key is None or key in self._ours or key in self._before or not self._is_young(path):
             return None
         times = self._examined[key] = self._examined.get(key, 0) + 1
-        return key if closely or times & (times - 1) == 0 else None
+        is_power_of_two = times & (times - 1) == 0
+        return key if closely or is_power_of_two else None
 
     def _claim_by_name(self, path: Path) -> None:
         named = NAMED_BY_PID.match(path.name)
@@ -129,21 +145,20 @@ class Leftovers:
         return current is None or current.started == started or at < procfs.unix_start(current.started) - CLOCKS_S
 
     def _is_removable(self, key: Key) -> bool:
-        path = Path(key[0])
+        path = Path(key.path)
         return _key(path) == key and self._is_young(path)
 
     def _is_young(self, path: Path) -> bool:
         return kernel_tables.creation_time(path) >= self._since - CLOCKS_S
 
     def _sweep_system_v(self) -> list[str]:
-        return [
-            f"System V shared memory {segment.id} ({format_size(segment.size)})"
-            for segment in kernel_tables.list_system_v()
-            if segment.uid == os.geteuid()
-            and not segment.attached
-            and self._made_by(segment.creator, segment.changed)
-            and kernel_tables.remove_system_v(segment.id)
-        ]
+        removed = []
+        for segment in kernel_tables.list_system_v():
+            if segment.uid != os.geteuid() or segment.attached or not self._made_by(segment.creator, segment.changed):
+                continue
+            if kernel_tables.remove_system_v(segment.id):
+                removed.append(f"System V shared memory {segment.id} ({format_size(segment.size)})")
+        return removed
 
 
 def _key(path: Path) -> Key | None:
@@ -153,7 +168,7 @@ def _key(path: Path) -> Key | None:
     except OSError:
         return None
     plain = stat.S_ISREG(status.st_mode) or stat.S_ISDIR(status.st_mode)
-    return (str(path), status.st_dev, status.st_ino) if plain and status.st_uid == os.geteuid() else None
+    return Key(str(path), status.st_dev, status.st_ino) if plain and status.st_uid == os.geteuid() else None
 
 
 def _remove(path: Path, kind: str, gone: list[str], left: list[str]) -> None:
@@ -166,4 +181,8 @@ def _remove(path: Path, kind: str, gone: list[str], left: list[str]) -> None:
         with contextlib.suppress(OSError):
             path.unlink()
         description = f"{kind} {path} ({format_size(size)})"
-    (left if path.exists() else gone).append(f"{description} cannot be removed" if path.exists() else description)
+
+    if path.exists():
+        left.append(f"{description} cannot be removed")
+    else:
+        gone.append(description)

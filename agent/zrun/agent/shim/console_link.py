@@ -100,4 +100,6 @@ class ConsoleLink:
     def _disconnect(self) -> None:
         assert self.socket is not None
         self.socket.close()
-        self.socket, self._unsent, self._paused = None, bytearray(), False
+        self.socket = None
+        self._unsent = bytearray()
+        self._paused = False

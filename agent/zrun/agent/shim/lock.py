@@ -89,7 +89,8 @@ class ShimLock:
 
     def _store(self, text: bytes) -> None:
         if not os.fstat(self._handle).st_nlink:  # the run directory was deleted and restored
-            deleted, self._handle = self._handle, os.open(self._path, _FLAGS, 0o600)
+            deleted = self._handle
+            self._handle = os.open(self._path, _FLAGS, 0o600)
             os.close(deleted)
             self.take()
         os.pwrite(self._handle, text, 0)

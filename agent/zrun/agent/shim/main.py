@@ -308,8 +308,11 @@ class Shim:
                 self._send({"said": "swept", "id": request["id"], "strays": strays, **self._kill_all()})
 
             case "lease":
-                self._lease_s, self._outlive = float(request["lease_s"]), request.get("outlive", False)
-                self._expired, self._renewer = False, None if self._expired else self._renewer
+                self._lease_s = float(request["lease_s"])
+                self._outlive = request.get("outlive", False)
+                if self._expired:  # the agent acknowledges the kill, so the lease of those ranks is void
+                    self._renewer = None
+                self._expired = False
             case "lease-state":
                 self._update_lease(request["state"])
             case "quit":
@@ -399,12 +402,10 @@ class Shim:
 
     def _send_after_output(self, message: ShimMessage) -> None:
         self._output.drain()
-        if (
-            message["said"] == "exited"
-            and (child := self._spawned.pop(message["pid"], None))
-            and (error := child.close())
-        ):
-            message = _not_spawned(message["name"], message["id"], error)
+        if message["said"] == "exited" and message["pid"] in self._spawned:
+            error = self._spawned.pop(message["pid"]).close()
+            if error is not None:  # the child exited before it could execute its program
+                message = _not_spawned(message["name"], message["id"], error)
         self._send(message)
 
     def _send(self, message: ShimMessage) -> None:

@@ -233,7 +233,10 @@ class OutputRelay:
             waiting = select.poll()
             with self._lock:
                 if self._link.socket is not None:
-                    waiting.register(self._link.socket, select.POLLIN | select.POLLOUT * self._link.has_unsent)
+                    events = select.POLLIN
+                    if self._link.has_unsent:
+                        events |= select.POLLOUT
+                    waiting.register(self._link.socket, events)
                 if not self._link.congested:
                     waiting.register(self._readable, select.POLLIN)
             waiting.poll(_TICK_S * 1000)

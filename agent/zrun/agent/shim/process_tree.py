@@ -72,7 +72,8 @@ class ProcessTree:
         self._lock = lock
 
         inventory = self._inventory = lock.read()
-        inventory.machine, inventory.holder = this_machine(), (holder.pid, holder.started)
+        inventory.machine = this_machine()
+        inventory.holder = (holder.pid, holder.started)
         inventory.since = inventory.since or time.time()
         inventory.boots = [*dict.fromkeys([*inventory.boots, boot])]
 

@@ -18,7 +18,9 @@ class LeaseRenewer:
     """Carries out a LeaseGuard. The shim calls `update` for each lease state from the agent, and `poll` in its loop."""
 
     def __init__(self, job: str, boot: str, state: LeaseState) -> None:
-        self._job, self._boot, self._endpoint = job, boot, state["endpoint"]
+        self._job = job
+        self._boot = boot
+        self._endpoint = state["endpoint"]
         self._clock = StallTolerantClock(time.monotonic())
         self._guard = LeaseGuard(0.0, state["lease_s"])
         self._granted: list[float] = []
@@ -30,7 +32,8 @@ class LeaseRenewer:
     def update(self, state: LeaseState) -> None:
         now = time.monotonic()
         self._clock.tick(now)
-        self._endpoint, self._guard.lease_s = state["endpoint"], state["lease_s"]
+        self._endpoint = state["endpoint"]
+        self._guard.lease_s = state["lease_s"]
         # The guard runs on a clock without the shim's own stalls, so the lease's start is converted by its age.
         self._guard.agent_seen(self._clock.time, self._clock.time - (now - state["began"]))
 

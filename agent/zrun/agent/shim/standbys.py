@@ -111,9 +111,9 @@ class Standbys:
                 raise NotReadyError(f"no standby is ready for rank {rank}")
 
         with ExitStack() as stack:
-            listener = (
-                stack.enter_context(_open_listener(request["host"], request["port"])) if request["port"] else None
-            )
+            listener = None
+            if request["port"]:
+                listener = stack.enter_context(_open_listener(request["host"], request["port"]))
             try:
                 for rank, text in configs.items():
                     self._hand_over(self._by_rank[rank], text, listener if rank == min(configs) else None)
