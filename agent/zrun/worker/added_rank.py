@@ -1,6 +1,7 @@
 """`python -m zrun.worker.added_rank PIPE SCRIPT ARGS`, for zrun 0.5.0 processes that keep running during an upgrade.
 
-Their rank 0 expects the new rank to leave it, and reads its pid from PIPE. Their shim admits all ranks with one file.
+Their rank 0 expects the new rank to detach from it, so this program forks and writes the child's pid to PIPE. Their
+shim admits all ranks with one file. The child waits for that, admits itself in today's way, and runs zrun.worker.
 """
 
 import sys

@@ -74,6 +74,7 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
             for prepare in hooks.preparing:
                 prepare(arguments)
             arguments = _prepare_script(rank, host, arguments)
+
         script = _load(arguments)
         own_modules.prefer_users_modules()
         if not rank.settings.observe:
@@ -82,6 +83,7 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
             start(arguments)
         rank.enter_phase(Phase.SETUP)
         _prepare_imports(rank, hide_preloaded)
+
         with host.running(), contextlib.ExitStack() as layers:
             for context in hooks.surrounding:
                 layers.enter_context(context)
@@ -100,6 +102,7 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
     else:
         ending = None
         _report_finished(rank)
+
     atexit.register(rank.raise_flag, Flag.THREADS_JOINED)  # the last one registered runs first
     if is_added and isinstance(ending, SystemExit) and ending.code and rank.has_flag(Flag.FINISHED):
         _report_unused_status(rank, ending)
@@ -118,11 +121,13 @@ def _report_unused_status(rank: RankContext, ending: SystemExit) -> None:
 def _start_rank(arguments: list[str]) -> RankContext:
     rank, folder = arm()
     rank.note(RankEventKind.STARTED, pid=os.getpid(), python=sys.version.split()[0], argv=arguments)
+
     if folder is not None:
         output.reopen(folder, rank.rank)
         rank.spools = {number: MarkedStream.open(number, inlet_path(folder, rank.rank, number)) for number in (1, 2)}
         rank.stderr_spool = spool_path(folder, rank.rank, 2)
     output.unbuffer()
+
     if env.get(env.CHECKPOINT_DIR):
         env.put(env.RESUME_STEP, "0")  # unless zrun.state finds a checkpoint
     if rank.heartbeat is not None:
@@ -167,6 +172,7 @@ def _report_finished(rank: RankContext, status: int = 0) -> None:
 
 def _handle_uncaught(rank: RankContext, host: Host, error: BaseException) -> BaseException | None:
     """Report `error` and print it as Python would. Return the exception that ends the process."""
+    # A refusal is an error of zrun's that replaces the script's outcome in the report, such as a refused resume.
     refusal: BaseException | None = None
     if errors_report.is_own_exit(error) or errors_report.exit_code_of(error) == 0:
         refusal = script_hooks_of(rank).refusal(error)
@@ -175,8 +181,10 @@ def _handle_uncaught(rank: RankContext, host: Host, error: BaseException) -> Bas
     if refusal:
         error.__traceback__ = without_our_frames(error)
     errors_report.retry_if_interrupted(partial(_report_exit, rank, refusal or error))
+
     if isinstance(error, SystemExit):
         return SystemExit(error.code or 1) if refusal else error
+
     try:
         sys.excepthook(type(error), error, error.__traceback__)
         if sys.version_info < (3, 11):  # its tracebacks omit notes, which hold the hints of zrun's errors
@@ -184,6 +192,7 @@ def _handle_uncaught(rank: RankContext, host: Host, error: BaseException) -> Bas
     except Exception:  # the user's excepthook failed: print both errors, as Python does
         traceback.print_exc()
         traceback.print_exception(error)
+
     if isinstance(error, KeyboardInterrupt):
         sys.excepthook = lambda *_: None  # it has been printed
         return KeyboardInterrupt()
@@ -192,8 +201,8 @@ def _handle_uncaught(rank: RankContext, host: Host, error: BaseException) -> Bas
 
 def _report_exit(rank: RankContext, error: BaseException) -> None:
     error.__traceback__ = without_our_frames(error)
-    for one in errors_report.chain(error):
-        hook_frames.remove_from(one)
+    for link in errors_report.chain(error):
+        hook_frames.remove_from(link)
     if errors_report.exit_code_of(error) == 0 or errors_report.is_own_exit(error):
         _report_finished(rank, errors_report.exit_code_of(error))
     elif errors_report.is_failure(error) and not rank.child:
@@ -212,9 +221,8 @@ def _flush_files(rank: RankContext, error: BaseException) -> None:
         return  # Python flushes them at exit
     rank.over = True
     recorder_of(rank).flush()
-    with contextlib.suppress(
-        Exception
-    ):  # out of memory, or the script's signal handler raised: the report must still be sent
+    # Memory may have run out, or the script's signal handler may raise. The report must still be sent.
+    with contextlib.suppress(Exception):
         flush = _start_flush()
         flush.join(_QUICK_FLUSH_S)
         if flush.is_alive():
@@ -232,11 +240,13 @@ def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list
     if rank.heartbeat is None or not folder:
         env.change(reveal_variables(env.without_own(env.snapshot())))  # a replay has no agent to do this
         return arguments
+
     launcher_variables.apply(rank)
     descriptors.prepare(rank)
     for number in env.get(env.IGNORED_SIGNALS).split():
         signal.signal(int(number), signal.SIG_IGN)
     env.drop(env.IGNORED_SIGNALS)
+
     host.prepare(arguments)
     hooks = script_hooks_of(rank)
     children = ScriptChildren(rank, hooks.workers_have_stepped)
@@ -253,9 +263,9 @@ def _start_flush() -> threading.Thread:
 
 
 def _flush_all() -> None:
-    """zrun does not wait for the teardown of a failed rank. Files stay open, because exit handlers may write."""
+    """Flush all open files, since zrun may not wait for a failed rank's teardown. Exit handlers may still write."""
     # Avoid isinstance, which reads __class__ and makes some lazy torch objects import large modules.
-    files: list[Any] = [one for one in gc.get_objects() if type(one) in _BUFFERED]
+    files: list[Any] = [candidate for candidate in gc.get_objects() if type(candidate) in _BUFFERED]
     for file in files:
         with contextlib.suppress(Exception):  # closed, or a full disk
             if stat.S_ISREG(os.fstat(file.fileno()).st_mode):  # a pipe or socket could block

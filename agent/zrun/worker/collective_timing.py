@@ -19,6 +19,7 @@ _LONG_ENOUGH_S: Final = 0.1
 def time_collective(op: str, count: int, device: torch.device, group: dist.ProcessGroup) -> float:
     """Time a collective of `count` bytes in all groups at once. Return the slowest rank's median in seconds."""
     size = dist.get_world_size(group)
+    # Elements have four bytes, and their number must be divisible by the group's size.
     whole = torch.zeros(count // 4 // size * size, device=device)
     part = torch.zeros(whole.numel() // size, device=device)
     calls: dict[str, Callable[[], Any]] = {
@@ -26,17 +27,20 @@ def time_collective(op: str, count: int, device: torch.device, group: dist.Proce
         "reduce_scatter": lambda: dist.reduce_scatter_tensor(part, whole, group=group),
         "all_reduce": lambda: dist.all_reduce(whole, group=group),
     }
-    took = []
+
+    durations = []
     for _ in range(TRIES + 1):
         dist.barrier()
         began = time.perf_counter()
         calls[op]()
         if device.type == "cuda":
             torch.cuda.synchronize()
-        took.append(time.perf_counter() - began)
-    mine = torch.tensor([median(took[1:])], device=device)
-    dist.all_reduce(mine, op=dist.ReduceOp.MAX)
-    return float(f"{mine.item():.4g}")
+        durations.append(time.perf_counter() - began)
+
+    # The first try is a warm-up.
+    seconds = torch.tensor([median(durations[1:])], device=device)
+    dist.all_reduce(seconds, op=dist.ReduceOp.MAX)
+    return float(f"{seconds.item():.4g}")
 
 
 def measure_bandwidth(device: torch.device) -> float:
@@ -51,5 +55,7 @@ def measure_bandwidth(device: torch.device) -> float:
         is_mostly_latency = count < 1 << 20
         if seconds >= (10 if is_mostly_latency else 1) * _LONG_ENOUGH_S:
             break
+
     ranks = dist.get_world_size()
+    # In a ring all-reduce, each link carries 2 (n - 1) / n times the tensor.
     return 2 * (ranks - 1) / ranks * count / seconds

@@ -22,15 +22,18 @@ def main(command: list[str]) -> None:
     path = os.get_exec_path()
     if missing := [folder for folder in training_folders() if folder not in path]:
         env.put("PATH", os.pathsep.join([*path, *missing] if is_typed else [*missing, *path]))
+
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and a program would inherit that
         signal.signal(number, signal.SIG_DFL)
     current_rank().lower_flag(Flag.DUMP_READY)  # the signal that requests stacks would kill the program
+
     local = Path(command[0])
     program = str(local.absolute()) if local.is_file() else shutil.which(command[0])
     if program is None:
         sys.exit(f"{command[0]}: command not found")
     if command_folder is None:  # no launch is taken over, so nothing will report a step
         script_kinds_of(current_rank()).warn()
+
     try:
         os.execv(program, command)  # noqa: S606 - running the user's program is the purpose
     except OSError as error:

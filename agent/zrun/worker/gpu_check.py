@@ -45,6 +45,7 @@ class CheckTraining:
             torch.cuda.set_device(self.device)
         dist.init_process_group("nccl" if on_gpu else "gloo", device_id=self.device if on_gpu else None)
         self.rank, width = dist.get_rank(), self._shape[1]
+
         torch.default_generator.manual_seed(0)
         layers = [layer for _ in range(8) for layer in (torch.nn.Linear(width, width), torch.nn.Tanh())]
         self.model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers).to(self.device))
@@ -63,6 +64,7 @@ class CheckTraining:
             self.optimizer.zero_grad()
             loss.item()
             times.append(time.perf_counter())
+
         marks = times[::_TIMED_TOGETHER]
         blocks = [(end - begin) / _TIMED_TOGETHER for begin, end in pairwise(marks)]
         weights = torch.cat([parameter.detach().cpu().flatten() for parameter in self.model.parameters()])
@@ -94,8 +96,8 @@ def _train_in_session(training: CheckTraining, faults: list[str]) -> dict[str, A
             training.inject(due[0][1])
 
     with Session(model=training.model, optimizer=training.optimizer) as run:
-        seen = training.run(run.steps(total=STEPS), before_step)
-    return seen | {"overlapped": SideCopy.verified if is_on("snapshot-overlap") else 0}
+        observations = training.run(run.steps(total=STEPS), before_step)
+    return observations | {"overlapped": SideCopy.verified if is_on("snapshot-overlap") else 0}
 
 
 def _pin_and_fork(device: torch.device) -> dict[str, Any]:
@@ -107,6 +109,7 @@ def _pin_and_fork(device: torch.device) -> dict[str, Any]:
     size = min(_PIN_BYTES, free_memory() // 4, torch.cuda.mem_get_info(device)[0] // 2)
     shard = make_shard("check", torch.empty(size, dtype=torch.uint8, device=device), Replication.OWN)
     before = _private_bytes_of_a_child()
+
     buffers = StagingBuffers(unpinned_copies=0)
     started = time.perf_counter()
     copy = buffers.copy({0: shard})[0]
@@ -138,9 +141,10 @@ def main(mode: str, folder: Path, faults: list[str]) -> None:
         names = [torch.cuda.get_device_name(gpu) for gpu in range(torch.cuda.device_count() if usable else 0)]
         (folder / "gpus.json").write_text(json.dumps(names))
         return
+
     training = CheckTraining()
-    seen = _train_in_session(training, faults) if mode == "session" else training.run(range(1, STEPS + 1))
-    (folder / f"rank-{training.rank}.json").write_text(json.dumps(seen))
+    observations = _train_in_session(training, faults) if mode == "session" else training.run(range(1, STEPS + 1))
+    (folder / f"rank-{training.rank}.json").write_text(json.dumps(observations))
     dist.destroy_process_group()
     if mode == "pin" and training.rank == 0 and training.device.type == "cuda":
         (folder / "pinning.json").write_text(json.dumps(_pin_and_fork(training.device)))

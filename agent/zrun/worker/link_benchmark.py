@@ -26,9 +26,10 @@ def run_benchmark() -> dict[str, Any]:
     local = int(env.get("LOCAL_WORLD_SIZE") or 1)
     device = _init_group(local)
     nodes = dist.get_world_size() // local
-    within = [[node * local + one for one in range(local)] for node in range(nodes)]
-    between = [[node * local + one for node in range(nodes)] for one in range(local)]
-    found: dict[str, Any] = {
+    within = [[node * local + local_rank for local_rank in range(local)] for node in range(nodes)]
+    between = [[node * local + local_rank for node in range(nodes)] for local_rank in range(local)]
+
+    timings: dict[str, Any] = {
         "backend": "gloo" if device.type == "cpu" else "nccl",
         "nodes": nodes,
         "local": local,
@@ -38,8 +39,8 @@ def run_benchmark() -> dict[str, Any]:
     for name, rings in (("intra", within), ("inter", between)):
         group, _ = dist.new_subgroups_by_enumeration(rings)  # type: ignore[no-untyped-call]  # torch leaves it untyped
         several = len(rings[0]) > 1
-        found[name] = [time_collective(op, count, device, group) for op in OPS for count in SIZES] if several else []
-    return found
+        timings[name] = [time_collective(op, count, device, group) for op in OPS for count in SIZES] if several else []
+    return timings
 
 
 def _init_group(local: int) -> torch.device:
@@ -50,18 +51,18 @@ def _init_group(local: int) -> torch.device:
         torch.cuda.set_device(device)
     else:
         torch.set_num_threads(1)
-    here = current_rank()
-    ensure_group(here.rank, here.world_size, nn.Linear(1, 1, device=device))
+    context = current_rank()
+    ensure_group(context.rank, context.world_size, nn.Linear(1, 1, device=device))
     return device
 
 
 def main(arguments: list[str]) -> None:
-    result = run_benchmark()
+    timings = run_benchmark()
     if dist.get_rank() == 0:
         if arguments:
-            Path(arguments[0]).write_text(json.dumps(result))
+            Path(arguments[0]).write_text(json.dumps(timings))
         if (heartbeat := current_rank().heartbeat) is not None:
-            heartbeat.put_metrics({"links": result})
+            heartbeat.put_metrics({"links": timings})
     dist.barrier()
 
 

@@ -33,17 +33,16 @@ def install(patches: Patches, rank: RankContext) -> None:
 
     @guard.wrap
     def redirected(path: Any, argv: Any, variables: Any) -> tuple[Any, Any] | None:
-        again = wrap_command(path, argv, python)
-        if again is not None:
-            return again, add_zrun_to_path(variables, home)
+        command = wrap_command(path, argv, python)
+        if command is not None:
+            return command, add_zrun_to_path(variables, home)
         if os.access(path, os.X_OK):  # os.execvp tries each directory in PATH
             rank.raise_flag(Flag.UNWATCHED)
             rank.warn(f"{os.fsdecode(path)} replaces this process: its steps, collectives and hangs are not monitored")
         return None
 
-    def watched_execve(
-        _original: object, /, path: Any, argv: Any, env: Any
-    ) -> Any:  # the parameter names match os.execve
+    # The parameters are named as in os.execve, which accepts them as keywords.
+    def watched_execve(_original: object, /, path: Any, argv: Any, env: Any) -> Any:
         if rank.child or rank.heartbeat is None:
             return execve(path, argv, env)
         argv, env = redirected(path, argv, env) or (argv, env)
@@ -76,7 +75,7 @@ def add_zrun_to_path(variables: Mapping[Any, Any], home: str) -> Mapping[Any, An
     path = os.fsdecode(variables.get(key, ""))
     if home in path.split(os.pathsep):
         return variables
-    return {**variables, key: os.pathsep.join(one for one in (path, home) if one)}
+    return {**variables, key: os.pathsep.join(entry for entry in (path, home) if entry)}
 
 
 def wrap_command(path: Any, arguments: Sequence[Any], python: str) -> list[str] | None:
@@ -89,14 +88,15 @@ def wrap_command(path: Any, arguments: Sequence[Any], python: str) -> list[str] 
         places = [os.fsdecode(path), *words[1:]]
     except TypeError:
         return None  # exec raises its own error
+
     for index, word in enumerate(places):
         if _is_same_python(word, python):
-            at = _first_of_program(words, index + 1)
-            if at is None:
+            program_index = _first_of_program(words, index + 1)
+            if program_index is None:
                 return None
-            if words[at : at + 2] == ["-m", "zrun.worker"]:
+            if words[program_index : program_index + 2] == ["-m", "zrun.worker"]:
                 return words
-            return [*words[:at], "-m", "zrun.worker", *words[at:]]
+            return [*words[:program_index], "-m", "zrun.worker", *words[program_index:]]
     return None
 
 
@@ -113,18 +113,18 @@ def _which(name: str) -> Path | None:
     return next((Path(folder, name) for folder in folders if os.access(Path(folder, name), os.X_OK)), None)
 
 
-def _first_of_program(words: Sequence[str], at: int) -> int | None:
+def _first_of_program(words: Sequence[str], index: int) -> int | None:
     """Return the index of the script or `-m` in a Python command line, or None if there is neither."""
-    while at < len(words) and words[at] != "-":
-        word = words[at]
+    while index < len(words) and words[index] != "-":
+        word = words[index]
         if not word.startswith("-"):
-            return at
+            return index
         if word.startswith("--"):
-            at += 2 if word == _LONG_WITH_VALUE else 1
-        elif (found := _SPECIAL_OPTION.match(word)) is None:
-            at += 1
-        elif found["option"] in "WX":
-            at += 1 if found["value"] else 2
+            index += 2 if word == _LONG_WITH_VALUE else 1
+        elif (match := _SPECIAL_OPTION.match(word)) is None:
+            index += 1
+        elif match["option"] in "WX":
+            index += 1 if match["value"] else 2
         else:
-            return at if word == "-m" else None
+            return index if word == "-m" else None
     return None

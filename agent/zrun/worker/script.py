@@ -33,12 +33,14 @@ def load_script(path: str, arguments: list[str]) -> Callable[[], None]:
     file = Path(path)
     if file.is_dir() or file.suffix in {".pyc", ".zip", ".pyz", ".egg"}:
         return lambda: _discard(runpy.run_path(path, run_name="__main__"))
+
     try:
         with io.open_code(str(file.absolute())) as source:
             text = source.read()
     except OSError as error:
         print(f"{sys.executable}: can't open file {str(file.absolute())!r}: {error}", file=sys.stderr)
         raise SystemExit(2) from None
+
     if not getattr(sys.flags, "safe_path", False):
         sys.path[0] = str(file.resolve().parent)
     module = _fresh_main()
@@ -57,6 +59,7 @@ def load_module(name: str, arguments: list[str]) -> Callable[[], None]:
         spec = _find(name)
     if spec is None or spec.loader is None or not hasattr(spec.loader, "get_code"):
         raise SystemExit(f"{sys.executable}: No module named {name}")
+
     sys.argv[0] = spec.origin or "-m"
     module = _fresh_main()
     module.__spec__ = spec

@@ -44,43 +44,49 @@ def main(arguments: list[str]) -> None:
     `arguments` are the node's directory, optional flags, and the descriptor of the shim's socket.
     """
     node_dir = Path(arguments[0])
-    line = socket.socket(fileno=inherited.move_aside(int(arguments[-1])))
+    shim_socket = socket.socket(fileno=inherited.move_aside(int(arguments[-1])))
     inherited.fetch()  # before an imported module can take their numbers
-    os.set_inheritable(line.fileno(), False)
+    os.set_inheritable(shim_socket.fileno(), False)
+
     try:
-        preload = _preload(node_dir, line, flags=set(arguments[1:-1]))
+        preload = _preload(node_dir, shim_socket, flags=set(arguments[1:-1]))
     except NotPreloadableError as error:
-        line.sendall(f"leave out {error}".encode())
+        shim_socket.sendall(f"leave out {error}".encode())
         return
-    line.sendall(b"ready\n")
+    shim_socket.sendall(b"ready\n")
+
     descriptors: list[int] = []
     while not descriptors:  # a request to hurry has none
-        message, descriptors, _, _ = socket.recv_fds(line, _ONE_LINE, 2)
+        message, descriptors, _, _ = socket.recv_fds(shim_socket, _ONE_LINE, 2)
         if not message:
             return  # the shim has exited or no longer needs a standby
-    line.close()
+    shim_socket.close()
     _activate(descriptors, preload)
 
 
-def _preload(node_dir: Path, line: socket.socket, flags: set[str]) -> Preload:
-    """A node that has not run the job yet uses another node's record."""
-    own = node_dir / import_record.FILE.format(env.get("LOCAL_RANK", "0"))
+def _preload(node_dir: Path, shim_socket: socket.socket, flags: set[str]) -> Preload:
+    """Repeat an earlier rank's imports. A node that has not run the job yet uses another node's record of them."""
+    own_record = node_dir / import_record.FILE.format(env.get("LOCAL_RANK", "0"))
     if NO_PRELOAD in flags:
-        return Preload(own)
+        return Preload(own_record)
 
     def delays_other_nodes() -> bool:
-        return has_peers and hears_within(line, 0)
+        return has_peers and hears_within(shim_socket, 0)
 
     has_peers = env.of_rank("GROUP_WORLD_SIZE", "1") != "1"
     is_spare = ANY_NODE_RANK in flags
     is_paced = not (is_spare or WANTED in flags)  # a spare does not train
-    record = own if own.exists() else min(node_dir.parent.glob(f"node-*/{own.name}"), default=own)
-    preload = Preload(record, Pacer(line).pause) if is_paced else Preload(record)
+    record = (
+        own_record
+        if own_record.exists()
+        else min(node_dir.parent.glob(f"node-*/{own_record.name}"), default=own_record)
+    )
+    preload = Preload(record, Pacer(shim_socket).pause) if is_paced else Preload(record)
     left_out = read_or_empty(node_dir / LEFT_OUT_MODULES).split()
 
     gc.disable()  # its passes over the growing heap would take a sixth of the imports' time
     with without_script_dir():
-        preload.load(left_out, same_rank=not is_spare and record == own, must_stop=delays_other_nodes)
+        preload.load(left_out, same_rank=not is_spare and record == own_record, must_stop=delays_other_nodes)
         warm_compiler()
     gc.collect()  # otherwise the imports make a full collection due during the script's set-up
     gc.enable()
@@ -96,9 +102,10 @@ def warm_compiler() -> None:
 
 def _activate(descriptors: list[int], preload: Preload) -> None:
     """Adopt the rank's environment and arguments, and run the normal bootstrap."""
-    with os.fdopen(descriptors[0], encoding="utf-8") as page:
-        given: dict[str, Any] = json.load(page)
-    env.replace_all(given["env"])
+    with os.fdopen(descriptors[0], encoding="utf-8") as file:
+        config: dict[str, Any] = json.load(file)
+    env.replace_all(config["env"])
+    # The first rank also gets the listening socket of the rendezvous store.
     if len(descriptors) > 1:
         with without_script_dir():
             store_host.start(descriptors[1])
@@ -106,10 +113,10 @@ def _activate(descriptors: list[int], preload: Preload) -> None:
 
     def start_over() -> None:
         os.chdir(workdir)
-        os.execve(sys.executable, [sys.executable, "-m", "zrun.worker", *given["argv"]], given["env"])  # noqa: S606
+        os.execve(sys.executable, [sys.executable, "-m", "zrun.worker", *config["argv"]], config["env"])  # noqa: S606
 
-    sys.argv[:] = [sys.argv[0], *given["argv"]]
-    bootstrap.main(given["argv"], lambda rank: preload.hide(rank, start_over))
+    sys.argv[:] = [sys.argv[0], *config["argv"]]
+    bootstrap.main(config["argv"], lambda rank: preload.hide(rank, start_over))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,8 @@
-"""Finds out whether a script's unfinished run is a launch of several ranks, which only another launch can resume.
+"""Finds out whether a Lightning script's unfinished run must be resumed as a launch of several ranks.
 
-Releases up to 0.4.0 ran all of Lightning's launches that way. Later ones do if the first process cannot stay rank 0.
+Usually the script's process stays rank 0 and adds the other ranks to its job (spawned/lightning.py). If it cannot, and
+always up to zrun 0.4.0, all ranks start anew as a separate job, a launch. Only another launch can resume such a run, so
+the script must then take that way again.
 """
 
 import json
@@ -13,9 +15,10 @@ from zrun.core.states import JobState
 
 
 def may_resume_launch(context: CommandContext, arguments: list[str]) -> bool:
-    """`arguments` start with a script, or with `-m` and a module."""
+    """Whether this program's newest launch would be resumed. `arguments` start with a script, or `-m` and a module."""
     if "fresh" in context.options:
         return False
+
     program = arguments[: 2 if arguments[:1] == ["-m"] else 1]
     launches = []
     for root in {record.parent for record in Path(context.runs).glob("*/launch-*.json")}:
@@ -26,6 +29,7 @@ def may_resume_launch(context: CommandContext, arguments: list[str]) -> bool:
                 launches.append((file.stat().st_mtime, root))
     if not launches:
         return False
+
     verdict: dict[str, object] = {}
     with suppress(OSError, ValueError):
         verdict = json.loads(RunFolder(max(launches)[1]).verdict.read_text())

@@ -49,7 +49,11 @@ class CommandFailedError(ZrunError):
 
 
 class Host:
-    """Create it before the script is loaded, and run the script inside `running`.
+    """Follows the command's launches from its rank. Create it before the script, and run that inside `running`.
+
+    `prepare` creates a CommandFolder, whose files tell the host and the launchers' stand-ins (stand_in.py) which
+    launches are running and whether the command must end. `_poll` turns that into the rank's heartbeat flags.
+    After the script, `_finish` waits for the launches and records the command's status.
 
     The agent describes the command in ZRUN_COMMAND if the job's size leaves room for a launcher. Without that variable,
     the rank is one of several on its node, and the host only keeps it from starting a launcher.
@@ -59,6 +63,7 @@ class Host:
         self._rank = rank
         self._folder: CommandFolder | None = None
         self._told: dict[str, Any] = json.loads(env.get(env.COMMAND) or "{}")
+        """The agent's description of the command; see agent/launch/command.py."""
         self._rank_variables = env.select(env.FROM_LAUNCHER)
         self._escapes: processes.Escapes | None = None
         self._has_launched = False
@@ -81,6 +86,7 @@ class Host:
                     hooks.around("execv", lambda _, path, argv: os.execve(path, argv, env.snapshot()))  # noqa: S606
 
     def _open_folder(self) -> None:
+        """Create the command's folder. A command that runs once per node gets the user's variables back."""
         rank = self._rank
         nodes = self._nodes()
         context = replace(
@@ -90,20 +96,23 @@ class Host:
             host_pid=os.getpid(),
             slurm_step=env.get("SLURM_STEP_ID"),
         )
+
         folder = CommandFolder(Path(env.get(env.SPOOL_DIR) or env.get(env.ATTEMPT_DIR), f"command-{rank.rank}"))
         folder.create(context)
-        with suppress(OSError):  # of an earlier attempt
+        with suppress(OSError):  # only an earlier attempt can have left the file
             Path(env.get(env.RUN_DIR), OUTCOME_FILE).unlink()
         self._folder = rank.command = folder
         rank.passes_status = self._told["is_typed"]
         env.put(env.COMMAND_DIR, str(folder.path))
-        if (users := self._told.get("variables")) is not None:
+
+        if (user_variables := self._told.get("variables")) is not None:
             for name in env.FROM_LAUNCHER:
                 env.drop(name)
-            _put_all(users | (_node_variables(nodes) if nodes else {}))
+            _put_all(user_variables | (_node_variables(nodes) if nodes else {}))
             if nodes is None:
                 launchers.own_ranks.append(OwnRanks(rank))
                 when_imported("torch.distributed.rendezvous", Guard("lone-rank", rank.warn).wrap(self._hook_rendezvous))
+
         if self._told["is_program"]:
             _put_all(injection.variables(folder, env.snapshot()))
             self._escapes = processes.Escapes(rank.warn, context.fields["secrets"])
@@ -139,7 +148,7 @@ class Host:
             raise own_group.LauncherPerRankError
 
     def _starts_process(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """A script's environment stays as under torchrun until it starts a launcher."""
+        """Examine a process that the script starts. If it may launch or join a group, have it load zrun's hooks."""
         is_popen = event == "subprocess.Popen"
         command = arguments[1] if is_popen else arguments[0]
         variables: Any = arguments[3] if is_popen else None
@@ -149,6 +158,7 @@ class Host:
             return  # the call raises its own error
         if self._trains_itself():
             return
+
         folder = self._folder
         place = (variables.get("RANK"), variables.get("WORLD_SIZE")) if variables else (None, None)
         if own_group.is_further_rank() and own_group.leads_group(*place) and not self._rank.settings.observe:
@@ -180,6 +190,7 @@ class Host:
             return original(path, argv, env)
         if reexec.wrap_command(path, argv, sys.executable) is not None:
             return original(path, argv, {**env, **self._rank_variables})  # the next bootstrap hides them again
+
         stand_in.flush_streams()
         unseeded = {name: value for name, value in env.items() if name not in self._told["seeding"]}
         return self._hold(self._folder, subprocess.Popen(argv, executable=path, env=unseeded, close_fds=False))
@@ -203,12 +214,14 @@ class Host:
         with stand_in.handling_signals(pass_on):
             while child.poll() is None and folder.ended() is None:
                 time.sleep(_POLL_S)
+
         if not has_spawned_group():
             rank.raise_flag(Flag.UNWATCHED)
         # After a SIGTERM, the verdict advises the same command, which would start over.
         is_interrupted = any(number != signal.SIGTERM for number in received)
         if self._told["variables"] is not None and not (folder.has_launched() or is_interrupted or has_spawned_group()):
             rank.warn(processes.NO_LAUNCH)
+
         status = child.returncode or 0
         if status < 0 and not folder.has_launched():
             with suppress(OSError):  # SIGKILL has no handler
@@ -228,12 +241,14 @@ class Host:
         return poll_or_rest
 
     def _poll(self, at_boundary: bool) -> None:
+        """Suspend this job's watching while a launch runs, and end the script if the command must end."""
         rank = self._rank
         folder = self._folder
         if at_boundary or folder is None or (not self._has_launched and self._trains_itself() and not folder.running()):
             return
         if self._escapes is not None and rank.rank == 0:
             self._escapes.look()
+
         if folder.running():
             rank.raise_flag(Flag.REPLACED)
             rank.raise_flag(Flag.UNWATCHED)
@@ -285,6 +300,7 @@ class Host:
         folder = self._folder
         if folder is None or self._rank.child or not (folder.has_launched() or folder.running() or folder.ended() == 0):
             return
+
         if isinstance(error, KeyboardInterrupt):
             folder.relay(signal.SIGINT)
         with stand_in.handling_signals(folder.relay):
@@ -295,6 +311,7 @@ class Host:
             if ended is not None:
                 self._is_ending = True
                 processes.end_command(signal.SIGTERM)
+
             self._status = ended if ended is not None else exit_code_of(error) if error else 0
             processes.close_launches(folder, self._status)
             with suppress(OSError):
@@ -325,7 +342,7 @@ class Host:
 
 
 def _is_python(program: str) -> bool:
-    """`program` may also be a line for the shell."""
+    """Whether `program`, which may also be a line for the shell, starts a Python interpreter."""
     return program == sys.executable or Path(program.partition(" ")[0]).name.startswith("python")
 
 

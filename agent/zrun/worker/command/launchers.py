@@ -1,6 +1,10 @@
 """Takes over where a launcher is about to start its ranks. Each launcher has decided everything else by then.
 
 This runs in the Python processes below a user's command, and in a rank. It does not import any launcher.
+
+`watch` hooks each supported launcher once the process imports it, and each has a section below. A hook describes the
+launch as a torchrun command line, and has stand_in.py run that as a job. If zrun declines, the launcher goes on to
+start its ranks as usual.
 """
 
 import dataclasses
@@ -51,6 +55,7 @@ own_ranks: Final[list["OwnRanks"]] = []
 _start: list[tuple[list[str], str, dict[str, str]]] = []
 """The interpreter's arguments, the directory and the environment with which the script began."""
 _declined: list[Launch] = []
+"""Once this has an entry, the hooks leave this process's launcher alone."""
 _watching_pid: Final = os.getpid()
 
 
@@ -133,6 +138,7 @@ def _hook_torch(hooks: Patches) -> None:
                 status = _take_over_torch(config, entrypoint, list(map(str, args)))
         elif not _declined and CommandFolder.from_env():
             stand_in.report_escape("its ranks run a function, not a script", sys.argv)
+
         if status is None:
             return original(config, entrypoint, args, *more, **named)
         if status:
@@ -160,10 +166,10 @@ def _take_over_torch(config: Any, entrypoint: Any, arguments: list[str]) -> int 
 
 def ignored_settings(config: Any) -> Iterator[str]:
     """Yield the settings of torch's `LaunchConfig` that differ from their defaults, and that zrun cannot honour."""
-    plain = type(config)(config.min_nodes, config.max_nodes, config.nproc_per_node, logs_specs=config.logs_specs)
+    defaults = type(config)(config.min_nodes, config.max_nodes, config.nproc_per_node, logs_specs=config.logs_specs)
     for field in dataclasses.fields(config):
         value = getattr(config, field.name)
-        default = getattr(plain, field.name)
+        default = getattr(defaults, field.name)
         if field.name not in _KNOWN_SETTINGS and value != default and (value or default):
             yield field.name
     if type(config.logs_specs).__name__ != "DefaultLogsSpecs":
@@ -183,6 +189,7 @@ def describe_torch_launch(config: Any, entrypoint: Any, arguments: list[str]) ->
     filters = getattr(logs, "_local_ranks_filter", None) or ()
     affinity = getattr(getattr(config, "numa_options", None), "affinity_mode", None)
     shutdown_s = getattr(config, "shutdown_timeout", None)
+
     options = {
         "nnodes": config.max_nodes
         if config.min_nodes == config.max_nodes
@@ -204,6 +211,7 @@ def describe_torch_launch(config: Any, entrypoint: Any, arguments: list[str]) ->
         "numa-binding": getattr(affinity, "value", None),
         "shutdown-timeout": None if shutdown_s in (None, _DEFAULT_SHUTDOWN_S) else str(shutdown_s),
     }
+
     words = [f"--{name}={value}" for name, value in options.items() if value]
     if getattr(config, "virtual_local_rank", False):
         words.append("--virtual-local-rank")
@@ -219,7 +227,7 @@ def _streams(selection: Any) -> str:
 
 
 def _added_signals(names: str) -> str:
-    """torch's default has SIGHUP, at which zrun only detaches."""
+    """Return the signals to handle, or "" for torch's default. That includes SIGHUP, at which zrun only detaches."""
     return "" if set(names.split(",")) <= {"SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT"} else names
 
 
@@ -238,7 +246,7 @@ def _with_program(options: list[str], command: list[str]) -> Launch:
 
 
 def _hook_deepspeed(hooks: Patches) -> None:
-    """The launcher of one node has no function for starting ranks, so its start of the first one is awaited."""
+    """Take over as DeepSpeed's launcher starts its first rank, because it has no function to hook for that."""
 
     def starts_process(_event: str, arguments: tuple[Any, ...]) -> None:
         _, command, _, variables = arguments
@@ -308,7 +316,7 @@ def _hook_accelerate_stop(hooks: Patches) -> None:
 
 
 def _hook_lightning(hooks: Patches) -> None:
-    """Their rank 0 is the process that asks for the others. It stays that if it is a job's rank (worker/spawned)."""
+    """Hook Lightning's launcher, whose own process is rank 0. It stays that if it is a job's rank (worker/spawned)."""
     growing: list[Any] = []
 
     def launch(original: Callable[..., Any], launcher: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -385,8 +393,8 @@ def _become_stand_in(options: list[str], inherited: dict[str, str], *, is_task: 
 def _needs_ranks(launcher: Any) -> bool:
     """Whether the script wants more ranks than there are, and this process is the only one on its node."""
     cluster = launcher.cluster_environment
-    wanted = launcher.num_processes * launcher.num_nodes
-    if wanted == 1 or cluster.local_rank() != 0:
+    world_size = launcher.num_processes * launcher.num_nodes
+    if world_size == 1 or cluster.local_rank() != 0:
         return False
     if not cluster.creates_processes_externally:
         return True

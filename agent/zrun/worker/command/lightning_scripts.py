@@ -27,10 +27,14 @@ _INTERACTIVE_JOBS: Final = ("bash", "interactive")
 
 
 def is_job(words: list[str]) -> bool:
-    """Call before the main program. `words` are the interpreter's options, and its script or module."""
+    """Whether this process's program should run as a job.
+
+    Call before the main program. `words` are the interpreter's options, and its script or module.
+    """
     folder = CommandFolder.from_env()
     if folder is None or not patches.is_on("lightning-launcher"):
         return False
+
     context = folder.context()
     is_module = sys.argv[0] == "-m"
     program = ["-m", words[-1]] if is_module else [words[-1]]
@@ -38,8 +42,9 @@ def is_job(words: list[str]) -> bool:
         return False
     if Path(program[-1]).name in _OWN_COMMANDS or _is_part_of_cluster(context) or not _is_plain_stage(context.host_pid):
         return False
-    beside = Path.cwd() if is_module else Path(program[0]).resolve().parent
-    imports_lightning = imports_package(program, [str(beside), *sys.path], _PACKAGES, follows_tools=True)
+
+    script_dir = Path.cwd() if is_module else Path(program[0]).resolve().parent
+    imports_lightning = imports_package(program, [str(script_dir), *sys.path], _PACKAGES, follows_tools=True)
     return imports_lightning and not may_resume_launch(context, program)
 
 
@@ -50,10 +55,11 @@ def _is_part_of_cluster(context: CommandContext) -> bool:
 
 
 def _is_plain_stage(host: int) -> bool:
-    """The command waits for a job, and ends if that is stopped. So a job must be neither a service nor a helper.
+    """Whether this process is an ordinary foreground step of the command, whose process is `host`.
 
-    A shell ignores SIGINT for a background command, `timeout` gives its command a process group, and a caller that has
-    loaded torch may be the training.
+    The command waits for a job, and ends if that is stopped. So a job must be neither a service nor a helper. Three
+    signs rule that out: `timeout` gives its command a process group, a shell ignores SIGINT for a background command,
+    and a caller that has loaded torch may be the training.
     """
     callers = list(procfs.ancestors(os.getpid()))
     if host not in callers or os.getpgrp() != os.getpgid(host):

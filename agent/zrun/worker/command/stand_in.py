@@ -51,19 +51,26 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
         folder.end(0)
     if folder.ended() is not None:
         _await_end(folder)
-    given = injection.without(env.snapshot() if variables is None else variables)
+
+    launch_env = injection.without(env.snapshot() if variables is None else variables)
     request = folder.path / f"launch-{uuid.uuid4().hex}.json"
-    words = hide_words(launch.words, context.secret_values(given))
-    request.write_text(json.dumps(asdict(replace(launch, words=words, python_path=given.get("PYTHONPATH", "")))))
-    own = {name: value for name, value in (env.without_own(given) | context.own_variables).items() if value is not None}
-    own |= env.select((env.INHERITED,))
+    words = hide_words(launch.words, context.secret_values(launch_env))
+    request.write_text(json.dumps(asdict(replace(launch, words=words, python_path=launch_env.get("PYTHONPATH", "")))))
+
+    takeover_env = {
+        name: value
+        for name, value in (env.without_own(launch_env) | context.own_variables).items()
+        if value is not None
+    }
+    takeover_env |= env.select((env.INHERITED,))
     flush_streams()
     try:
         command = [*own_command("zrun.cli.takeover", context.python), str(request)]
-        process = subprocess.Popen(command, env=own, start_new_session=True, close_fds=not launch.is_stage)
+        process = subprocess.Popen(command, env=takeover_env, start_new_session=True, close_fds=not launch.is_stage)
     except OSError as error:
         _decline(launch, f"{context.python} cannot be started: {error.strerror}")
         return None
+
     folder.register(process.pid)
     relayed = {*_RELAYED, *WARNINGS} if launch.is_task else _RELAYED
     with handling_signals(lambda number: folder.relay(number, process.pid), relayed):
@@ -72,6 +79,7 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
             folder.end(processes.status_after(-status))
         if folder.ended() is not None:
             _await_end(folder)
+
     if request.exists():  # the takeover process removes it once it has accepted the launch
         return None
     return _LAUNCHER_FAILED if status and not launch.is_stage else status
@@ -139,6 +147,7 @@ def _await_end(folder: CommandFolder) -> NoReturn:
     context = folder.context()
     caller = os.getppid()
     is_the_command = context.host_pid == (os.getpid() if context.job else caller)
+
     received: list[int] = []
     deadline = time.monotonic() + _CALLER_ENDS_S
     with handling_signals(received.append):

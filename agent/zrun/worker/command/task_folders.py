@@ -1,6 +1,8 @@
-"""Lets a task that starts again create each folder of its first start once more, as in `os.makedirs(output)`.
+"""Keeps `os.makedirs(output)` from failing when a task of srun runs its script a second time.
 
-The list is used up by the task's first rank. After a fault, a script may take an existing folder as the sign to resume.
+Tasks that join into one job start again from their first line (tasks.py), and find the folders of their first start. So
+those folders are recorded, and each may be created once more without FileExistsError. This applies only to the task's
+first rank: after a fault, a script may take an existing folder as the sign to resume.
 """
 
 import json
@@ -15,11 +17,13 @@ from zrun.core.hooks import patches
 from zrun.core.hooks.patches import Patches
 
 _MOST: Final = 1000
-"""A task that joins no group keeps the hook for good."""
+"""The most folders that are recorded, because a task that joins no group keeps the hook for good."""
 _created: Final[list[str]] = []
 
 
 def record(hooks: Patches) -> None:
+    """Begin to record the folders that this process creates."""
+
     def mkdir(original: Callable[..., None], /, path: Any, *args: Any, **kwargs: Any) -> None:
         original(path, *args, **kwargs)
         if len(_created) < _MOST and kwargs.get("dir_fd") is None:
@@ -38,7 +42,7 @@ def hand_over(private_folder: Path) -> dict[str, str]:
 
 
 def allow_again() -> None:
-    """Call in a rank before its script."""
+    """Let the script create each recorded folder once more. Call in a rank before its script."""
     file = Path(env.get(env.TASK_FOLDERS))
     if not file.is_file():
         return

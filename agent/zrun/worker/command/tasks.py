@@ -110,6 +110,6 @@ class Vote:
         return bool(self._store.check([_PREFIX + key]))
 
     def _wait_until(self, is_done: Callable[[], bool]) -> None:
-        """The store's own `wait` prints a native stack when its time is up."""
+        """Poll until the deadline. The store's own `wait` would print a native stack when its time is up."""
         while not is_done() and time.monotonic() < self._deadline:
             time.sleep(_POLL_S)

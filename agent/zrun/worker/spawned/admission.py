@@ -34,7 +34,7 @@ def announce(sender: RankContext, pid: int, number: int, size: int, rendezvous: 
 
 
 def wait(limit_s: float = math.inf) -> bool:
-    """Return whether this process is watched, and has its channels for output."""
+    """Wait until the shim watches this process and has made its output channels. Return False after `limit_s`."""
     deadline = time.monotonic() + limit_s
     while not _path(os.getpid()).exists():
         if time.monotonic() >= deadline:

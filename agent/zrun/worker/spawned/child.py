@@ -68,11 +68,11 @@ class WorkerStart:
     spools: dict[int, MarkedStream]
     stderr_spool: str | None
     handover: dict[str, Any] | None
-    """None if the rank does not track saves."""
+    """What the rank's tracker of saves passes on to the worker's, or None if the rank does not track saves."""
     trained_until: int | None
     """The last step of the attempt's earlier training, if it has had any."""
     is_copy: bool = False
-    """The script's own code runs in it, and the node's first rank starts the same worker."""
+    """Whether the worker runs the script's own code, which the node's first rank starts too (startup/own_group.py)."""
     run_id: str = ""
     """The script's TORCHELASTIC_RUN_ID."""
 
@@ -101,6 +101,7 @@ class WorkerContext(RankContext):
 
 
 _current: list[tuple[WorkerContext, WorkerStart]] = []
+"""This process's latest context and what it was set up with, as the only entry."""
 
 
 def set_up(start: WorkerStart) -> None:
@@ -110,6 +111,7 @@ def set_up(start: WorkerStart) -> None:
     with tempfile.TemporaryDirectory(dir=env.get(env.SHM_DIR)) as folder:  # the mapping outlives the file
         create_heartbeat(Path(folder, "heartbeat"), worker.rank, worker.attempt, 0.0)
         worker.heartbeat = HeartbeatWriter(Path(folder, "heartbeat"))
+
     features = ["own-store"]
     if env.get(env.INVITATION):  # a group gets its timeout before its processes become ranks
         features.append("group-timeouts")
@@ -136,6 +138,7 @@ def new_context(start: WorkerStart, number: int, size: int) -> WorkerContext:
         stderr_spool=Path(start.stderr_spool) if start.stderr_spool is not None else None,
         spawned=True,
     )
+
     for earlier, _ in _current:
         earlier.forget()
         worker.part(GroupTimeouts).adopt(earlier.part(GroupTimeouts))

@@ -7,6 +7,7 @@ import sys
 
 
 def _enter(path: list[str], shadowing_dirs: list[str], start: bytes | None, may_save: bool) -> None:
+    """Set the worker up with zrun's own search `path`, and then give it back its own. `start` is a WorkerStart."""
     workers_path = sys.path[:]
     sys.path[:] = path
     try:
@@ -22,6 +23,7 @@ def _enter(path: list[str], shadowing_dirs: list[str], start: bytes | None, may_
             set_up(pickle.loads(start))  # noqa: S301 - from the parent, like all of the worker's arguments
         if env.get(env.INVITATION):
             joining.watch()
+
         if may_save:
             from zrun.restart.child_saves.hooks import install_in_spawned_child
 

@@ -38,6 +38,7 @@ def hook_subprocess(hooks: Patches) -> None:
 
 
 def _report_exit(process: Any, *_: Any, **__: Any) -> Observation:
+    """Report a rank's status if the hooked call, which runs at the `yield`, has just learned it."""
     if process.returncode is not None:
         return
     yield
@@ -46,6 +47,7 @@ def _report_exit(process: Any, *_: Any, **__: Any) -> Observation:
 
 
 def _report_signal(event: str, arguments: tuple[Any, ...]) -> None:
+    """Report an audit event for a signal, or for a new command, which could be `kill`."""
     if event not in ("os.kill", "os.killpg"):
         if has_spawned_group() and not _is_rank(os.getpid()):
             _note(RankEventKind.COMMAND_STARTED, waits=_waits_for_command(event))

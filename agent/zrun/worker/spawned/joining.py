@@ -59,12 +59,13 @@ class _Process:
             when_imported(module_name, self._guard.wrap(acquire))
 
     def _current(self) -> "Membership | None":
-        """A forked child is no member, whatever its parent is."""
+        """Return this process's membership. A forked child is no member, whatever its parent is."""
         if self._membership is not None and self._membership.pid == os.getpid():
             return self._membership
         return None
 
     def _join(self, *_: Any, **__: Any) -> Observation:
+        """Surround `init_process_group`, which runs at the `yield`."""
         membership = self._current()
         if membership is None:
             if not env.get(env.INVITATION):
@@ -72,6 +73,7 @@ class _Process:
             from zrun.worker.spawned.member import Membership
 
             membership = Membership(Path(env.get(env.INVITATION)))
+
         reads = list(self._reads)
         membership.prepare()
         _result, error = yield
@@ -105,6 +107,7 @@ class _Process:
             try:
                 process.run()
             except BaseException as error:
+                # Hide this wrapper's frame from the traceback.
                 error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
                 self._end(error)
                 raise

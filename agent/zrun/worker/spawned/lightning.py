@@ -32,7 +32,7 @@ _POLL_S: Final = 0.02
 
 
 class OwnRanks:
-    """Create it before the script is loaded. It remembers the ranks that it has added."""
+    """Starts and remembers the ranks that Lightning adds. Create it before the script is loaded."""
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
@@ -67,6 +67,7 @@ class OwnRanks:
             start_processes()
         finally:
             temporary.remove()
+
         launcher.procs.clear()  # zrun watches the ranks, and a captured loop could not save these objects
         script_children.added_ranks.update(self._pids)
         env.drop(env.INVITATION)
@@ -75,7 +76,7 @@ class OwnRanks:
             admission.announce(self._rank, pid, number, self._rank.world_size, rendezvous=None)
 
     def _await_others(self) -> None:
-        """An exit with a status ends the other ranks, which may still be writing their files."""
+        """Give the other ranks a moment to finish their files, because an exit with a status ends them."""
         deadline = time.monotonic() + _EXIT_WAIT_S
         with suppress(EndedByAgent, KeyboardInterrupt):
             while self.exits_with_status and time.monotonic() < deadline and self._others_live():
@@ -86,8 +87,8 @@ class OwnRanks:
 
     def _start_rank(self, command: Sequence[str], /, **options: Any) -> "subprocess.Popen[bytes]":
         """Stand in for the launcher's Popen."""
-        given = injection.without(options.pop("env"))
-        variables = {name: value for name, value in given.items() if name not in _OF_THE_COMMAND}
+        launcher_env = injection.without(options.pop("env"))
+        variables = {name: value for name, value in launcher_env.items() if name not in _OF_THE_COMMAND}
         variables[env.ADDED_RANK] = str(len(self._pids) + 1)
         process = subprocess.Popen(
             [command[0], "-m", "zrun.worker", *command[1:]],

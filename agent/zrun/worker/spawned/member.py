@@ -66,6 +66,7 @@ class Membership:
         self._stop_watching: Callable[[], None] = lambda: None
 
     def prepare(self) -> None:
+        """Find this process's WorkerStart, if it may become a rank, and set it up unless that has been done."""
         if self._script is not None:
             return
         if (command := CommandFolder.from_env()) is not None and (command.has_launched() or command.running()):
@@ -95,7 +96,7 @@ class Membership:
         return start
 
     def join(self, reads: list[str]) -> None:
-        """`reads` are the files that the process has read so far."""
+        """Become a rank of the group that has just formed. `reads` are the files that the process has read so far."""
         distributed = sys.modules["torch.distributed"]
         number = distributed.get_rank()
         size = distributed.get_world_size()
@@ -114,6 +115,7 @@ class Membership:
             if script_children.living_workers():
                 script.warn(f"the script is rank {number} of its group, and not rank 0, so its workers are not watched")
             return
+
         recorder.count_anew(script)
         script.has_own_peers = True
         self._lock = _follow_saves()

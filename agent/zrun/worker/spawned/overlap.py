@@ -25,9 +25,11 @@ _WARNING: Final = (
 
 
 class SaverLock:
-    """A rank locks a file for its number from its first save until it leaves its group or exits. Its forks do not.
+    """Detects that a rank with the same number saves in another group.
 
-    The file has the time of the last save, which shows a group that has saved beside this one and has ended since.
+    A rank locks a file for its number from its first save until it leaves its group or exits. Its forks do not inherit
+    the lock. The file holds the time of the last save, which reveals a group that has saved beside this one and has
+    ended since.
     """
 
     def __init__(self, tracker: "Tracker") -> None:

@@ -42,7 +42,7 @@ _starting = threading.local()
 
 @dataclass(frozen=True, slots=True)
 class _RunsOnUnpickling:
-    """Refers only to the standard library, so a worker that cannot import zrun still starts."""
+    """Runs entry.py when it is unpickled. That needs only the standard library, so a worker without zrun starts too."""
 
     arguments: tuple[Any, ...]
 
@@ -71,16 +71,18 @@ class _Spawner:
             _starting.worker = None
             _starting.may_join = False
             _starting.may_save = False
+
         if start is not None and (stat := procfs.read_stat(process.pid)) is not None:
             script_children.workers.append(Worker(stat.proc, joining.is_from_torch_spawn(process)))
         return result
 
     def _describe(self, process: Any) -> WorkerStart | None:
-        """Return None for a process that is not there to train."""
+        """Return what a new worker needs, or None for a process that is not there to train."""
         rank = self._rank
         by_torch = joining.is_from_torch_spawn(process)
         if rank.child or script_children.has_group_or_session(rank) or not (by_torch or self._may_train(process)):
             return None
+
         tracker = _tracker()
         if not script_children.living_workers():
             launcher_variables.store.generation += bool(script_children.workers)
@@ -88,6 +90,7 @@ class _Spawner:
             if tracker is not None:
                 with tracker.paused():
                     self._trained_until = tracker.resumption.last_step_of_attempt()
+
         is_users = by_torch or own_modules.is_user_module(joining.module_of(process))
         return replace(
             self._common_start(),
@@ -104,6 +107,7 @@ class _Spawner:
         trained_until = self._trained_until
         if rank.has_own_peers and rank.heartbeat is not None:  # its new peers must count as it does
             trained_until = rank.heartbeat.completed() or trained_until
+
         return WorkerStart(
             rank=rank.rank,
             variables={},
@@ -125,7 +129,10 @@ class _Spawner:
         return rank.heartbeat is None or (rank.heartbeat.completed() > 0 and not rank.has_own_peers)
 
     def invite(self) -> None:
-        """Call before any process starts. It may become a rank, unless the script trains by itself."""
+        """Write the *invitation*, the file with which a new process can become a rank (member.py).
+
+        Call before any process starts. Once the script trains by itself, the file is removed instead.
+        """
         rank = self._rank
         if rank.child or not env.get(env.INVITATION):
             return

@@ -1,4 +1,8 @@
-"""Prepares the descriptors that a command has inherited for one attempt. core/ipc/descriptors.py has fetched them."""
+"""Rewinds the open files that the user's shell gave the command, as in `3< data.txt`, for each attempt.
+
+All attempts share those descriptors, which core/ipc/descriptors.py has fetched from the supervisor. A file can be put
+back to its first position. A pipe cannot, so a restart warns of it.
+"""
 
 import os
 from contextlib import suppress

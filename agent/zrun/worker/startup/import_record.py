@@ -68,7 +68,7 @@ class ImportRecord:
         try:
             stored = json.loads(read_own(path))
             return ImportRecord(
-                [Import(**one) for one in stored["imports"]], stored["zrun_modules"], stored["variables"]
+                [Import(**fields) for fields in stored["imports"]], stored["zrun_modules"], stored["variables"]
             )
         except (OSError, ValueError, TypeError, KeyError):
             return ImportRecord()
@@ -96,12 +96,14 @@ class ProcessState:
         return {name: now.get(name) for name in sorted(changed)}
 
     def before(self, module: str) -> Import:
+        """Describe the process as it is now, just before `module` is imported."""
         modules = sys.modules.copy()
         loaded = {name for name in modules if "." not in name and not is_standard(name)}
         own = sorted(filter(own_modules.is_user_package, loaded))
         packages = sorted(loaded.difference(own))
-        finders = sorted({type(one).__qualname__ for one in sys.meta_path if not is_standard(one.__module__)})
+        finders = sorted({type(finder).__qualname__ for finder in sys.meta_path if not is_standard(finder.__module__)})
         blocked = sorted(name for name, value in modules.items() if value is None)
+
         path = [str(entry) for entry in sys.path if entry != self._script_dir]
         process = (path, Path.cwd(), sorted(os.sched_getaffinity(0)), sys.getdlopenflags(), blocked, self._libraries)
         return Import(module, _digest((packages, finders)), _digest(process), self.variables(), own)
@@ -128,7 +130,11 @@ def is_importing() -> bool:
 
 
 class ImportRecorder:
-    """A finder that finds nothing, and a poller that writes what it has seen. Create it right before the script."""
+    """Records the script's imports until its first step. Create it right before the script.
+
+    It stands first in sys.meta_path, so Python asks it about every module, and it never finds one. `poll` writes what
+    it has seen.
+    """
 
     def __init__(self, rank: RankContext, path: Path) -> None:
         self._rank = rank
@@ -176,13 +182,17 @@ class ImportRecorder:
     def _write(self) -> None:
         """Replace the file without an fsync, which would stall the thread."""
         imports = []
-        for one, nested in self._imports[:]:
-            if without_secrets(one.variables) != one.variables or any(map(own_modules.is_user_module, nested[:])):
-                break
-            if not own_modules.is_user_module(one.module) and not own_modules.is_user_package(
-                one.module.partition(".")[0]
+        for outermost, nested in self._imports[:]:
+            # A standby must get neither a secret nor the user's code, so the record ends before such an import.
+            if without_secrets(outermost.variables) != outermost.variables or any(
+                map(own_modules.is_user_module, nested[:])
             ):
-                imports.append(one)
+                break
+            if not own_modules.is_user_module(outermost.module) and not own_modules.is_user_package(
+                outermost.module.partition(".")[0]
+            ):
+                imports.append(outermost)
+
         final = without_secrets(self._state.variables()) if self._done else None
         record = ImportRecord(imports, [*self._zrun_modules], final)
         unfinished = self._path.with_name(f".{self._path.name}.{secrets.token_hex(4)}")

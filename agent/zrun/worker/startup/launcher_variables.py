@@ -40,23 +40,27 @@ store: Final = Store()
 
 
 def apply(rank: RankContext) -> None:
-    """Call before the script starts. A rank that rank 0 or srun has started keeps what that has given it."""
+    """Set the variables, before the script starts. A rank that rank 0 or srun has started keeps those that it has."""
     if env.get(env.ADDED_RANK) or env.get(env.PLACE):
         return
+
     restarts = max(0, rank.attempt - 1)
     env.put("TORCHELASTIC_RESTART_COUNT", str(restarts))
     env.put("TORCHELASTIC_MAX_RESTARTS", str(max(restarts, rank.settings.max_restarts)))
     if not rank.settings.torchrun_form:
         env.put("TORCHELASTIC_RUN_ID", env.get(env.JOB))
+
     changes: dict[str, str | None] = json.loads(env.get(env.VARIABLES) or "{}")
     env.drop(env.VARIABLES)
     env.change(changes)
     _applied.update({name: value for name, value in changes.items() if value is not None})
+
     if log_dir := env.get(env.LOG_DIR):
         folder = Path(log_dir, f"attempt_{restarts}", env.get("LOCAL_RANK"))
         with contextlib.suppress(OSError):  # the error file then stays in the run directory
             folder.mkdir(parents=True, exist_ok=True)
             env.put("TORCHELASTIC_ERROR_FILE", str(folder / "error.json"))
+
     if env.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
         store.address = env.get("MASTER_ADDR")
         store.port = int(env.get("MASTER_PORT") or 0)

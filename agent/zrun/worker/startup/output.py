@@ -22,7 +22,7 @@ def reopen(folder: Path, rank: int) -> None:
 
 
 def connect(folder: Path, rank: int, descriptor: int) -> None:
-    """Do that for one descriptor, and leave Python's buffer as it is."""
+    """Point one descriptor at its channel or spool, and leave Python's buffer as it is."""
     try:  # also for reading, so that a write cannot fail with EPIPE if the shim dies
         target = os.open(inlet_path(folder, rank, descriptor), os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
     except OSError:
@@ -41,6 +41,7 @@ def unbuffer() -> None:
         libc.setvbuf(ctypes.c_void_p.in_dll(libc, "stdout"), None, _IONBF, 0)
     except (AttributeError, ValueError):
         pass  # this libc has no `stdout` symbol
+
     for descriptor, layer in ((1, sys.__stdout__), (2, sys.__stderr__)):
         if type(layer) is io.TextIOWrapper:  # it remembers whether its previous file was seekable
             raw = io.FileIO(descriptor, "w", closefd=False)

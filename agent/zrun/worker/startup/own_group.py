@@ -45,10 +45,15 @@ def watch(worker: RankContext, report: Callable[[BaseException], None]) -> None:
     """Call in a worker of a further rank. `report` fails that rank, whose script may ignore its workers' errors."""
 
     def init_process_group(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        given = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
-        place = [env.get(name.upper()) if given.get(name, -1) == -1 else given[name] for name in ("rank", "world_size")]
+        arguments = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
+        # torch reads RANK and WORLD_SIZE for the arguments that are left at -1.
+        place = [
+            env.get(name.upper()) if arguments.get(name, -1) == -1 else arguments[name]
+            for name in ("rank", "world_size")
+        ]
         if not leads_group(*place):
             return original(*args, **kwargs)
+
         error = LauncherPerRankError()
         report(error)
         raise error

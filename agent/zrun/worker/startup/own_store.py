@@ -24,24 +24,26 @@ def install(patches: Patches, rank: RankContext) -> None:
     guard = Guard("the choice of the rendezvous store", rank.warn)
 
     def create_store(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        given = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
+        arguments = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
         before = env.select((_USE_AGENT_STORE,))
         with guard:
-            if given["rank"] == 0:  # the others are clients in any case
-                env.put(_USE_AGENT_STORE, str(_is_hosted(given["hostname"], given["port"])))
+            if arguments["rank"] == 0:  # the others are clients in any case
+                env.put(_USE_AGENT_STORE, str(_is_hosted(arguments["hostname"], arguments["port"])))
+
         try:
             store = original(*args, **kwargs)
         finally:
             env.change({_USE_AGENT_STORE: before.get(_USE_AGENT_STORE)})
+
         with guard:
-            return _without_old_keys(rank, store, given["port"])
+            return _without_old_keys(rank, store, arguments["port"])
         return store
 
     def rendezvous(original: Callable[..., Any], url: Any, /, *args: Any, **kwargs: Any) -> Any:
         """A worker has lost zrun's address, but its script may count on the user's, which zrun has replaced."""
-        ours = launcher_variables.store
-        if str(url).startswith("env://") and ours.port:
-            defaults = {"MASTER_ADDR": ours.address, "MASTER_PORT": str(ours.port)}
+        zruns_store = launcher_variables.store
+        if str(url).startswith("env://") and zruns_store.port:
+            defaults = {"MASTER_ADDR": zruns_store.address, "MASTER_PORT": str(zruns_store.port)}
             env.change({name: value for name, value in defaults.items() if not env.get(name)})
         return original(url, *args, **kwargs)
 
@@ -50,19 +52,20 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 
 def _is_hosted(hostname: str, port: int) -> bool:
-    ours = launcher_variables.store
-    if (hostname, port) == (ours.address, ours.port):
+    """Whether a store already listens at this address."""
+    zruns_store = launcher_variables.store
+    if (hostname, port) == (zruns_store.address, zruns_store.port):
         return True
-    may_be_hosted = port == ours.port or env.get(_USE_AGENT_STORE) == "True"
+    may_be_hosted = port == zruns_store.port or env.get(_USE_AGENT_STORE) == "True"
     return may_be_hosted and not is_free(port)
 
 
 def _without_old_keys(rank: RankContext, store: Any, port: int) -> Any:
-    """Under `python`, each generation of workers would have a new store. zrun's still has the addresses of the last."""
-    ours = launcher_variables.store
+    """Hide the keys of earlier workers behind a prefix. Under `python`, each set of workers would have a new store."""
+    zruns_store = launcher_variables.store
     among_workers = rank.spawned or script_children.living_workers()
-    if not (port == ours.port and ours.is_private and ours.generation and among_workers):
+    if not (port == zruns_store.port and zruns_store.is_private and zruns_store.generation and among_workers):
         return store
     from torch._C._distributed_c10d import PrefixStore
 
-    return PrefixStore(f"zrun/workers-{ours.generation}", store)
+    return PrefixStore(f"zrun/workers-{zruns_store.generation}", store)

@@ -37,7 +37,7 @@ class Pace:
         self._paid_until = now
 
     def must_pause(self, ran_s: float, waited_s: float, now: float) -> bool:
-        """The times count from the end of the previous pause. They are charged if the result is True."""
+        """Return whether the work since the previous pause has used up the allowance, and if so charge for it."""
         due = self._paid_until + min(ran_s, waited_s) / self._share
         if due > now:
             self._paid_until = due
@@ -48,13 +48,16 @@ class Pace:
         return 0.0 if now >= self._paid_until else _PERIOD_S - unix % _PERIOD_S
 
     def slept(self, seconds: float, idle_s: float) -> None:
-        """`idle_s` is summed over the CPUs that the standby may use."""
+        """Shorten the pause for the idle time during a sleep. `idle_s` is summed over the standby's CPUs."""
         idle = min(1.0, idle_s / self._needed / seconds)
         self._paid_until -= seconds * max(0.0, idle - _GAPS) / max(_GAPS, 1 - idle) / SHARE
 
 
 class Pacer:
-    """Carries out a Pace, until the shim sends anything on `line` or closes it. Without the kernel's counts, none."""
+    """Carries out a Pace, until the shim sends anything on the socket `line` or closes it.
+
+    Where the kernel does not count the waits for a CPU, it never pauses.
+    """
 
     def __init__(self, line: socket.socket) -> None:
         self._line = line
@@ -79,10 +82,10 @@ class Pacer:
                 self._before = _read_times()
 
     def _read_idle_s(self) -> float:
-        """Work at a lower priority counts as idle: it yields to the standby."""
+        """Return the idle time of the standby's CPUs. Work at a lower priority counts too: it yields to the standby."""
         columns = (4, 5) if os.nice(0) > 0 else (2, 4, 5)  # nice, idle, iowait
         rows = map(str.split, (PROC / "stat").read_text().splitlines())
-        return sum(int(row[at]) for row in rows if row and row[0] in self._cpus for at in columns) / TICKS_S
+        return sum(int(row[column]) for row in rows if row and row[0] in self._cpus for column in columns) / TICKS_S
 
 
 def hears_within(line: socket.socket, seconds: float) -> bool:

@@ -86,15 +86,17 @@ class Preload:
     def load(
         self, left_out: Collection[str], *, same_rank: bool, must_stop: Callable[[], bool] = lambda: False
     ) -> None:
-        """`same_rank` is False if the record may be another rank's. Raises NotPreloadableError.
+        """Repeat the recorded imports. Raises NotPreloadableError.
 
-        Once `must_stop` returns True, the remaining libraries are left to the script.
+        `same_rank` is False if the record may be another rank's. Once `must_stop` returns True, the remaining libraries
+        are left to the script.
         """
         record = ImportRecord.read(self._record)
         state = ProcessState(None)
         environment = env.snapshot()
         path = [*sys.path]
         finders = [*sys.meta_path]
+
         diverged = False
         for recorded in record.imports:
             package = recorded.module.partition(".")[0]
@@ -102,38 +104,44 @@ class Preload:
                 continue
             if must_stop():
                 break
-            here = state.before(recorded.module)
-            if here.process != recorded.process or (package == "torch" and recorded.module in left_out):
+
+            current = state.before(recorded.module)
+            if current.process != recorded.process or (package == "torch" and recorded.module in left_out):
                 break
-            if not same_rank and here.variables != recorded.variables:
+            if not same_rank and current.variables != recorded.variables:
                 break
+
             skipped = package in left_out or not (package in _SELF_CONTAINED or (same_rank and not recorded.own))
             shadowed = any(name in sys.modules for name in recorded.own)
-            diverged = diverged or skipped or shadowed or here.packages != recorded.packages
+            diverged = diverged or skipped or shadowed or current.packages != recorded.packages
             if not diverged or (package == "torch" and "torch" in sys.modules):
                 self._first = self._first or recorded
-                _set_variables({name: environment.get(name) for name in here.variables} | recorded.variables)
+                _set_variables({name: environment.get(name) for name in current.variables} | recorded.variables)
                 self._import(recorded.module, recorded.own)
+
         for name in record.zrun_modules if "torch" in sys.modules else ():
             if not name.startswith("zrun.integrations"):  # these would import their frameworks
                 self._import(name)
+
         self._path = [(index, entry) for index, entry in enumerate(sys.path) if entry not in path]
-        self._finders = [(index, one) for index, one in enumerate(sys.meta_path) if one not in finders]
+        self._finders = [(index, finder) for index, finder in enumerate(sys.meta_path) if finder not in finders]
 
     def _import(self, name: str, own: Collection[str] = ()) -> None:
         before = env.snapshot()
         threads = threading.active_count()
         generators = seeds.generator_states()
+
         self._lookups.own = own
         sys.meta_path.insert(0, self._lookups)
         with env.record_reads(self._read), contextlib.suppress(Exception):  # it will fail again in the script
             importlib.import_module(name)
         sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self._lookups]
+
         after = env.snapshot()
         variables = self._late_variables if name.startswith("torch.") else self._variables
         variables.update({changed: after.get(changed) for changed, _ in after.items() ^ before.items()})
-        drew = not generators.items() <= seeds.generator_states().items()
-        if threading.active_count() > threads or drew or self._lookups.refused or _is_gpu_open():
+        drew_numbers = not generators.items() <= seeds.generator_states().items()
+        if threading.active_count() > threads or drew_numbers or self._lookups.refused or _is_gpu_open():
             package = name.partition(".")[0]
             raise NotPreloadableError(name if package == "torch" else package)
 
@@ -141,11 +149,12 @@ class Preload:
         """Call last before the script starts. Returns False if nothing was preloaded."""
         if (first := self._first) is None:
             return False
+
         names = [name for name in sys.modules if name not in self._before and not is_standard(name)]
         self._hidden = {name: sys.modules.pop(name) for name in names}
         lists: tuple[list[Any], list[Any]] = sys.path, sys.meta_path
         for entries, added in zip(lists, (self._path, self._finders), strict=True):
-            entries[:] = [entry for entry in entries if all(entry is not one for _, one in added)]
+            entries[:] = [entry for entry in entries if all(entry is not addition for _, addition in added)]
         state = ProcessState(own_modules.script_dir())
 
         steps: set[int] = set()
@@ -178,8 +187,8 @@ class Preload:
     def _warn_of_variables(self, rank: RankContext, now: Variables) -> None:
         read = self._read - self._variables.keys()
         self._read = set()
-        then = ImportRecord.read(self._record).variables
-        if then is not None and (names := sorted({name for name, _ in now.items() ^ then.items()} & read)):
+        recorded = ImportRecord.read(self._record).variables
+        if recorded is not None and (names := sorted({name for name, _ in now.items() ^ recorded.items()} & read)):
             rank.warn(
                 f"the script sets {', '.join(names)} differently than in the previous attempt, but a standby had "
                 "already imported a library that reads it. Set it before all imports, or set standby.enabled: false"
@@ -200,6 +209,7 @@ class Preload:
         hidden, self._hidden = self._hidden, {}
         if not hidden:
             return  # another thread was faster
+
         sys.modules.update(hidden)
         for index, entry in self._path:
             sys.path.insert(index, entry)

@@ -32,8 +32,9 @@ class _Release:
 
 
 def release_at_teardown() -> None:
-    """Call from the last exit handler."""
+    """Arrange for the script's objects to be released. Call from the last exit handler."""
     script = sys.modules.get("__main__")
+    # A new module shows how many references its globals have when nothing else holds them.
     unused = ModuleType("unused")
     if type(script) is ModuleType and sys.getrefcount(vars(script)) > sys.getrefcount(vars(unused)):
         vars(script)[_NAME] = _Release(script)

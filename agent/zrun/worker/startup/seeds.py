@@ -55,12 +55,13 @@ class _Seeder:
     def switch(self, seed: int) -> None:
         """Use another seed, but leave alone every generator that the script may have seeded."""
         self._seed = seed
-        for name, (module, ours) in [*self._seeded.items()]:
-            if _identify(name, module) == ours:
+        for name, (module, identity) in [*self._seeded.items()]:
+            if _identify(name, module) == identity:
                 self.seed(name, module)
 
 
 def _identify(name: str, module: Any) -> object:
+    """Return a value that changes if the script seeds this generator."""
     return module.initial_seed() if name == "torch" else _STATES[name](module)
 
 
@@ -76,6 +77,7 @@ def seed_script(rank: RankContext, arguments: list[str]) -> None:
         job_seed = int.from_bytes(hashlib.blake2b(job.encode(), digest_size=4).digest(), "little") >> 1
         seeder = _Seeder(rank, job_seed + rank.rank)  # below 2**32, because scripts pass torch.initial_seed() to NumPy
         _on_api_use[:] = [partial(seeder.switch, seed)]
+
     seeder.seed("random", random)
     for name in ("numpy.random", "torch"):
         when_imported(name, Guard(f"seeding of {name}", rank.warn).wrap(partial(seeder.seed, name)))
