@@ -1,14 +1,23 @@
-"""Finds out whether a script, or a local module that it imports, imports a package. It only reads source text."""
+"""Finds out whether a script imports a package, without running the script.
+
+Some choices are due before the script's first line: how to seed it depends on whether it uses zrun (seeds.py), and how
+to start it on whether it uses Lightning (command/lightning_scripts.py). The import may be in any of the user's modules,
+so the search begins at the script and follows its import statements from file to file. It stays out of installed
+libraries. It only matches source text, so it misses dynamic imports, and counts those that never run.
+"""
 
 import re
 import sys
 import sysconfig
+from collections import deque
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
 _IMPORT: Final = re.compile(r"(?:^|;)[ \t]*(?:from[ \t]+([\w.]+)[ \t]+)?import[ \t]+(\([^)]*|[^\n;#]*)", re.MULTILINE)
+"""Matches an import statement. Its groups are the module after `from`, if any, and the list after `import`."""
 _NAME: Final = re.compile(r"(?:^|[,(\n])\s*(\w[\w.]*)")
+"""Matches each name in that list, without its `as` alias."""
 _MAX_FILES: Final = 500
 
 
@@ -19,48 +28,102 @@ def imports_zrun(arguments: Sequence[str], search_path: Sequence[str]) -> bool:
 def imports_package(
     arguments: Sequence[str], search_path: Sequence[str], wanted: Collection[str], *, follows_tools: bool = False
 ) -> bool:
-    """`arguments` start with a script, or with `-m` and a module.
+    """Return whether a program, or a local module that it imports, imports one of the `wanted` packages.
 
+    `arguments` start with a script, or with `-m` and a module. `search_path` is the program's sys.path.
     With `follows_tools`, the packages that a program in a `bin` folder imports are searched like local ones.
     """
     roots = [Path(entry) for entry in search_path]
+    search = _ImportSearch(roots, _program_packages(arguments, follows_tools=follows_tools))
+    modules = search.walk(_entry_files(arguments, roots))
+    return any(_package_of(module) in wanted for module in modules)
+
+
+def _entry_files(arguments: Sequence[str], roots: Sequence[Path]) -> list[Path]:
+    """Return the files that Python runs first."""
     if arguments[0] == "-m":
-        pending = [file for root in roots for file in _sources(root, f"{arguments[1]}.__main__")]
-    else:
-        script = Path(arguments[0])
-        pending = [script / "__main__.py" if script.is_dir() else script]
-    library = sysconfig.get_path("stdlib")
-    local = [root for root in roots if not root.name.endswith("-packages") and not root.is_relative_to(library)]
-    packages = {arguments[1].partition(".")[0]} if arguments[0] == "-m" else set()
-    if follows_tools and Path(arguments[0]).parent.name == "bin":
-        packages = {name.partition(".")[0] for name in _imports(Path(arguments[0]))} - sys.stdlib_module_names
-    seen: set[tuple[Path, str]] = set()
-    listed = set(pending)
-    for count, file in enumerate(pending):  # grows while it is read
-        for name in _imports(file) if count < _MAX_FILES else ():
-            top = name.partition(".")[0]
-            level = len(name) - len(name.lstrip("."))
-            if top in wanted:
-                return True
-            if top == "torch":  # on PYTHONPATH it looks local, and would use up all the files and seconds of each start
-                continue
-            for root in file.absolute().parents[level - 1 : level] if level else roots if top in packages else local:
-                if (root, name) not in seen:
-                    seen.add((root, name))
-                    sources = [source for source in _sources(root, name[level:]) if source not in listed]
-                    listed.update(sources)
-                    pending.extend(sources)
-    return False
+        return [file for root in roots for file in _sources(root, f"{arguments[1]}.__main__")]
+    script = Path(arguments[0])
+    return [script / "__main__.py" if script.is_dir() else script]
+
+
+def _program_packages(arguments: Sequence[str], *, follows_tools: bool) -> set[str]:
+    """Return the packages that are the program itself, and so are searched even if they are installed."""
+    if arguments[0] == "-m":
+        return {_package_of(arguments[1])}
+    script = Path(arguments[0])
+    if follows_tools and script.parent.name == "bin":
+        return {_package_of(module) for module in _imports(script)} - sys.stdlib_module_names
+    return set()
+
+
+class _ImportSearch:
+    """A breadth-first search through a program's files. A *root* is a folder in which modules are looked up."""
+
+    def __init__(self, roots: Sequence[Path], program_packages: Collection[str]) -> None:
+        self._roots = roots
+        self._local_roots = _without_libraries(roots)
+        self._program_packages = program_packages
+        self._lookups: set[tuple[Path, str]] = set()
+
+    def walk(self, entry_files: Sequence[Path]) -> Iterator[str]:
+        """Yield every module that these files import, directly or not. At most _MAX_FILES files are read."""
+        queue = deque(entry_files)
+        known_files = set(entry_files)
+        for _ in range(_MAX_FILES):
+            if not queue:
+                return
+            file = queue.popleft()
+            for module in _imports(file):
+                yield module
+                for source in self._look_up(module, importer=file):
+                    if source not in known_files:
+                        known_files.add(source)
+                        queue.append(source)
+
+    def _look_up(self, module: str, importer: Path) -> Iterator[Path]:
+        """Yield the module's files. Many files import the same module, so each root is asked for it only once."""
+        for root in self._roots_to_search(module, importer):
+            if (root, module) not in self._lookups:
+                self._lookups.add((root, module))
+                yield from _sources(root, module.lstrip("."))
+
+    def _roots_to_search(self, module: str, importer: Path) -> Sequence[Path]:
+        dots = len(module) - len(module.lstrip("."))
+        if dots:  # one dot is the importer's folder, and each further one goes up, as long as there is a parent
+            return importer.absolute().parents[dots - 1 : dots]
+
+        package = _package_of(module)
+        if package == "torch":  # on PYTHONPATH it looks local, and would use up _MAX_FILES and seconds of each start
+            return []
+        if package in self._program_packages:
+            return self._roots
+        return self._local_roots
+
+
+def _without_libraries(roots: Sequence[Path]) -> list[Path]:
+    """Leave out site-packages, dist-packages and the standard library."""
+    standard_library = sysconfig.get_path("stdlib")
+    return [root for root in roots if not root.name.endswith("-packages") and not root.is_relative_to(standard_library)]
+
+
+def _package_of(module: str) -> str:
+    """Return the top-level package, or "" for a relative import."""
+    return module.partition(".")[0]
 
 
 def _imports(file: Path) -> Iterator[str]:
+    """Yield the dotted names that a file imports. `from a import b` gives `a.b`, because `b` may be a module."""
     try:
         text = file.read_text(encoding="utf-8-sig", errors="replace")
     except OSError:
         return
-    for module, names in _IMPORT.findall(text):
+
+    for module, name_list in _IMPORT.findall(text):
         prefix = module if not module or module.endswith(".") else f"{module}."
-        yield from (prefix + name for name in _NAME.findall(names) or ["__init__"])
+        names = _NAME.findall(name_list) or ["__init__"]  # `import *` names nothing, but runs the package
+        for name in names:
+            yield prefix + name
 
 
 def _sources(folder: Path, module: str) -> Iterator[Path]:
