@@ -44,7 +44,8 @@ class CheckTraining:
         if on_gpu:
             torch.cuda.set_device(self.device)
         dist.init_process_group("nccl" if on_gpu else "gloo", device_id=self.device if on_gpu else None)
-        self.rank, width = dist.get_rank(), self._shape[1]
+        self.rank = dist.get_rank()
+        width = self._shape[1]
 
         torch.default_generator.manual_seed(0)
         layers = [layer for _ in range(8) for layer in (torch.nn.Linear(width, width), torch.nn.Tanh())]
@@ -89,11 +90,13 @@ def _train_in_session(training: CheckTraining, faults: list[str]) -> dict[str, A
     from zrun.state.tensors.side_copy import SideCopy
     from zrun.worker import Session
 
-    due = list(zip(_FAULT_STEPS, faults, strict=False))[int(env.get(env.ATTEMPT)) - 1 :][:1]
+    attempt = int(env.get(env.ATTEMPT))
+    schedule = list(zip(_FAULT_STEPS, faults, strict=False))
+    fault_by_step = dict(schedule[attempt - 1 : attempt])  # empty once every fault has had its attempt
 
     def before_step(step: int) -> None:
-        if due and step == due[0][0] and training.rank == dist.get_world_size() - 1:
-            training.inject(due[0][1])
+        if step in fault_by_step and training.rank == dist.get_world_size() - 1:
+            training.inject(fault_by_step[step])
 
     with Session(model=training.model, optimizer=training.optimizer) as run:
         observations = training.run(run.steps(total=STEPS), before_step)

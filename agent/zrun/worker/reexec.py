@@ -28,7 +28,8 @@ _LONG_WITH_VALUE: Final = "--check-hash-based-pycs"
 def install(patches: Patches, rank: RankContext) -> None:
     """Wrap os.execv and os.execve, which every os.exec* function calls."""
     execve: Callable[[Any, Any, Any], Any] = os.execve
-    python, home = sys.executable, home_on_path()
+    python = sys.executable
+    home = home_on_path()
     guard = Guard("exec tracking", rank.warn)
 
     @guard.wrap
@@ -102,10 +103,12 @@ def wrap_command(path: Any, arguments: Sequence[Any], python: str) -> list[str] 
 
 def _is_same_python(word: str, python: str) -> bool:
     """Compare without resolving links: a virtual environment's python may link to one that has no zrun."""
-    named = Path(word)
-    return named.name.startswith("python") and (
-        named.parent == Path(python).parent if "/" in word else _which(word) == Path(python).parent / named.name
-    )
+    program = Path(word)
+    if not program.name.startswith("python"):
+        return False
+    if "/" in word:
+        return program.parent == Path(python).parent
+    return _which(word) == Path(python).parent / program.name
 
 
 def _which(name: str) -> Path | None:

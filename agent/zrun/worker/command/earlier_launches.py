@@ -30,9 +30,10 @@ def may_resume_launch(context: CommandContext, arguments: list[str]) -> bool:
     if not launches:
         return False
 
+    _, newest_root = max(launches)
     verdict: dict[str, object] = {}
     with suppress(OSError, ValueError):
-        verdict = json.loads(RunFolder(max(launches)[1]).verdict.read_text())
+        verdict = json.loads(RunFolder(newest_root).verdict.read_text())
     state = verdict.get("state")
     needs_option = state in (JobState.FAILED, JobState.STOPPED) and not verdict.get("timed_out")
     return state != JobState.SUCCEEDED and (not needs_option or "resume" in context.options)

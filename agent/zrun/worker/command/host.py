@@ -152,8 +152,10 @@ class Host:
         is_popen = event == "subprocess.Popen"
         command = arguments[1] if is_popen else arguments[0]
         variables: Any = arguments[3] if is_popen else None
+        if isinstance(command, str | bytes):
+            command = [command]
         try:
-            words = [os.fsdecode(word) for word in ([command] if isinstance(command, str | bytes) else command)]
+            words = [os.fsdecode(word) for word in command]
         except TypeError:
             return  # the call raises its own error
         if self._trains_itself():
@@ -244,7 +246,9 @@ class Host:
         """Suspend this job's watching while a launch runs, and end the script if the command must end."""
         rank = self._rank
         folder = self._folder
-        if at_boundary or folder is None or (not self._has_launched and self._trains_itself() and not folder.running()):
+        if at_boundary or folder is None:
+            return
+        if not self._has_launched and self._trains_itself() and not folder.running():
             return
         if self._escapes is not None and rank.rank == 0:
             self._escapes.look()
@@ -312,7 +316,10 @@ class Host:
                 self._is_ending = True
                 processes.end_command(signal.SIGTERM)
 
-            self._status = ended if ended is not None else exit_code_of(error) if error else 0
+            if ended is not None:
+                self._status = ended
+            else:
+                self._status = exit_code_of(error) if error else 0
             processes.close_launches(folder, self._status)
             with suppress(OSError):
                 if not self._trains_itself():

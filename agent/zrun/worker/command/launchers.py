@@ -17,7 +17,7 @@ from functools import partial
 from itertools import dropwhile
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zrun.core import env
 from zrun.core.hooks import patches
@@ -48,12 +48,21 @@ _KNOWN_SETTINGS: Final = frozenset(
 )
 """The fields of torch's `LaunchConfig` that a take-over honours, or that make no difference to the ranks."""
 
+
+class _ScriptStart(NamedTuple):
+    """The interpreter's arguments, the directory and the environment with which the script began."""
+
+    arguments: list[str]
+    workdir: str
+    variables: dict[str, str]
+
+
 before_launch: Final[list[Callable[[], None]]] = []
 """Called when this process reaches torch's launcher. A rank that must not do so raises an error there."""
 own_ranks: Final[list["OwnRanks"]] = []
 """Set in the only rank of a job that runs a command."""
-_start: list[tuple[list[str], str, dict[str, str]]] = []
-"""The interpreter's arguments, the directory and the environment with which the script began."""
+_start: list[_ScriptStart] = []
+"""Has one entry once `watch` has been called."""
 _declined: list[Launch] = []
 """Once this has an entry, the hooks leave this process's launcher alone."""
 _watching_pid: Final = os.getpid()
@@ -63,10 +72,11 @@ def watch(workdir: str, arguments: list[str] | None = None) -> None:
     """Install the hooks of each launcher once it is imported. A rank gives its script's `arguments`."""
     is_watching = bool(_start)
     if arguments is not None:
-        _start[:] = [(arguments, workdir, env.snapshot())]
+        _start[:] = [_ScriptStart(arguments, workdir, env.snapshot())]
     elif not is_watching:
-        first = {os.fsdecode(name): os.fsdecode(value) for name, value in procfs.environ(os.getpid()).items()}
-        _start[:] = [(sys.orig_argv[1:], workdir, first)]
+        variables = {os.fsdecode(name): os.fsdecode(value) for name, value in procfs.environ(os.getpid()).items()}
+        _start[:] = [_ScriptStart(sys.orig_argv[1:], workdir, variables)]
+
     installers = {
         "torch-launcher": _hook_torch,
         "single-launcher": _hook_accelerate,
@@ -75,7 +85,9 @@ def watch(workdir: str, arguments: list[str] | None = None) -> None:
     if _is_one_of_tasks():
         installers["srun-tasks"] = _hook_tasks
         installers["task-folders"] = task_folders.record
-    for name, install in () if is_watching else installers.items():
+    if is_watching:
+        return
+    for name, install in installers.items():
         for module in FEATURES[name].modules:
             when_imported(module, Guard(name, _warn).wrap(partial(_install, name, install)))
 
@@ -190,10 +202,9 @@ def describe_torch_launch(config: Any, entrypoint: Any, arguments: list[str]) ->
     affinity = getattr(getattr(config, "numa_options", None), "affinity_mode", None)
     shutdown_s = getattr(config, "shutdown_timeout", None)
 
+    nodes = config.max_nodes if config.min_nodes == config.max_nodes else f"{config.min_nodes}:{config.max_nodes}"
     options = {
-        "nnodes": config.max_nodes
-        if config.min_nodes == config.max_nodes
-        else f"{config.min_nodes}:{config.max_nodes}",
+        "nnodes": nodes,
         "nproc-per-node": config.nproc_per_node,
         "node-rank": settings.pop("rank", None),
         "rdzv-backend": config.rdzv_backend,
@@ -252,7 +263,9 @@ def _hook_deepspeed(hooks: Patches) -> None:
         _, command, _, variables = arguments
         if _declined or not variables or variables.get("LOCAL_RANK") != "0" or "CROSS_RANK" not in variables:
             return
-        _declined.append(launch := describe_deepspeed_launch(command, variables))  # zrun starts a process too
+
+        launch = describe_deepspeed_launch(command, variables)
+        _declined.append(launch)  # this hook must ignore the process that zrun itself starts
         is_even = int(variables["WORLD_SIZE"]) == int(variables["CROSS_SIZE"]) * int(variables["LOCAL_SIZE"])
         if "--bind_cores_to_rank" in sys.argv or not is_even:
             stand_in.report_escape("its ranks differ in their cores, or its nodes in their ranks", command)
@@ -345,7 +358,7 @@ def _find_obstacle(launcher: Any, folder: CommandFolder) -> str:
         return "its job has several nodes"
     if launcher.cluster_environment.creates_processes_externally:
         return "Lightning expects another launcher to start its ranks"
-    if may_resume_launch(context, _program(_start[0][0])):
+    if may_resume_launch(context, _program(_start[0].arguments)):
         return "its unfinished run was started that way"
     if not own_ranks:
         return "zrun has not watched it from there; put `zrun` directly in front of its `python`"
@@ -363,7 +376,7 @@ def _start_again(launcher: Any, why: str) -> None:
     They get the variables that the script has set, as Lightning's would. Those do not identify the launch, because
     they may be new each time.
     """
-    _, _, variables = _start[0]
+    variables = _start[0].variables
     inherited = {
         name: value
         for name, value in env.snapshot().items()
@@ -416,7 +429,7 @@ def _lightning_options(launcher: Any) -> list[str]:
 
 def _is_one_of_tasks() -> bool:
     """Whether srun has started the command above this process several times, with no other launcher in between."""
-    _, _, variables = _start[0]
+    variables = _start[0].variables
     if variables.get("SLURM_STEP_NUM_TASKS", "1") == "1" or "TORCHELASTIC_RUN_ID" in variables:
         return False
     folder = CommandFolder.from_env()
@@ -437,7 +450,7 @@ def _hook_tasks(hooks: Patches) -> None:
 
 def _join_tasks(folder: CommandFolder, store: Any, rank: int, size: int) -> None:
     """Does not return if the group's members become one job."""
-    _, _, variables = _start[0]
+    variables = _start[0].variables
     if not 1 < size <= int(variables["SLURM_STEP_NUM_TASKS"]):
         return
 

@@ -57,11 +57,8 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
     words = hide_words(launch.words, context.secret_values(launch_env))
     request.write_text(json.dumps(asdict(replace(launch, words=words, python_path=launch_env.get("PYTHONPATH", "")))))
 
-    takeover_env = {
-        name: value
-        for name, value in (env.without_own(launch_env) | context.own_variables).items()
-        if value is not None
-    }
+    merged_env = env.without_own(launch_env) | context.own_variables
+    takeover_env = {name: value for name, value in merged_env.items() if value is not None}
     takeover_env |= env.select((env.INHERITED,))
     flush_streams()
     try:

@@ -85,7 +85,8 @@ class _Spawner:
 
         tracker = _tracker()
         if not script_children.living_workers():
-            launcher_variables.store.generation += bool(script_children.workers)
+            if script_children.workers:  # the previous generation has ended
+                launcher_variables.store.generation += 1
             script_children.workers.clear()
             if tracker is not None:
                 with tracker.paused():

@@ -143,7 +143,8 @@ class ImportRecorder:
         self._imports: list[tuple[Import, list[str]]] = []
         """Each outermost import, with the modules that it imported in turn."""
         self._zrun_modules: list[str] = []
-        self._written, self._written_at = 0, time.monotonic()
+        self._written = 0
+        self._written_at = time.monotonic()
         self._done = False
         self._writing = threading.Lock()
         self._record = Guard("import tracking", rank.warn).wrap(self._record_import)
@@ -173,7 +174,8 @@ class ImportRecorder:
             self._done = at_boundary and heartbeat.completed() > 0
             due = at_boundary or time.monotonic() > self._written_at + _WRITE_EVERY_S
             if self._done or (due and len(self._imports) > self._written):
-                self._written, self._written_at = len(self._imports), time.monotonic()
+                self._written = len(self._imports)
+                self._written_at = time.monotonic()
                 with contextlib.suppress(OSError):  # a full disk: standbys then preload less
                     self._write()
         finally:
@@ -184,13 +186,11 @@ class ImportRecorder:
         imports = []
         for outermost, nested in self._imports[:]:
             # A standby must get neither a secret nor the user's code, so the record ends before such an import.
-            if without_secrets(outermost.variables) != outermost.variables or any(
-                map(own_modules.is_user_module, nested[:])
-            ):
+            has_secret = without_secrets(outermost.variables) != outermost.variables
+            if has_secret or any(map(own_modules.is_user_module, nested[:])):
                 break
-            if not own_modules.is_user_module(outermost.module) and not own_modules.is_user_package(
-                outermost.module.partition(".")[0]
-            ):
+            package = outermost.module.partition(".")[0]
+            if not own_modules.is_user_module(outermost.module) and not own_modules.is_user_package(package):
                 imports.append(outermost)
 
         final = without_secrets(self._state.variables()) if self._done else None

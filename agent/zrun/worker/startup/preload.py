@@ -111,7 +111,8 @@ class Preload:
             if not same_rank and current.variables != recorded.variables:
                 break
 
-            skipped = package in left_out or not (package in _SELF_CONTAINED or (same_rank and not recorded.own))
+            is_repeatable = package in _SELF_CONTAINED or (same_rank and not recorded.own)
+            skipped = package in left_out or not is_repeatable
             shadowed = any(name in sys.modules for name in recorded.own)
             diverged = diverged or skipped or shadowed or current.packages != recorded.packages
             if not diverged or (package == "torch" and "torch" in sys.modules):
@@ -119,9 +120,10 @@ class Preload:
                 _set_variables({name: environment.get(name) for name in current.variables} | recorded.variables)
                 self._import(recorded.module, recorded.own)
 
-        for name in record.zrun_modules if "torch" in sys.modules else ():
-            if not name.startswith("zrun.integrations"):  # these would import their frameworks
-                self._import(name)
+        if "torch" in sys.modules:
+            for name in record.zrun_modules:
+                if not name.startswith("zrun.integrations"):  # these would import their frameworks
+                    self._import(name)
 
         self._path = [(index, entry) for index, entry in enumerate(sys.path) if entry not in path]
         self._finders = [(index, finder) for index, finder in enumerate(sys.meta_path) if finder not in finders]
@@ -175,7 +177,8 @@ class Preload:
 
         def set_late_variables(at_boundary: bool) -> None:
             if at_boundary and self._late_variables and not self._hidden:
-                late, self._late_variables = self._late_variables, {}
+                late = self._late_variables
+                self._late_variables = {}
                 changed = state.variables()
                 _set_variables({name: value for name, value in late.items() if name not in changed})
 
@@ -220,7 +223,10 @@ class Preload:
 
 def _set_variables(variables: Variables) -> None:
     for name, value in variables.items():
-        env.drop(name) if value is None else env.put(name, value)
+        if value is None:
+            env.drop(name)
+        else:
+            env.put(name, value)
 
 
 def _is_gpu_open() -> bool:
