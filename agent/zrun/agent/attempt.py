@@ -251,12 +251,8 @@ class Attempt:
         """Write stacks and flight recorder dumps to `into` and return the stacks by rank. Raises OSError."""
         targets = self.targets(wanted)
         now = time.monotonic()
-        responsive = {
-            target.worker.rank: target.worker.pid
-            for target in targets
-            if target.worker.pid and target.worker.is_responsive(now)
-        }
         workers = {target.worker.rank: target.worker for target in targets}
+        responsive = {rank: worker.pid for rank, worker in workers.items() if worker.pid and worker.is_responsive(now)}
 
         with self._storage.staged(into) as staging:
             stacks, _ = await asyncio.gather(

@@ -76,11 +76,9 @@ def _preload(node_dir: Path, shim_socket: socket.socket, flags: set[str]) -> Pre
     has_peers = env.of_rank("GROUP_WORLD_SIZE", "1") != "1"
     is_spare = ANY_NODE_RANK in flags
     is_paced = not (is_spare or WANTED in flags)  # a spare does not train
-    record = (
-        own_record
-        if own_record.exists()
-        else min(node_dir.parent.glob(f"node-*/{own_record.name}"), default=own_record)
-    )
+    record = own_record
+    if not own_record.exists():
+        record = min(node_dir.parent.glob(f"node-*/{own_record.name}"), default=own_record)
     preload = Preload(record, Pacer(shim_socket).pause) if is_paced else Preload(record)
     left_out = read_or_empty(node_dir / LEFT_OUT_MODULES).split()
 

@@ -1,7 +1,7 @@
 """Decides when ranks abort their device communicators, such as NCCL's.
 
-After a fault, the surviving ranks may have collectives on their GPUs that can never finish. So the kill waits up to
-ABORT_S for the ranks to abort them. The ranks' side is in watch/device/abort.py.
+Killing a rank in the middle of a transfer is reported to fault NVLink. So the kill after a fault waits up to ABORT_S
+for the ranks to abort their communicators. The ranks' side is in watch/device/abort.py.
 """
 
 from typing import Final

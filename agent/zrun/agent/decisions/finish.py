@@ -131,11 +131,9 @@ def linger_at(state: NodeState) -> float | None:
 
     idle_since = max(worker.finished_at or worker.ended_at or 0.0 for worker in record.workers.values())
     idle_since = max(idle_since, *(worker.worked_at for worker in record.living))
-    return (
-        idle_since
-        + state.exit_s
-        + (EVIDENCE_S if record.linger_dump_requested and not record.linger_dump_done else 0.0)
-    )
+    deadline = idle_since + state.exit_s
+    awaits_stacks = record.linger_dump_requested and not record.linger_dump_done
+    return deadline + EVIDENCE_S if awaits_stacks else deadline
 
 
 def cleanup_deadline(state: NodeState, ending: Ending | None) -> float | None:

@@ -226,7 +226,9 @@ class AttemptRecord:
         """Whether all ranks have exited, including when torchrun exited before starting them all."""
         if not self.launches or self.living or self.relaunching or self.lost_launch is not None:
             return False
-        return not self.torchrun or (bool(self.workers) and all(not worker.alive for worker in self.workers.values()))
+        if not self.torchrun:
+            return True
+        return bool(self.workers) and not any(worker.alive for worker in self.workers.values())
 
     @property
     def stopped_at(self) -> int | None:

@@ -60,14 +60,8 @@ def drive_common(state: NodeState, kind: StopKind, within_s: float, why: str) ->
 
 def _answer(state: NodeState, ask: StopProposal, workers: list[WorkerRecord], sequence: int, raised: int) -> None:
     """Accept once every rank has acknowledged the step, or propose a later one if a rank has passed it."""
-    after = advance_proposal(
-        ask,
-        [
-            RankPosition(worker.heartbeat.step, worker.heartbeat.ack_seq)
-            for worker in workers
-            if worker.heartbeat is not None
-        ],
-    )
+    heartbeats = [worker.heartbeat for worker in workers if worker.heartbeat is not None]
+    after = advance_proposal(ask, [RankPosition(heartbeat.step, heartbeat.ack_seq) for heartbeat in heartbeats])
     if after.confirmed:
         state.record.common = CommonAnswer(sequence, ask.step, agreed=True)
     elif after != ask:

@@ -62,9 +62,9 @@ def _match(selection: str, names: Collection[str]) -> list[str]:
     """Return the interfaces that a list in NCCL's syntax selects: prefixes, or exact names after `=`."""
     exact = selection.startswith("=")
     patterns = filter(None, selection.removeprefix("=").split(","))
-    return [
-        name for pattern in patterns for name in names if name == pattern or (not exact and name.startswith(pattern))
-    ]
+    if exact:
+        return [pattern for pattern in patterns if pattern in names]
+    return [name for pattern in patterns for name in names if name.startswith(pattern)]
 
 
 def rank_variables(plan: LaunchPlan, known: Mapping[str, str], *, explicit: bool = False) -> dict[str, str]:

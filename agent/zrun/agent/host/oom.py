@@ -147,9 +147,8 @@ def _parse_cgroups(text: str, root: Path) -> _Places:
         elif "memory" in controllers.split(","):
             tops = (root / "memory",)
         # Seen from inside a container the path may be the host's: then the mount itself is the cgroup.
-        hierarchies += [
-            tuple(top / ancestor for ancestor in (inside, *inside.parents)) for top in tops if ".." not in inside.parts
-        ]
+        if ".." not in inside.parts:
+            hierarchies += [tuple(top / ancestor for ancestor in (inside, *inside.parents)) for top in tops]
     return tuple(hierarchies)
 
 

@@ -41,9 +41,10 @@ async def check_job(spec: JobSpec, paths: AttemptPaths, plan: LaunchPlan, enviro
         return await check_directory(place, paths.job, plan)
 
     name = marker_name(paths.job, plan)
-    arguments = (
-        ["leave", str(place), name] if plan.node_rank == 0 else ["seen", str(place), name, str(MARKER_TIMEOUT_S)]
-    )
+    if plan.node_rank == 0:
+        arguments = ["leave", str(place), name]
+    else:
+        arguments = ["seen", str(place), name, str(MARKER_TIMEOUT_S)]
     argv = [python_of(spec), "-m", "zrun.formats.checkpoint.probe", *arguments]
     try:
         async with child_process(argv, environment, spec.workdir) as child, asyncio.timeout(_STORE_TIMEOUT_S):

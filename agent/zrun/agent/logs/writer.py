@@ -76,10 +76,8 @@ class LogFile:
         self._size = status.st_size
 
         recorded_size = self._offsets.committed(self._inode)
-        if (
-            recorded_size is not None and recorded_size < self._size
-        ):  # unrecorded lines from a crashed agent are converted again
-            self._cut_at(recorded_size)
+        if recorded_size is not None and recorded_size < self._size:
+            self._cut_at(recorded_size)  # unrecorded lines from a crashed agent are converted again
         end = os.pread(self._fd, LARGEST_PIECE, max(0, self._size - LARGEST_PIECE))
         torn_bytes = len(end) - (end.rfind(b"\n") + 1)
         if torn_bytes and (torn_bytes < len(end) or len(end) == self._size):  # an agent died in the middle of a line

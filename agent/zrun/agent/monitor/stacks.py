@@ -81,9 +81,10 @@ async def take_stacks(targets: Sequence[DumpTarget], folder: Path, node: str, re
     """Write rank-R.txt and grouped-NODE.txt to `folder`. Raises OSError."""
     make_folder(folder)
     living = [target for target in targets if target.worker.alive and target.worker.pid]
-    taken = TakenStacks(
-        {target.worker.rank: text for target in targets if target not in living and (text := fatal_stack(target.dump))}
-    )
+    taken = TakenStacks()
+    for target in targets:
+        if target not in living and (stack := fatal_stack(target.dump)):
+            taken.own[target.worker.rank] = stack
 
     pids = [target.worker.pid for target in living]
     tasks = [asyncio.create_task(_store_stacks(taken, target, pids)) for target in living]

@@ -126,9 +126,8 @@ class SnapshotServer:
         try:
             nonce = secrets.token_bytes(16)
             writer.write(HELLO.pack(MAGIC, nonce))
-            requested_id, client_nonce = CALL.unpack(
-                await asyncio.wait_for(reader.readexactly(CALL.size), _HANDSHAKE_TIMEOUT_S)
-            )
+            call = await asyncio.wait_for(reader.readexactly(CALL.size), _HANDSHAKE_TIMEOUT_S)
+            requested_id, client_nonce = CALL.unpack(call)
 
             name = requested_id.hex()
             catalog = self._catalogs.get(name)
