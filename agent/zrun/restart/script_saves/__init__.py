@@ -1,1 +1,14 @@
-"""Tracks the checkpoints that a script writes by itself."""
+"""Tracks the checkpoints that a script writes by itself, protects them, and hands one over after a restart.
+
+zrun watches the script's file operations, and records them in the *ledger*: an append-only list of events in the run
+directory, which later attempts replay. A *save* is the files that the ranks write between two steps.
+
+    hooks.py, native_files.py   turn file operations into the events of file_events.py
+    tracker.py                  records the saves, and preserves those that a restart would destroy; start here
+    announcements.py            tells the agent when a save is complete
+    latest.py                   finds the newest complete save of the earlier attempts
+    handover.py                 passes that to the script, through restart_args.py or resume_option.py
+    resumption/                 decides whether the script has then resumed
+    earlier_output/             gets a restart past a set-up that refuses the job's output folder
+    extra_saves.py              manages the saves that zrun has asked for, with staging.py and shield.py
+"""

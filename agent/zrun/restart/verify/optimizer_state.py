@@ -26,19 +26,30 @@ def take(optimizers: Iterable[Any], limit: int | None = _MAX_TENSORS) -> Sample:
     tensors = sorted(_state_tensors(optimizers), key=lambda tensor: tensor.ndim)
     tensors += [master for optimizer in optimizers for master in live_objects.master_weights(optimizer)]
 
-    groups = [getattr(one, "param_groups", ()) for name, one in _with_nested(optimizers).items() if name[-1].isdigit()]
-    rates = [[float(group.get("lr") or 0) for group in of_one] for of_one in groups if of_one]
-    return Sample(state=digests.take({str(index): one for index, one in enumerate(tensors)}, limit), rates=rates)
+    # The name of an outermost optimizer is its index. That of a wrapped one has the attribute that holds it.
+    groups = [
+        getattr(optimizer, "param_groups", ())
+        for name, optimizer in _with_nested(optimizers).items()
+        if name[-1].isdigit()
+    ]
+    rates = [
+        [float(group.get("lr") or 0) for group in optimizer_groups] for optimizer_groups in groups if optimizer_groups
+    ]
+    return Sample(state=digests.take({str(index): tensor for index, tensor in enumerate(tensors)}, limit), rates=rates)
 
 
 def _with_nested(optimizers: list[Any]) -> dict[str, Any]:
     from zrun.restart.models.nested_optimizers import with_nested
 
-    return with_nested({str(index): live_objects.real_optimizer(one) for index, one in enumerate(optimizers)})
+    return with_nested(
+        {str(index): live_objects.real_optimizer(optimizer) for index, optimizer in enumerate(optimizers)}
+    )
 
 
 def _state_tensors(optimizers: list[Any]) -> list[Any]:
-    holders = [getattr(one, "optim", one) for one in _with_nested(optimizers).values()]  # ZeroRedundancyOptimizer
+    holders = [
+        getattr(optimizer, "optim", optimizer) for optimizer in _with_nested(optimizers).values()
+    ]  # ZeroRedundancyOptimizer
     states = [state for holder in holders for state in getattr(holder, "state", {}).values()]
     values = [value for state in states if isinstance(state, dict) for value in state.values()]
     return [value for value in values if hasattr(value, "ndim")]
@@ -63,19 +74,21 @@ def compare_with_save(recorded: Sample, stepped: list[Any], *, is_own: bool, has
     """
     if _is_blank(recorded):
         return []
+
     optimizers = stepped
     live = take(optimizers, None)
     if not live["rates"] or _differences(recorded, live):  # others have not stepped yet
         optimizers = [*stepped, *live_objects.optimizers()]
         live = take(optimizers, None)
-    unsure = set() if has_final_rates and is_own else {Risk.LEARNING_RATE_DIFFERS}
+
+    uncertain_risks = set() if has_final_rates and is_own else {Risk.LEARNING_RATE_DIFFERS}
     if not is_own and (live["state"] or _has_only_empty_shards(stepped)):
-        unsure.add(Risk.OPTIMIZER_DIFFERS)
-    found = _differences(recorded, live)
-    certain = {risk: what for risk, what in found.items() if risk not in unsure}
-    if not live["rates"] or (found and not certain):
+        uncertain_risks.add(Risk.OPTIMIZER_DIFFERS)
+    differences = _differences(recorded, live)
+    certain_differences = {risk: what for risk, what in differences.items() if risk not in uncertain_risks}
+    if not live["rates"] or (differences and not certain_differences):
         return []
-    return _results(certain, optimizers, hint_for(Risk.OPTIMIZER_DIFFERS))
+    return _results(certain_differences, optimizers, hint_for(Risk.OPTIMIZER_DIFFERS))
 
 
 def _has_only_empty_shards(optimizers: list[Any]) -> bool:
@@ -86,10 +99,10 @@ def _has_only_empty_shards(optimizers: list[Any]) -> bool:
 
 def compare_with_restore(recorded: Sample, optimizers: list[Any], *, after_hooks: bool) -> list[Result]:
     """Compare the optimizers with their sample from zrun's restore. Only the start hooks must not change them."""
-    found = _differences(recorded, take(optimizers, None))
-    if _is_blank(recorded) or (Risk.OPTIMIZER_DIFFERS in found and not after_hooks):
+    differences = _differences(recorded, take(optimizers, None))
+    if _is_blank(recorded) or (Risk.OPTIMIZER_DIFFERS in differences and not after_hooks):
         return []
-    return _results(found if after_hooks else {}, optimizers, "Set up the optimizer only at step 0.")
+    return _results(differences if after_hooks else {}, optimizers, "Set up the optimizer only at step 0.")
 
 
 def _results(differences: dict[Risk, str], optimizers: list[Any], hint: str) -> list[Result]:
@@ -99,17 +112,24 @@ def _results(differences: dict[Risk, str], optimizers: list[Any], hint: str) -> 
 
 
 def _differences(recorded: Sample, live: Sample) -> dict[Risk, str]:
-    """Describe them by risk. The order of optimizers and of their state does not matter, and there may be more."""
-    found = {}
-    result = digests.compare(recorded["state"], live["state"], named=False)
-    if result.different or result.missing:
-        fate = "differs from the saved one" if result.different else "was reset"
-        found[Risk.OPTIMIZER_DIFFERS] = f"the optimizer's momentum or other state {fate}"
+    """Describe each difference, by its risk.
+
+    The order of optimizers and of their state does not matter, and there may be more live ones than recorded ones.
+    """
+    differences = {}
+    comparison = digests.compare(recorded["state"], live["state"], named=False)
+    if comparison.different or comparison.missing:
+        fate = "differs from the saved one" if comparison.different else "was reset"
+        differences[Risk.OPTIMIZER_DIFFERS] = f"the optimizer's momentum or other state {fate}"
+
     for rates in recorded["rates"]:
-        alike = [one for one in live["rates"] if len(one) == len(rates)] or live["rates"][:1]
+        alike = [live_rates for live_rates in live["rates"] if len(live_rates) == len(rates)] or live["rates"][:1]
         wrong = [
-            [pair for pair in zip(one, rates, strict=False) if not math.isclose(*pair, rel_tol=1e-6)] for one in alike
+            [pair for pair in zip(live_rates, rates, strict=False) if not math.isclose(*pair, rel_tol=1e-6)]
+            for live_rates in alike
         ]
         if wrong and all(wrong):
-            found[Risk.LEARNING_RATE_DIFFERS] = "the learning rate is {:.7g} instead of {:.7g}".format(*wrong[0][0])
-    return found
+            differences[Risk.LEARNING_RATE_DIFFERS] = "the learning rate is {:.7g} instead of {:.7g}".format(
+                *wrong[0][0]
+            )
+    return differences

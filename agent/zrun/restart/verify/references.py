@@ -2,6 +2,8 @@
 
 A script may change its weights between a save and the next step, as it does when it saves while averaged weights are
 swapped in. Training continued from the changed weights, so those are the reference.
+
+The changed tensors may also be stored whole, as a *correction* with which a resume can repair its weights.
 """
 
 import json
@@ -23,14 +25,14 @@ _KEPT_CORRECTIONS: Final = 2
 
 @dataclass
 class Reference:
-    """Stored as JSON. Readers ignore unknown keys."""
+    """Samples of one rank's state at one save. It is stored as JSON, and readers ignore unknown keys."""
 
     rank: int
     world_size: int
     named: bool
     """The keys are the model's names, and not positions in the optimizers."""
     saved: Digest
-    """Taken at the save."""
+    """The digest of the weights at the save."""
     changed: Digest = field(default_factory=dict)
     """The entries that were different when training continued."""
     reliable: bool = True
@@ -71,9 +73,12 @@ class References:
             stored = json.loads(path.read_bytes()) if path else None
         except ValueError:  # the node crashed before the data reached its disk
             return None
-        return stored and Reference(**{one.name: stored[one.name] for one in fields(Reference) if one.name in stored})
+        return stored and Reference(
+            **{member.name: stored[member.name] for member in fields(Reference) if member.name in stored}
+        )
 
     def keep_only(self, saves: Collection[SaveId]) -> None:
+        """Delete the references that this process has written for any other saves."""
         for save in self._written.difference(saves):
             self._path(save, ".json").unlink(missing_ok=True)
             self._written.discard(save)

@@ -56,16 +56,19 @@ class RepeatedSteps:
         self._rank = rank
         self._resumed = resumed
         self._compared = resumed
+        """The last step that has been compared."""
         self._has_agreed = False
         run = RunFolder(Path(env.get(env.RUN_DIR)))
         batches = (RankRecord.read(run.batch_records(attempt), rank.rank) for attempt in attempts)
-        self._batches = next((one for one in batches if resumed + 1 in one.steps), RankRecord([]))
+        self._batches = next((record for record in batches if resumed + 1 in record.steps), RankRecord([]))
         self._last_batch = max(self._batches.steps, default=0)
+        """The last step whose samples can be compared, or 0 once none can."""
         self._stream = RepeatedStream(self._batches)
         self._trained: set[str] = set()
         """After a difference in the interrupted epoch: the samples that it had used before the save."""
 
     def is_due(self, step: int) -> bool:
+        """Return whether `step` has measured values to compare, or ends a run of steps whose samples are compared."""
         has_uncompared = self._compared < min(step, self._last_batch)
         ends_run = has_uncompared and step >= min(self._last_batch, 2 * self._compared - self._resumed)
         return ends_run or (step in self.records and step > self._compared)
@@ -90,10 +93,10 @@ class RepeatedSteps:
                 before.add({Part.SAMPLES: {"indices": evidence[0]}})
                 now.add({Part.SAMPLES: {"indices": evidence[1]}})
 
-            found = self._compare(before, now)
-            if step in self._batches.steps and Part.SAMPLES not in found.compared:
+            comparison = self._compare(before, now)
+            if step in self._batches.steps and Part.SAMPLES not in comparison.compared:
                 self._last_batch = 0
-            results += self._conclude(found)
+            results += self._conclude(comparison)
         self._compared = newest.step
         return results
 
@@ -110,8 +113,9 @@ class RepeatedSteps:
     def _compare(self, before: StepRecord, now: StepRecord) -> StepComparison:
         return compare(before, now, self.tolerances if now.step <= self._resumed + STEPS else {})
 
-    def _conclude(self, found: StepComparison) -> list[Result]:
-        result = self.judge(found)
+    def _conclude(self, comparison: StepComparison) -> list[Result]:
+        """Return what is to be reported: the first agreement, or a difference, which ends the comparing."""
+        result = self.judge(comparison)
         if isinstance(result, FoundRisk):
             self.records.clear()
             self._last_batch = 0
@@ -120,38 +124,51 @@ class RepeatedSteps:
         self._has_agreed = True
         return [result]
 
-    def judge(self, found: StepComparison) -> Result | None:
+    def judge(self, comparison: StepComparison) -> Result | None:
         """The data is verified if nothing differs, and the samples or the loss are identical."""
-        if not found.changes:
-            return Agreed.DATA if found.identical & {Part.SAMPLES, Part.LOSSES} else None
-        step = f"after the resume, step {found.step}"
-        if found.causes[0] is Part.GENERATORS:
-            return FoundRisk(Risk.GENERATORS_DIFFER, f"{step} drew other random numbers than before")
-        if found.causes[0] is Part.SCALER:
+        if not comparison.changes:
+            return Agreed.DATA if comparison.identical & {Part.SAMPLES, Part.LOSSES} else None
+
+        subject = f"after the resume, step {comparison.step}"
+        if comparison.causes[0] is Part.GENERATORS:
+            return FoundRisk(Risk.GENERATORS_DIFFER, f"{subject} drew other random numbers than before")
+        if comparison.causes[0] is Part.SCALER:
             hint = "Save and load the state_dict() of the scaler."
             return FoundRisk(Risk.OPTIMIZER_DIFFERS, "after the resume, the loss scaler's state is not as before", hint)
-        if found.causes[0] is not Part.SAMPLES:
-            return FoundRisk(Risk.LOSS_DIFFERS, f"{step} has another loss than before", _LOSS_HINT)
-        if not self._batches.used_in(found.step):
-            return FoundRisk(Risk.BATCH_DIFFERS, f"{step} got other data from the stream than before", _STREAM_HINT)
+        if comparison.causes[0] is not Part.SAMPLES:
+            return FoundRisk(Risk.LOSS_DIFFERS, f"{subject} has another loss than before", _LOSS_HINT)
+        if not self._batches.used_in(comparison.step):
+            return FoundRisk(Risk.BATCH_DIFFERS, f"{subject} got other data from the stream than before", _STREAM_HINT)
+
         passes = self._batches.passes
-        done = [one for one, name in passes.items() if one <= self._resumed and name == passes[found.step]]
-        self._trained = {sample for one in done for sample in self._batches.used_in(one)}
-        effect = ", so its epoch may repeat some and omit others" if done else ""
-        return FoundRisk(Risk.BATCH_DIFFERS, f"{step} got other samples than before{effect}", _ORDER_HINT)
+        steps_before_save = [
+            earlier_step
+            for earlier_step, loader_pass in passes.items()
+            if earlier_step <= self._resumed and loader_pass == passes[comparison.step]
+        ]
+        self._trained = {sample for earlier_step in steps_before_save for sample in self._batches.used_in(earlier_step)}
+        effect = ", so its epoch may repeat some and omit others" if steps_before_save else ""
+        return FoundRisk(Risk.BATCH_DIFFERS, f"{subject} got other samples than before{effect}", _ORDER_HINT)
 
     def epoch_ended(self) -> list[Result]:
         """On rank 0, count the samples that it has now used twice."""
         rank = self._rank
-        trained = self._trained
+        trained_samples = self._trained
         self._trained = set()
-        if not trained or rank.rank != 0 or rank.batch_record is None:
+        if not trained_samples or rank.rank != 0 or rank.batch_record is None:
             return []
-        now = rank.batch_record.read()
+
+        batches = rank.batch_record.read()
         first = self._resumed + 1
-        later = [one for one, name in now.passes.items() if one > first and name == now.passes.get(first)]
-        used = set(now.used_in(first)[-len(self._batches.used_in(first)) :]).union(*map(now.used_in, later))
-        if not (count := len(trained & used)):
+        later_steps = [
+            step
+            for step, loader_pass in batches.passes.items()
+            if step > first and loader_pass == batches.passes.get(first)
+        ]
+        used_samples = set(batches.used_in(first)[-len(self._batches.used_in(first)) :]).union(
+            *map(batches.used_in, later_steps)
+        )
+        if not (count := len(trained_samples & used_samples)):
             return []
         amount = f"at least {count}" if rank.world_size > 1 else count
         return [FoundRisk(Risk.BATCH_DIFFERS, f"after the resume, this epoch repeats {amount} samples", _ORDER_HINT)]
@@ -172,12 +189,16 @@ class ScriptSteps(RepeatedSteps):
         self.tolerances = {Part.LOSSES: tolerance, Part.SCALER: STATE_TOLERANCE}
         self._knows_draws = len(records) > 1
 
-    def judge(self, found: StepComparison) -> Result | None:
-        has_loss = Part.LOSSES in found.compared
-        is_identical = Part.LOSSES in found.identical
+    def judge(self, comparison: StepComparison) -> Result | None:
+        has_loss = Part.LOSSES in comparison.compared
+        is_identical = Part.LOSSES in comparison.identical
         if is_identical or not has_loss:
-            found.changes = [change for change in found.changes if change.part is not Part.GENERATORS]
-        return super().judge(found) if found.changes or is_identical or (has_loss and self._knows_draws) else None
+            comparison.changes = [change for change in comparison.changes if change.part is not Part.GENERATORS]
+        return (
+            super().judge(comparison)
+            if comparison.changes or is_identical or (has_loss and self._knows_draws)
+            else None
+        )
 
 
 class FrameworkRepeats(RepeatedSteps):
@@ -199,18 +220,18 @@ class FrameworkRepeats(RepeatedSteps):
         super().__init__(rank, resumed, _first_steps(records, resumed), attempts)
         self.tolerances = dict.fromkeys(_STATE_PARTS if from_own_state else [Part.SCALER], STATE_TOLERANCE)
 
-    def judge(self, found: StepComparison) -> Result | None:
-        if Part.WEIGHTS in found.causes:
+    def judge(self, comparison: StepComparison) -> Result | None:
+        if Part.WEIGHTS in comparison.causes:
             self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=False)
             return FoundRisk(Risk.WEIGHTS_DIFFER, "after the resume, the first update has other weights", _STATE_HINT)
-        if Part.MOMENTS in found.causes:
+        if Part.MOMENTS in comparison.causes:
             what = "after the resume, the first update has another momentum or other state of the optimizer"
             return FoundRisk(Risk.OPTIMIZER_DIFFERS, what, _STATE_HINT)
 
         # Other draws are no news if the batches may have another size, or if the resume is known not to be exact.
-        if Part.SAMPLES not in found.compared or self._rank.has_risk(Risk.INEXACT_RESUME):
-            found.changes = [change for change in found.changes if change.part is not Part.GENERATORS]
-        return super().judge(found)
+        if Part.SAMPLES not in comparison.compared or self._rank.has_risk(Risk.INEXACT_RESUME):
+            comparison.changes = [change for change in comparison.changes if change.part is not Part.GENERATORS]
+        return super().judge(comparison)
 
 
 def _first_steps(records: dict[int, StepRecord], resumed: int) -> dict[int, StepRecord]:
@@ -222,8 +243,10 @@ def _first_steps(records: dict[int, StepRecord], resumed: int) -> dict[int, Step
                 record.parts.pop(part, None)
 
     states = [record.parts.pop(Part.GENERATORS, {}) for record in records.values()]
-    idle = {name for state, following in pairwise(states) for name in state if state[name] == following.get(name)}
+    idle_generators = {
+        name for state, following in pairwise(states) for name in state if state[name] == following.get(name)
+    }
     if len(states) > 1:
         for record, state in zip(records.values(), states, strict=True):
-            record.parts[Part.GENERATORS] = {name: state[name] for name in state.keys() - idle}
+            record.parts[Part.GENERATORS] = {name: state[name] for name in state.keys() - idle_generators}
     return records

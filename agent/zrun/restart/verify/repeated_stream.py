@@ -1,4 +1,7 @@
-"""Decides what the content of a stream's batches proves about a resume."""
+"""Decides what the content of a stream's batches proves about a resume.
+
+A streaming dataset has no indices to compare, so `RepeatedSteps` compares digests of its batches instead.
+"""
 
 from collections import Counter
 
@@ -20,6 +23,7 @@ class RepeatedStream:
         self._last_step = max(earlier.steps, default=0)
         self._has_variety = len({digest for content in self._contents.values() for digest in content}) > 1
 
+        # A digest identifies a step only if no pass over the stream has had it twice.
         uses = Counter(
             (str(earlier.passes.get(step)), digest) for step, content in self._contents.items() for digest in content
         )

@@ -21,18 +21,20 @@ _RATES_FILE_BYTES: Final = 1 << 20
 
 
 class StepRecorder:
-    """Takes numbers and one-element tensors. Those of a device are written once they have reached the host.
+    """Records the measurements of each step, which are numbers or one-element tensors.
+
+    Those of a device are written once they have reached the host.
 
     The steps after a checkpoint have a file of their own, or those after the frequent snapshots would displace them.
-    The files' names have a checksum of whatever legitimately changes a step, so such steps are never compared.
-    With a `storage` thread, the training does not wait for a run directory that has stalled.
+    The files' names have a checksum of whatever legitimately changes a step, so such steps are never compared. With a
+    `storage` thread, the training does not wait for a run directory that has stalled.
     """
 
     def __init__(self, rank: RankContext, storage: StorageThread | None = None) -> None:
         from zrun.watch.rank.reports import Reports  # it imports torch
 
         self.listener: Callable[[StepRecord], object] | None = None
-        """Gets what is written."""
+        """Is called with each record that is written."""
         settings = rank.settings
         context = ascii((rank.world_size, sorted(settings.quarantined), sorted(settings.allow_changed)))
         self._name = f"rank-{rank.rank}.{crc32(context.encode()):08x}"

@@ -65,10 +65,12 @@ class Verifier:
         self._resume_finder: ResumeFinder | None = None
         self._looks_for_resume = False
         self._paused: Callable[[], AbstractContextManager[None]] = nullcontext
+
         self._rank = rank
         self._training = training_of(rank)
         self._steps = optimizer_steps_of(rank)
         self._weights = Weights(rank)
+
         self.repeats: RepeatedSteps | None = None
         """Compares the steps after the resume."""
         self.rates: LearningRates | None = None
@@ -79,6 +81,8 @@ class Verifier:
         self._is_recording = False
         """Some measurements may not have reached the host yet."""
         self._round_began = 0
+
+        """The number of the call at which the optimizer that stepped last had stepped the time before."""
         self._restored: tuple[weakref.ref[Any], Digest, optimizer_state.Sample] | None = None
         self._resume: Resume | None = None
         self._open: tuple[SaveId, Reference] | None = None
@@ -86,8 +90,10 @@ class Verifier:
         self._loaded: tuple[Reference, DigestComparison] | None = None
         """The result for the weights as a framework has loaded them. It counts if no step follows."""
         self._changes_weights = False
+        """The script has been seen to change its weights between a save and the next step."""
         self.has_other_steps = False
         self._spent_s = 0.0
+
         self._training.update_listeners.append(self._training_continues)
         self._training.epoch_listeners.append(self._epoch_ended)
 
@@ -118,6 +124,7 @@ class Verifier:
             self.has_other_steps = False
             if self.rates is not None:
                 self.rates.stop_comparing()
+
         if self.guard.disabled:
             return
         with self.guard, self._paused():
@@ -138,6 +145,7 @@ class Verifier:
             is_too_costly = self._spent_s > _FREE_S + _MAX_SHARE * time.process_time()
             if is_too_costly or self._weights.is_copy_of_rank_zero():
                 return
+
             digest = self._digest()
             if self._open is not None and self._open[0] == save:
                 reference = self._open[1]
@@ -232,25 +240,27 @@ class Verifier:
     def _sample_optimizers(self) -> optimizer_state.Sample | None:
         """Sample those that take turns now. One of an earlier stage need not be restored."""
         began = time.thread_time()
-        current = [one for one, at in self._weights.optimizers.items() if at >= self._round_began]
+        current = [
+            optimizer for optimizer, last_call in self._weights.optimizers.items() if last_call >= self._round_began
+        ]
         sample = optimizer_state.take(current) if current else None
         self._spent_s += time.thread_time() - began
         return sample
 
     def _close(self, references: References, save: SaveId, reference: Reference) -> None:
         """Complete the record of a save with what training continues from."""
-        now = self._digest()
-        changed = {name: now[name] for name in digests.compare(reference.saved, now).different}
+        digest = self._digest()
+        changed = {name: digest[name] for name in digests.compare(reference.saved, digest).different}
         self._changes_weights |= bool(changed)
         optimizer = self._sample_optimizers()
         references.write(save, replace(reference, changed=changed, reliable=True, optimizer=optimizer, continued=True))
         if changed and reference.named and self._rank.rank == 0 and self._weights.can_repair(changed):
-            before = self._rank.phase()
+            previous_phase = self._rank.phase()
             self._rank.enter_phase(Phase.SAVE)
             try:  # the digest may have missed changes of other tensors
                 references.write_correction(save, self._weights.trained())
             finally:
-                self._rank.enter_phase(*before)
+                self._rank.enter_phase(*previous_phase)
 
     # Comparing
 
@@ -301,6 +311,7 @@ class Verifier:
         self._open = None
         self._resume = None
         self._looks_for_resume = False
+
         with self.guard, self._paused():
             comparable = not is_capturing() and not (optimizer is not None and optimizer_steps.is_late(optimizer))
             if opened and self._references is not None:
@@ -342,9 +353,9 @@ class Verifier:
         """
         if self._restored is None:
             return
-        reference, digest, sample = self._restored
+        state_reference, digest, sample = self._restored
         self._restored = None
-        if (state := reference()) is None:
+        if (state := state_reference()) is None:
             return
         with self.guard:
             trained = _weights_of(state, trained_only=True)
@@ -368,7 +379,9 @@ class Verifier:
         with self.guard:
             results = [self._weights.compare(reference) for reference in resume.candidates.values()]
             allowed = [0 if resume.after_warm_up else len(result.equal) for result in results]
-            return not results or any(len(one.different) <= most for one, most in zip(results, allowed, strict=True))
+            return not results or any(
+                len(result.different) <= limit for result, limit in zip(results, allowed, strict=True)
+            )
         return True
 
     def check_now(self, resume: Resume, *, comparable: bool) -> None:
@@ -391,16 +404,20 @@ class Verifier:
         """Find the save that the weights come from, compare the rest with it, and continue its count of steps."""
         candidates = resume.candidates
         results = {
-            save: self._weights.compare(one) if comparable else DigestComparison() for save, one in candidates.items()
+            save: self._weights.compare(reference) if comparable else DigestComparison()
+            for save, reference in candidates.items()
         }
-        save = min(results, key=lambda one: (bool(results[one].different), not results[one].equal))
+        # Prefer a save without differences, and among those one with tensors that could be compared.
+        save = min(results, key=lambda candidate: (bool(results[candidate].different), not results[candidate].equal))
         result = results[save]
         reference = candidates[save]
+
         if resume.shared:
             self._steps.continue_from(save.step, after_warm_up=resume.after_warm_up)
         if result.different and reference.changed:
             result = self._repair(resume, save, reference, result)
-        risks = self._rank.count_risks()
+
+        risks_before = self._rank.count_risks()
         self._conclude(resume, reference, result)
         if comparable and not result.different and reference.optimizer is not None:
             stepped = list(self._weights.optimizers) or self._weights.engines()
@@ -410,11 +427,15 @@ class Verifier:
                     reference.optimizer, stepped, is_own=is_own, has_final_rates=reference.continued
                 )
             )
+
         if self._training.step == save.step and not resume.of_later_training and not self.has_other_steps:
-            self.repeats = self._repeats_after(save, reference, is_as_saved=self._rank.count_risks() == risks)
+            self.repeats = self._repeats_after(save, reference, is_as_saved=self._rank.count_risks() == risks_before)
 
     def _repeats_after(self, save: SaveId, reference: Reference, *, is_as_saved: bool) -> RepeatedSteps:
-        """Unless the state `is_as_saved`, another loss or rate would be no news."""
+        """Return the comparer for the steps that this attempt repeats after `save`.
+
+        Unless the state `is_as_saved`, another loss or rate would be no news.
+        """
         attempts = range(save.attempt, self._rank.attempt)[:3]
         if not is_as_saved:
             return RepeatedSteps(self._rank, save.step, {}, attempts)
@@ -424,7 +445,7 @@ class Verifier:
             records = self.recorder.read(save.attempt, save.step)
             return FrameworkRepeats(self._rank, save.step, records, attempts, from_own_state=False)
 
-        on_host = all(one.is_cpu for one in live_objects.optimized(self._weights.optimizers).values())
+        on_host = all(parameter.is_cpu for parameter in live_objects.optimized(self._weights.optimizers).values())
         is_unrounded = set(self._weights.take().values()) <= set(reference.saved.values())  # by a save in 16 bits
         # If the weights changed after the save, the forward pass may have done that, for another batch than now.
         records = {} if reference.changed else self.recorder.read(save.attempt, save.step)
@@ -432,6 +453,7 @@ class Verifier:
         return ScriptSteps(self._rank, save.step, records, attempts, tolerance)
 
     def _repair(self, resume: Resume, save: SaveId, reference: Reference, result: DigestComparison) -> DigestComparison:
+        """Put the right weights in place if zrun has started the resume and can do so. Return how they compare then."""
         if not (resume.by_zrun and resume.shared and self._weights.can_repair(result.different)):
             return result
         with self._repair_guard:

@@ -117,6 +117,7 @@ class ResumeMachine:
                 return [actions.RecordRestore()]
             case events.ReadsExamined():
                 return self._judge_reads(event)
+
             case events.FirstStepTaken():
                 self._move(Trigger.STEP)
                 return [actions.RecordFirstStep(), self._after_first_step(event)]
@@ -124,6 +125,7 @@ class ResumeMachine:
                 return [actions.WatchNextUpdate() if event.is_possible else actions.PrepareDecision()]
             case events.UpdateBegins():
                 return [self._before_update(event)]
+
             case events.DecisionDue():
                 return self._decide(event)
             case events.CheckpointIgnored():

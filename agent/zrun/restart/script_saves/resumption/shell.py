@@ -269,6 +269,7 @@ class Resumption:
                 self._training.protection.is_due = True
                 self._verifier.expect(None)
                 self._ledger.append("resumed")
+
             case actions.WatchNextUpdate():
                 self._verifier.look_for_resume()
             case actions.StopWatching():
@@ -278,6 +279,7 @@ class Resumption:
                 self._continue_unchecked()
             case actions.VerifyNow(resume):
                 self._verifier.check_now(resume, comparable=self._training.in_training_thread())
+
             case actions.ReportStartOver(path, advice):
                 self._report_start_over(path, advice)
             case actions.Raise(error):
