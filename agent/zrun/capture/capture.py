@@ -1,4 +1,9 @@
-"""Connects the parts of this package to one rank's hooks and to its Training."""
+"""Connects the parts of this package to one rank's hooks and to its Training.
+
+In a first attempt, `_step_counted` searches for the nest of loops, and then starts a trace whenever a save is due. The
+trace ends in `_arrived`, at the top of the step loop, where the savers act. In a restart, a Reentry first leads the
+script back into its loops, and calls `choose_state`, `load` and `resumed`. See __init__.py for the terms.
+"""
 
 import gc
 import sys
@@ -63,10 +68,11 @@ class _CaptureStage(Enum):
     """Where a Capture is. It only moves down this list, except that a resume that finds no state searches."""
 
     REENTERING = auto()
+    """A restarted script is on its way back to the saved pass."""
     SEARCHING = auto()
-    """For the nest, at each step."""
+    """The nest is not known yet, and is searched for at each step."""
     FOUND = auto()
-    """Until the first safe point."""
+    """The nest is known, and its first safe point is yet to come."""
     SAVING = auto()
     LEFT = auto()
     """The script has left the nest. Its states stay valid unless it trains on."""
@@ -80,17 +86,19 @@ class Capture:
     while the script is inside the nest, because the script may need their memory afterwards.
     """
 
-    def __init__(self, rank: RankContext, tracker: Tracker, logs: Logs, files: ChangedFiles, facts: plan.Start) -> None:
+    def __init__(self, rank: RankContext, tracker: Tracker, logs: Logs, files: ChangedFiles, start: plan.Start) -> None:
         self.rank = rank
         self.tracker = tracker
         self.logs = logs
         self.files = files
         self.passes = Passes(rank)
         self.reentry: Reentry | None = None
-        self._start = facts
+
+        self._start = start
         self._training = training_of(rank)
         self._guard = Guard.calling(self._fail)
         self._tracer = Tracer(self._arrived, self._raised)
+
         self._stage = _CaptureStage.SEARCHING
         self._plan: LoopPlan | None = None
         self._nest: Nest | None = None
@@ -98,32 +106,35 @@ class Capture:
         self._saver: LoopSaver | None = None
         self._prologue: PrologueWatch | None = None
         self._components: LoopComponents | None = None
+
         self._saved: Mapping[str, Any] = {}
         self._restored: Progress | None = None
         self._repeats: LoopSteps | None = None
         self._has_checkpoint = False
         """A refused resume would not begin at step 1."""
+
         self._around_backward: set[LoopKey] = set()
         self._wrappers: weakref.WeakSet[Any] = weakref.WeakSet()
         """The script's DistributedDataParallel objects."""
         self._steps_before = 0
         self._knows_of_debugger = False
-        if facts.plan is not None and facts.nest is not None:
+
+        if start.plan is not None and start.nest is not None:
             self._stage = _CaptureStage.REENTERING
-            self._plan = facts.plan
-            self._use_nest(facts.nest)
-            self.reentry = Reentry(self, facts.plan, facts.nest, self._loop_state)
+            self._plan = start.plan
+            self._use_nest(start.nest)
+            self.reentry = Reentry(self, start.plan, start.nest, self._loop_state)
 
     def install(self) -> None:
-        """Raises RefusalError if a hook is off."""
+        """Attach the hooks and listeners. Raises RefusalError if a hook is off."""
         patches = acquire("loop-capture")
-        of_loaders = acquire("loop-passes")
-        if patches is None or of_loaders is None:
+        loader_patches = acquire("loop-passes")
+        if patches is None or loader_patches is None:
             raise RefusalError("a hook that it needs is off")
         patches.around("autograd.backward", self._backward)
         patches.around("optim.Optimizer.__init__", self._create_optimizer)
         patches.around("nn.parallel.DistributedDataParallel.__init__", self._create_wrapper)
-        self.passes.install(of_loaders)
+        self.passes.install(loader_patches)
         self.rank.step_listeners.append(self._step_counted)
         self._training.update_listeners.append(self._before_update)
         self.rank.step_pollers.append(self._poll)
@@ -143,9 +154,9 @@ class Capture:
         assert self._nest is not None
         return self._nest
 
-    def _use_nest(self, found: Nest) -> None:
-        self._nest = found
-        self._state = LoopState(found, self.passes, self.logs, self._start.environment)
+    def _use_nest(self, nest: Nest) -> None:
+        self._nest = nest
+        self._state = LoopState(nest, self.passes, self.logs, self._start.environment)
 
     # The hooks
 
@@ -176,6 +187,7 @@ class Capture:
                 ddp_buckets.record_early(wrapper)
 
     def _before_update(self, _optimizer: object) -> None:
+        """Refuse a resume in which the script updates its weights too early."""
         if self._stage is not _CaptureStage.REENTERING or self.reentry is None or self._plan is None:
             return
         if self.reentry.has_begun or self._training.step >= self._plan.steps_before:
@@ -193,18 +205,20 @@ class Capture:
             self._end_step()
 
     def _trace_if_due(self, innermost: FrameType) -> bool:
-        """Return whether the step ends elsewhere than here."""
+        """Start the trace to the safe point, if a save is due. Return False if the caller is to end the step now."""
         if self._stage is _CaptureStage.SEARCHING:
             self._search(innermost)
         if self._stage in {_CaptureStage.SEARCHING, _CaptureStage.OFF}:
             return True
         if self._stage is _CaptureStage.LEFT or not self._is_inside(innermost):
             raise RefusalError(f"the script trains outside the loop at {self._loops.levels[0].place} too")
+
         if self._prologue is not None:
             self._prologue.report()
         is_due = self._saver is None or self._saver.is_due()
         if self._tracer.is_armed or not is_due:
             return self._tracer.is_armed
+
         frame = self._loops.step_frame(innermost)
         if sys.gettrace() is not None and not self._knows_of_debugger:
             self._knows_of_debugger = True
@@ -215,6 +229,7 @@ class Capture:
         return True
 
     def _arrived(self, frame: FrameType | None, feeders: Feeders | None) -> None:
+        """End the step where the trace has ended. Both arguments are None if the step loop is over."""
         with self._guard:
             can_save = frame is not None and feeders is not None and self._loop_state.reach(frame, feeders)
             if self._saver is not None:
@@ -226,7 +241,10 @@ class Capture:
         self._end_step()
 
     def _raised(self) -> None:
-        """The other ranks may be anywhere, so this one must not wait for them, nor they for it."""
+        """Stop saving, because an exception has left the step loop.
+
+        The other ranks may be anywhere, so this one must not wait for them, nor they for it.
+        """
         consensus.disconnect()
         self._leave(failed=True)
 
@@ -252,54 +270,67 @@ class Capture:
         return self._training.source is StepSource.OPTIMIZERS and not is_followed_otherwise
 
     def _search(self, innermost: FrameType) -> None:
+        """Look for the nest around this step. All ranks must find the same one. Collective."""
         if not self._is_plain_loop():
             self._switch_off()
             return
         self._check_ranks_step_together()
-        found = None
+
+        nest_and_frame = None
         outcome: Any = None
         try:
-            found = finding.find_nest(innermost, self._around_backward, lambda *at: bool(self.passes.read_at(*at)))
-            outcome = None if found is None else [level.place for level in found[0].levels]
+            nest_and_frame = finding.find_nest(
+                innermost, self._around_backward, lambda *at: bool(self.passes.read_at(*at))
+            )
+            outcome = None if nest_and_frame is None else [level.place for level in nest_and_frame[0].levels]
         except RefusalError as error:
             outcome = error.reason
         self._around_backward.clear()
-        outcomes = [one for one, _ in self._sequence.open().distinct(outcome)]
-        if reasons := [one for one in outcomes if isinstance(one, str)]:
+
+        outcomes = [answer for answer, _ in self._sequence.open().distinct(outcome)]
+        if reasons := [answer for answer in outcomes if isinstance(answer, str)]:
             raise RefusalError(reasons[0])
         if len(outcomes) > 1:
             raise RefusalError("the ranks train in different loops")
-        if found is None:
+
+        if nest_and_frame is None:
             self._steps_before += 1
             if self._steps_before > _MAX_SEARCHED_STEPS:
                 raise RefusalError("no loop in the script's source encloses the optimizer's step")
             return
-        self._use_nest(found[0])
-        found[0].bind(found[1], self._left)
+        self._use_nest(nest_and_frame[0])
+        nest_and_frame[0].bind(nest_and_frame[1], self._left)
         self._stage = _CaptureStage.FOUND
 
     def _check_ranks_step_together(self) -> None:
-        """The ranks meet after certain steps. That would hang a job in which one of them may take fewer."""
+        """Raise RefusalError unless DDP or fully_shard keeps all ranks at the same step.
+
+        The ranks meet after certain steps. That would hang a job in which one of them may take fewer.
+        """
         size = self.rank.world_size
         if size == 1:
             return
-        wrappers = [one for one in self._wrappers if dist.get_world_size(one.process_group) == size]
-        if any(one._join_config.enable for one in wrappers):  # noqa: SLF001 - it has no public name
+        wrappers = [wrapper for wrapper in self._wrappers if dist.get_world_size(wrapper.process_group) == size]
+        if any(wrapper._join_config.enable for wrapper in wrappers):  # noqa: SLF001 - it has no public name
             raise RefusalError("the ranks may take different numbers of steps under Join")
-        trained = (one for group in optimizer_steps_of(self.rank).optimized() for one in group)
-        if not wrappers and not any(is_sharded(one) and one.device_mesh.size() == size for one in trained):
+        trained = (parameter for group in optimizer_steps_of(self.rank).optimized() for parameter in group)
+        if not wrappers and not any(
+            is_sharded(parameter) and parameter.device_mesh.size() == size for parameter in trained
+        ):
             raise RefusalError("neither DDP nor fully_shard makes all ranks step together")
 
     def _adopt(self, frame: FrameType) -> None:
         """Begin to save, at the first safe point."""
         loops = self._loops
         ranks = self._sequence.open()
+
         scopes = loops.scopes(frame, only_live=True)
         all_routes = [routes for routes, _ in ranks.distinct(find_routes(loops.own, scopes))]
         models, optimizers = all_routes[0]
         models = [route for route in models if all(route in other[0] for other in all_routes)]
         if not optimizers or any(other[1] != optimizers for other in all_routes):
             raise RefusalError("the variables do not lead to the same optimizers on every rank")
+
         components = self._attach(
             *([follow(loops.own, scopes, route) for route in one] for one in (models, optimizers))
         )
@@ -319,6 +350,7 @@ class Capture:
             steps_before=self._steps_before,
             **plan.describe_nest(loops),
         )
+
         self._loop_state.read_checkpoint = self.tracker.resumption.has_resumed()
         saver = self._take_baseline()
         self._sequence.continue_after(self._training.step)
@@ -330,7 +362,7 @@ class Capture:
         self._stage = _CaptureStage.SAVING
 
     def _attach(self, models: list[Any], optimizers: list[Any]) -> LoopComponents:
-        """Raises RefusalError on every rank if any cannot."""
+        """Give the models and optimizers to the job's saver. Raises RefusalError on every rank if any cannot."""
         problem = None
         try:
             self._components = LoopComponents(self.rank, models, optimizers, self._state)
@@ -346,6 +378,7 @@ class Capture:
         return self._components
 
     def _take_baseline(self) -> LoopSaver:
+        """Create the saver, and survey the variables once, so that later surveys can tell what training changes."""
         saver = LoopSaver(self.rank, self.tracker, self._loop_state, self._guard)
         self._saver = saver
         self._prologue = PrologueWatch(self.tracker, self._loops)
@@ -365,16 +398,19 @@ class Capture:
             planned.check_ranks(self.rank.world_size)
         except RefusalError as changed:
             self.refuse(changed)
+
         ranks = self._sequence.open()
         newest = self._sequence.newest
         values = newest.run_state if newest is not None else {}
         state = values if values.get("training") == planned.training else None
-        own = choice.weigh_own_checkpoint(self.tracker, state) if self.rank.rank == 0 else None
-        reason, needs_restart = ranks.broadcast_from_rank_zero(own)
+
+        decision = choice.weigh_own_checkpoint(self.tracker, state) if self.rank.rank == 0 else None
+        reason, needs_restart = ranks.broadcast_from_rank_zero(decision)
         if reason is None:
             self._has_checkpoint = ranks.on_any_rank(self.rank.rank == 0 and choice.has_own_checkpoint(self.tracker))
             self._saved = values
             return values
+
         declined = RefusalError(reason, lasting=False)
         if needs_restart:
             self.refuse(declined)
@@ -422,25 +458,31 @@ class Capture:
         self._loops.bind(frame, self._left)
         self._loop_state.reach(frame, feeders)
         saver = self._take_baseline()
+
         self._sequence.values = dict(self._saved)
         self._sequence.continue_after(step)
         self._sequence.saver.save_initial(self._restored)
         saver.start(self._components, self._plan.training)
+
         self.files.begin(self._plan.training)
         self.files.resume(step, self.refuse, Exemptions().covers)
         with self.tracker.paused():
             self._record_plan()
             if is_exact:
-                on_device = any(not one.is_cpu for one in self._components.parameters().values())
+                on_device = any(not parameter.is_cpu for parameter in self._components.parameters().values())
                 self._repeats = LoopSteps(self.rank, step, self._saved["attempt"], on_device=on_device)
                 verifier_of(self.rank).repeats = self._repeats
+
         self._stage = _CaptureStage.SAVING
         self._training.begin_step(step + 1)
         if self.rank.rank == 0:
             self.rank.say(f"resuming the loop at {self._loops.levels[-1].place} from zrun's state of step {step}")
 
     def _check_repeated_step(self, repeats: LoopSteps, step: int) -> None:
-        """Collective, because one rank's other random numbers change the weights of all."""
+        """Act on the comparison of a repeated step with the earlier attempt.
+
+        This is collective, because one rank's other random numbers change the weights of all.
+        """
         if not self.settle(repeats.differences):
             self._repeats = None
             verifier_of(self.rank).repeats = None
@@ -467,14 +509,20 @@ class Capture:
 
     @dynamo.skipped
     def _collecting(self, phase: str, _details: object) -> None:
-        """A script that calls gc.collect() after its loop may count on its models being freed."""
+        """Release the script's objects before its own garbage collection, if it has left the nest.
+
+        A script that calls gc.collect() after its loop may count on its models being freed.
+        """
         if phase == "start" and self._stage is _CaptureStage.SAVING:
             caller = sys._getframe().f_back  # noqa: SLF001 - documented
             if caller is not None and "collect" in caller.f_code.co_names and self._training.in_training_thread():
                 self._check_still_inside()
 
     def _is_inside(self, innermost: FrameType | None) -> bool:
-        """A trace hides the nest's marker. Another thread may see one begin or end between the two looks."""
+        """Return whether the stack that ends in `innermost` is inside the nest.
+
+        A trace hides the nest's marker. Another thread may see one begin or end between the two looks.
+        """
         return self._tracer.is_armed or self._loops.is_running(innermost) or self._tracer.is_armed
 
     def _check_still_inside(self) -> None:
@@ -508,10 +556,12 @@ class Capture:
         if self._prologue is not None:
             self._prologue.end()
         ddp_buckets.forget_early()
+
         saver = self._saver
         self._saver = None
         if self._components is None:
             return
+
         sequence = self._sequence
         if saver is not None:
             self._training.remove_saver(saver)
@@ -522,6 +572,7 @@ class Capture:
                 sequence.saver.finish()
                 if self.rank.rank == 0 and not (self._training.stops.requested() or sigterm.handed_over(self.rank)):
                     sequence.cache.training_ended(framework_saved=False)
+
         sequence.saver.attach(TrainState())
         sequence.saver.policy = DiskPolicy()
         sequence.use = Use.TAKEN  # the job's states are the loop's
@@ -535,7 +586,7 @@ class Capture:
         self._release(failed=False)
 
     def _fail(self, error: Exception) -> None:
-        """Other errors than refusals leave the earlier states valid."""
+        """Stop saving after an error. Only a refusal also makes the earlier states invalid."""
         if self._stage is _CaptureStage.OFF:
             return
         if isinstance(error, RefusalError):

@@ -16,7 +16,7 @@ _UNNAMED_ENDS: Final = re.compile(r"^\(\w+\)\.|(\.\([^()]*\)|\[(?![^\W\d]\w*\])[
 """What `checkpoint.transient` cannot name: a scope such as `(loaders)`, and last items that have only a position."""
 _NOT_IN_SETTING: Final = re.compile(r"[^\w.\[\]]+")
 _DOT: Final = re.compile(r"\.(?![^\[]*\])")
-"""One that is not part of a key."""
+"""Matches a dot that is not part of a key in brackets."""
 
 
 class RefusalError(CheckpointError):
@@ -48,7 +48,7 @@ def _shorten(path: str) -> str:
 
 
 def record(refusal: RefusalError) -> None:
-    """Tell later attempts."""
+    """Write the refusal to the ledger, for later attempts."""
     if (tracker := hooks.installed()) is not None:
         with tracker.paused():
             tracker.ledger.append(REFUSED, reason=refusal.reason, lasting=refusal.lasting)

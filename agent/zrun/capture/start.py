@@ -37,18 +37,22 @@ _NEEDED_HOOKS: Final = ("steps", "log-flushing", "checkpoint-tracking", "loader-
 
 
 class Loops:
-    """Surrounds the script, and is what its edited loops call. See rewriting.py."""
+    """Surrounds the script as a context manager, and creates the Capture once the script has imported torch.
+
+    In a resume it is also what the edited loops call (resuming/rewriting.py). It passes those calls to the Reentry.
+    """
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
         self._capture: Capture | None = None
 
     def prepare(self, arguments: list[str]) -> None:
-        """Call before `restart.args` are added."""
+        """Read the ledger, and arrange for the capture. Call it before `restart.args` are added."""
         rank = self._rank
         is_wanted = rank.settings.resume != "never" and env.get(env.CHECKPOINT_DIR)
         if not is_wanted:
             return
+
         try:
             frames.check_python()
             tracker = _require_hooks()
@@ -63,10 +67,12 @@ class Loops:
         entry = self._agreed_entry(tracker)
         logs = Logs(tracker)
         files = ChangedFiles(tracker)
+
         if entry is not None and rank.settings.committed is not None:
             # zrun's checkpoints are the loop's, and must not keep the script from being given its own.
             rank.settings = replace(rank.settings, committed=None)
             tracker.handover.set_aside_unfinished()
+
         if entry is not None and entry["event"] == REFUSED and entry["lasting"]:
             return
         if entry is not None and entry["event"] == plan.PLANNED:
@@ -77,17 +83,22 @@ class Loops:
         when_imported("torch", partial(self._install, tracker, logs, files, start))
 
     def _agreed_entry(self, tracker: Tracker) -> Entry | None:
-        """Nodes may see different ledgers. A refusal on any of them counts."""
+        """Return the ledger entry that decides whether this attempt resumes.
+
+        Nodes may see different ledgers. A refusal on any of them counts.
+        """
         entry = plan.newest_entry(tracker.entries)
         if self._rank.attempt < 2 or int(env.of_rank("GROUP_WORLD_SIZE") or 1) == 1:
             return entry
-        found: list[Entry] = []
+
+        entries: list[Entry] = []
         for event in (REFUSED, plan.PLANNED):
             own = [json.dumps(entry)] if entry is not None and entry["event"] == event else []
-            found += map(json.loads, restart_args.of_any_rank(self._rank, own, event))
-        return plan.newest_entry(found)
+            entries += map(json.loads, restart_args.of_any_rank(self._rank, own, event))
+        return plan.newest_entry(entries)
 
     def _edit_loops(self, start: plan.Start, entry: Entry) -> plan.Start:
+        """Have the plan's loops edited as their modules load. Return `start` as it is if the plan is refused."""
         # A command may yet add ranks. Their launcher words their arguments, so rank 0 answers for those.
         is_added = bool(env.get(env.ADDED_RANK))
         is_command = json.loads(env.get(env.COMMAND) or "{}").get("variables") is not None
@@ -99,6 +110,7 @@ class Loops:
             refusal.record(declined)
             refusal.report(self._rank, "zrun does not resume this loop", declined)
             return start
+
         setattr(builtins, rewriting.HOOKS, self)
         for module in {level.module for level in nest.levels}:
             if module == "__main__":
@@ -150,6 +162,7 @@ class Loops:
         self._call("leave", level)
 
     def _call(self, name: str, level: int, *more: Any) -> Any:
+        """Call the Reentry's hook `name` with the frame of the edited loop. Return None outside a resume."""
         reentry = None if self._capture is None or self._rank.child else self._capture.reentry
         if reentry is None or reentry.is_over:
             return None

@@ -1,4 +1,4 @@
-"""The files that the loop writes and deletes. A resume finds them as a later moment has left them.
+"""Follows the files that the loop writes and deletes, since a resume finds them as a later moment has left them.
 
 The ledger has the first change of each file after each state. That serves a resume in three ways:
 
@@ -30,7 +30,7 @@ _CHANGED: Final = "loop-file"
 """A ledger event: the loop has changed this file `after` the state of that step. `existed` is as before the change.
 Releases up to 0.4.0 have also entered logs, whose `at` is None."""
 _MAX_FILES: Final = 256
-"""Between two states, besides checkpoints."""
+"""How many files are recorded between two states, besides checkpoints."""
 
 
 class _Ahead(NamedTuple):
@@ -39,11 +39,14 @@ class _Ahead(NamedTuple):
     version: tuple[int, int] | None
     """See `_version_of`."""
     existed: bool
-    """Before the change."""
+    """Whether the file existed before the change."""
 
 
 class ChangedFiles:
-    """One rank's part. A restart calls `protect` before the script runs, `put_back` and `resume`."""
+    """Listens to one rank's file operations, and records the changes between `begin` and `end`.
+
+    A restart calls `protect` before the script runs, `put_back` once the resume is certain, and then `resume`.
+    """
 
     def __init__(self, tracker: Tracker) -> None:
         self._tracker = tracker
@@ -53,8 +56,9 @@ class ChangedFiles:
         self._state_step = 0
         self._recorded: set[Path] = set()
         self._earlier: list[dict[str, Any]] = []
+        """The ledger's changes from earlier attempts."""
         self._protected: set[Path] = set()
-        """From the set-up, while that runs."""
+        """The paths that are copied before the set-up changes them."""
         self._attempt = 0
         self._copies: dict[Path, Path] = {}
         self._ahead: dict[Path, _Ahead] = {}
@@ -94,16 +98,20 @@ class ChangedFiles:
     # The set-up of a restart
 
     def protect(self, training: str, attempt: int) -> None:
-        """`attempt` is the last that has trained."""
+        """Guard the files of a training against the set-up. `attempt` is the last that has trained."""
         changes = (entry for entry in self._tracker.entries if entry["event"] == _CHANGED)
         self._earlier = [entry for entry in changes if entry["training"] == training]
         self._attempt = attempt
-        logs = [one for one in self._tracker.entries if one["event"] == LOG and one["rank"] == self._tracker.rank.rank]
+        logs = [
+            entry
+            for entry in self._tracker.entries
+            if entry["event"] == LOG and entry["rank"] == self._tracker.rank.rank
+        ]
         self._protected = {Path(entry["path"]) for entry in self._earlier}
         self._protected |= {Path(entry["path"]).resolve() for entry in logs}
 
     def _preserve(self, root: Path) -> None:
-        for path in [one for one in self._protected if f"{one}/".startswith(f"{root}/")]:
+        for path in [protected for protected in self._protected if f"{protected}/".startswith(f"{root}/")]:
             for file in kept_files.files_of(path):
                 with suppress(OSError):  # the loop has deleted it, or else the tracker warns
                     self._copies[file] = self._tracker.preserve(file, self._attempt)
@@ -112,7 +120,10 @@ class ChangedFiles:
         self._protected = set()
 
     def put_back(self, log_sizes: Mapping[str, int]) -> None:
-        """Call once the resume is certain. The writers of a file continue at its end."""
+        """Restore the files that the set-up has replaced or deleted.
+
+        Call once the resume is certain. The writers of a file continue at its end.
+        """
         sizes = {Path(name).resolve(): size for name, size in log_sizes.items()}
         writers = [buffer for buffer, name in open_files().items() if Path(name).resolve() in self._copies]
         for buffer in writers:
@@ -150,7 +161,10 @@ class ChangedFiles:
         return ahead is not None and self._training.step <= ahead.step and ahead.version == _version_of(path)
 
     def _before_read(self, path: Path) -> None:
-        """A read of a deleted file fails by itself. A script that expects that is only waiting for a sign."""
+        """Refuse the resume if the loop reads a file that is ahead.
+
+        A read of a deleted file fails by itself. A script that expects that is only waiting for a sign.
+        """
         is_wrong = any(map(self._is_ahead, (path, path.parent))) and path.exists()
         if is_wrong and self._refuse is not None and not self._is_exempt(path.name):
             self._refuse(RefusalError(f"the loop reads {path}, which was changed after zrun's state"))
@@ -162,18 +176,18 @@ class ChangedFiles:
             if path.parent == folder and ahead.existed != path.exists() and self._is_ahead(path):
                 self._has_warned = True
                 change = "deleted" if ahead.existed else "created"
-                what = f"the loop lists {folder}, where {path.name} was {change} after zrun's state"
-                self._tracker.rank.warn(f"{what}. The resume is not exact if the training depends on that list")
+                finding = f"the loop lists {folder}, where {path.name} was {change} after zrun's state"
+                self._tracker.rank.warn(f"{finding}. The resume is not exact if the training depends on that list")
                 return
 
     def explain(self, error: BaseException | None) -> RefusalError | None:
         """Return a refusal if a file that is ahead has caused the script's error, as when its folder exists already."""
         if not isinstance(error, (FileExistsError, FileNotFoundError)) or not isinstance(error.filename, (str, Path)):
             return None
-        named = Path(error.filename).resolve()
-        if not any(path.is_relative_to(named) and self._is_ahead(path) for path in self._ahead):
+        failed_path = Path(error.filename).resolve()
+        if not any(path.is_relative_to(failed_path) and self._is_ahead(path) for path in self._ahead):
             return None
-        return RefusalError(f"the loop fails at {named}, which was changed after zrun's state")
+        return RefusalError(f"the loop fails at {failed_path}, which was changed after zrun's state")
 
 
 def _version_of(path: Path) -> tuple[int, int] | None:

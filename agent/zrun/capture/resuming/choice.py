@@ -25,7 +25,7 @@ def has_own_checkpoint(tracker: Tracker) -> bool:
         newest = tracker.handover.newest
         if newest is None or newest.is_export:
             return False
-        is_given_up = any(one["event"] == OPTION_GIVEN_UP for one in tracker.entries)
+        is_given_up = any(entry["event"] == OPTION_GIVEN_UP for entry in tracker.entries)
         return tracker.resumption.has_resumed() or (tracker.handover.describe_restart() is not None and not is_given_up)
 
 
@@ -49,13 +49,17 @@ def weigh_own_checkpoint(tracker: Tracker, state: Mapping[str, Any] | None) -> t
         checkpoint = tracker.handover.newest
         has_loaded = tracker.resumption.has_resumed()
     needs_restart = checkpoint is not None and tracker.handover.describe_restart() is not None and not has_loaded
+
     if state is None:
         return "none was left", needs_restart
     if checkpoint is None or not has_own_checkpoint(tracker) or tracker.rank.settings.rollback_step is not None:
         return None, False
-    repeated = checkpoint.step - state["step"]
-    if repeated <= FEW_STEPS or repeated * state["position"]["step_s"] <= WORTH_REPEATING_S:
+
+    # zrun's state wins, unless the script's checkpoint is so much newer that catching up would take too long.
+    repeated_steps = checkpoint.step - state["step"]
+    if repeated_steps <= FEW_STEPS or repeated_steps * state["position"]["step_s"] <= WORTH_REPEATING_S:
         return None, False
+
     if needs_restart:
         with tracker.paused():
             tracker.ledger.append(STATE_GAVE_WAY)

@@ -25,6 +25,7 @@ from zrun.watch.rank.sigterm import EndedByAgent
 from zrun.watch.steps.training import training_of
 
 _LASTING: Final = (FileNotFoundError, FileExistsError, IsADirectoryError, NotADirectoryError)
+"""These errors would recur in the next attempt, so they are no fault of the storage."""
 
 
 def refuse_resume(rank: RankContext, declined: RefusalError) -> NoReturn:
@@ -46,17 +47,19 @@ def fail_resume(rank: RankContext, error: BaseException) -> NoReturn:
     """End the attempt after an error. It is a refusal unless a fault, which may not recur, has caused it."""
     if isinstance(error, RefusalError):
         refuse_resume(rank, error)
+
     is_of_storage = isinstance(error, OSError) and not isinstance(error, _LASTING)
     is_fault = is_of_storage or isinstance(error, (CheckpointError, ResumeRiskError, MemoryError, KeyboardInterrupt))
     if is_fault or _is_lost_peer(error) or device_error_code(message_of(error)) is not None or _is_interrupted(rank):
         _exit(rank, error)
+
     traceback.print_exception(error)
-    what = summarize(error) if isinstance(error, Exception) else type(error).__name__
-    refuse_resume(rank, RefusalError(f"the way back to the saved pass has raised {what}"))
+    summary = summarize(error) if isinstance(error, Exception) else type(error).__name__
+    refuse_resume(rank, RefusalError(f"the way back to the saved pass has raised {summary}"))
 
 
 def end_before_resume(rank: RankContext, error: BaseException | None, *, has_begun: bool) -> None:
-    """The script has ended, and has not come to the saved pass. An error of its set-up is its own."""
+    """Handle a script that has ended before it came to the saved pass. An error of its set-up stays its own."""
     has_succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
     if has_begun and error is not None and not has_succeeded:
         fail_resume(rank, error)

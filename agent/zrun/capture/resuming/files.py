@@ -1,4 +1,7 @@
-"""Keeps the prologue, which a resume runs again, from changing the script's files."""
+"""Keeps the prologue, which a resume runs again, from changing the script's files.
+
+The prologue is the start of an epoch: the code between the top of an outer loop and the next loop.
+"""
 
 import os
 import sys
@@ -34,13 +37,15 @@ class PrologueWatch:
                 self._written = path
 
     def report(self) -> None:
-        """Call after a step. A temporary file is gone by then."""
+        """Warn if the prologue has written a file. Call it after a step, when a temporary file is gone."""
         path = self._written
         self._written = None
         if path is not None and path.exists():
             self.end()
-            what = f"the start of an epoch has written {path}"
-            self._tracker.rank.warn(f"{what}, so zrun would refuse a resume in this epoch; write it at the epoch's end")
+            finding = f"the start of an epoch has written {path}"
+            self._tracker.rank.warn(
+                f"{finding}, so zrun would refuse a resume in this epoch; write it at the epoch's end"
+            )
 
     def end(self) -> None:
         if self._on_event in self._tracker.listeners:
@@ -76,8 +81,10 @@ class PrologueFiles:
             os.close(real)
         self._muted.clear()
         if written := sorted(str(path) for path in self._created if path.is_file()):
-            what = f"the start of the epoch has run again with later weights, and has written {format_list(written, 3)}"
-            self._tracker.rank.warn(what)
+            finding = (
+                f"the start of the epoch has run again with later weights, and has written {format_list(written, 3)}"
+            )
+            self._tracker.rank.warn(finding)
 
     def _on_event(self, event: FileEvent) -> None:
         if threading.get_ident() != self._thread:
@@ -88,6 +95,7 @@ class PrologueFiles:
             self._before_change(path, kind)
 
     def _mute(self, buffer: Any) -> None:
+        """Point an open log at /dev/null until `end`."""
         path = path_of(buffer)
         if path is None or Path(os.path.realpath(path)) in self._created:
             return
@@ -100,7 +108,7 @@ class PrologueFiles:
     def _before_change(self, path: Path, kind: Kind) -> None:
         if path in self._created or not is_the_scripts(str(path)):
             return
-        if path.is_file() or (path.is_dir() and any(one not in self._created for one in path.iterdir())):
+        if path.is_file() or (path.is_dir() and any(child not in self._created for child in path.iterdir())):
             self._refuse(RefusalError(f"the start of the epoch runs again, and would replace or delete {path}"))
         if kind is Kind.STATE:
             self._refuse(RefusalError(f"the start of the epoch runs again, and would save later weights as {path}"))

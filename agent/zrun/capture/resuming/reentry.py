@@ -1,4 +1,9 @@
-"""Leads a restarted script back to the saved pass of each loop, and restores the state on the way."""
+"""Leads a restarted script back to the saved pass of each loop, and restores the state on the way.
+
+The script runs from its first line, with its loops edited (rewriting.py). Each loop skips its body until its targets
+have the saved values. An outer loop then runs its body as far as the next loop, which skips in turn. Once the innermost
+loop is there, `_finish` restores all variables, and compares them with the saved ones.
+"""
 
 import ast
 import importlib
@@ -63,20 +68,24 @@ class ReentryHost(Protocol):
     def choose_state(self, plan: LoopPlan) -> Mapping[str, Any] | None:
         """Return the values of the state to resume from, or None if the script is to run on without one."""
 
-    def on_all_ranks(self, own: bool) -> bool: ...
+    def on_all_ranks(self, own: bool) -> bool:
+        """Return whether `own` is true on every rank."""
 
     def settle(self, differences: Mapping[Part, str]) -> bool:
         """Refuse the resume or report a risk if any rank has differences. Return whether none has."""
 
-    def load(self, models: list[Any], optimizers: list[Any]) -> LoopComponents: ...
+    def load(self, models: list[Any], optimizers: list[Any]) -> LoopComponents:
+        """Load the chosen state into the script's models and optimizers."""
 
-    def resumed(self, frame: FrameType, feeders: Feeders, *, is_exact: bool) -> None: ...
+    def resumed(self, frame: FrameType, feeders: Feeders, *, is_exact: bool) -> None:
+        """Begin to save again, now that the script is at the top of the saved pass."""
 
-    def refuse(self, refusal: RefusalError) -> NoReturn: ...
+    def refuse(self, refusal: RefusalError) -> NoReturn:
+        """End the attempt, so that the next one leaves the resume to the script."""
 
 
 class Reentry:
-    """The edited loops call its hooks with their level and frame. See rewriting.py.
+    """One resume. The edited loops call its hooks with their level, which is 0 for the outermost, and their frame.
 
     It deals with one level at a time, from the outermost. The state is loaded at the first `enter` at which the models
     exist, and the variables are put back before each inner header is evaluated, and once more at the end.
@@ -87,14 +96,17 @@ class Reentry:
         self.graph = Graph()
         self.changed: set[str] = set()
         self.was_edited = False
+
         self._host = host
         self._plan = plan
         self._nest = nest
         self._state = state
         self._files = PrologueFiles(host.tracker, host.refuse)
+
         self._frames: list[int] = []
         """The id of the frame of each level that has been entered."""
         self._level = 0
+
         self._saved: Mapping[str, Any] = {}
         self._facts: Facts | None = None
         self._components: LoopComponents | None = None
@@ -103,16 +115,19 @@ class Reentry:
         self._edited: list[str] = []
         self._has_put = False
         self._has_own_checkpoint = False
+
         self._layers: list[Any] = []
-        """See `headers.layers_of`."""
+        """The iterables of the current loop's header. See `headers.layers_of`."""
         self._all_layers: list[tuple[int, Any]] = []
-        """Each with its level."""
+        """The layers of all headers so far, each with its level."""
         self._skipped = 0
         self._feeders: Feeders | None = None
         self._feeding: list[LoopPass] = []
+        """The restored passes from which the step loop's header reads."""
         self._passes_of_set_up: list[LoopPass] = []
         self._spans_epochs = False
         """The step loop's header reads from a pass that the set-up has begun."""
+
         self._differences: dict[Part, str] = {}
         self._risks = 0
 
@@ -136,11 +151,13 @@ class Reentry:
     # The hooks
 
     def enter(self, level: int, frame: FrameType) -> None:
+        """Prepare a loop, just before its header is evaluated."""
         is_next = not self.is_over and level == self._level == len(self._frames)
         if not is_next or not self._nest.is_entered_at(level, self._nest.own.frames(frame)):
             return
         if not level and not self._choose():
             return
+
         self._frames.append(id(frame))
         self._skipped = 0
         if self._facts is None:
@@ -155,6 +172,7 @@ class Reentry:
         if not level:  # its header has seen what it saw in the first attempt
             iterable = self._including_saved_pass(iterable)
             self._put(frame)
+
         self._layers = headers.layers_of(iterable)
         self._all_layers += [(level, layer) for layer in self._layers]
         if (hidden := headers.hidden_position(self._layers)) is not None:
@@ -165,9 +183,11 @@ class Reentry:
         return iterable
 
     def awaits(self, level: int, frame: FrameType) -> bool:
+        """Return whether a `while` loop must enter its body, whatever its own test says."""
         return self._is_current(level, frame)
 
     def skips(self, level: int, frame: FrameType) -> bool:
+        """Return whether the loop is to skip this pass. At the saved pass, go on to the next level."""
         if not self._is_current(level, frame):
             return False
         if self._feeders is not None:
@@ -183,6 +203,7 @@ class Reentry:
         return False
 
     def leave(self, level: int, frame: FrameType) -> None:
+        """Refuse the resume if a loop ends while it is still skipping."""
         if not self._is_current(level, frame):
             return
         if not level and self._has_own_checkpoint:
@@ -196,6 +217,7 @@ class Reentry:
         return self._nest.levels[self._level].place
 
     def _choose(self) -> bool:
+        """End the set-up, and choose the state to resume from. Return whether there is one."""
         self._host.on_all_ranks(True)  # no rank's set-up may see an output folder return
         self._host.tracker.set_up_passed()
         self._host.files.set_up_ended()
@@ -208,21 +230,24 @@ class Reentry:
         return not self.is_over
 
     def _load(self, frame: FrameType, *, is_last_chance: bool) -> None:
+        """Load the state, unless some rank has yet to create a model or an optimizer."""
         own = self._nest.own
         scopes = self._nest.scopes(frame, only_live=False)
         routes = [*self._plan.models, *self._plan.optimizers]
-        found = [follow(own, scopes, route) for route in routes]
-        lacking = [route for route, one in zip(routes, found, strict=True) if one is MISSING or one is None]
+        objects = [follow(own, scopes, route) for route in routes]
+        lacking = [route for route, target in zip(routes, objects, strict=True) if target is MISSING or target is None]
         if lacking and is_last_chance:
             raise RefusalError(f"{'.'.join(map(str, lacking[0]))} does not exist before the loop at {self._place}")
         if not self._host.on_all_ranks(not lacking):
             return
-        count = len(self._plan.models)
-        self._components = self._host.load(found[:count], found[count:])
+
+        model_count = len(self._plan.models)
+        self._components = self._host.load(objects[:model_count], objects[model_count:])
         self._generators = rng.capture()
         self._loaded = self._components.remember()
         if not self._state.loaded:
             raise RefusalError("the state has no variables")
+
         self.graph, facts = Graph.from_state_dict(self._state.loaded["graph"])
         self.graph.exempt(Exemptions().covers)
         self._facts = Facts(**facts)
@@ -230,8 +255,9 @@ class Reentry:
         for name in self.graph.modules:  # the loop may have imported it
             with suppress(ImportError):
                 importlib.import_module(name)
-        now = digest_sources(self._state.history)
-        self._edited = [file for file, digest in self._facts.sources.items() if now.get(file) != digest]
+
+        source_digests = digest_sources(self._state.history)
+        self._edited = [file for file, digest in self._facts.sources.items() if source_digests.get(file) != digest]
         self.was_edited = bool(self._edited)
         self._risks = self._host.rank.count_risks()
         self._files.begin()
@@ -239,11 +265,15 @@ class Reentry:
     # Finding the saved pass
 
     def _mark(self) -> Mark:
+        """Return the mark of the current loop's saved pass. The outermost one is known before the state is loaded."""
         mark: Mark = self._saved["position"]["outermost"][0] if self._facts is None else self._facts.marks[self._level]
         return mark
 
     def _including_saved_pass(self, iterable: Iterable[Any]) -> Iterable[Any]:
-        """A script that has loaded a newer checkpoint of its own begins its range after the saved pass."""
+        """Extend the outermost loop's range back to the saved pass, if necessary.
+
+        A script that has loaded a newer checkpoint of its own begins its range after the saved pass.
+        """
         integers, _ = self._mark()
         if not self._has_own_checkpoint or type(iterable) is not range or len(integers) != 1:
             return iterable
@@ -263,15 +293,15 @@ class Reentry:
         if self._is_innermost:
             self._trace(frame)
 
-    def _before_read(self, iterator: Any, found: LoopPass) -> None:
+    def _before_read(self, iterator: Any, loop_pass: LoopPass) -> None:
         """Have each pass from which the header reads continue a saved one, in the same order."""
         assert self._facts is not None
-        if found in self._feeding or len(self._feeding) >= len(self._facts.feeding):
+        if loop_pass in self._feeding or len(self._feeding) >= len(self._facts.feeding):
             return
-        self._spans_epochs |= found in self._passes_of_set_up
+        self._spans_epochs |= loop_pass in self._passes_of_set_up
         number = self._facts.feeding[len(self._feeding)]
         try:
-            self._host.passes.restore(number, self._pass_state(number), iterator, found.loader, serves=True)
+            self._host.passes.restore(number, self._pass_state(number), iterator, loop_pass.loader, serves=True)
         except RefusalError as refusal:  # the script's generators must not see it
             self._host.refuse(refusal)
         restored = passes.pass_of(iterator)
@@ -284,36 +314,44 @@ class Reentry:
         return state
 
     def _is_saved_pass(self, frame: FrameType) -> bool:
+        """Return whether the current loop has come to its saved pass. Raises RefusalError.
+
+        A loop that counts is judged by its integers, one over DataLoaders by their positions, and any other by its
+        item.
+        """
         integers, digest = mark_of(self._nest.levels[self._level], frame)
         saved_integers, saved_digest = self._mark()
         facts = self._facts if self._is_innermost else None
         feeding = [] if facts is None else facts.feeding
         counters = [] if facts is None else facts.counters
-        has_counters = self._feeders is None or self._feeders.counters() == counters
-        is_in_place = all(one.is_in_place for one in self._feeding)
+        counters_agree = self._feeders is None or self._feeders.counters() == counters
+        is_in_place = all(loop_pass.is_in_place for loop_pass in self._feeding)
+
         if headers.is_counted(self._layers):
             if integers != saved_integers:
                 return False
         elif feeding:
             # A pass that spans epochs has more batches to serve than this epoch takes, so only the counters can tell.
-            is_told = self._spans_epochs and has_counters and any(numbers for _, numbers in counters)
-            if len(self._feeding) < len(feeding) or not (is_in_place or is_told):
+            is_told_by_counters = self._spans_epochs and counters_agree and any(numbers for _, numbers in counters)
+            if len(self._feeding) < len(feeding) or not (is_in_place or is_told_by_counters):
                 return False
-        elif digest == saved_digest and has_counters:
+        elif digest == saved_digest and counters_agree:
             self._check_unique()
         else:
             return False
 
         # Unless the passes are in place, the item is a stand-in. The loop's variables get the saved one in any case.
         has_other_item = is_in_place and digest != saved_digest
-        if len(self._feeding) < len(feeding) or not has_counters or (has_other_item and not self._is_innermost):
+        if len(self._feeding) < len(feeding) or not counters_agree or (has_other_item and not self._is_innermost):
             raise RefusalError(f"the loop at {self._place} does not give the same items again")
         if has_other_item:
             self._differences[Part.SAMPLES] = f"the loop at {self._place} gives other items than before"
         return True
 
     def _check_unique(self) -> None:
-        """An item that comes twice would stop the skipping too early. A generator's variables tell its items apart.
+        """Raise RefusalError unless the current item identifies its pass.
+
+        An item that comes twice would stop the skipping too early. A generator's variables tell its items apart.
 
         No state is taken in a loop's first pass, so if that matches, the items are alike.
         """
@@ -339,6 +377,7 @@ class Reentry:
         return scopes + (self._feeders.scopes() if self._feeders is not None else [])
 
     def _put(self, frame: FrameType, *, final: bool = False) -> GraphRestorer | None:
+        """Put the saved variables back, if the state has been loaded. Only a `final` call moves iterators."""
         if self._components is None:
             return None
         held = self._components.held()
@@ -352,8 +391,9 @@ class Reentry:
     def _check_set_up(self, frame: FrameType, overridden: Sequence[tuple[Node, str]]) -> None:
         """Name the settings that the set-up has given other values than before, and that now have the saved ones."""
         assert self._facts is not None
-        late = {f"{one.name}.{name}" for one in self._nest.scopes(frame, only_live=False) for name in one.late}
+        late = {f"{scope.name}.{name}" for scope in self._nest.scopes(frame, only_live=False) for name in scope.late}
         paths = [path for holder, path in overridden if _is_setting(holder, path) and path not in late]
+
         if (header := self._nest.headers.get(0)) is not None:
             read_checkpoint = self._facts.read_checkpoint or self._has_own_checkpoint
             for path in [*paths, *(self.changed if read_checkpoint else ())]:
@@ -361,20 +401,23 @@ class Reentry:
                 if name in header.variables or name in header.attributes:
                     place = self._nest.levels[0].place
                     raise RefusalError(f"the set-up has changed {path}, which the loop at {place} uses", lasting=False)
+
         hint = "To leave one to the script, name it in checkpoint.transient"
         if paths and self._host.rank.rank == 0:
             names = format_list(paths, 8)
             self._host.rank.warn(f"the resume gives {names} their saved values, and not those of the set-up. {hint}")
         if (self._edited or sources.was_edited()) and self._host.rank.rank == 0:
             files = format_list(self._edited, 3) if self._edited else "a file of settings"
-            what = "the resume gives all variables and optimizer settings their saved values"
-            self._host.rank.warn(f"{files} was edited, but {what}. {hint}")
+            effect = "the resume gives all variables and optimizer settings their saved values"
+            self._host.rank.warn(f"{files} was edited, but {effect}. {hint}")
 
     def _finish(self, frame: FrameType) -> None:
+        """Complete the resume at the top of the step loop's saved pass, and check it."""
         assert self._facts is not None
         assert self._components is not None
         assert self._loaded is not None
         assert self._state.loaded is not None
+
         host = self._host
         host.passes.before_read = None
         host.passes.end_serving()
@@ -382,9 +425,10 @@ class Reentry:
         restorer = self._put(frame, final=True)
         assert restorer is not None
         self._check_layers(restorer)
+
         idle = self._state.loaded["idle"]
         loaders = {name: restorer.value_of(int(name)) for name in idle["named"]}
-        host.passes.restore_idle(idle, {name: one for name, one in loaders.items() if one is not MISSING})
+        host.passes.restore_idle(idle, {name: loader for name, loader in loaders.items() if loader is not MISSING})
         self._put(frame, final=True)  # reading batches again may have changed values
         self._components.undo_prologue(self._loaded)
         rng.apply(self._generators)
@@ -405,7 +449,10 @@ class Reentry:
         rng.apply(generators)
 
     def _check_layers(self, restorer: GraphRestorer) -> None:
-        """The loops go on with what their headers have given them, even if a variable has got something else."""
+        """Raise RefusalError if an iterator in a loop's header has not been restored.
+
+        The loops go on with what their headers have given them, even if a variable has got something else.
+        """
         for level, layer in self._all_layers:
             if (path := restorer.misplaced.get(id(layer))) is not None:
                 raise RefusalError(f"{path} has other items than before, because the start of the epoch runs again")
@@ -414,6 +461,7 @@ class Reentry:
                 raise RefusalError(f"the loop at {place} has an iterator with state; assign that to a variable first")
 
     def _compare(self, frame: FrameType) -> None:
+        """Raise RefusalError if the live state differs from the saved one. Note what may be tolerated for `settle`."""
         assert self._facts is not None
         assert self._components is not None
         held = names_by_id(self._components.held())
@@ -449,11 +497,11 @@ class Reentry:
         return self._state.history.clocks.clock_of(value, object, name) is not None
 
     def restore_pass(self, number: int, iterator: Any, loader: Any) -> Any:
-        found = None if iterator is MISSING else passes.pass_of(iterator)
-        if found is not None and found.restored == number:
+        loop_pass = None if iterator is MISSING else passes.pass_of(iterator)
+        if loop_pass is not None and loop_pass.restored == number:
             return iterator
-        given = None if iterator is MISSING else iterator
-        return self._host.passes.restore(number, self._pass_state(number), given, loader, serves=False)
+        existing = None if iterator is MISSING else iterator
+        return self._host.passes.restore(number, self._pass_state(number), existing, loader, serves=False)
 
     def refuse(self, refusal: RefusalError) -> NoReturn:
         self._host.refuse(refusal)

@@ -38,6 +38,7 @@ if {hooks}.skips({level}):
     continue
 {hooks}.leave({level})
 """
+"""The five statements from which `_Editor` takes its parts. The `None` is replaced by a `while` loop's test."""
 
 
 class _Editor(ast.NodeTransformer):
@@ -54,6 +55,7 @@ class _Editor(ast.NodeTransformer):
         self.generic_visit(loop)
         if loop.lineno not in self._levels:
             return loop
+
         template = ast.parse(_TEMPLATE.format(hooks=HOOKS, level=self._levels[loop.lineno]))
         for node in ast.walk(template):
             ast.copy_location(node, syntax.header_of(loop))
@@ -61,6 +63,7 @@ class _Editor(ast.NodeTransformer):
         assert isinstance(guard, ast.Try)
         assert isinstance(over, ast.Expr)
         assert isinstance(over.value, ast.Call)
+
         if isinstance(loop, ast.For):
             over.value.args.append(loop.iter)
             loop.iter = over.value
@@ -69,6 +72,7 @@ class _Editor(ast.NodeTransformer):
             assert isinstance(awaits.value, ast.BoolOp)
             awaits.value.values[1] = loop.test
             loop.test = awaits.value
+
         loop.body.insert(0, skip)
         if loop.orelse:
             loop.orelse.insert(0, ast.copy_location(leave, loop.orelse[0]))
@@ -92,5 +96,7 @@ def replace_functions(source: SourceFile, levels: Mapping[int, int]) -> None:
             continue
         code = function.__code__
         scope = source.scope_of(code)
-        if isinstance(scope, syntax.FUNCTIONS) and any(scope.lineno < one <= syntax.last_line(scope) for one in levels):
+        if isinstance(scope, syntax.FUNCTIONS) and any(
+            scope.lineno < line <= syntax.last_line(scope) for line in levels
+        ):
             function.__code__ = edited[code.co_name, code.co_firstlineno]

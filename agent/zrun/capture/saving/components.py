@@ -2,6 +2,8 @@
 
 The set is fixed at the first safe point. A module that appears later, such as an average, is an ordinary object of the
 graph. A restart finds each member by its route, before it has read the graph.
+
+A *route* is a scope's name, followed by the attribute names and positions that lead from there to an object.
 """
 
 from collections.abc import Iterator, Mapping
@@ -39,18 +41,19 @@ class _ComponentSearch(Walker):
         self._viewer = Viewer(own, {})
 
     def routes(self, scopes: list[Scope], *, late: bool) -> Iterator[tuple[Route, Any]]:
+        """Yield each module and optimizer with its route, from the variables that are `late`, or from the others."""
         for scope in scopes:
             names = {f"{scope.name}.{name}": name for name in scope.variables if (name in scope.late) == late}
-            for found in self.walk((path, scope.variables[name]) for path, name in names.items()):
-                if issubclass(type(found.value), (nn.Module, Optimizer)) and id(found.value) not in self.paths:
-                    root, *rest = [found, *found.holders()][::-1]
-                    yield [scope.name, names[root.path], *(_step_of(one.key) for one in rest)], found.value
+            for entry in self.walk((path, scope.variables[name]) for path, name in names.items()):
+                if issubclass(type(entry.value), (nn.Module, Optimizer)) and id(entry.value) not in self.paths:
+                    root, *rest = [entry, *entry.holders()][::-1]
+                    yield [scope.name, names[root.path], *(_step_of(link.key) for link in rest)], entry.value
 
-    def items(self, _found: Found) -> None:
+    def items(self, _entry: Found) -> None:
         return None
 
-    def members(self, found: Found) -> Mapping[str, Any] | None:
-        value = found.value
+    def members(self, entry: Found) -> Mapping[str, Any] | None:
+        value = entry.value
         is_data = issubclass(type(value), CONTAINERS) and bulk.is_large(value)
         if is_data or atoms.encode(value) is not MISSING:
             return None
@@ -68,21 +71,31 @@ def find_routes(own: OwnCode, scopes: list[Scope]) -> tuple[list[Route], list[Ro
     """Return the routes to the outermost models with parameters, and to the outermost optimizers."""
     search = _ComponentSearch(own)
     early = list(search.routes(scopes, late=False))
-    found = early + list(search.routes(scopes, late=True))
-    optimizers = [(route, one) for route, one in found if isinstance(one, Optimizer) and "param_groups" in vars(one)]
-    nested = {id(inner) for _, one in optimizers for inner in with_nested({"": one}).values() if inner is not one}
-    trained = {id(one) for _, optimizer in optimizers for one in tensors_in(optimizer.param_groups)}
+    candidates = early + list(search.routes(scopes, late=True))
+    optimizers = [
+        (route, candidate)
+        for route, candidate in candidates
+        if isinstance(candidate, Optimizer) and "param_groups" in vars(candidate)
+    ]
+    nested = {
+        id(inner)
+        for _, optimizer in optimizers
+        for inner in with_nested({"": optimizer}).values()
+        if inner is not optimizer
+    }
+    trained = {id(parameter) for _, optimizer in optimizers for parameter in tensors_in(optimizer.param_groups)}
 
     # A module that only the loops' variables reach may be replaced, so it is left to the graph unless it is trained.
-    lasting = {id(one) for _, one in early}
+    lasting = {id(candidate) for _, candidate in early}
     modules = [
-        (route, one)
-        for route, one in found
-        if isinstance(one, nn.Module) and any(id(one) in lasting or id(part) in trained for part in one.parameters())
+        (route, module)
+        for route, module in candidates
+        if isinstance(module, nn.Module)
+        and any(id(module) in lasting or id(part) in trained for part in module.parameters())
     ]
-    inner = {id(child) for _, one in modules for child in one.children()}
-    models = [route for route, one in modules if id(one) not in inner]
-    return models, [route for route, one in optimizers if id(one) not in nested]
+    inner = {id(child) for _, module in modules for child in module.children()}
+    models = [route for route, module in modules if id(module) not in inner]
+    return models, [route for route, optimizer in optimizers if id(optimizer) not in nested]
 
 
 def follow(own: OwnCode, scopes: list[Scope], route: Route) -> Any:
@@ -113,11 +126,16 @@ class LoopComponents(TrainState):
 
     def __init__(self, rank: RankContext, models: list[nn.Module], optimizers: list[Optimizer], variables: Any) -> None:
         in_models = {id(parameter) for model in models for parameter in model.parameters()}
-        trained = (one for optimizer in optimizers for group in optimizer.param_groups for one in group["params"])
-        if loose := [one for one in trained if id(one) not in in_models]:
+        trained = (
+            parameter for optimizer in optimizers for group in optimizer.param_groups for parameter in group["params"]
+        )
+        # Tensors that are trained outside any model get a module of their own, so that they are saved like weights.
+        if loose := [parameter for parameter in trained if id(parameter) not in in_models]:
             holder = nn.Module()
-            holder._parameters.update({f"p{number}": one for number, one in enumerate(loose)})  # noqa: SLF001 - they need not be Parameters
+            # They need not be Parameters, so they cannot be registered in the usual way.
+            holder._parameters.update({f"p{number}": tensor for number, tensor in enumerate(loose)})  # noqa: SLF001
             models = [*models, holder]
+
         self.strategy = strategy_of(models, optimizers)
         if self.strategy not in {"single", "ddp", "fsdp", "zero1", "own"}:
             raise RefusalError(f"the model is trained by {self.strategy}")
@@ -128,34 +146,40 @@ class LoopComponents(TrainState):
 
     def held(self) -> dict[str, Any]:
         """Return the modules, optimizers, tensors and storages that it saves, by names that a restart has too."""
-        found: dict[str, Any] = {}
+        objects: dict[str, Any] = {}
         for component, index in self._named().items():
-            found |= {f"module {component}/{name}": one for name, one in (index.modules | index.wrappers).items()}
-        found |= {f"optimizer {name}": one for name, one in with_nested(self.optimizers).items()}
+            objects |= {
+                f"module {component}/{name}": module for name, module in (index.modules | index.wrappers).items()
+            }
+        objects |= {f"optimizer {name}": optimizer for name, optimizer in with_nested(self.optimizers).items()}
         for name, tensor in self._tensors(buffers=True).items():
-            found[name] = tensor
+            objects[name] = tensor
             if digests.is_dense(local := local_of(tensor)):
-                found[f"storage {name}"] = local.untyped_storage()
-        first_names = {id(one): name for name, one in reversed(found.items())}
-        return {name: one for name, one in found.items() if first_names[id(one)] == name}
+                objects[f"storage {name}"] = local.untyped_storage()
+
+        # An object with several names keeps only the first.
+        first_names = {id(member): name for name, member in reversed(objects.items())}
+        return {name: member for name, member in objects.items() if first_names[id(member)] == name}
 
     def _tensors(self, *, buffers: bool) -> dict[str, torch.Tensor]:
-        found: dict[str, torch.Tensor] = {**self.parameters(), **(self._buffers() if buffers else {})}
+        tensors: dict[str, torch.Tensor] = {**self.parameters(), **(self._buffers() if buffers else {})}
         for name, optimizer in with_nested(self.optimizers).items():
-            for number, parameter in enumerate(one for group in optimizer.param_groups for one in group["params"]):
+            for number, parameter in enumerate(
+                parameter for group in optimizer.param_groups for parameter in group["params"]
+            ):
                 entry = optimizer.state.get(parameter)
                 for key, value in entry.items() if isinstance(entry, Mapping) else ():
-                    found |= {f"{name}/{number}/{key}/{at}": one for at, one in enumerate(tensors_in(value))}
-        return found
+                    tensors |= {f"{name}/{number}/{key}/{at}": one for at, one in enumerate(tensors_in(value))}
+        return tensors
 
     def _buffers(self) -> dict[str, torch.Tensor]:
         indexes = self.indexes().items()
-        return {f"{component}/{name}": one for component, index in indexes for name, one in index.buffers.items()}
+        return {f"{component}/{name}": buffer for component, index in indexes for name, buffer in index.buffers.items()}
 
     def remember(self) -> Loaded:
-        """Call after a restore, and before the prologue."""
+        """Return what `undo_prologue` needs. Call it after a restore, and before the prologue."""
         self._named()
-        return Loaded(self._checksums(), {name: one.detach().clone() for name, one in self._buffers().items()})
+        return Loaded(self._checksums(), {name: buffer.detach().clone() for name, buffer in self._buffers().items()})
 
     def undo_prologue(self, loaded: Loaded) -> None:
         """Put the buffers back, which a forward pass may change. Raises RefusalError if anything else has changed."""
@@ -164,7 +188,9 @@ class LoopComponents(TrainState):
         buffers = self._buffers()
         changed = [name for name in loaded.checksums | now if now.get(name) != loaded.checksums.get(name)]
         changed += [
-            name for name, one in loaded.buffers.items() if name not in buffers or buffers[name].shape != one.shape
+            name
+            for name, buffer in loaded.buffers.items()
+            if name not in buffers or buffers[name].shape != buffer.shape
         ]
         if changed:
             raise RefusalError("the start of the epoch changes the weights or the optimizer, and would do so twice")
@@ -173,14 +199,14 @@ class LoopComponents(TrainState):
 
     def _checksums(self) -> dict[str, str]:
         named = self._tensors(buffers=False).items()
-        tensors = {key: local_of(inner) for name, one in named for key, inner in inner_tensors(name, one).items()}
-        return dict(zip(tensors, pack_checksums([one.detach() for one in tensors.values()]), strict=True))
+        tensors = {key: local_of(inner) for name, tensor in named for key, inner in inner_tensors(name, tensor).items()}
+        return dict(zip(tensors, pack_checksums([tensor.detach() for tensor in tensors.values()]), strict=True))
 
 
 def names_by_id(held: Mapping[str, Any]) -> dict[int, str]:
-    return {id(one): name for name, one in held.items()}
+    return {id(member): name for name, member in held.items()}
 
 
 def _alone_or_all(objects: list[Any]) -> Any:
-    """A single model keeps the names that `zrun export` knows."""
+    """Unwrap a list of one, so that a single model keeps the names that an export knows."""
     return objects[0] if len(objects) == 1 else objects

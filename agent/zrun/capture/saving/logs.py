@@ -18,11 +18,12 @@ _MAX_MEASURED: Final = 64
 
 def open_files() -> dict[Any, str]:
     """Return the path of each of the script's files that are open for adding to them."""
-    found = {buffer: path_of(buffer) for buffer in script_logs.open_buffers()}
-    return {buffer: path for buffer, path in found.items() if path is not None}
+    paths = {buffer: path_of(buffer) for buffer in script_logs.open_buffers()}
+    return {buffer: path for buffer, path in paths.items() if path is not None}
 
 
 def path_of(buffer: Any) -> str | None:
+    """Return the absolute path of an open file, or None unless it is one of the script's."""
     if isinstance(buffer.name, int):
         return None
     path = os.path.abspath(os.fsdecode(buffer.name))  # noqa: PTH100 - as in Appends
@@ -40,7 +41,7 @@ class Logs:
         self._tracker = tracker
         self._appended: set[str] = set()
         self._known: set[str] = set()
-        """Those in the ledger."""
+        """The logs that have been entered in the ledger."""
         tracker.listeners.append(self._on_event)
 
     def _on_event(self, event: FileEvent) -> None:
@@ -55,7 +56,7 @@ class Logs:
         for path in logs - self._known if len(self._known) < _MAX_LOGS else ():
             self._known.add(path)
             self._tracker.ledger.append(LOG, path=path)
-        measured = sorted(logs, key=lambda one: (one not in self._tracker.appends.emptied, one))[:_MAX_MEASURED]
+        measured = sorted(logs, key=lambda path: (path not in self._tracker.appends.emptied, path))[:_MAX_MEASURED]
         for buffer, path in writers.items():
             if path in measured:
                 buffer.flush()

@@ -1,4 +1,7 @@
-"""The extra of the TrainState that holds everything else: the graph, the loaders' passes and the loops' positions."""
+"""Takes all of a loop's state other than its models and optimizers, as one extra of the TrainState.
+
+That is the graph of the script's variables, the passes over its DataLoaders, and the position of each loop.
+"""
 
 import ast
 from collections.abc import Callable, Mapping, Sequence
@@ -32,14 +35,15 @@ class Facts:
     """What a state holds besides the graph and the passes. The fields are stored."""
 
     marks: list[Mark]
-    """One for each level."""
+    """The saved pass of each loop, the outermost first."""
     counters: list[Any]
-    """See Feeders."""
+    """How far the generators in the step loop's header have come. See `Feeders.counters`."""
     feeding: list[int]
     """The passes from which the step loop's header reads."""
     changed: list[str]
+    """The paths of the small values that training has changed."""
     changed_large: list[str]
-    """See History."""
+    """The paths of the large values that training has changed."""
     surroundings: dict[str, Any]
     logs: dict[str, int]
     sources: dict[str, int]
@@ -66,8 +70,8 @@ def digest_of_item(item: Any) -> int:
 
 
 def scope_of_loaders(feeding: Sequence[LoopPass]) -> list[Scope]:
-    """No variable need refer to the loaders in the header."""
-    loaders = {f"loader{number}": one.loader for number, one in enumerate(feeding)}
+    """Return a scope with the loaders in the step loop's header, since no variable need refer to them."""
+    loaders = {f"loader{number}": loop_pass.loader for number, loop_pass in enumerate(feeding)}
     return [Scope("(loaders)", loaders, lambda _: None)] if loaders else []
 
 
@@ -85,22 +89,25 @@ class LoopState:
     def __init__(self, nest: Nest, followed: Passes, logs: Logs, inherited: Mapping[str, str]) -> None:
         self.history = History.of(nest.own)
         self.held: Callable[[], Mapping[str, Any]] = dict
-        """See Components."""
+        """Returns the objects that the TrainState saves. See `LoopComponents.held`."""
         self.read_checkpoint = False
         self.refusal: RefusalError | None = None
         self.loaded: dict[str, Any] | None = None
         self.marks: list[Mark] = []
+
         self._nest = nest
         self._libraries = LibraryGlobals(nest.own)
         self._passes = followed
         self._logs = logs
         self._inherited = inherited
+
         self._place: tuple[FrameType, Feeders] | None = None
         self._taken: dict[str, Any] | None = None
         self._is_fed = False
         """The step loop's header reads from a DataLoader."""
         self._first_surroundings: dict[str, Any] = {}
         self._previous: tuple[list[Mark], Mapping[Watched, Any]] = [], {}
+        """The marks and the watched values at the previous survey."""
 
     @property
     def was_taken(self) -> bool:
@@ -131,7 +138,10 @@ class LoopState:
             self.state_dict()
 
     def state_dict(self) -> dict[str, Any]:
-        """Raises RefusalError. It is empty elsewhere than at the top of the loop, where it is only measured."""
+        """Return the state, which is taken once at each safe point. Raises RefusalError.
+
+        It is empty elsewhere than at the top of the loop, where it is only measured.
+        """
         if self._place is not None and self._taken is None:
             try:
                 self._taken = self._take(*self._place)
@@ -147,7 +157,8 @@ class LoopState:
         if self._passes.problem is not None:
             raise RefusalError(self._passes.problem)
         surroundings.check_threads(self._nest.own)
-        around = self._check_surroundings()
+        current_surroundings = self._check_surroundings()
+
         feeding = self._feeding(frame)
         held = names_by_id(self.held())
         inner = [header for number, header in self._nest.headers.items() if number]
@@ -160,18 +171,19 @@ class LoopState:
 
         under_way = list(feeding)
         for node, iterator in survey.passes:
-            found = passes.pass_of(iterator)
-            assert found is not None
-            if found not in under_way:
-                under_way.append(found)
-            node["content"] = under_way.index(found)
+            loop_pass = passes.pass_of(iterator)
+            assert loop_pass is not None
+            if loop_pass not in under_way:
+                under_way.append(loop_pass)
+            node["content"] = under_way.index(loop_pass)
+
         facts = Facts(
             marks=self.marks,
             counters=feeders.counters(),
             feeding=list(range(len(feeding))),
             changed=sorted(self.history.changed),
             changed_large=sorted(self.history.large.changed),
-            surroundings=around,
+            surroundings=current_surroundings,
             logs=self._logs.sizes(),
             sources=digest_sources(self.history),
             read_checkpoint=self.read_checkpoint,
@@ -179,7 +191,7 @@ class LoopState:
         loaders = {str(index): loader for index, loader in survey.loaders.items()}
         return {
             "graph": graph.state_dict(asdict(facts)),
-            "passes": [self._passes.state_of(one) for one in under_way],
+            "passes": [self._passes.state_of(loop_pass) for loop_pass in under_way],
             "idle": self._passes.state_of_idle(loaders, under_way),
         }
 
@@ -202,10 +214,13 @@ class LoopState:
         """
         marks, before = self._previous
         self._previous = self.marks, now
-        changed = [place for place, one in now.items() if before and before.get(place) != one]
+        changed = [place for place, fingerprint in now.items() if before and before.get(place) != fingerprint]
+
         for number, header in self._nest.headers.items():
             where = self._nest.levels[number].place
-            models = [place.path for place, one in now.items() if one is MODEL and place.name in header.used]
+            models = [
+                place.path for place, fingerprint in now.items() if fingerprint is MODEL and place.name in header.used
+            ]
             if number and models:
                 raise RefusalError(f"the header of the loop at {where} uses {models[0]}, whose weights change")
             is_same_run = marks[:number] == self.marks[:number]
@@ -216,6 +231,7 @@ class LoopState:
                     raise RefusalError(f"training changes {place.path}, on which the loop at {where} may depend")
 
     def _check_reached(self, survey: GraphSurvey, held: Mapping[int, str]) -> None:
+        """Refuse if the optimizer is out of reach, or if persistent workers hold an outdated dataset."""
         nodes = survey.graph.nodes
         optimizers = {name for name in held.values() if name.startswith("optimizer ")}
         if not optimizers & {node.get("held") for node in nodes}:
@@ -223,7 +239,7 @@ class LoopState:
         for index, loader in survey.loaders.items():
             dataset = nodes[index]["members"].get("dataset")
             if type(dataset) is list and loader.persistent_workers:
-                inside = f"{nodes[dataset[0]]['path']}."
+                prefix = f"{nodes[dataset[0]]['path']}."
                 assigned = (path for path in self.history.changed if not path.endswith(CONTENT))
-                if changed := [path for path in assigned if path.startswith(inside)]:
+                if changed := [path for path in assigned if path.startswith(prefix)]:
                     raise RefusalError(f"training changes {min(changed)}, of which persistent workers have old copies")

@@ -28,15 +28,16 @@ Route = list[str | int]
 
 @dataclass(frozen=True, slots=True)
 class LoopPlan:
-    """The fields are stored."""
+    """Where a captured loop is, and what it was started with. The fields are stored in the ledger."""
 
     training: str
     """The id that the plan's states bear."""
     python: str
     ranks: int
     arguments: str
-    """A digest, because they may hold secrets."""
+    """A digest of the script's arguments, which may hold secrets."""
     package: str
+    """The top-level package that has the step loop."""
     levels: list[list[Any]]
     """For each loop: the depth of its frame, its module, its file, its first line and its statement's name."""
     calls: list[list[Any]]
@@ -63,6 +64,7 @@ class LoopPlan:
             self.check_ranks(ranks)
         if arguments is not None and self.arguments != digest_arguments(arguments):
             raise RefusalError("the script's arguments have changed", lasting=False)
+
         levels = []
         for depth, module, file, line, name in self.levels:
             source, loop = _find(file, line, name)
@@ -102,7 +104,7 @@ def digest_arguments(arguments: list[str]) -> str:
 
 
 def read_plan(entry: Entry) -> LoopPlan:
-    """Raises RefusalError for the entry of a newer release."""
+    """Return the plan of a ledger entry. Raises RefusalError if it has another format."""
     if entry["plan"].get("format") != FORMAT:
         raise RefusalError("it was saved by another release of zrun", lasting=False)
     return LoopPlan(**entry["plan"])
@@ -114,9 +116,12 @@ def newest_entry(entries: Sequence[Entry]) -> Entry | None:
     if given_up := [entry["attempt"] for entry in entries if entry["event"] == OPTION_GIVEN_UP]:
         # The state was refused only in favour of the script's save, which did not load.
         gave_way = [
-            one["attempt"] for one in entries if one["event"] == STATE_GAVE_WAY and one["attempt"] < given_up[-1]
+            entry["attempt"]
+            for entry in entries
+            if entry["event"] == STATE_GAVE_WAY and entry["attempt"] < given_up[-1]
         ]
         relevant = [entry for entry in relevant if entry["event"] == PLANNED or entry["attempt"] not in gave_way[-1:]]
+
     lasting = (entry for entry in relevant if entry.get("lasting"))
     # Within one attempt, a plan follows a refusal of the earlier states.
     newest = max(relevant, key=lambda entry: (entry["attempt"], entry["event"] == PLANNED), default=None)

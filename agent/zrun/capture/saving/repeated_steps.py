@@ -12,7 +12,7 @@ from zrun.restart.verify.verification import verifier_of
 from zrun.watch.rank.context import RankContext
 
 _EXACT: Final = 1e-5
-"""Another machine rounds differently."""
+"""The tolerance for values that should be equal. Another machine rounds differently."""
 _MEANINGS: Final = {
     Part.SAMPLES: "other samples",
     Part.GENERATORS: "other random numbers",
@@ -39,11 +39,11 @@ class LoopSteps(RepeatedSteps):
         self.agreed = 0
         """How many recorded steps have agreed."""
 
-    def judge(self, found: StepComparison) -> Result | None:
-        if any(change.part is not Part.SAMPLES for change in found.changes):
-            for change in found.changes:
-                self.differences[change.part] = f"step {found.step} has {_MEANINGS[change.part]} than before"
+    def judge(self, comparison: StepComparison) -> Result | None:
+        if any(change.part is not Part.SAMPLES for change in comparison.changes):
+            for change in comparison.changes:
+                self.differences[change.part] = f"step {comparison.step} has {_MEANINGS[change.part]} than before"
             return None
-        if Part.GENERATORS in found.compared and not found.changes:
+        if Part.GENERATORS in comparison.compared and not comparison.changes:
             self.agreed += 1
-        return super().judge(found)
+        return super().judge(comparison)

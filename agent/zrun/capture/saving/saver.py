@@ -1,4 +1,7 @@
-"""The Saver of a captured loop. It reaches its safe point only on demand."""
+"""Decides at which steps a captured loop is saved, and saves it.
+
+Reaching the loop's safe point takes a line trace. So unlike other savers, this one is first asked whether it is due.
+"""
 
 import signal
 import time
@@ -45,6 +48,7 @@ class LoopSaver(Saver, DiskPolicy):
     def __init__(self, rank: RankContext, tracker: Tracker, state: LoopState, guard: Guard) -> None:
         self.guard = guard
         self.on_first_state: Callable[[], object] | None = None
+
         self._rank = rank
         self._tracker = tracker
         self._state = state
@@ -53,12 +57,14 @@ class LoopSaver(Saver, DiskPolicy):
         self._sequence = rank.part(StateSequence)
         self._saver = self._sequence.saver
         self._ranks = self._sequence.open()
+
         self._id = ""
         self._has_arrived = False
         """All ranks are at the top of the step loop."""
         self._affordable: EverySeconds | None = None
-        """Until the account can pay for the digests of large data, which the memory tier cannot foresee."""
+        """Holds snapshots back until their time budget covers the digests of large data, which it cannot foresee."""
         self._began = time.monotonic(), self._training.step
+
         self._look_for_saves = EverySeconds(_LOOK_EVERY_S, self._ranks.broadcast_from_rank_zero)
         self._seen_saves = 0
         self._follows_save = False
@@ -76,10 +82,12 @@ class LoopSaver(Saver, DiskPolicy):
         self._saver.policy = self
         sequence.newest = None
         sequence.use = Use.TAKEN
+
         (cost_s,) = self._ranks.largest([self._state.history.large.cost_s])
         wait_s = cadence.time_to_earn(cost_s)
         if wait_s and self._rank.settings.memory_every == "auto":
             self._affordable = EverySeconds(wait_s, self._ranks.broadcast_from_rank_zero)
+
         self._training.add_saver(self, first=True)
         sigterm.hold_handler(self._rank)
 
@@ -90,18 +98,24 @@ class LoopSaver(Saver, DiskPolicy):
         self._rank.boundary = step
         if self._training.pending_request() is not StopKind.NONE:
             return True
+
         if self._affordable is not None and self._affordable.due(step):
             self._affordable = None
+
         if self._look_for_saves.due(step):
             self._look_for_saves.saved()
             count = self._ranks.broadcast_from_rank_zero(self._tracker.finished_saves.count)
             self._follows_save |= count > self._seen_saves and self._affordable is None
             self._seen_saves = count
+
         is_wanted = self._saver.save_is_due() or self._precedes_failure() or self._follows_save
         return is_wanted or (self._affordable is None and self._saver.snapshot_is_due())
 
     def _precedes_failure(self) -> bool:
-        """The last step before an exception may end its epoch, so the one before it gets a snapshot too."""
+        """Return whether this is one of the last two steps before an earlier attempt's exception.
+
+        The last step before an exception may end its epoch, so the one before it gets a snapshot too.
+        """
         save_at = self._rank.settings.save_at
         return save_at is not None and 0 <= save_at - self._training.step <= 1
 
@@ -142,6 +156,7 @@ class LoopSaver(Saver, DiskPolicy):
         if self._precedes_failure():
             self._saver.snapshot_now(last=True)
             self._saver.save_for_retry()
+
         self.agree_on_refusal()
         if self._state.was_taken:
             self._note_first_state()
@@ -162,6 +177,7 @@ class LoopSaver(Saver, DiskPolicy):
             return SaveStatus.POSTPONED
         if request is StopKind.STOP and not self._begin_save_for_stop():
             return SaveStatus.NOT_SAVED
+
         self._state.try_to_take()
         self.agree_on_refusal()
         self._note_first_state()

@@ -1,4 +1,7 @@
-"""State of the process that no variable holds. It is compared, and never restored."""
+"""Describes the state of the process that no variable holds, such as torch's global settings.
+
+It is never restored. It is only compared, so that a loop which changes it can be refused.
+"""
 
 import sys
 import threading
@@ -30,15 +33,17 @@ _SETTINGS: Final[dict[str, Callable[[], Any]]] = {
 
 def describe(own: OwnCode, inherited: Mapping[str, str]) -> dict[str, Any]:
     """Return torch's global settings, and digests of the environment variables that the script names and has set."""
-    found: dict[str, Any] = {name: _read(read) for name, read in _SETTINGS.items()}
+    description: dict[str, Any] = {name: _read(read) for name, read in _SETTINGS.items()}
     now = env.snapshot()
     changed = {name for name, _ in now.items() ^ inherited.items() if not name.startswith("MASTER_")}
     texts = own.texts().values()
     for name in sorted(changed):
         if any(f'"{name}"' in text or f"'{name}'" in text for text in texts):
             holds_secret = hide_in_state(now.get(name, "")) != now.get(name, "")
-            found[f"the environment variable {name}"] = _SECRET if holds_secret else crc32(repr(now.get(name)).encode())
-    return found
+            description[f"the environment variable {name}"] = (
+                _SECRET if holds_secret else crc32(repr(now.get(name)).encode())
+            )
+    return description
 
 
 def _read(read: Callable[[], Any]) -> str:

@@ -1,4 +1,7 @@
-"""Finds the nest around an optimizer's step, and refuses one that a restart could not enter again."""
+"""Finds the nest around an optimizer's step, and refuses one that a restart could not enter again.
+
+The *nest* is the loop that takes the training steps, together with the loops around it, in whatever functions.
+"""
 
 import ast
 import sys
@@ -20,7 +23,7 @@ LoopKey = tuple[int, syntax.Loop]
 
 def loops_around(innermost: FrameType) -> list[tuple[FrameType, syntax.Loop]]:
     """Return the loops on the stack, the outermost first. Those of torch, zrun and Python itself do not count."""
-    found: list[tuple[FrameType, syntax.Loop]] = []
+    loops: list[tuple[FrameType, syntax.Loop]] = []
     for frame in frames.callers(innermost):
         module = frames.module_of(frame)
         is_foreign = module.partition(".")[0] in _NEVER_OWN and not is_user_module(module)
@@ -28,8 +31,8 @@ def loops_around(innermost: FrameType) -> list[tuple[FrameType, syntax.Loop]]:
             continue
         scope = syntax.source_of(frame.f_code.co_filename).scope_of(frame.f_code)
         if scope is not None:
-            found[:0] = [(frame, loop) for loop in syntax.loops_at(scope, frame.f_lineno)]
-    return found
+            loops[:0] = [(frame, loop) for loop in syntax.loops_at(scope, frame.f_lineno)]
+    return loops
 
 
 def find_nest(
@@ -40,18 +43,18 @@ def find_nest(
     The step loop is the outermost one whose header `reads_loader`, or else the innermost one that is also
     `around_backward`. Raises RefusalError if the nest could not be entered again.
     """
-    around = loops_around(innermost)
+    loops = loops_around(innermost)
     if around_backward:
-        around = [(frame, loop) for frame, loop in around if (id(frame), loop) in around_backward]
-    if not around:
+        loops = [(frame, loop) for frame, loop in loops if (id(frame), loop) in around_backward]
+    if not loops:
         return None
-    reading = (one for one in around if reads_loader(one[0].f_code, syntax.header_lines(one[1])))
-    step_frame, step_loop = next(reading, around[-1])
+    reading = (one for one in loops if reads_loader(one[0].f_code, syntax.header_lines(one[1])))
+    step_frame, step_loop = next(reading, loops[-1])
     own = OwnCode(frames.module_of(step_frame).partition(".")[0])
     stack = own.frames(step_frame)
 
     levels = []
-    for frame, loop in around[: around.index((step_frame, step_loop)) + 1]:
+    for frame, loop in loops[: loops.index((step_frame, step_loop)) + 1]:
         source = syntax.source_of(frame.f_code.co_filename)
         if frame in stack:
             levels.append(Level(stack.index(frame), frames.module_of(frame), source, loop))
@@ -65,20 +68,23 @@ def find_nest(
 
 
 def _current_call(frame: FrameType) -> tuple[syntax.SourceFile, ast.stmt]:
+    """Return the statement with which an outer frame has called the next. Raises RefusalError."""
     source = syntax.source_of(frame.f_code.co_filename)
     place = syntax.describe_line(source.file, frame.f_lineno)
     scope = source.scope_of(frame.f_code)
     if scope is None:
         raise RefusalError(f"{place} calls the training loop from code that is not a plain function of that file")
+
     call = syntax.statements_at(scope, frame.f_lineno)[-1]
     repeating = (node for node in ast.walk(call) if isinstance(node, _REPEATING))
-    calls_inside = (one for node in repeating for one in ast.walk(node) if isinstance(one, ast.Call))
-    if sys.version_info >= (3, 12) and any(one.lineno == frame.f_lineno for one in calls_inside):
+    calls_inside = (inner for node in repeating for inner in ast.walk(node) if isinstance(inner, ast.Call))
+    if sys.version_info >= (3, 12) and any(inner.lineno == frame.f_lineno for inner in calls_inside):
         raise RefusalError(f"{place} may call the training loop from a comprehension")  # it has no frame of its own
     return source, call
 
 
 def _check(nest: Nest, stack: list[FrameType]) -> None:
+    """Raise RefusalError if a restart could not come back to this place in the nest."""
     if frames.module_of(stack[0]) != "__main__":
         raise RefusalError(f"the loop at {nest.levels[0].place} does not run in the script's main thread")
     for frame in stack:
@@ -93,6 +99,7 @@ def _check(nest: Nest, stack: list[FrameType]) -> None:
 
 
 def _find_obstacle(nest: Nest, number: int, frame: FrameType) -> str | None:
+    """Return why the loop of level `number` could not be entered again, as the end of a sentence, or None."""
     loop = nest.levels[number].loop
     if loop.body[0].lineno in syntax.header_lines(loop):
         return "has its body on the line of its header"
@@ -100,11 +107,13 @@ def _find_obstacle(nest: Nest, number: int, frame: FrameType) -> str | None:
         return None
     if hidden := headers.find_hidden_iterator(loop, frame.f_globals | frames.variables_of(frame)):
         return f"uses itertools.{hidden}(), whose position cannot be seen"
+
     header = nest.headers[number]
     assigned = syntax.stored_names(loop.body)
     targets = syntax.stored_names([loop.target])
     if number + 1 < len(nest.levels) and (reused := targets & assigned):
         return f"assigns its own variable {min(reused)} again"
+
     stored = (node for node in ast.walk(loop) if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store))
     changed = (header.variables & (assigned | targets)) | (header.attributes & {node.attr for node in stored})
     if number and changed:

@@ -37,7 +37,7 @@ class Scope:
 def data_of_class(kind: type) -> dict[str, Any]:
     """Return the attributes of a class other than its methods and properties."""
     members = vars(kind).items()
-    data = {name: one for name, one in members if not is_special(name) and not hasattr(type(one), "__get__")}
+    data = {name: member for name, member in members if not is_special(name) and not hasattr(type(member), "__get__")}
     data.pop("_abc_impl", None)
     return data
 
@@ -57,11 +57,12 @@ def scope_of_class(kind: type) -> Scope:
 
 
 def _may_have_state(method: Any) -> bool:
+    """Return whether a method may keep state: in a descriptor, a cache, its defaults, its attributes or a closure."""
     if type(method) is not FunctionType:
         is_python_descriptor = type(getattr(type(method), "__get__", None)) is FunctionType
         return is_python_descriptor or hasattr(type(method), "cache_info")
     defaults = (*(method.__defaults__ or ()), *(method.__kwdefaults__ or {}).values())
-    has_objects = any(type(one) not in _CONSTANTS for one in defaults)
+    has_objects = any(type(default) not in _CONSTANTS for default in defaults)
     return has_objects or bool(vars(method)) or not {"__class__"}.issuperset(method.__code__.co_freevars)
 
 
@@ -75,8 +76,8 @@ def check_python() -> None:
     """Raise RefusalError unless this interpreter's frames and traces are known to work."""
     if sys.implementation.name != "cpython" or sys.version_info[:2] not in PYTHONS:
         oldest, newest = (".".join(map(str, version)) for version in (PYTHONS[0], PYTHONS[-1]))
-        found = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
-        raise RefusalError(f"it needs CPython {oldest} to {newest}, and the ranks run {found}")
+        running = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
+        raise RefusalError(f"it needs CPython {oldest} to {newest}, and the ranks run {running}")
 
 
 def callers(frame: FrameType | None) -> Iterator[FrameType]:
@@ -100,7 +101,7 @@ def variables_of(frame: FrameType) -> dict[str, Any]:
 
 
 def live_variables_of(frame: FrameType, top_of: syntax.Loop | None = None) -> dict[str, Any]:
-    """Return those that the frame may still read. See `liveness.live_at`."""
+    """Return the variables that the frame may still read. See `liveness.live_at`."""
     line = frame.f_lineno if top_of is None else top_of.lineno
     live = liveness.live_at(frame.f_code, frame.f_code.co_filename, line, top_of)
     return {name: value for name, value in variables_of(frame).items() if live is None or name in live}
@@ -115,21 +116,24 @@ def is_special(name: str) -> bool:
 
 
 def _exchange(frame: FrameType, changes: dict[str, Any]) -> dict[str, Any]:
+    """Assign `changes` to a frame's variables, and return a copy of all of them."""
     is_copy = _COPIES_VARIABLES and bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)
     if is_copy and (line := _line_that_keeps_locals(frame.f_code, frame.f_code.co_filename)):
         place = syntax.describe_line(frame.f_code.co_filename, line)
         raise RefusalError(f"{place} keeps the result of locals(), which reading the variables would change")
+
     variables = frame.f_locals
     variables.update(changes)
-    found = dict(variables)
+    snapshot = dict(variables)
     if is_copy:
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
         variables.clear()  # it would keep this step's tensors alive
-    return found
+    return snapshot
 
 
 @functools.cache
 def _line_that_keeps_locals(code: CodeType, file: str) -> int:
+    """Return a line that assigns the result of `locals()` or passes it on, or 0 if there is none."""
     if {"locals", "vars"}.isdisjoint(code.co_names):
         return 0
     for node in ast.walk(syntax.source_of(file).scope_of(code) or ast.Pass()):

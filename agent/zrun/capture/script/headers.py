@@ -1,4 +1,8 @@
-"""Judges the header of a `for` loop. A resume evaluates it again, with the variables of a later moment."""
+"""Judges the header of a `for` loop. A resume evaluates it again, with the variables of a later moment.
+
+The *header* is the expression after `in`. `read_header` finds in the source which names it depends on. `layers_of`
+takes its live value apart: `enumerate(tqdm(loader))` has an enumerate, a progress bar and a loader as its *layers*.
+"""
 
 import ast
 import gc
@@ -13,7 +17,7 @@ from zrun.capture.script import liveness, syntax
 from zrun.capture.script.syntax import SourceFile
 
 _DISPLAY: Final = frozenset({"desc", "description", "postfix", "initial", "total", "disable"})
-"""Arguments of progress bars."""
+"""The arguments of progress bars, which do not affect the items."""
 _CALL_DEPTH: Final = 2
 DRAWS: Final = re.compile(r"rand(om|int|range|perm|n)?|shuffle|permutation|choices?|sample|integers|multinomial")
 _GLOBAL_SHUFFLE: Final = re.compile(r"((np|numpy)\.)?random\.(shuffle|permutation)|torch\.randperm")
@@ -31,7 +35,7 @@ class Header:
 
     variables: frozenset[str]
     attributes: frozenset[str]
-    """Also constant keys."""
+    """The names of attributes, and constant keys such as the one in `config["steps"]`."""
     calls: frozenset[str]
     used: frozenset[str]
     """The variables and attributes that are called, passed to a call, or whose method is called."""
@@ -59,9 +63,14 @@ def read_header(source: SourceFile, loop: ast.For, texts: Mapping[str, str], *, 
     nodes = list(_relevant(loop.iter, skips_start=is_outermost))
     variables = {node.id for node in nodes if isinstance(node, ast.Name)}
     calls = {name_of_call(node) for node in nodes if isinstance(node, ast.Call)}
-    direct = {name_of_call(call) for call in (loop.iter, *getattr(loop.iter, "args", ())) if isinstance(call, ast.Call)}
-    is_consumed = not direct.isdisjoint({"list", "sorted", "tuple"})
-    generators = [one for one in find_functions(direct, texts) if yields(one) and not is_consumed]
+
+    direct_calls = {
+        name_of_call(call) for call in (loop.iter, *getattr(loop.iter, "args", ())) if isinstance(call, ast.Call)
+    }
+    is_consumed = not direct_calls.isdisjoint({"list", "sorted", "tuple"})
+    generators = [function for function in find_functions(direct_calls, texts) if yields(function) and not is_consumed]
+
+    # Add what the script's own functions use, if the header names them.
     followed: set[str] = set()
     for _ in range(_CALL_DEPTH):
         names = variables | {node.attr for node in nodes if isinstance(node, ast.Attribute)}
@@ -69,10 +78,11 @@ def read_header(source: SourceFile, loop: ast.For, texts: Mapping[str, str], *, 
         for function in find_functions(names - followed, texts):
             inside = _evaluated_once(function)
             arguments = {node.arg for node in ast.walk(function.args) if isinstance(node, ast.arg)}
-            own = syntax.stored_names(function.body) | arguments
-            variables |= {node.id for node in inside if isinstance(node, ast.Name)} - own
+            local_names = syntax.stored_names(function.body) | arguments
+            variables |= {node.id for node in inside if isinstance(node, ast.Name)} - local_names
             nodes += inside
         followed |= names
+
     attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
     keys = (node.slice for node in nodes if isinstance(node, ast.Subscript))
     attributes |= {str(key.value) for key in keys if isinstance(key, ast.Constant)}
@@ -83,8 +93,8 @@ def read_header(source: SourceFile, loop: ast.For, texts: Mapping[str, str], *, 
         attributes=frozenset(attributes),
         calls=frozenset(calls),
         used=used,
-        generators=frozenset(one.name for one in generators),
-        shuffling=frozenset(one.name for one in generators if _shuffles(one)),
+        generators=frozenset(function.name for function in generators),
+        shuffling=frozenset(function.name for function in generators if _shuffles(function)),
         shared=source.shared,
     )
 
@@ -93,7 +103,7 @@ def find_hidden_iterator(loop: ast.For, variables: Mapping[str, Any]) -> str | N
     """Return the name of an iterator of itertools that the header makes, and whose position cannot be seen."""
     calls = (node for node in _relevant(loop.iter, skips_start=False) if isinstance(node, ast.Call))
     called = [_look_up(part, variables) for call in calls for part in ast.walk(call.func)]
-    return next((one.__name__ for one in _WITH_HIDDEN_STATE if any(one is other for other in called)), None)
+    return next((kind.__name__ for kind in _WITH_HIDDEN_STATE if any(kind is other for other in called)), None)
 
 
 def _look_up(node: ast.AST, variables: Mapping[str, Any]) -> Any:
@@ -105,7 +115,10 @@ def _look_up(node: ast.AST, variables: Mapping[str, Any]) -> Any:
 
 
 def _shuffles(function: ast.FunctionDef) -> bool:
-    """Only its own statements count, because a branch or loop may draw nothing."""
+    """Return whether a function surely shuffles with a global random generator that it has not seeded.
+
+    Only its own statements count, because a branch or loop may draw nothing.
+    """
     if "seed" in ast.unparse(function):
         return False
     simple = (statement for statement in function.body if isinstance(statement, (ast.Assign, ast.Expr)))
@@ -126,13 +139,17 @@ def find_functions(names: set[str], texts: Mapping[str, str]) -> Iterator[ast.Fu
 
 
 def _evaluated_once(function: ast.FunctionDef) -> list[ast.AST]:
-    """A generator's variables are restored, but not the iterators of its own loops."""
+    """Return the nodes of a function whose values a resume would compute anew.
+
+    A generator's variables are restored, but not the iterators of its own loops.
+    """
     if not yields(function):
         return list(ast.walk(function))
     return [node for loop in ast.walk(function) if isinstance(loop, ast.For) for node in ast.walk(loop.iter)]
 
 
 def _relevant(node: ast.AST, *, skips_start: bool) -> Iterator[ast.AST]:
+    """Walk a header, without a progress bar's labels and, with `skips_start`, without the start of a range."""
     if isinstance(node, ast.keyword) and node.arg in _DISPLAY:
         return
     yield node
@@ -193,6 +210,7 @@ def _carries_variables(code: CodeType) -> bool:
     function = syntax.source_of(code.co_filename).scope_of(code)
     if not isinstance(function, ast.FunctionDef):
         return code.co_name != "<genexpr>"
+
     later = list(itertools.dropwhile(lambda statement: not yields(statement), function.body))
     nodes = [node for statement in later for node in ast.walk(statement)]
     counters = syntax.stored_names(node.target for node in nodes if isinstance(node, ast.For))

@@ -29,7 +29,10 @@ class _Exits:
 
 
 class _LivenessFlow:
-    """Works backwards through one scope, and notes what is live before each statement."""
+    """Works backwards through one scope, and notes what is live before each statement.
+
+    Each method takes the variables that are live `after` its statements, and returns those that are live before them.
+    """
 
     def __init__(self, scope: ast.AST) -> None:
         self.live: dict[ast.stmt, Names] = {}
@@ -54,6 +57,7 @@ class _LivenessFlow:
             return header | (self._block(node.body, after, inner) - bound)
         if isinstance(node, ast.Try):
             return self._try(node, after, exits)
+
         if isinstance(node, (ast.Break, ast.Continue)):
             return exits.broken if isinstance(node, ast.Break) else exits.continued
         if isinstance(node, (ast.Return, ast.Raise)):
@@ -65,8 +69,8 @@ class _LivenessFlow:
         return self._unknown(node, after, exits)
 
     def _unknown(self, node: ast.stmt, after: Names, exits: _Exits) -> Names:
-        """Such as `match`, whose inner statements may run in any order, for all that is known here."""
-        inside = [one for one in ast.walk(node) if isinstance(one, ast.stmt) and one is not node]
+        """Handle any other statement, such as `match`, as if its inner statements could run in any order."""
+        inside = [inner for inner in ast.walk(node) if isinstance(inner, ast.stmt) and inner is not node]
         live = reads(node) | after
         if inside:
             live |= exits.broken | exits.continued | exits.raised
@@ -74,6 +78,7 @@ class _LivenessFlow:
         return live
 
     def _loop(self, loop: syntax.Loop, after: Names, exits: _Exits) -> Names:
+        """Go through the body until nothing more becomes live at the loop's turn, where its next pass begins."""
         is_for = isinstance(loop, ast.For)
         target = loop.target if isinstance(loop, ast.For) else None
         at_turn = self._block(loop.orelse, after, exits) | reads(target if is_for else syntax.header_of(loop))
@@ -96,7 +101,7 @@ class _LivenessFlow:
 def reads(*nodes: ast.AST | None) -> Names:
     """Return the variables that must exist for these nodes to run."""
     names = set()
-    for node in (one for root in nodes if root is not None for one in ast.walk(root)):
+    for node in (inner for root in nodes if root is not None for inner in ast.walk(root)):
         if isinstance(node, ast.Name) and not isinstance(node.ctx, ast.Store):
             names.add(node.id)
         elif isinstance(node, ast.AugAssign) and isinstance(node.target, ast.Name):
@@ -139,17 +144,28 @@ def live_at(code: CodeType, file: str, line: int, top_of: syntax.Loop | None = N
         return None
     if (scope := source.scope_of(code)) is None:
         return None
+
     if top_of is not None:
         current = [top_of.body[0]]
     else:
         covering = syntax.statements_at(scope, line)
-        current = [one for one in covering if not any(inner.lineno < line for inner in syntax.inner_statements(one))]
+        current = [
+            statement
+            for statement in covering
+            if not any(inner.lineno < line for inner in syntax.inner_statements(statement))
+        ]
         current = current or covering
+
     flow = _flow_of(scope)
     live = {*code.co_cellvars, *code.co_freevars}
     live.update(*(flow.live[statement] for statement in current))
     live |= reads(*map(syntax.header_of, syntax.loops_at(scope, line)))
-    managers = [item for one in syntax.statements_at(scope, line) if isinstance(one, ast.With) for item in one.items]
+    managers = [
+        item
+        for statement in syntax.statements_at(scope, line)
+        if isinstance(statement, ast.With)
+        for item in statement.items
+    ]
     live |= reads(*(item.context_expr for item in managers)) | _bound(item.optional_vars for item in managers)
     if scope is source.tree:
         live |= source.globals_of_functions

@@ -97,7 +97,7 @@ class Nest:
 
     def step_frame(self, innermost: FrameType) -> FrameType | None:
         """Return the frame of the step loop, if the stack is inside that."""
-        frame = next((one for one in frames.callers(innermost) if one.f_code is self._step_code), None)
+        frame = next((caller for caller in frames.callers(innermost) if caller.f_code is self._step_code), None)
         if frame is None or not _is_inside(self.levels[-1].loop, frame.f_lineno):
             return None
         return frame if self.is_entered_at(len(self.levels) - 1, self.own.frames(frame)) else None
@@ -106,23 +106,26 @@ class Nest:
 
     def scopes(self, innermost: FrameType, *, only_live: bool) -> list[Scope]:
         """Return the scopes of the script's frames and modules. `only_live` is for the top of the step loop."""
-        found: list[Scope] = []
+        scopes: list[Scope] = []
         for depth, frame in enumerate(self.own.frames(innermost)):
             if only_live:
                 variables = frames.live_variables_of(frame, self.levels[-1].loop if frame is innermost else None)
             else:
                 variables = frames.variables_of(frame)
+
             name = frames.module_of(frame) if frame.f_code.co_name == "<module>" else frame.f_code.co_name
-            while name in sys.modules.keys() - {"__main__"} or any(name == one.name for one in found):
+            # A function may be named like a module or another function, but each scope needs a name of its own.
+            while name in sys.modules.keys() - {"__main__"} or any(name == scope.name for scope in scopes):
                 name += "()"
             late = frozenset(variables) if depth > self.levels[0].depth else self._assigned(depth)
-            found.append(Scope(name, variables, partial(frames.assign, frame), late))
+            scopes.append(Scope(name, variables, partial(frames.assign, frame), late))
+
         for name in self.own.modules():
             members = vars(sys.modules[name])
-            variables = {key: one for key, one in members.items() if not frames.is_special(key)}
-            plain = {key: one for key, one in variables.items() if not isinstance(one, ModuleType)}
-            found.append(Scope(name, plain, members.update))
-        return found
+            variables = {key: member for key, member in members.items() if not frames.is_special(key)}
+            plain = {key: member for key, member in variables.items() if not isinstance(member, ModuleType)}
+            scopes.append(Scope(name, plain, members.update))
+        return scopes
 
     @functools.cache  # noqa: B019 - a process has one nest
     def _assigned(self, depth: int) -> frozenset[str]:
@@ -137,7 +140,7 @@ class _FrameMarker:
 
 
 def _is_inside(loop: syntax.Loop, line: int | None) -> bool:
-    """A few instructions have no line."""
+    """Return whether a line belongs to the loop. The few instructions that have no line count as inside."""
     return line is None or loop.lineno <= line <= syntax.last_line(loop.body[-1])
 
 

@@ -30,7 +30,9 @@ class OwnCode:
     def modules(self) -> list[str]:
         """Return the names of the imported modules, other than the script itself."""
         main = sys.modules["__main__"]
-        plain = (name for name, one in list(sys.modules.items()) if type(one) is ModuleType and one is not main)
+        plain = (
+            name for name, module in list(sys.modules.items()) if type(module) is ModuleType and module is not main
+        )
         return sorted(filter(self.has, plain))
 
     def texts(self) -> dict[str, str]:
@@ -40,7 +42,7 @@ class OwnCode:
 
     @functools.cached_property
     def words(self) -> frozenset[str]:
-        """All that occur in the files. Ask once the script has imported its modules."""
+        """All words that occur in the script's files. Ask once the script has imported its modules."""
         return frozenset(word for text in self.texts().values() for word in re.findall(r"\w+", text))
 
     def may_iterate_over(self, name: str) -> bool:

@@ -52,6 +52,8 @@ class _NoOtherLoaders(OtherLoaders):
 
 
 class _Reader(EpochReader):
+    """An EpochReader that keeps what it finds in `difference`, so that the resume can decide on it."""
+
     _order_class = RewoundOrder
 
     def __init__(self, guard: Guard, loader: Any) -> None:
@@ -71,20 +73,22 @@ class LoopPass:
     def __init__(self, reader: EpochReader, loader: Any) -> None:
         self.loader = loader
         self.reader: EpochReader | None = reader
-        """None once it has ended."""
+        """The pass's reader, or None once the pass has ended."""
         self.first_read: dict[str, Any] | GlobalStates | None = None
         """The generators before its first batch. Without workers, that is when the sampler shuffles."""
         self.counters = _counters_of(loader)
-        """As they were before it began."""
+        """The integers of the loader's stream, as they were before the pass began."""
         self.premises: dict[str, Any] | None = None
-        """As they were after the first batch. See `_premises_of`."""
+        """What the pass depends on, as it was after the first batch. See `_premises_of`."""
         self.callers: list[tuple[CodeType, int]] = []
         """The lines on the stack at its latest read."""
+
         self.restored: int | None = None
         """Which of the saved passes it continues."""
         self.successor: Any = None
         """The iterator that does the reading, if a resume has had to create another."""
         self.unserved = 0
+        """How many batches a restored pass has yet to serve."""
         self.recent: deque[Any] = deque()
         """The last batches to serve. The first of them also stands in for earlier ones."""
 
@@ -97,7 +101,7 @@ class LoopPass:
         return not self.unserved
 
     def is_read_at(self, code: CodeType, lines: range) -> bool:
-        return any(one is code and line in lines for one, line in self.callers)
+        return any(caller is code and line in lines for caller, line in self.callers)
 
     def serve(self) -> Any:
         """Return the next batch of those that had been read, or the last again."""
@@ -106,8 +110,8 @@ class LoopPass:
 
 
 def pass_of(iterator: Any) -> LoopPass | None:
-    found: LoopPass | None = vars(iterator).get(_ATTRIBUTE)
-    return found
+    loop_pass: LoopPass | None = vars(iterator).get(_ATTRIBUTE)
+    return loop_pass
 
 
 def _premises_of(loader: Any) -> dict[str, Any]:
@@ -138,7 +142,7 @@ def _samplers_of(loader: Any) -> list[Any]:
     samplers = [loader.sampler, loader.batch_sampler]
     for sampler in samplers:  # grows during the iteration
         inner = (dict_of(sampler).get(name) for name in ("sampler", "batch_sampler"))
-        samplers += [one for one in inner if all(one is not known for known in samplers)]
+        samplers += [candidate for candidate in inner if all(candidate is not known for known in samplers)]
     return samplers
 
 
@@ -157,19 +161,22 @@ def _rewind(loader: Any, counters: list[dict[str, int]]) -> None:
 
 
 def _contents_of_sampler(loader: Any) -> list[Any]:
-    """Return fingerprints of its weights and lists."""
+    """Return fingerprints of the weights and lists in a loader's samplers."""
     samplers = _samplers_of(loader)
-    values = (one for sampler in samplers for one in dict_of(sampler).values() if one is not loader.dataset)
+    values = (member for sampler in samplers for member in dict_of(sampler).values() if member is not loader.dataset)
     walker = Walker()
     return [
-        walker.fingerprint(one, nesting=1)
-        for one in values
-        if type(one) is list or digests.is_array(one) or (digests.is_dense(one) and one.is_cpu)
+        walker.fingerprint(member, nesting=1)
+        for member in values
+        if type(member) is list or digests.is_array(member) or (digests.is_dense(member) and member.is_cpu)
     ]
 
 
 class Passes:
-    """The hooks on DataLoader, and the passes that are under way."""
+    """Gives each new iterator of a DataLoader a LoopPass, and leads the iterator's reads through that.
+
+    While it restores a pass, its hooks stand aside, because the reads are then its own.
+    """
 
     def __init__(self, rank: RankContext) -> None:
         self.is_on = True
@@ -178,11 +185,11 @@ class Passes:
         self.other_order: str | None = None
         """Names a restored pass that has not given the saved batch again."""
         self.before_read: Callable[[Any, LoopPass], None] | None = None
-        """Set during a resume. Called with the iterator."""
+        """During a resume, it is called before each read, with the iterator and its pass."""
         self._rank = rank
         self._guard = Guard.calling(self._fail)
         self._all: weakref.WeakValueDictionary[int, LoopPass] = weakref.WeakValueDictionary()
-        """In the order of their beginnings."""
+        """The passes that are alive, in the order of their beginnings."""
         self._count = 0
         self._is_restoring = False
         self._others = OtherLoaders()
@@ -198,81 +205,89 @@ class Passes:
     # The hooks
 
     def _begin(self, original: Callable[[Any], Any], loader: Any) -> Any:
-        found = None
+        loop_pass = None
         is_plain_loop = training_of(self._rank).source is StepSource.OPTIMIZERS and not self._rank.child
         if self.is_on and is_plain_loop and not (self._is_restoring or self._guard.disabled):
             with self._guard:
                 reader = _Reader(self._guard, loader)
                 reader.begin_epoch()
-                found = LoopPass(reader, loader)
+                loop_pass = LoopPass(reader, loader)
+
         iterator = original(loader)
-        if found is not None:
+        if loop_pass is not None:
             self._count += 1
-            self._all[self._count] = found
+            self._all[self._count] = loop_pass
         if hasattr(iterator, "__dict__") and not self._is_restoring:
-            vars(iterator)[_ATTRIBUTE] = found
+            vars(iterator)[_ATTRIBUTE] = loop_pass
         return iterator
 
     def _read(self, original: Callable[[Any], Any], iterator: Any) -> Any:
-        found = None if self._is_restoring else pass_of(iterator)
-        if found is None:
+        loop_pass = None if self._is_restoring else pass_of(iterator)
+        if loop_pass is None:
             return original(iterator)
+
         if self.before_read is not None:
-            self.before_read(iterator, found)
-            found = pass_of(iterator) or found
-        if found.recent:
-            self._note_read(found)
-            return found.serve()
-        source = iterator if found.successor is None else found.successor
-        if found.reader is None or not self.is_on:
+            self.before_read(iterator, loop_pass)
+            loop_pass = pass_of(iterator) or loop_pass
+        if loop_pass.recent:
+            self._note_read(loop_pass)
+            return loop_pass.serve()
+
+        source = iterator if loop_pass.successor is None else loop_pass.successor
+        if loop_pass.reader is None or not self.is_on:
             return original(source)
-        self._note_read(found)
+
+        self._note_read(loop_pass)
         try:
-            batch = found.reader.read(lambda: original(source))
+            batch = loop_pass.reader.read(lambda: original(source))
         except StopIteration:
-            found.reader = None
-            found.loader = None  # with persistent workers, it refers to the iterator
+            loop_pass.reader = None
+            loop_pass.loader = None  # with persistent workers, it refers to the iterator
             raise
-        if found.premises is None:
+        if loop_pass.premises is None:
             with self._guard:
-                found.premises = _premises_of(found.loader)
+                loop_pass.premises = _premises_of(loop_pass.loader)
         return batch
 
-    def _note_read(self, found: LoopPass) -> None:
+    def _note_read(self, loop_pass: LoopPass) -> None:
         if threading.get_ident() != self._thread:
-            self.problem = f"another thread reads the DataLoader of {type(found.loader.dataset).__name__}"
+            self.problem = f"another thread reads the DataLoader of {type(loop_pass.loader.dataset).__name__}"
         stack = islice(frames.callers(sys._getframe(2)), _CALLER_DEPTH)
-        found.callers = [(frame.f_code, frame.f_lineno) for frame in stack]
-        if found.first_read is None:
-            found.first_read = current_states()
+        loop_pass.callers = [(frame.f_code, frame.f_lineno) for frame in stack]
+        if loop_pass.first_read is None:
+            loop_pass.first_read = current_states()
 
     def under_way(self) -> list[LoopPass]:
         """Return the passes that have not ended, in the order of their beginnings."""
-        return [one for one in self._all.values() if not one.has_ended]
+        return [loop_pass for loop_pass in self._all.values() if not loop_pass.has_ended]
 
     # Saving
 
     def read_at(self, code: CodeType, lines: range) -> list[LoopPass]:
         """Return the passes under way whose latest read came from these lines."""
-        return [one for one in self.under_way() if one.is_read_at(code, lines)]
+        return [loop_pass for loop_pass in self.under_way() if loop_pass.is_read_at(code, lines)]
 
-    def state_of(self, found: LoopPass) -> dict[str, Any]:
-        assert found.reader is not None
-        loader = found.loader
+    def state_of(self, loop_pass: LoopPass) -> dict[str, Any]:
+        assert loop_pass.reader is not None
+        loader = loop_pass.loader
         if loader.num_workers > 1 and not getattr(loader, "in_order", True):
             raise RefusalError(f"the DataLoader of {type(loader.dataset).__name__} has in_order=False")
-        if found.premises is not None:
-            for what, value in _premises_of(loader).items():
-                if value != found.premises.get(what):
-                    raise RefusalError(f"training changes {what}")
-        if isinstance(found.first_read, GlobalStates):
-            found.first_read = rng.capture(devices=False, states=found.first_read)
-        return {"reader": found.reader.state_dict(), "first_read": found.first_read, "counters": found.counters}
+        if loop_pass.premises is not None:
+            for premise, value in _premises_of(loader).items():
+                if value != loop_pass.premises.get(premise):
+                    raise RefusalError(f"training changes {premise}")
+        if isinstance(loop_pass.first_read, GlobalStates):
+            loop_pass.first_read = rng.capture(devices=False, states=loop_pass.first_read)
+        return {
+            "reader": loop_pass.reader.state_dict(),
+            "first_read": loop_pass.first_read,
+            "counters": loop_pass.counters,
+        }
 
     def state_of_idle(self, loaders: Mapping[str, Any], busy: Collection[LoopPass]) -> dict[str, Any]:
         """Return the state of the persistent workers of the loaders that are between two passes."""
-        reading = [one.loader for one in busy]
-        idle = {name: one for name, one in loaders.items() if not any(one is other for other in reading)}
+        reading = [loop_pass.loader for loop_pass in busy]
+        idle = {name: loader for name, loader in loaders.items() if not any(loader is other for other in reading)}
         self._others.find = lambda _: idle
         try:
             state = self._others.state_dict(reading)
@@ -296,8 +311,9 @@ class Passes:
         if iterator is not None and not loader.persistent_workers and hasattr(iterator, "_shutdown_workers"):
             iterator._shutdown_workers()
         _rewind(loader, state.get("counters", []))
+
         reader = _Reader(self._guard, loader)
-        found = LoopPass(reader, loader)
+        loop_pass = LoopPass(reader, loader)
         self._is_restoring = True
         try:
             reader.load_state_dict(state["reader"])
@@ -309,30 +325,33 @@ class Passes:
             successor = _begin_again(loader) if replay.iterator is None else replay.iterator
         finally:
             self._is_restoring = False
+
         name = f"the DataLoader of {type(loader.dataset).__name__}"
         if reader.batches != state["reader"]["batches"]:
             raise RefusalError(f"{name} ends before its saved batch")
         if reader.difference:
             self.other_order = f"{name} {reader.difference}"
-        found.first_read = state["first_read"]
-        found.premises = _premises_of(loader) if reader.batches else None
-        found.restored = number
+
+        loop_pass.first_read = state["first_read"]
+        loop_pass.premises = _premises_of(loader) if reader.batches else None
+        loop_pass.restored = number
         if serves:
-            found.unserved = reader.batches
-            found.recent = replay.recent
+            loop_pass.unserved = reader.batches
+            loop_pass.recent = replay.recent
+
         if iterator is None:
             iterator = successor
         elif iterator is not successor:
-            found.successor = successor
+            loop_pass.successor = successor
         self._count += 1
-        self._all[self._count] = found
-        vars(iterator)[_ATTRIBUTE] = found
+        self._all[self._count] = loop_pass
+        vars(iterator)[_ATTRIBUTE] = loop_pass
         return iterator
 
     def end_serving(self) -> None:
-        for found in self._all.values():
-            found.unserved = 0
-            found.recent.clear()
+        for loop_pass in self._all.values():
+            loop_pass.unserved = 0
+            loop_pass.recent.clear()
 
 
 def _begin_again(loader: Any) -> Any:

@@ -2,6 +2,8 @@
 
 Those are the first parts of an expression that calls the step loop, and the managers of `with` statements. Inside the
 outermost loop, a resume would compute them again, from the weights and variables of a later moment.
+
+For example, in `history.append((evaluate(), train_epoch()))`, the result of `evaluate()` is in no variable.
 """
 
 import ast
@@ -19,7 +21,7 @@ _CLOCK: Final = re.compile(r"time|perf_counter|monotonic|\bnow\b|\bEvent\b")
 
 
 def check(nest: Nest, stack: list[FrameType]) -> None:
-    """Raises RefusalError."""
+    """Raise RefusalError if a frame inside the outermost loop holds such a value."""
     outermost = nest.levels[0]
     places = [*nest.calls, (nest.levels[-1].source, nest.levels[-1].loop)]
     for depth in range(outermost.depth, len(stack)):
@@ -29,20 +31,23 @@ def check(nest: Nest, stack: list[FrameType]) -> None:
         if depth < len(nest.calls) and (held := _held_value(stack[depth], source, scope, statement)):
             place = syntax.describe_line(source.file, statement.lineno)
             raise RefusalError(f"{place} holds {held} while it trains; assign that to a variable first")
-        for around in syntax.statements_at(scope, statement.lineno):
-            items = around.items if isinstance(around, ast.With) else []
+        for enclosing in syntax.statements_at(scope, statement.lineno):
+            items = enclosing.items if isinstance(enclosing, ast.With) else []
             if any(_computes_state(item, nest.own.texts()) for item in items):
-                place = syntax.describe_line(source.file, around.lineno)
+                place = syntax.describe_line(source.file, enclosing.lineno)
                 raise RefusalError(f"the context manager at {place} keeps values that are in no variable")
 
 
 def _held_value(frame: FrameType, source: syntax.SourceFile, scope: ast.AST, statement: ast.stmt) -> str | None:
     """Name a value that the statement has computed before its current call, and that may have changed since."""
     positions: Iterable[tuple[Any, ...]] = getattr(frame.f_code, "co_positions", tuple)()
+    # There is one position for every two bytes of code.
     line, _, column, _ = next(islice(positions, frame.f_lasti // 2, None), (None,) * 4)
+
     root = statement.value if isinstance(statement, (ast.Assign, ast.AugAssign)) else statement
-    earlier = (one for one in ast.walk(scope) if isinstance(one, (ast.Assign, ast.AugAssign)))
-    assigned = syntax.stored_names(one for one in earlier if one.lineno < statement.lineno) | source.shared
+    assignments = (node for node in ast.walk(scope) if isinstance(node, (ast.Assign, ast.AugAssign)))
+    assigned = syntax.stored_names(node for node in assignments if node.lineno < statement.lineno) | source.shared
+
     for node in _operands(root):
         if (syntax.last_line(node), node.end_col_offset or 0) > (line or 0, column or 0):
             continue
@@ -59,7 +64,7 @@ def _operands(node: ast.AST) -> Iterator[ast.expr]:
         yield node
     for child in ast.iter_child_nodes(node):
         if isinstance(node, ast.Call) and child is node.func:
-            yield from (one for one in ast.walk(child) if isinstance(one, ast.Call))
+            yield from (inner for inner in ast.walk(child) if isinstance(inner, ast.Call))
         else:
             yield from _operands(child)
 

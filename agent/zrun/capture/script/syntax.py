@@ -29,10 +29,11 @@ class SourceFile:
             self.text = decode_source(stream.read())
         self.tree = ast.parse(self.text, file)
         self._codes = set(nested_code(compile(self.text, file, "exec", dont_inherit=True)))
+
         self._scopes: dict[tuple[str, int], ast.AST] = {("<module>", 1): self.tree}
         for node in ast.walk(self.tree):
             if isinstance(node, FUNCTIONS):
-                first_line = min(one.lineno for one in (node, *node.decorator_list))
+                first_line = min(part.lineno for part in (node, *node.decorator_list))
                 self._scopes[node.name, first_line] = node
 
     def add_rewritten(self, code: CodeType) -> None:
@@ -70,14 +71,16 @@ class SourceFile:
     def name_of(self, statement: ast.stmt) -> str:
         """Identify a statement by its content, and by its order among equal ones."""
         content = ast.dump(statement)
-        equal = [one for one in ast.walk(self.tree) if type(one) is type(statement) and ast.dump(one) == content]
+        equal = [node for node in ast.walk(self.tree) if type(node) is type(statement) and ast.dump(node) == content]
         return f"{_digest(content)}:{equal.index(statement)}:{len(equal)}"
 
     def find(self, name: str) -> ast.stmt | None:
         """Invert `name_of`. Returns None if that statement was edited."""
         digest, index, count = name.split(":")
-        statements = (one for one in ast.walk(self.tree) if isinstance(one, ast.stmt) and not isinstance(one, _SCOPES))
-        equal = [one for one in statements if _digest(ast.dump(one)) == digest]
+        statements = (
+            node for node in ast.walk(self.tree) if isinstance(node, ast.stmt) and not isinstance(node, _SCOPES)
+        )
+        equal = [statement for statement in statements if _digest(ast.dump(statement)) == digest]
         return equal[int(index)] if len(equal) == int(count) else None
 
 
@@ -109,18 +112,18 @@ def inner_statements(node: ast.AST) -> Iterator[ast.stmt]:
 
 def statements_at(scope: ast.AST, line: int) -> list[ast.stmt]:
     """Return the statements of one scope that cover a line, the outer ones first."""
-    found = []
+    statements = []
     for statement in inner_statements(scope):
         if statement.lineno <= line <= last_line(statement):
-            found.append(statement)
+            statements.append(statement)
             if not isinstance(statement, _SCOPES):
-                found += statements_at(statement, line)
-    return found
+                statements += statements_at(statement, line)
+    return statements
 
 
 def loops_at(scope: ast.AST, line: int) -> list[Loop]:
     """Return the loops of one scope that have the line in their header or body, the outer ones first."""
-    loops = (one for one in statements_at(scope, line) if isinstance(one, (ast.For, ast.While)))
+    loops = (statement for statement in statements_at(scope, line) if isinstance(statement, (ast.For, ast.While)))
     return [loop for loop in loops if line <= last_line(loop.body[-1])]
 
 

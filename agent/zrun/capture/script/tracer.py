@@ -1,4 +1,8 @@
-"""Follows a frame from somewhere in a loop's body to the top of its next pass. Nothing is traced at any other time."""
+"""Follows a frame from somewhere in a loop's body to the top of its next pass. Nothing is traced at any other time.
+
+A loop can be resumed only from the top of a pass, but no hook of zrun runs there. So after the optimizer's step,
+`sys.settrace` reports the loop's lines, until the header has run and the body begins again.
+"""
 
 import dis
 import os
@@ -50,25 +54,25 @@ class Feeders:
     def scopes(self) -> list[Scope]:
         """Return the variables of the generators that are suspended, and the objects."""
         suspended = [frame for frame in self._generators if frame.f_code.co_code[frame.f_lasti] not in _RETURNS]
-        found = []
+        scopes = []
         for number, frame in enumerate(suspended):
             variables = frames.live_variables_of(frame)
             name = f"{frame.f_code.co_name}(generator {number})"
             assign = partial(frames.assign, frame)
-            found.append(Scope(name, variables, assign, frozenset(variables), frame.f_lasti))
+            scopes.append(Scope(name, variables, assign, frozenset(variables), frame.f_lasti))
         if self._objects:
-            objects = {f"iterator{number}": one for number, one in enumerate(self._objects)}
-            found.append(Scope("(header)", objects, lambda _: None, frozenset(objects)))
-        return found
+            objects = {f"iterator{number}": iterator for number, iterator in enumerate(self._objects)}
+            scopes.append(Scope("(header)", objects, lambda _: None, frozenset(objects)))
+        return scopes
 
     def counters(self) -> list[Any]:
         """Return the integers and places that tell how far the generators have come, also those that are not live."""
-        found: list[Any] = []
+        counters: list[Any] = []
         for frame in self._generators:
             if frame.f_code.co_code[frame.f_lasti] not in _RETURNS:
-                numbers = [[name, one] for name, one in frames.variables_of(frame).items() if type(one) is int]
-                found.append([frame.f_lasti, sorted(numbers)])
-        return found
+                numbers = [[name, value] for name, value in frames.variables_of(frame).items() if type(value) is int]
+                counters.append([frame.f_lasti, sorted(numbers)])
+        return counters
 
 
 class Tracer:
@@ -90,7 +94,7 @@ class Tracer:
         self._header = range(0)
         self._lines = range(0)
         self._feeders: Feeders | None = None
-        """Set once the loop has turned."""
+        """It is set once the trace has come to the loop's header."""
         self._pid = os.getpid()
         self._global = self._on_call
         self._local = self._on_event

@@ -19,7 +19,7 @@ from zrun.state.attributes.attribute_values import find_class
 
 PLAIN: Final = frozenset({type(None), bool, int, float, str})
 MAX_TEXT: Final = 1 << 16
-"""A longer string may be a corpus."""
+"""A longer string is no atom, because it may be a corpus."""
 _MAX_TUPLE: Final = 16
 _OF_TORCH: Final = (torch.dtype, torch.layout, torch.memory_format)
 
@@ -62,11 +62,13 @@ def _encode_instance(value: Any, kind: type) -> Any:
         return {"named": [value.__module__, value.__name__]}
     if issubclass(kind, PurePath):
         return {"path" if issubclass(kind, Path) else "pure_path": str(value)}
+
     numpy = sys.modules.get("numpy")
     if numpy is not None and issubclass(kind, numpy.generic):
         return {"numpy": [value.dtype.str, value.tobytes().hex()]}
     if numpy is not None and issubclass(kind, (numpy.dtype, numpy.ufunc)):
         return {"dtype": value.str} if issubclass(kind, numpy.dtype) else {"named": ["numpy", value.__name__]}
+
     if issubclass(kind, (int, float, str)) and kind is not str:
         return {"like": [*name_of(kind), str(value)]}  # it can only be compared
     return MISSING
@@ -135,9 +137,9 @@ _DECODERS: Final[dict[str, Callable[[Any], Any]]] = {
 }
 
 
-def is_same(one: Any, other: Any) -> bool:
+def is_same(first: Any, second: Any) -> bool:
     """Whether two encoded values are equal. Unlike for `==`, NaN equals itself, and 1 differs from 1.0 and True."""
-    return one is other or repr(one) == repr(other)
+    return first is second or repr(first) == repr(second)
 
 
 def name_of(named: Any) -> list[str]:
@@ -146,7 +148,8 @@ def name_of(named: Any) -> list[str]:
 
 
 def look_up(module: str, name: str) -> Any:
-    found: Any = sys.modules.get(module, MISSING)
+    """Return what has this qualified name in a module that is imported already, or MISSING."""
+    target: Any = sys.modules.get(module, MISSING)
     for part in name.split("."):
-        found = getattr(found, "__dict__", {}).get(part, MISSING)
-    return found
+        target = getattr(target, "__dict__", {}).get(part, MISSING)
+    return target

@@ -1,4 +1,7 @@
-"""Makes a value of each kind from its node, and changes one in place. It calls none of the script's constructors."""
+"""Makes a value of each kind from its node, and changes one in place. It calls none of the script's constructors.
+
+restoring.py calls it. A node's `shape` and `content` are as views.py has described them for that kind.
+"""
 
 import itertools
 import os
@@ -32,10 +35,14 @@ def seek(node: Node, iterator: Any, view: View | None) -> bool:
     saved: Any = node.get("content")
     if view.content == saved:
         return True
+
     if view.shape == "sequence":
+        # The saved content is the number of items that were left.
         iterator.__setstate__(len(view.items[0]) - saved)
         return True
+
     if view.shape in {"range", "count"} and view.content[1:] == saved[1:]:
+        # These cannot be set, but can be advanced: the content begins with the next number, and may end with a step.
         stride = saved[-1] if len(saved) > 1 else 1
         steps, rest = divmod(saved[0] - view.content[0], stride or 1)
         if steps > 0 and not rest:
@@ -50,13 +57,14 @@ def assemble(node: Node, items: list[Any]) -> Any:
     if kind == Kind.METHOD:
         return MethodType(*items)
     if kind == Kind.PARTIAL:
-        made = partial(items[0])
-        made.__setstate__((*items, None))  # type: ignore[attr-defined]  # it keeps the dict, which is filled later
-        return made
+        function = partial(items[0])
+        function.__setstate__((*items, None))  # type: ignore[attr-defined]  # it keeps the dict, which is filled later
+        return function
     if kind == Kind.TUPLE:
         with suppress(TypeError):
             return tuple.__new__(find_class(*node["shape"][:2]), items)  # type: ignore[arg-type]
         return MISSING
+
     if kind == Kind.ARRAY_VIEW:
         dtype, shape, strides, offset = node["shape"]
         if isinstance(items[0], torch.Tensor):
@@ -86,14 +94,14 @@ _ITERATORS: Final[dict[str, Callable[[Any, list[Any]], Any]]] = {
 
 
 def build(node: Node) -> Any:
-    """Make a value that `_fill` completes."""
+    """Make a value whose items and attributes the restorer then fills in. Return MISSING if that is impossible."""
     kind = node["kind"]
     shape: Any = node.get("shape")
     if kind == Kind.TEXT:
         return bytes.fromhex(node["content"]) if shape[1] == "bytes" else node["content"]
     if kind == Kind.FUNCTION:
-        found = atoms.look_up(*shape)
-        return found if callable(found) and atoms.name_of(found) == shape else MISSING
+        function = atoms.look_up(*shape)
+        return function if callable(function) and atoms.name_of(function) == shape else MISSING
     if kind == Kind.LOG and Path(node["content"]).exists():
         return open(node["content"], f"a{shape}")  # noqa: PTH123 - the script closes it
     if kind == Kind.CLOSED:
@@ -101,29 +109,32 @@ def build(node: Node) -> Any:
             return closed
     if kind == Kind.RANDOM:
         return _build_generator(*shape)
-    made: Any = find_class(*shape[:2]) if kind in {Kind.OBJECT, Kind.DICT, Kind.LIST, Kind.SET} else None
-    if made is None or "held" in node:
+
+    saved_class: Any = find_class(*shape[:2]) if kind in {Kind.OBJECT, Kind.DICT, Kind.LIST, Kind.SET} else None
+    if saved_class is None or "held" in node:
         return MISSING
+
     if kind == Kind.SET:
         items = [atoms.decode(item) for item in node["content"]]
-        return made(items) if made in {set, frozenset} else MISSING
-    return _build_instance(made, shape)
+        return saved_class(items) if saved_class in {set, frozenset} else MISSING
+    return _build_instance(saved_class, shape)
 
 
 def _build_instance(kind: Any, shape: list[Any]) -> Any:
     bases = (OrderedDict, defaultdict, dict, list, deque, type(sys.implementation), object)
-    base: Any = next(one for one in bases if issubclass(kind, one))
-    made = base.__new__(kind)
+    base: Any = next(candidate for candidate in bases if issubclass(kind, candidate))
+    instance = base.__new__(kind)
     if base is deque:
-        deque.__init__(made, (), shape[2])
+        deque.__init__(instance, (), shape[2])
     elif issubclass(kind, nn.Module):
-        nn.Module.__init__(made)
+        nn.Module.__init__(instance)
     elif issubclass(kind, DataLoader):
-        set_attribute(made, "_iterator", None)
-    return made
+        set_attribute(instance, "_iterator", None)
+    return instance
 
 
 def _build_generator(module: str, name: str, bits: str, device: str) -> Any:
+    """Make a random generator of this class. `bits` names NumPy's bit generator."""
     kind = find_class(module, name)
     if kind is torch.Generator:
         return torch.Generator(device)
@@ -134,6 +145,7 @@ def _build_generator(module: str, name: str, bits: str, device: str) -> Any:
 
 
 def set_content(node: Node, value: Any) -> None:
+    """Give a live value its node's own content, such as a random state or a position in a file."""
     kind = node["kind"]
     content: Any = node.get("content")
     if kind == Kind.RANDOM:
@@ -154,6 +166,7 @@ def set_content(node: Node, value: Any) -> None:
 
 
 def assign(owner: Any, kind: Kind, changes: dict[str, Any]) -> None:
+    """Set members of `owner`, by the names that its View has for them."""
     if kind is Kind.SCOPE:
         owner.assign(changes)
     elif kind is Kind.GENERATOR:

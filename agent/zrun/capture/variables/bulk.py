@@ -55,7 +55,7 @@ class Digests:
         elif isinstance(value, (str, bytes)):
             cost_s = len(value) / _BYTES_PER_S
         else:
-            # A garbage collection may fall into one of them.
+            # It is timed twice, because a garbage collection may fall into one measurement.
             cost_s = min(_time_first_items(value), _time_first_items(value)) * max(1, len(value) / _CHUNK)
         self.cost_s += cost_s
         if self.cost_s < _CHEAP_S:
@@ -141,12 +141,14 @@ def as_data(value: Any, depth: int = _MAX_DEPTH) -> Any:
         return value
     if not depth or issubclass(kind, (torch.nn.Module, torch.nn.Parameter)):
         raise NotDataError
+
     if issubclass(kind, dict):
         return [[as_data(key, depth - 1), as_data(item, depth - 1)] for key, item in dict.items(value)]
     if issubclass(kind, (set, frozenset)):
         return digest(value)
     if issubclass(kind, CONTAINERS):
         return [as_data(item, depth - 1) for item in value]
+
     if digests.is_dense(value):
         return [str(value.dtype), list(value.shape), digests.checksum(value)]
     if (atom := atoms.encode(value)) is not atoms.MISSING:
@@ -166,7 +168,7 @@ def has_rows(value: Any) -> bool:
 
 
 def rows_of(value: Any) -> list[Any]:
-    """Return the content of such a value."""
+    """Return the content of a value that `has_rows`."""
     name = type(value).__name__
     if name == "ndarray":
         return [value.dtype.str, value.shape, *(value.ravel().tolist() if value.dtype.hasobject else [value.tobytes()])]

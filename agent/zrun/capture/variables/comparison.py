@@ -18,7 +18,11 @@ from zrun.capture.variables.views import DIGESTED, Kind, UnseenError, View, View
 
 
 class GraphComparison:
-    """Walks the graph and the live objects side by side. `held` is as for a Viewer."""
+    """Walks the graph and the live objects side by side. `held` is as for a Viewer.
+
+    `_match` pairs a node with the first live value at its place, and queues it. `_compare` then checks that pair, and
+    matches its children. Every further reference to the node must lead to the same live object.
+    """
 
     def __init__(self, saved: Graph, own: OwnCode, held: Mapping[int, str], *, was_edited: bool) -> None:
         self.differences: list[tuple[str, str]] = []
@@ -28,7 +32,9 @@ class GraphComparison:
         self._held = held
         self._was_edited = was_edited
         self._values: dict[int, Any] = {}
+        """The live value of each node, by the node's index."""
         self._nodes: dict[int, int] = {}
+        """The index of each live value's node, by the value's id."""
         self._addresses: dict[int, int] = {}
         """The address of each live value with memory, by its id."""
         self._waiting: list[int] = []
@@ -76,9 +82,11 @@ class GraphComparison:
         return self._has_no_identity(index) and not self._compare(self._graph.nodes[index], value)
 
     def _compare(self, node: Node, value: Any) -> str | None:
+        """Return how a live value differs from its node, or None."""
         if node["kind"] == Kind.UNCHANGED:
             is_equal = atoms.name_of(type(value)) == node["shape"] and bulk.digest(value) == node["content"]
             return None if is_equal else "differs from the saved one, which was too large to copy"
+
         view = None if atoms.encode(value) is not MISSING else self._viewer.view(value)
         if view is None or (view.kind, view.shape) != (node["kind"], node.get("shape")):
             return "is not what it was, and cannot be made"
@@ -98,13 +106,14 @@ class GraphComparison:
                 if saved is None
                 else torch.equal(view.data.cpu(), saved.cpu())
             )
+
         if view.kind is Kind.TEXT:
             return bool(content == (value.hex() if isinstance(value, bytes) else value))
         if view.kind is Kind.TABLE:
             return bool(content == bulk.digest(bulk.rows_of(value)))
         if view.kind is Kind.PASS:
-            found = passes.pass_of(value)
-            return found is not None and found.restored == content and found.is_in_place
+            loop_pass = passes.pass_of(value)
+            return loop_pass is not None and loop_pass.restored == content and loop_pass.is_in_place
         if view.kind is Kind.LOG or (view.kind is Kind.FUNCTION and self._was_edited):
             return True
         if view.kind is Kind.SET and not self._own.may_iterate_over(node["path"].rpartition(".")[2]):
@@ -129,6 +138,7 @@ class GraphComparison:
             items = [item for _, item in kept]
         if len(items) != len(view.items):
             return "holds something that cannot be made"
+
         for position, (reference, item) in enumerate(zip(items, view.items, strict=True)):
             label = position
             if keys is not None and view.keys is not None:
@@ -138,7 +148,7 @@ class GraphComparison:
         return None
 
     def _compare_sharing(self) -> None:
-        """Values may be parts of others without a reference in the graph."""
+        """Check the sharing that no reference shows: parts of large data, and memory inside other memory."""
         for index, value in self._values.items():
             node = self._graph.nodes[index]
             if node["kind"] in DIGESTED:

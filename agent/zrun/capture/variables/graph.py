@@ -45,7 +45,10 @@ class Graph:
     tensors: dict[str, torch.Tensor] = field(default_factory=dict)
 
     def state_dict(self, facts: dict[str, Any]) -> dict[str, Any]:
-        """Return it as tensors, with `facts` that are JSON. As values, every rank's nodes would pass through rank 0."""
+        """Return the graph as tensors, together with `facts`, which are JSON.
+
+        The nodes become a tensor of text too. As plain values, those of every rank would pass through rank 0.
+        """
         parts = {"nodes": self.nodes, "scopes": self.scopes, "classes": self.classes, "modules": self.modules}
         parts["facts"] = facts
         stored = map_leaves(parts, str, hide_in_state) if declared_secrets() else parts

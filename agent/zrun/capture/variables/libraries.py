@@ -44,17 +44,17 @@ class _Scan(Walker):
         self.entries: dict[str, Any] = {}
         """What is compared, by path."""
         of_numpy = dict_of(sys.modules.get("numpy.random.mtrand")).get("_rand")  # the TrainState has it
-        self._saved = {id(one) for value in (*saved, of_numpy) for one in (value, dict_of(value))}
+        self._saved = {id(part) for value in (*saved, of_numpy) for part in (value, dict_of(value))}
 
     def run(self, roots: Iterable[tuple[str, Any]]) -> None:
-        for found in self.walk(self._watched(roots).items()):
-            value = found.value
+        for entry in self.walk(self._watched(roots).items()):
+            value = entry.value
             if type(value) in SCALARS:
-                self.entries[found.path] = repr(value)
+                self.entries[entry.path] = repr(value)
             elif isinstance(value, CONTAINERS) and id(value) not in self.paths:
-                self._add_container(found.path, value)
+                self._add_container(entry.path, value)
             elif _is_numerical(value):
-                self.entries[found.path] = self.fingerprint(value)
+                self.entries[entry.path] = self.fingerprint(value)
 
     def _add_container(self, path: str, container: Any) -> None:
         items = items_of(container, _LOOKED_AT_ITEMS)
@@ -65,15 +65,15 @@ class _Scan(Walker):
             self.entries |= {f"{path}[{key}]": item for key, item in items if type(key) is type(item) is str}
 
     def _watched(self, pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
-        data = ((key, one) for key, one in pairs if _is_data(one) and id(one) not in self._saved)
-        return {key: one for key, one in data if type(key) is not str or not _BOOKKEEPING.search(key)}
+        data = ((key, member) for key, member in pairs if _is_data(member) and id(member) not in self._saved)
+        return {key: member for key, member in data if type(key) is not str or not _BOOKKEEPING.search(key)}
 
-    def items(self, found: Found) -> list[tuple[Any, Any]] | None:
-        items = super().items(found)
+    def items(self, entry: Found) -> list[tuple[Any, Any]] | None:
+        items = super().items(entry)
         return items and list(self._watched(items).items())
 
-    def members(self, found: Found) -> Mapping[str, Any] | None:
-        members = super().members(found)
+    def members(self, entry: Found) -> Mapping[str, Any] | None:
+        members = super().members(entry)
         return members and self._watched(members.items())
 
     def of_tensor(self, tensor: torch.Tensor) -> Any:
@@ -115,7 +115,7 @@ def _data_of_module(module: str, members: Mapping[str, Any]) -> Iterator[tuple[s
     for name, value in members.items():
         if issubclass(type(value), type) and vars(value).get("__module__") == module:
             data = frames.data_of_class(value)
-            yield from ((f"{module}.{name}.{key}", one) for key, one in data.items())
+            yield from ((f"{module}.{name}.{key}", member) for key, member in data.items())
         elif _is_data(value) and not frames.is_special(name):
             yield f"{module}.{name}", value
 
@@ -127,7 +127,10 @@ def _is_data(value: Any) -> bool:
 
 @functools.cache
 def _holds_data(kind: type) -> bool:
-    """None does not, so that a global may be filled later. Nor does a proxy: any look at it may run its code."""
+    """Return whether the instances of a class are worth watching.
+
+    None is not, so that a global may be filled later. Nor is a proxy: any look at it may run its code.
+    """
     bases = [vars(base) for base in kind.__mro__[:-1]]
     is_proxy = any("__class__" in base or type(base.get("__getattribute__")) is FunctionType for base in bases)
     return not (kind is type(None) or is_proxy or issubclass(kind, _NO_DATA) or views.is_service(kind))

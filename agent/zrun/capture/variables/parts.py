@@ -22,27 +22,27 @@ _CHUNK: Final = 512
 def find(data: Any, indexes: Mapping[int, int]) -> list[list[Any]]:
     """Return the index and the route of each part of `data` that has an index. `indexes` has those by id."""
     wanted = dict(indexes)
-    found: list[list[Any]] = []
+    matches: list[list[Any]] = []
     rows = iter(_parts_of(data))
     start = 0
     while chunk := list(islice(rows, _CHUNK)):
         if _reaches(chunk, wanted):
             for position, row in enumerate(chunk, start):
-                _collect(row, [position], wanted, found)
+                _collect(row, [position], wanted, matches)
         start += _CHUNK
-    return found
+    return matches
 
 
 def follow(data: Any, routes: Iterable[Sequence[int]]) -> list[Any]:
     """Return the part at the end of each route, or MISSING."""
     rows = _parts_of(data)
-    found = []
+    parts = []
     for first, *rest in routes:
         part = _at(rows, first)
         for position in rest:
             part = _at(_parts_of(part), position)
-        found.append(part)
-    return found
+        parts.append(part)
+    return parts
 
 
 def _at(parts: Sequence[Any], position: int) -> Any:
@@ -50,7 +50,10 @@ def _at(parts: Sequence[Any], position: int) -> Any:
 
 
 def _reaches(level: list[Any], wanted: Mapping[int, int]) -> bool:
-    """Look at one depth after the other. For plain rows, that takes hardly any Python code."""
+    """Return whether these values are or hold one that is `wanted`.
+
+    It looks at one depth after the other. For plain rows, that takes hardly any Python code.
+    """
     while kinds := (all_kinds := set(map(type, level))) - SCALARS:
         if kinds != all_kinds:
             level = [one for one in level if type(one) not in SCALARS]
@@ -60,16 +63,19 @@ def _reaches(level: list[Any], wanted: Mapping[int, int]) -> bool:
     return False
 
 
-def _collect(value: Any, route: list[int], wanted: dict[int, int], found: list[list[Any]]) -> None:
+def _collect(value: Any, route: list[int], wanted: dict[int, int], matches: list[list[Any]]) -> None:
     if id(value) in wanted:
-        found.append([wanted.pop(id(value)), route])
+        matches.append([wanted.pop(id(value)), route])
     for position, part in enumerate(_parts_of(value)):
         if type(part) not in SCALARS:
-            _collect(part, [*route, position], wanted, found)
+            _collect(part, [*route, position], wanted, matches)
 
 
 def _parts_of(value: Any) -> Sequence[Any]:
-    """The value has a digest, so it has no cycle. See bulk.py for the types that it may hold."""
+    """Return the objects directly inside a value.
+
+    The value has a digest, so it has no cycle. See bulk.py for the types that it may hold.
+    """
     kind = type(value)
     if kind in {list, tuple}:
         return value  # type: ignore[no-any-return]
@@ -79,6 +85,7 @@ def _parts_of(value: Any) -> Sequence[Any]:
         return list(dict.values(value) if issubclass(kind, dict) else value)
     if is_dense(value):
         return [value.untyped_storage()]
+
     package = str(kind.__module__).partition(".")[0]
     if package == "numpy" and kind.__name__ == "ndarray":
         return value.ravel().tolist() if value.dtype.hasobject else [value.base]

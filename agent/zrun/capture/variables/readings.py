@@ -1,4 +1,8 @@
-"""Recognizes the values that belong to one process, and that a resume must not put back as they were."""
+"""Recognizes the values that belong to one process, and that a resume must not put back as they were.
+
+Those are readings of a clock, as after `start = time.time()`, and the flags that a signal handler sets. The text of the
+script's files helps to recognize both.
+"""
 
 import functools
 import re
@@ -11,8 +15,11 @@ from zrun.state.attributes.clocks import Clocks
 from zrun.state.attributes.method_source import MethodSource
 
 _ASSIGNMENT: Final = re.compile(r"(\w+)['\"]?\]?(?::[^=\n]+)? *=(?!=) *([^#\n]*)")
+"""Captures the name and the right-hand side of an assignment to a variable, an attribute or a key."""
 _MEASUREMENT: Final = re.compile(r"^.*(?:[<>]|[\w)\]] *- *[\w(]).*$", re.MULTILINE)
+"""Matches a line that compares or subtracts."""
 _WORD: Final = re.compile(r"(\w+)(\(?)")
+"""Captures a word, and the parenthesis that follows if it is called."""
 
 
 class VariableClocks(Clocks):
@@ -24,15 +31,18 @@ class VariableClocks(Clocks):
 
     @functools.cached_property
     def _assigned(self) -> dict[str, list[str]]:
-        found: dict[str, list[str]] = {}
+        assignments: dict[str, list[str]] = {}
         for text in self._own.texts().values():
             for name, value in _ASSIGNMENT.findall(text):
                 if "-" not in value:  # a difference is a duration
-                    found.setdefault(name, []).append(value)
-        return found
+                    assignments.setdefault(name, []).append(value)
+        return assignments
 
     def clock_of(self, value: Any, owner: type, attribute: str) -> str | None:
-        """A seed or a name that was made from the time must be restored. The script measures nothing with those."""
+        """Return the name of the clock of which `value` is a reading, or None.
+
+        A seed or a name that was made from the time must be restored. The script measures nothing with those.
+        """
         clock = super().clock_of(value, owner, attribute)
         is_label = clock is not None and type(value) is int and attribute not in self._in_measurements
         return None if is_label or "seed" in attribute.lower() else clock
@@ -43,6 +53,7 @@ class VariableClocks(Clocks):
         return {word for line in lines for word, _ in _WORD.findall(line)}
 
     def _calls_behind(self, owner: type, attribute: str) -> set[str]:
+        """Return the functions whose results are assigned to a name, directly or through one other variable."""
         if (owner, attribute) not in self._calls:
             words = self._words_in(attribute)
             copied = [word for name, is_call in words if not is_call for word in self._words_in(name)]
@@ -58,14 +69,19 @@ def names_in_signal_handlers(own: OwnCode) -> set[str]:
     codes = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
     texts = own.texts()
     names: set[str] = set()
-    inside: Counter[str] = Counter()
+    raised_in_handlers: Counter[str] = Counter()
     for code in codes:
         if code is not None and code.co_filename in texts:
-            names.update(code.co_names, code.co_freevars, (one for one in code.co_consts if isinstance(one, str)))
+            names.update(
+                code.co_names, code.co_freevars, (constant for constant in code.co_consts if isinstance(constant, str))
+            )
             last = max(line or 0 for _, _, line in code.co_lines())
-            inside += _raised_in("\n".join(texts[code.co_filename].splitlines()[code.co_firstlineno - 1 : last]))
-    return names - set(_raised_in("\n".join(texts.values())) - inside) if names else names
+            raised_in_handlers += _raised_in(
+                "\n".join(texts[code.co_filename].splitlines()[code.co_firstlineno - 1 : last])
+            )
+    return names - set(_raised_in("\n".join(texts.values())) - raised_in_handlers) if names else names
 
 
 def _raised_in(text: str) -> Counter[str]:
+    """Count, by name, the assignments that may raise a flag: all but those of False and None."""
     return Counter(name for name, value in _ASSIGNMENT.findall(text) if not value.startswith(("False", "None")))

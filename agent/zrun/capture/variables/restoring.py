@@ -68,7 +68,13 @@ class _Tripwire(torch.autograd.Function):
 
 
 class GraphRestorer:
-    """One pass over the graph. Only the `final` one moves iterators, because the loops have yet to advance theirs."""
+    """Makes one pass over the graph, in three stages.
+
+    First it pairs nodes with live values. Then `value_of` chooses or makes the value of each node. Last, `_fill` gives
+    each value its items and attributes. Because filling comes last, values may refer to each other in cycles.
+
+    Only a `final` pass moves iterators, because before it the loops have yet to advance theirs.
+    """
 
     def __init__(self, resume: RestorerHost, viewer: Viewer, held: Mapping[str, Any], *, final: bool) -> None:
         self.overridden: list[tuple[Node, str]] = []
@@ -81,7 +87,9 @@ class GraphRestorer:
         self._held = held
         self._final = final
         self._paired: dict[int, tuple[Any, View]] = {}
+        """The live value of each paired node and its view, by the node's index."""
         self._taken = set(map(id, held.values()))
+        """The ids of the live values that no further node may be paired with."""
         self._parts = {index: MISSING for node in self._nodes for index, _ in node.get("parts", ())}
         """The only value that each part of unchanged data may be paired with, once that data has been found."""
         self._values: dict[int, Any] = {}
@@ -90,12 +98,16 @@ class GraphRestorer:
     def restore(self, scopes: list[Scope]) -> None:
         """Restore those of the graph's scopes that are among `scopes`."""
         roots = [(self._resume.graph.scopes[one.name], one) for one in scopes if one.name in self._resume.graph.scopes]
+
+        # What the TrainState holds is known by name, wherever it is.
         for index, node in enumerate(self._nodes):
             name = node["shape"] if node["kind"] == Kind.HELD else node.get("held", "")
             if name in self._held:
                 self._paired[index] = self._held[name], self._viewer.view(self._held[name])
         for index in list(self._paired):
             self._pair_all(self._children(index))
+
+        # The variables that the loops assign come last, since they may refer to other objects than when saved.
         late = []
         for index, scope in roots:
             self._paired[index] = scope, self._viewer.view(scope)
@@ -123,11 +135,13 @@ class GraphRestorer:
                 waiting += self._children(reference[0])[::-1]
 
     def _pair(self, index: int, value: Any) -> bool:
+        """Pair a node with a live value, if both are free and fit each other. Return whether that was done."""
         node = self._nodes[index]
         if index in self._paired or value is MISSING or id(value) in self._taken or atoms.encode(value) is not MISSING:
             return False
         if self._parts.get(index, value) is not value:
             return False
+
         if node["kind"] == Kind.UNCHANGED:
             view = View(Kind.UNCHANGED, atoms.name_of(type(value)))
         else:
@@ -135,20 +149,23 @@ class GraphRestorer:
                 view = self._viewer.view(value)
             except UnseenError:
                 return False
+
         if view.kind is Kind.ITERATOR and (view.shape, view.content) != (node.get("shape"), node.get("content")):
             self.misplaced[id(value)] = node["path"]
         if self._final and node.get("shape") == views.ENDED and type(value) in views.FINITE_ITERATORS:
             deque(value, maxlen=0)  # a generator may be suspended in its loop's last pass
             view = self._viewer.view(value)
+
         if (view.kind, view.shape) != (node["kind"], node.get("shape")) or not self._can_take(node, view):
             return False
         if view.kind is Kind.GENERATOR and self._final and view.content != node["content"]:
             view = self._advance(value, node)
+
         self._paired[index] = value, view
         self._taken.add(id(value))
-        if listed := node.get("parts"):
-            live = parts.follow(value, (route for _, route in listed))
-            self._parts.update(zip((part for part, _ in listed), live, strict=True))
+        if saved_parts := node.get("parts"):
+            live = parts.follow(value, (route for _, route in saved_parts))
+            self._parts.update(zip((part for part, _ in saved_parts), live, strict=True))
         return True
 
     def _can_take(self, node: Node, view: View) -> bool:
@@ -169,20 +186,21 @@ class GraphRestorer:
         """Return the references of a paired node, each with the live value in its place."""
         node = self._nodes[index]
         _, view = self._paired[index]
-        found = [(reference, view.members.get(name, MISSING)) for name, reference in node.get("members", {}).items()]
-        found += [([part], self._parts[part]) for part, _ in node.get("parts", ())]
+        children = [(reference, view.members.get(name, MISSING)) for name, reference in node.get("members", {}).items()]
+        children += [([part], self._parts[part]) for part, _ in node.get("parts", ())]
         items = node.get("items", ())
         if view.keys is None:
-            return found + list(zip(items, view.items, strict=False))
+            return children + list(zip(items, view.items, strict=False))
+
         live = dict(zip(view.keys, view.items, strict=True))
         for position, (key, reference) in enumerate(zip(node["keys"], items, strict=True)):
             if not graph.is_node(key):
-                found.append((reference, live.get(atoms.decode(key), MISSING)))
+                children.append((reference, live.get(atoms.decode(key), MISSING)))
             elif key[0] in self._paired:
-                found.append((reference, live.get(self._paired[key[0]][0], MISSING)))
+                children.append((reference, live.get(self._paired[key[0]][0], MISSING)))
             elif position < len(view.keys):
-                found += [(key, view.keys[position]), (reference, view.items[position])]
-        return found
+                children += [(key, view.keys[position]), (reference, view.items[position])]
+        return children
 
     # Values
 
@@ -196,6 +214,7 @@ class GraphRestorer:
         return self._values[index]
 
     def _resolve(self, reference: Any, current: Any = MISSING) -> Any:
+        """Return the value that a reference stands for. An atom that equals the `current` value gives that object."""
         if graph.is_node(reference):
             return self.value_of(reference[0])
         if type(reference) is not dict:
@@ -204,12 +223,13 @@ class GraphRestorer:
         return current if is_equal else atoms.decode(reference)
 
     def _resolve_items(self, node: Node, view: View | None) -> list[Any] | None:
-        """None if one is missing."""
+        """Return the values of a node's items, or None if one is missing."""
         current = itertools.chain(view.items if view is not None else (), itertools.repeat(MISSING))
         items = [self._resolve(*pair) for pair in zip(node.get("items", ()), current, strict=False)]
         return None if any(item is MISSING for item in items) else items
 
     def _make(self, node: Node, paired: tuple[Any, View] | None) -> Any:
+        """Return the paired value if it can take the node's state, or else a new one. That may be MISSING."""
         kind = node["kind"]
         live, view = paired or (MISSING, None)
         if kind in _MOVING and not self._final:
@@ -223,6 +243,8 @@ class GraphRestorer:
                 if live is MISSING or (is_stale and view and view.content != node["content"])
                 else live
             )
+
+        # The remaining kinds are made from their items.
         if (items := self._resolve_items(node, view)) is None:
             return live
         if kind == Kind.PASS:
@@ -230,6 +252,7 @@ class GraphRestorer:
             return self._resume.restore_pass(node["content"], live, items[0])
         if kind == Kind.TENSOR:
             return self._tensor(node, live, items[0])
+
         is_intact = view is not None and _are_same(view.items, items)
         if is_intact and (kind != Kind.ITERATOR or building.seek(node, live, view)):
             return live
@@ -242,11 +265,13 @@ class GraphRestorer:
             self._fill(self._unfilled.pop())
 
     def _with_memory(self, node: Node, live: Any, view: View | None) -> Any:
+        """Return a storage, array or buffer with the saved bytes. The live one is overwritten if it owns its memory."""
         if "within" in node and (owner := self.value_of(node["within"][0])) is not MISSING:
             return self._within(node, live, view, owner)
         saved = self._resume.graph.bytes_of(node)
         if saved is None:
             return live
+
         if view is not None and view.data is not None:
             if torch.equal(view.data.cpu(), saved.cpu()):
                 return live
@@ -255,18 +280,19 @@ class GraphRestorer:
             if _owns_memory(live):
                 view.data.copy_(saved)
                 return live
-        made: Any
+
+        replacement: Any
         if node["kind"] == Kind.STORAGE:
-            made = torch.UntypedStorage(node["shape"][0], device=node["shape"][1])  # type: ignore[no-untyped-call]
+            replacement = torch.UntypedStorage(node["shape"][0], device=node["shape"][1])  # type: ignore[no-untyped-call]
         elif node["kind"] == Kind.ARRAY:
             dtype, shape, strides = node["shape"]
-            made = sys.modules["numpy"].ndarray(shape, dtype, strides=strides)
+            replacement = sys.modules["numpy"].ndarray(shape, dtype, strides=strides)
         else:
             return MISSING
-        data = self._viewer.view(made).data
+        data = self._viewer.view(replacement).data
         assert data is not None
         data.copy_(saved)
-        return made
+        return replacement
 
     def _within(self, node: Node, live: Any, view: View | None, owner: Any) -> Any:
         """Return a value in the memory of `owner`, which has been restored. Only a storage can be made there."""
@@ -283,10 +309,12 @@ class GraphRestorer:
         return MISSING
 
     def _tensor(self, node: Node, live: Any, storage: torch.UntypedStorage) -> Any:
+        """Return the node's tensor, as a view of its restored `storage`."""
         name, dtype, size, stride, offset, is_attached = node["shape"]
         is_part_of_model = self._nodes[node["items"][0][0]]["kind"] == Kind.HELD
         if live is not MISSING and live.untyped_storage() is storage and (is_part_of_model or not is_attached):
             return live
+
         data = torch.empty(0, dtype=getattr(torch, dtype.removeprefix("torch.")), device=storage.device)
         data.set_(storage, offset, size, stride)
         if is_attached:
@@ -300,31 +328,34 @@ class GraphRestorer:
     def _attach(self, node: Node, data: torch.Tensor) -> torch.Tensor:
         """Give a tensor that has lost its autograd graph another one, which notices if the script needs that."""
         refusal = RefusalError(f"a backward pass goes through {node['path']}, whose graph cannot be saved")
-        one = torch.ones((), dtype=data.dtype, device=data.device, requires_grad=True)
+        factor = torch.ones((), dtype=data.dtype, device=data.device, requires_grad=True)
         with torch.enable_grad():
-            tripwire = _Tripwire.apply(one, partial(self._resume.refuse, refusal))  # type: ignore[no-untyped-call]
+            tripwire = _Tripwire.apply(factor, partial(self._resume.refuse, refusal))  # type: ignore[no-untyped-call]
             return data.mul_(tripwire)
 
     def _sharded(self, node: Node, local: torch.Tensor) -> Any:
         """Make a sharded tensor. That needs a parameter that is sharded alike, as for a gradient or an average."""
         for like in filter(is_sharded, self._held.values()):
             if [list(like.shape), str(like.placements)] == node["shape"][2:]:
-                made = torch.empty_like(like.detach(), dtype=local.dtype)
-                set_attribute(made, "_local_tensor", local)
-                return made
+                tensor = torch.empty_like(like.detach(), dtype=local.dtype)
+                set_attribute(tensor, "_local_tensor", local)
+                return tensor
         return MISSING
 
     # Filling
 
     def _fill(self, index: int) -> None:
+        """Give a node's value its saved items, content and attributes."""
         node = self._nodes[index]
         value = self._values[index]
         kind = node["kind"]
         if kind in {Kind.UNCHANGED, Kind.TEXT} or kind in _WITH_MEMORY or (kind in _MOVING and not self._final):
             return
+
         paired, view = self._paired.get(index, (MISSING, None))
         if view is None or paired is not value:
             view = self._viewer.view(value)
+
         if kind == Kind.DICT:
             self._fill_dict(node, value, view)
         elif kind == Kind.CACHE:
@@ -356,6 +387,7 @@ class GraphRestorer:
                 pairs.append((key, item))
             elif not graph.is_left(node["items"][position]):
                 return
+
         if not (_are_same(view.keys, [key for key, _ in pairs]) and _are_same(view.items, [one for _, one in pairs])):
             base: Any = OrderedDict if isinstance(value, OrderedDict) else dict
             base.clear(value)
@@ -363,7 +395,10 @@ class GraphRestorer:
                 base.__setitem__(value, key, item)
 
     def _fill_cache(self, node: Node, cache: Any) -> None:
-        """The next pass pairs the results. The calls need complete arguments, so they wait for a final one."""
+        """Refill an `lru_cache` by repeating its saved calls.
+
+        The next pass pairs the results. The calls need complete arguments, so they wait for a final one.
+        """
         calls = [self._resolve(call) for call in node["keys"]]
         if self._final and not any(call is MISSING for call in calls):
             caches.repeat(cache, calls)
@@ -391,9 +426,12 @@ class GraphRestorer:
         if graph.is_clock(reference):
             keeps_own = current is not MISSING and self._resume.is_reading(current, name)
             return current if keeps_own else clocks.reading(*reference[graph.CLOCK])
+
         value = self._resolve(reference, current)
         if graph.is_node(reference) or current is MISSING or value is MISSING or _are_same([current], [value]):
             return value
+
+        # The atom differs from the live one. Unless training has changed it, the set-up must have.
         path = graph.child_path(node, name, is_member=field == "members")
         if type(name) is not str or path in self._resume.changed:
             return value
@@ -405,9 +443,10 @@ class GraphRestorer:
 
 
 def _are_same(live: Collection[Any], saved: Collection[Any]) -> bool:
+    """Return whether both hold the same objects or equal scalars, in the same order."""
     return len(live) == len(saved) and all(
-        one is other or (type(one) in atoms.PLAIN and type(one) is type(other) and atoms.is_same(one, other))
-        for one, other in zip(live, saved, strict=True)
+        first is second or (type(first) in atoms.PLAIN and type(first) is type(second) and atoms.is_same(first, second))
+        for first, second in zip(live, saved, strict=True)
     )
 
 

@@ -25,7 +25,7 @@ from zrun.state.data.walker import CONTAINERS, Found, Walker
 from zrun.watch.objects import digests
 
 MODEL: Final = "(a model)"
-"""What is noted for a watched value that is one."""
+"""The fingerprint of a watched value that is a model."""
 _INLINE_BYTES: Final = 256
 _WATCHED_ITEMS: Final = 16
 _MAX_TENSORS: Final = 16_384
@@ -81,7 +81,7 @@ class Watched(NamedTuple):
 
 
 class GraphSurvey(Walker):
-    """One walk. Call `run` once.
+    """One walk over the script's variables. Call `run` once.
 
     A value gets its index when its holder is described, and its node when the walk reaches it. The variables that the
     loops assign come last, so that a value's path is one that the set-up has too, if there is such a path.
@@ -93,19 +93,21 @@ class GraphSurvey(Walker):
         super().__init__()
         self.graph = Graph()
         self.passes: list[tuple[Node, Any]] = []
-        """The nodes of loaders' iterators, with those. The caller gives them their content."""
+        """The node of each DataLoader's iterator, with that iterator. The caller gives these nodes their content."""
         self.loaders: dict[int, Any] = {}
-        """By node."""
+        """The DataLoaders, by the index of their node."""
         self.watched: dict[Watched, Any] = {}
         """The fingerprint of each value that has one of the `names`."""
         self.values: list[Any] = []
-        """By node."""
+        """The live value of each node."""
+
         self._names = names
         self._history = history
         self._held = held
         self._viewer = Viewer(history.own, held)
         self._exemptions = Exemptions()
         self._signal_flags = readings.names_in_signal_handlers(history.own)
+
         self._indexes: dict[int, int] = {}
         self._classes: dict[type, None] = {}
         self._inside: dict[int, tuple[list[tuple[Any, Any]], dict[str, Any]]] = {}
@@ -122,11 +124,13 @@ class GraphSurvey(Walker):
             is_new = history.has_baseline and scope.name not in history.scopes
             for name, value in self._add_scope(scope).items():
                 (late if is_new or name in scope.late else early).append((f"{scope.name}.{name}", value))
+
         self._follow(early)
         self._is_late = True
         self._follow(late)
         self._follow_classes()
         self.graph.modules = [name for name in history.own.modules() if name in self.graph.scopes]
+
         if history.has_baseline:
             self._link_parts()
             self._link_memory()
@@ -136,14 +140,20 @@ class GraphSurvey(Walker):
         return self.graph
 
     def _link_parts(self) -> None:
+        """Record which nodes are also inside data of which only a digest is saved."""
         for node, value in zip(self.graph.nodes, self.values, strict=True):
-            if node["kind"] in DIGESTED and (found := parts.find(value, self._indexes)):
-                node["parts"] = found
+            if node["kind"] in DIGESTED and (shared_parts := parts.find(value, self._indexes)):
+                node["parts"] = shared_parts
 
     def _link_memory(self) -> None:
-        """An array and a tensor may use the same memory without referring to each other. The array then owns it."""
+        """Record which nodes have their memory inside that of another.
+
+        An array and a tensor may use the same memory without referring to each other. The array then owns it.
+        """
         nodes = self.graph.nodes
-        blocks = sorted(self._memory, key=lambda one: (one.start, -one.end, nodes[one.node]["kind"] == Kind.STORAGE))
+        blocks = sorted(
+            self._memory, key=lambda block: (block.start, -block.end, nodes[block.node]["kind"] == Kind.STORAGE)
+        )
         owner = _Block(0, 0, 0)
         for block in blocks:
             if block.start < owner.end:
@@ -154,10 +164,10 @@ class GraphSurvey(Walker):
     # Walking
 
     def _follow(self, roots: list[tuple[str, Any]]) -> None:
-        for found in self.walk(roots):
-            index = self._indexes[id(found.value)]
+        for entry in self.walk(roots):
+            index = self._indexes[id(entry.value)]
             if not self.graph.nodes[index]:
-                self._add(found, index)
+                self._add(entry, index)
         if not self.is_complete:
             raise refuse_value(next(reversed(self.cut)), "is one of too many objects to save")
 
@@ -169,24 +179,28 @@ class GraphSurvey(Walker):
             scope = frames.scope_of_class(kind)
             if scope.variables and scope.name not in self.graph.scopes:
                 self.graph.classes[scope.name] = atoms.name_of(kind)
-                self._follow([(f"{scope.name}.{name}", one) for name, one in self._add_scope(scope).items()])
+                self._follow([(f"{scope.name}.{name}", member) for name, member in self._add_scope(scope).items()])
 
-    def items(self, found: Found) -> list[tuple[Any, Any]] | None:
-        """The walk asks for the length of what has items, so only containers do."""
-        inside = self._inside.get(id(found.value))
+    def items(self, entry: Found) -> list[tuple[Any, Any]] | None:
+        """Return the items for the walk to follow. It takes the length of their holder, so only containers have any."""
+        inside = self._inside.get(id(entry.value))
         return inside[0] if inside is not None and inside[0] else None
 
-    def members(self, found: Found) -> Mapping[str, Any] | None:
-        inside = self._inside.pop(id(found.value), None)
+    def members(self, entry: Found) -> Mapping[str, Any] | None:
+        inside = self._inside.pop(id(entry.value), None)
         return None if inside is None else inside[1]
 
     def of_object(self, value: Any, *_: Any) -> str | None:
-        """A header depends on other objects than models through their attributes, which are watched by name."""
+        """Return the fingerprint of a watched object.
+
+        A header depends on other objects than models through their attributes, which are watched by name.
+        """
         return MODEL if id(value) in self._held and isinstance(value, torch.nn.Module) else None
 
     # Nodes
 
     def _reference(self, value: Any) -> Any:
+        """Return an atom, or else the reference to the value's node, which is reserved at its first use."""
         if (atom := atoms.encode(value)) is not MISSING:
             if isinstance(value, type):
                 self._note_class(value)
@@ -203,36 +217,40 @@ class GraphSurvey(Walker):
                 self._classes[base] = None
 
     def _add_scope(self, scope: Scope) -> dict[str, Any]:
+        """Describe a scope, and return those of its variables that the walk must follow."""
         (index,) = self._reference(scope)
         self.graph.scopes[scope.name] = index
         self._add(Found(scope.name, scope, self.budget), index)
         return self._inside.pop(id(scope))[1]
 
-    def _add(self, found: Found, index: int) -> None:
-        value = found.value
+    def _add(self, entry: Found, index: int) -> None:
+        """Fill in the reserved node of a value that the walk has reached."""
+        value = entry.value
         node = self.graph.nodes[index]
-        node["path"] = found.path
-        if (digest := self._digest_if_unchanged(found)) is not None:
+        node["path"] = entry.path
+        if (digest := self._digest_if_unchanged(entry)) is not None:
             node |= {"kind": Kind.UNCHANGED, "shape": atoms.name_of(type(value)), "content": digest}
             return
+
         try:
             view = self._viewer.view(value)
         except UnseenError as error:
-            raise refuse_value(found.path, f"is {error}") from None
+            raise refuse_value(entry.path, f"is {error}") from None
         node["kind"] = view.kind
         if view.shape is not None:
             node["shape"] = view.shape
-        if (content := self._content(found, view)) is not None:
+        if (content := self._content(entry, view)) is not None:
             node["content"] = content
+
         if view.kind is Kind.OBJECT:
             self._note_object(node, index, value)
         elif view.kind is Kind.PASS:
             self.passes.append((node, value))
-        self._check_can_be_made(found, view)
-        self._link(found, node, view)
+        self._check_can_be_made(entry, view)
+        self._link(entry, node, view)
         if view.kind is Kind.LIST:
             atomic = [None if graph.is_node(item) else item for item in node.get("items", ())]
-            self._history.note(found.path + graph.CONTENT, bulk.digest(atomic))
+            self._history.note(entry.path + graph.CONTENT, bulk.digest(atomic))
 
     def _note_object(self, node: Node, index: int, value: Any) -> None:
         self._note_class(type(value))
@@ -241,7 +259,7 @@ class GraphSurvey(Walker):
         if issubclass(type(value), DataLoader):
             self.loaders[index] = value
 
-    def _link(self, found: Found, node: Node, view: View) -> None:
+    def _link(self, entry: Found, node: Node, view: View) -> None:
         """Give a node its references, and have the walk follow those that are nodes."""
         items: list[tuple[Any, Any]] = []
         members: dict[str, Any] = {}
@@ -250,7 +268,7 @@ class GraphSurvey(Walker):
             node["items"] = []
             for position, (key, item) in enumerate(zip(view.keys, view.items, strict=True)):
                 if type(key) is int and key >= _ADDRESS:
-                    raise refuse_value(found.path, "has keys that look like addresses, which differ in a restart")
+                    raise refuse_value(entry.path, "has keys that look like addresses, which differ in a restart")
                 reference = self._named(node, key, item, None) if type(key) is str else self._reference(item)
                 node["items"].append(reference)
                 items += [(key if view.kind is Kind.DICT else position, item)] if graph.is_node(reference) else []
@@ -261,20 +279,24 @@ class GraphSurvey(Walker):
             node["items"] = [self._reference(item) for item in view.items]
             numbered = zip(enumerate(view.items), node["items"], strict=True)
             items = [pair for pair, reference in numbered if graph.is_node(reference)]
+
         if view.members:
-            node["members"] = {name: self._named(node, name, one, found.value) for name, one in view.members.items()}
-            members = {name: one for name, one in view.members.items() if graph.is_node(node["members"][name])}
+            node["members"] = {
+                name: self._named(node, name, member, entry.value) for name, member in view.members.items()
+            }
+            members = {name: member for name, member in view.members.items() if graph.is_node(node["members"][name])}
+
         if view.kind not in {Kind.LIST, Kind.TUPLE, Kind.DICT}:
             members |= {f"({key})": item for key, item in items}
             items = []
-        self._inside[id(found.value)] = items, members
+        self._inside[id(entry.value)] = items, members
         if view.kind in {Kind.TENSOR, Kind.HELD, Kind.SHARDED, Kind.ARRAY_VIEW, Kind.FIXED, Kind.RANDOM}:
-            self._enter_leaf(found)
+            self._enter_leaf(entry)
 
-    def _enter_leaf(self, found: Found) -> None:
-        """The walk does not enter tensors and arrays by itself."""
-        _, members = self._inside.pop(id(found.value))
-        self._follow([(f"{found.path}.{name}", member) for name, member in members.items()])
+    def _enter_leaf(self, entry: Found) -> None:
+        """Follow what a tensor or an array holds, because the walk does not enter those by itself."""
+        _, members = self._inside.pop(id(entry.value))
+        self._follow([(f"{entry.path}.{name}", member) for name, member in members.items()])
 
     def _named(self, node: Node, name: str, value: Any, owner: Any) -> Any:
         """Return the reference for an attribute of `owner`, or for an item with a name if that is None."""
@@ -285,11 +307,13 @@ class GraphSurvey(Walker):
         is_flag = kind is bool and name in self._signal_flags
         if is_declared or is_flag or self._exemptions.covers(path, type(owner)):
             return graph.LEFT
+
         if kind in _MAY_BE_READINGS and (clock := self._history.clocks.clock_of(value, object, name)) is not None:
             return {graph.CLOCK: [clock, offset_s(clock, value)]}
         if name in self._names:
             place = Watched(path, name, is_variable, is_variable and name in owner.late)
             self.watched[place] = self.fingerprint(value, _WATCHED_ITEMS, nesting=1)
+
         reference = self._reference(value)
         if not graph.is_node(reference):
             self._history.note(path, reference)
@@ -297,45 +321,52 @@ class GraphSurvey(Walker):
             self._history.changed.add(path)
         return reference
 
-    def _check_can_be_made(self, found: Found, view: View) -> None:
+    def _check_can_be_made(self, entry: Found, view: View) -> None:
         """Refuse now what a resume would be sure to miss."""
         is_inner_function = view.kind is Kind.FUNCTION and "<" in view.shape[1]
         if not (is_inner_function or view.kind in {Kind.FIXED, Kind.CACHE, Kind.GENERATOR, Kind.INPUT}):
             return
+
         history = self._history
-        is_set = isinstance(found.value, (set, frozenset)) and not all(map(is_saved_elsewhere, found.value))
-        if is_set and history.first.setdefault(f"{found.path} (members)", view.shape) != view.shape:
-            raise refuse_value(found.path, "is a set of objects that training changes")
-        now = id(found.value), view.shape
+        is_set = isinstance(entry.value, (set, frozenset)) and not all(map(is_saved_elsewhere, entry.value))
+        if is_set and history.first.setdefault(f"{entry.path} (members)", view.shape) != view.shape:
+            raise refuse_value(entry.path, "is a set of objects that training changes")
+
+        now = id(entry.value), view.shape
         if not history.has_baseline:
-            history.fixed |= {found.path: now, id(found.value): now}
+            history.fixed |= {entry.path: now, id(entry.value): now}
             return
         if self._is_late:
             return
-        what = f"is a {type(found.value).__name__} that training has"
-        first = history.fixed.get(found.path)
-        if first is None and id(found.value) not in history.fixed:
-            raise refuse_value(found.path, f"{what} created, and that a resume could not create again")
+
+        subject = f"is a {type(entry.value).__name__} that training has"
+        first = history.fixed.get(entry.path)
+        if first is None and id(entry.value) not in history.fixed:
+            raise refuse_value(entry.path, f"{subject} created, and that a resume could not create again")
         if first is not None and first[0] == now[0] and first != now:
-            raise refuse_value(found.path, f"{what} changed, and that a resume could not change again")
+            raise refuse_value(entry.path, f"{subject} changed, and that a resume could not change again")
 
     # Contents
 
-    def _digest_if_unchanged(self, found: Found) -> str | None:
-        value = found.value
+    def _digest_if_unchanged(self, entry: Found) -> str | None:
+        """Return the digest of a large text or container that need not be saved, and None for any other value."""
+        value = entry.value
         is_text = type(value) in {str, bytes}
         if not is_text and not (issubclass(type(value), CONTAINERS) and bulk.is_large(value)):
             return None
         try:
-            digest = self._digest(found.path, value)
+            digest = self._digest(entry.path, value)
         except bulk.NotDataError:
             digest = None
         if digest is None and bulk.weight_of(value) > _MAX_WEIGHT:
-            raise refuse_value(found.path, "is too large to save, and training may change it")
+            raise refuse_value(entry.path, "is too large to save, and training may change it")
         return digest
 
     def _digest(self, path: str, value: Any) -> str | None:
-        """What only the loops' variables reach is always saved, because the set-up need not make it."""
+        """Return the digest of a large value, or None if it must be saved. The baseline saves nothing, and gets "".
+
+        What only the loops' variables reach is always saved, because the set-up need not make it.
+        """
         large = self._history.large
         if self._history.has_baseline:
             return None if self._is_late else large.if_unchanged(path, value)
@@ -343,38 +374,44 @@ class GraphSurvey(Walker):
             large.begin(path, value)
         return ""
 
-    def _content(self, found: Found, view: View) -> Any:
+    def _content(self, entry: Found, view: View) -> Any:
+        """Return a node's `content`. graph.py lists the forms that memory takes."""
         if view.kind is Kind.TEXT:
-            return found.value.hex() if isinstance(found.value, bytes) else str(found.value)
+            return entry.value.hex() if isinstance(entry.value, bytes) else str(entry.value)
         if view.kind is Kind.TABLE:
-            return self._digest_table(found)
+            return self._digest_table(entry)
         if view.data is None:
             return view.content
+
         data = view.data
         if data.is_cpu and data.numel():
             start = data.data_ptr()
-            self._memory.append(_Block(start, start + data.numel(), self._indexes[id(found.value)]))
-        is_gradient = ".grad." in found.path
+            self._memory.append(_Block(start, start + data.numel(), self._indexes[id(entry.value)]))
+
+        is_gradient = ".grad." in entry.path
         is_large = data.numel() > bulk.LARGE_BYTES and not is_gradient
-        if is_large and (digest := self._digest(found.path, data)) is not None:
+        if is_large and (digest := self._digest(entry.path, data)) is not None:
             return {"digest": digest}
         if data.is_cpu and not (is_large or is_gradient):
-            self._history.note(found.path + graph.CONTENT, digests.checksum(data))
+            self._history.note(entry.path + graph.CONTENT, digests.checksum(data))
         if data.is_cpu and data.numel() <= _INLINE_BYTES:
             return {"hex": view_of(data).hex()}
-        return {"tensor": self._keep(found.path, data)}
+        return {"tensor": self._keep(entry.path, data)}
 
-    def _digest_table(self, found: Found) -> str:
+    def _digest_table(self, entry: Found) -> str:
         try:
-            digest = bulk.digest(bulk.rows_of(found.value))
+            digest = bulk.digest(bulk.rows_of(entry.value))
         except bulk.NotDataError:
-            raise refuse_value(found.path, "holds objects that keep their state in native code") from None
-        if not self._is_late and self._history.first.setdefault(f"{found.path} (rows)", digest) != digest:
-            raise refuse_value(found.path, f"is a {type(found.value).__name__} that training changes")
+            raise refuse_value(entry.path, "holds objects that keep their state in native code") from None
+        if not self._is_late and self._history.first.setdefault(f"{entry.path} (rows)", digest) != digest:
+            raise refuse_value(entry.path, f"is a {type(entry.value).__name__} that training changes")
         return digest
 
     def _keep(self, path: str, data: torch.Tensor) -> str:
-        """Name it by its path and size, so that equal tensors of several ranks are stored once."""
+        """Add memory to the graph's tensors, and return its name there.
+
+        The name follows from the path and the size, so that equal tensors of several ranks are stored once.
+        """
         tensors = self.graph.tensors
         if len(tensors) >= _MAX_TENSORS:
             raise refuse_value(path, "is one of too many tensors to save")

@@ -43,11 +43,11 @@ from zrun.watch.objects.shards import is_sharded, is_wrapper
 
 
 class Kind(StrEnum):
-    """The values are stored."""
+    """The kinds of value that a graph can hold. Their strings are stored."""
 
     SCOPE = "scope"
     LIST = "list"
-    """Also a deque."""
+    """A list or a deque."""
     TUPLE = "tuple"
     DICT = "dict"
     SET = "set"
@@ -64,7 +64,7 @@ class Kind(StrEnum):
     SHARDED = "sharded"
     STORAGE = "storage"
     ARRAY = "array"
-    """With memory of its own."""
+    """A NumPy array with memory of its own."""
     ARRAY_VIEW = "array-view"
     BUFFER = "buffer"
     RANDOM = "random"
@@ -90,7 +90,12 @@ DIGESTED: Final = frozenset({Kind.TABLE, Kind.UNCHANGED})
 
 @dataclass(slots=True)
 class View:
-    """`shape` and `content` are JSON. A live value can take a saved one's content if their kinds and shapes agree."""
+    """One value, without the insides of the values that it holds.
+
+    `shape` is what cannot be changed in place, such as a class or a size, and `content` is what can. Both are JSON. A
+    live value can take a saved one's content if their kinds and shapes agree. `keys`, `items` and `members` are the
+    live values that it holds.
+    """
 
     kind: Kind
     shape: Any = None
@@ -151,7 +156,10 @@ _COMPARED_MAP_BYTES: Final = 64 << 20
 
 
 class Viewer:
-    """`held` has the name of each tensor and storage that the TrainState saves, by its id."""
+    """Chooses the View of a value by its type.
+
+    `held` has the name of each tensor and storage that the TrainState saves, by its id.
+    """
 
     def __init__(self, own: OwnCode, held: Mapping[int, str]) -> None:
         self._own = own
@@ -166,6 +174,7 @@ class Viewer:
             return self._of_set(value) if issubclass(kind, (set, frozenset)) else _of_container(value)
         if issubclass(kind, (str, bytes)):
             return View(Kind.TEXT, name_of(kind))
+
         if issubclass(kind, (torch.Tensor, torch.UntypedStorage)):
             return self._of_memory(value)
         if issubclass(kind, (nn.Module, Optimizer, DataLoader, torch.amp.GradScaler)):
@@ -174,6 +183,7 @@ class Viewer:
             return self._of_callable(value)
         if is_generator(value) and not issubclass(kind, random.SystemRandom):
             return self._of_random(value)
+
         if kind is GeneratorType:
             return _of_generator(value)
         if issubclass(kind, _BaseDataLoaderIter):
@@ -197,7 +207,9 @@ class Viewer:
         bits = getattr(value, "bit_generator", value)
         seed = getattr(getattr(bits, "seed_seq", None), "state", None)
         if seed is not None and (seed["n_children_spawned"] or "spawn" in self._own.words):
-            content.append(json.loads(json.dumps(seed, default=lambda one: one.tolist())))  # NumPy spawns from it
+            content.append(
+                json.loads(json.dumps(seed, default=lambda numbers: numbers.tolist()))
+            )  # NumPy spawns from it
         shape = [*name_of(type(value)), type(bits).__name__, str(getattr(value, "device", ""))]
         return View(Kind.RANDOM, shape, content, members=_attributes(value))
 
@@ -206,6 +218,7 @@ class Viewer:
             if id(value) in self._held:
                 return View(Kind.HELD, self._held[id(value)])
             return View(Kind.STORAGE, [value.nbytes(), str(value.device)], data=bytes_of(value))
+
         members = _attributes(value)
         for name in ("_backward_hooks", "_post_accumulate_grad_hooks"):
             members |= _of_hooks(name, getattr(value, name, None) or {})
@@ -213,6 +226,7 @@ class Viewer:
             members["grad"] = value.grad
         if id(value) in self._held:
             return View(Kind.HELD, self._held[id(value)], value.requires_grad, members=members)
+
         described = [name_of(type(value)), str(value.dtype), list(value.shape)]
         if is_sharded(value):
             return View(Kind.SHARDED, [*described, str(value.placements)], items=[value._local_tensor])  # noqa: SLF001
@@ -235,13 +249,17 @@ class Viewer:
             return View(Kind.PARTIAL, items=[value.func, value.args, value.keywords])
         if kind is BuiltinFunctionType:
             return View(Kind.FIXED, value.__qualname__, items=[value.__self__])
+
         is_own = self._own.has(str(value.__module__))
         if caches.is_cache(kind):
             return _of_cache(value) if is_own or not _is_exported(value) else View(Kind.FIXED, [*name_of(value), 0])
-        home = str(value.__globals__.get("__name__"))
-        is_made_by_library = value.__closure__ and is_plain_library(home) and "__wrapped__" not in vars(value)
-        if (is_own and self._own.has(home)) or is_made_by_library:
-            members = (members_of(value) or {}) | {f"{name}[attribute]": one for name, one in vars(value).items()}
+
+        defining_module = str(value.__globals__.get("__name__"))
+        is_made_by_library = (
+            value.__closure__ and is_plain_library(defining_module) and "__wrapped__" not in vars(value)
+        )
+        if (is_own and self._own.has(defining_module)) or is_made_by_library:
+            members = (members_of(value) or {}) | {f"{name}[attribute]": member for name, member in vars(value).items()}
             return View(Kind.FUNCTION, name_of(value), value.__code__.co_firstlineno, members=members)
         wrapped = vars(value).get("__wrapped__")
         return View(Kind.FUNCTION, name_of(value), items=[] if wrapped is None else [wrapped])
@@ -253,6 +271,7 @@ class Viewer:
         has_local_values = kind is threading.local and bool(vars(value))
         if is_service(kind) and not has_local_values and not self._own.has(module):
             return View(Kind.FIXED, name_of(kind))
+
         is_shared_value = module == "multiprocessing.sharedctypes"
         is_thread = issubclass(kind, threading.Thread)
         if is_thread or (_is_in(module, _CONCURRENT) and not is_shared_value and not self._own.has(module)):
@@ -339,7 +358,9 @@ def is_python_class(kind: type) -> bool:
     """Whether an instance has no state but its attributes, even if the class has a `__new__` of its own."""
     constructors = (vars(base).get("__new__") for base in kind.__mro__[:-1])
     has_attributes = bool(kind.__dictoffset__) or hasattr(kind, "__slots__")
-    return has_attributes and all(one is None or isinstance(one, staticmethod) for one in constructors)
+    return has_attributes and all(
+        constructor is None or isinstance(constructor, staticmethod) for constructor in constructors
+    )
 
 
 def bytes_of(storage: torch.UntypedStorage) -> torch.Tensor:
@@ -353,9 +374,14 @@ def _bytes_at(address: int, size: int) -> torch.Tensor:
 
 
 def _attributes(value: Any) -> dict[str, Any]:
-    """Python's own are left out, and so is the state of `fully_shard`, whose name is random."""
-    found = attributes_of(value).items()
-    return {name: one for name, one in found if not (frames.is_special(name) or name.startswith("__composable"))}
+    """Return the attributes of an object that belong to its state.
+
+    Python's own are left out, and so is the state of `fully_shard`, whose name is random.
+    """
+    attributes = attributes_of(value).items()
+    return {
+        name: member for name, member in attributes if not (frames.is_special(name) or name.startswith("__composable"))
+    }
 
 
 def _is_in(module: str, packages: Sequence[str]) -> bool:
@@ -369,7 +395,10 @@ def _is_exported(function: Any) -> bool:
 
 
 def _of_cache(cache: Any) -> View:
-    """A resume makes the calls again. That cannot give back a random number, so their count is then in its shape."""
+    """View a function under `lru_cache`.
+
+    A resume makes the calls again. That cannot give back a random number, so their count is then in its shape.
+    """
     entries = caches.entries_of(cache)
     results = [result for _, result in entries]
     names = getattr(getattr(cache.__wrapped__, "__code__", None), "co_names", ())
@@ -388,7 +417,8 @@ def _of_container(value: Any) -> View:
         if isinstance(value, defaultdict):
             members["default_factory"] = value.default_factory
         return View(Kind.DICT, name_of(kind), None, [key for key, _ in pairs], [item for _, item in pairs], members)
-    base: Any = next(one for one in (list, tuple, deque) if issubclass(kind, one))
+
+    base: Any = next(candidate for candidate in (list, tuple, deque) if issubclass(kind, candidate))
     shape = [*name_of(kind), value.maxlen if base is deque else None]
     return View(Kind.TUPLE if base is tuple else Kind.LIST, shape, items=list(base.__iter__(value)), members=members)
 
@@ -402,8 +432,9 @@ def _of_torch_object(value: Any) -> View:
             members |= _of_hooks(name, member)
         elif not is_default:
             members[name] = member
+
     if kind.__name__ in _WRAPPERS and kind.__module__.startswith("torch."):
-        members = {name: one for name, one in members.items() if name in _WRAPPER_STATE or name.endswith("]")}
+        members = {name: member for name, member in members.items() if name in _WRAPPER_STATE or name.endswith("]")}
     elif issubclass(kind, Optimizer):
         members.pop("state", None)  # every optimizer is in the TrainState
     elif issubclass(kind, DataLoader):
@@ -412,9 +443,12 @@ def _of_torch_object(value: Any) -> View:
 
 
 def _of_hooks(name: str, hooks: Mapping[int, Any]) -> dict[str, Any]:
-    """Their keys differ between processes, and those of zrun and `fully_shard` come and go."""
-    theirs = [hook for hook in hooks.values() if not _is_in(str(getattr(hook, "__module__", "")), _MANAGE_HOOKS)]
-    return {f"{name}[{index}]": hook for index, hook in enumerate(theirs)}
+    """Return the script's hooks as members, numbered by their order.
+
+    Their keys differ between processes, and those of zrun and `fully_shard` come and go.
+    """
+    script_hooks = [hook for hook in hooks.values() if not _is_in(str(getattr(hook, "__module__", "")), _MANAGE_HOOKS)]
+    return {f"{name}[{index}]": hook for index, hook in enumerate(script_hooks)}
 
 
 def _of_generator(value: Any) -> View:
@@ -424,35 +458,43 @@ def _of_generator(value: Any) -> View:
         return View(Kind.ITERATOR, ENDED)
     if value.gi_running:
         raise UnseenError("a generator that is running")
+
     if frames.module_of(frame).partition(".")[0] in {"tqdm", "rich"}:
-        variables = {name: one for name, one in frames.variables_of(frame).items() if name == "self"}
+        variables = {name: variable for name, variable in frames.variables_of(frame).items() if name == "self"}
     else:
         variables = frames.live_variables_of(frame)
     named = set(map(id, frames.variables_of(frame).values()))
-    hidden = [one for one in gc.get_referents(value) if hasattr(type(one), "__next__") and id(one) not in named]
+    hidden = [
+        referent
+        for referent in gc.get_referents(value)
+        if hasattr(type(referent), "__next__") and id(referent) not in named
+    ]
     return View(Kind.GENERATOR, value.__qualname__, frame.f_lasti, items=hidden, members=variables)
 
 
 def _of_pass(value: Any) -> View:
-    found = passes.pass_of(value)
-    if found is None:
+    loop_pass = passes.pass_of(value)
+    if loop_pass is None:
         raise UnseenError(f"a {type(value).__name__} that zrun has not followed")
-    return View(Kind.ITERATOR, ENDED) if found.has_ended else View(Kind.PASS, items=[found.loader])
+    return View(Kind.ITERATOR, ENDED) if loop_pass.has_ended else View(Kind.PASS, items=[loop_pass.loader])
 
 
 def _of_iterator(value: Any) -> View:
+    """View a built-in iterator. Most show their position only through `__reduce__`, which pickle uses."""
     kind = type(value)
     if kind in SEQUENCE_ITERATORS:
         left = operator.length_hint(value)
         if not left:
             return View(Kind.ITERATOR, ENDED)
         return View(Kind.ITERATOR, "sequence", left, items=value.__reduce__()[1])
+
     if kind is RANGE_ITERATOR:
         _, (numbers,), start = value.__reduce__()
         left = numbers[start:]
         return View(Kind.ITERATOR, "range", [left.start, left.stop, left.step]) if left else View(Kind.ITERATOR, ENDED)
     if kind is itertools.count and all(part.strip(" -").isdigit() for part in repr(value)[6:-1].split(",")):
         return View(Kind.ITERATOR, "count", [int(part) for part in repr(value)[6:-1].split(",")])
+
     if kind is enumerate:
         inner, index = value.__reduce__()[1]
         return View(Kind.ITERATOR, "enumerate", index, items=[inner])
@@ -466,6 +508,7 @@ def _of_file(value: Any) -> View:
         return View(Kind.CLOSED)
     if isinstance(value, (io.StringIO, io.BytesIO)):
         return View(Kind.FIXED, [value.tell(), bulk.digest(value.getvalue())])
+
     name = getattr(value, "name", None)
     if not isinstance(name, str) or name.startswith(("<", "/dev/")):
         return View(Kind.FIXED, "stream")
@@ -489,6 +532,7 @@ def _of_library_value(value: Any) -> View | None:
         return View(Kind.TABLE, name_of(kind))
     if package == "pyarrow" or kind.__module__ == "datasets.table":
         return View(Kind.FIXED, [*name_of(kind), *_outline_of_table(value)])
+
     if isinstance(value, (ctypes._SimpleCData, ctypes.Array)):  # noqa: SLF001 - it has no public name
         return View(Kind.BUFFER, ctypes.sizeof(value), data=_bytes_at(ctypes.addressof(value), ctypes.sizeof(value)))
     if isinstance(value, (ctypes.CDLL, ctypes._CFuncPtr)):  # type: ignore[attr-defined]  # noqa: SLF001 - likewise
@@ -500,7 +544,10 @@ def _of_library_value(value: Any) -> View | None:
 
 
 def _outline_of_table(value: Any) -> list[Any]:
-    """Arrow's tables cannot change, and may be larger than the memory. A few rows tell one from another."""
+    """Return the length of an Arrow table, and a digest of a few rows.
+
+    Arrow's tables cannot change, and may be larger than the memory. A few rows tell one from another.
+    """
     if not hasattr(value, "num_rows"):
         return []
     last = max(0, value.num_rows - _LOOKED_AT_ROWS)
@@ -511,6 +558,7 @@ def _outline_of_table(value: Any) -> list[Any]:
 def _of_array(value: Any) -> View:
     if value.dtype.hasobject:
         return View(Kind.TABLE, name_of(type(value)))
+
     shape = [value.dtype.str, list(value.shape), list(value.strides)]
     address = value.__array_interface__["data"][0]
     base = value.base
@@ -520,6 +568,7 @@ def _of_array(value: Any) -> View:
         if value.flags.writeable and len(base) <= _COMPARED_MAP_BYTES:
             shape.append(zlib.crc32(base))
         return View(Kind.FIXED, shape)
+
     if isinstance(base, torch.Tensor):
         return View(Kind.ARRAY_VIEW, [*shape, address - base.data_ptr()], items=[base])
     if isinstance(base, numpy.ndarray):
