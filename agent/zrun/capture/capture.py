@@ -277,12 +277,14 @@ class Capture:
         self._check_ranks_step_together()
 
         nest_and_frame = None
-        outcome: Any = None
+        outcome: Any = None  # the places of the loops, or the reason for a refusal
         try:
             nest_and_frame = finding.find_nest(
-                innermost, self._around_backward, lambda *at: bool(self.passes.read_at(*at))
+                innermost, self._around_backward, lambda code, lines: bool(self.passes.read_at(code, lines))
             )
-            outcome = None if nest_and_frame is None else [level.place for level in nest_and_frame[0].levels]
+            if nest_and_frame is not None:
+                nest, _ = nest_and_frame
+                outcome = [level.place for level in nest.levels]
         except RefusalError as error:
             outcome = error.reason
         self._around_backward.clear()
@@ -298,8 +300,10 @@ class Capture:
             if self._steps_before > _MAX_SEARCHED_STEPS:
                 raise RefusalError("no loop in the script's source encloses the optimizer's step")
             return
-        self._use_nest(nest_and_frame[0])
-        nest_and_frame[0].bind(nest_and_frame[1], self._left)
+
+        nest, step_frame = nest_and_frame
+        self._use_nest(nest)
+        nest.bind(step_frame, self._left)
         self._stage = _CaptureStage.FOUND
 
     def _check_ranks_step_together(self) -> None:
@@ -327,17 +331,17 @@ class Capture:
         scopes = loops.scopes(frame, only_live=True)
         all_routes = [routes for routes, _ in ranks.distinct(find_routes(loops.own, scopes))]
         models, optimizers = all_routes[0]
-        models = [route for route in models if all(route in other[0] for other in all_routes)]
-        if not optimizers or any(other[1] != optimizers for other in all_routes):
+        models = [route for route in models if all(route in other_models for other_models, _ in all_routes)]
+        if not optimizers or any(other_optimizers != optimizers for _, other_optimizers in all_routes):
             raise RefusalError("the variables do not lead to the same optimizers on every rank")
 
         components = self._attach(
-            *([follow(loops.own, scopes, route) for route in one] for one in (models, optimizers))
+            models=[follow(loops.own, scopes, route) for route in models],
+            optimizers=[follow(loops.own, scopes, route) for route in optimizers],
         )
-        reached = {id(one) for one in components.held().values()}
-        if not all(
-            id(one) in reached or "param_groups" not in vars(one) for one in optimizer_steps_of(self.rank).stepping()
-        ):
+        reached = set(map(id, components.held().values()))
+        stepping = optimizer_steps_of(self.rank).stepping()
+        if any(id(optimizer) not in reached and "param_groups" in vars(optimizer) for optimizer in stepping):
             self._loop_state.refusal = RefusalError("no variable leads to the optimizer")
 
         self._plan = LoopPlan(
@@ -441,7 +445,8 @@ class Capture:
 
     def settle(self, differences: Mapping[Part, str]) -> bool:
         of_ranks = self._sequence.open().distinct(differences)
-        reasons = {Part(part): reason for own, _ in reversed(of_ranks) for part, reason in own.items()}
+        # In reverse, so that the lowest rank's reason for each part remains.
+        reasons = {Part(part): reason for of_rank, _ in reversed(of_ranks) for part, reason in of_rank.items()}
         if not reasons:
             return True
         try:

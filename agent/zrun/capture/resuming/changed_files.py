@@ -102,11 +102,8 @@ class ChangedFiles:
         changes = (entry for entry in self._tracker.entries if entry["event"] == _CHANGED)
         self._earlier = [entry for entry in changes if entry["training"] == training]
         self._attempt = attempt
-        logs = [
-            entry
-            for entry in self._tracker.entries
-            if entry["event"] == LOG and entry["rank"] == self._tracker.rank.rank
-        ]
+        rank = self._tracker.rank.rank
+        logs = [entry for entry in self._tracker.entries if entry["event"] == LOG and entry["rank"] == rank]
         self._protected = {Path(entry["path"]) for entry in self._earlier}
         self._protected |= {Path(entry["path"]).resolve() for entry in logs}
 
@@ -138,7 +135,8 @@ class ChangedFiles:
 
     def resume(self, step: int, refuse: Callable[[RefusalError], NoReturn], is_exempt: Callable[[str], bool]) -> None:
         """Watch the files that are ahead of the state of `step`. Call it after every rank's `put_back`."""
-        later = (one for one in self._earlier if one["at"] is not None and (one["at"] > step or one["after"] >= step))
+        changes = (entry for entry in self._earlier if entry["at"] is not None)
+        later = (entry for entry in changes if entry["at"] > step or entry["after"] >= step)
         for entry in sorted(later, key=lambda entry: -entry["at"]):  # the earliest change counts
             path = Path(entry["path"])
             self._ahead[path] = _Ahead(entry["at"], _version_of(path), entry.get("existed", True))

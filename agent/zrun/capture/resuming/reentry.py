@@ -113,7 +113,7 @@ class Reentry:
         self._loaded: Loaded | None = None
         self._generators: dict[str, Any] = {}
         self._edited: list[str] = []
-        self._has_put = False
+        self._has_restored_variables = False
         self._has_own_checkpoint = False
 
         self._layers: list[Any] = []
@@ -155,23 +155,23 @@ class Reentry:
         is_next = not self.is_over and level == self._level == len(self._frames)
         if not is_next or not self._nest.is_entered_at(level, self._nest.own.frames(frame)):
             return
-        if not level and not self._choose():
+        if level == 0 and not self._choose():
             return
 
         self._frames.append(id(frame))
         self._skipped = 0
         if self._facts is None:
             self._load(frame, is_last_chance=level > 0 or self._is_innermost)
-        if level or isinstance(self._nest.levels[level].loop, ast.While):
-            self._put(frame)
+        if level > 0 or isinstance(self._nest.levels[level].loop, ast.While):
+            self._restore_variables(frame)
 
     def over(self, level: int, frame: FrameType, iterable: Iterable[Any]) -> Iterable[Any]:
         """Return what the loop is to iterate over."""
         if not self._is_current(level, frame):
             return iterable
-        if not level:  # its header has seen what it saw in the first attempt
+        if level == 0:  # its header has seen what it saw in the first attempt
             iterable = self._including_saved_pass(iterable)
-            self._put(frame)
+            self._restore_variables(frame)
 
         self._layers = headers.layers_of(iterable)
         self._all_layers += [(level, layer) for layer in self._layers]
@@ -198,7 +198,7 @@ class Reentry:
         if self._is_innermost:
             self._finish(frame)
         else:
-            self._put(frame)
+            self._restore_variables(frame)
         self._level += 1
         return False
 
@@ -206,7 +206,7 @@ class Reentry:
         """Refuse the resume if a loop ends while it is still skipping."""
         if not self._is_current(level, frame):
             return
-        if not level and self._has_own_checkpoint:
+        if level == 0 and self._has_own_checkpoint:
             raise RefusalError("the script has loaded a checkpoint of its own that is newer", lasting=False)
         raise RefusalError(f"the loop at {self._place} has ended before it came to the saved pass")
 
@@ -359,9 +359,8 @@ class Reentry:
         if self._skipped and self._feeders is not None and self._feeders.scopes():
             return
         is_plain = all(type(layer).__module__.startswith("tqdm") for layer in self._layers[:-1])
-        is_sequence = type(source).__module__ in {"builtins", "collections", "torch", "numpy"} and isinstance(
-            source, Sized
-        )
+        has_known_type = type(source).__module__ in {"builtins", "collections", "torch", "numpy"}
+        is_sequence = has_known_type and isinstance(source, Sized)
         if is_plain and is_sequence:
             digests = [digest_of_item(item) for item in source]
             if digests.count(digests[self._skipped]) == 1:
@@ -376,15 +375,15 @@ class Reentry:
         scopes += [frames.scope_of_class(kind) for kind in classes if kind is not None]
         return scopes + (self._feeders.scopes() if self._feeders is not None else [])
 
-    def _put(self, frame: FrameType, *, final: bool = False) -> GraphRestorer | None:
+    def _restore_variables(self, frame: FrameType, *, final: bool = False) -> GraphRestorer | None:
         """Put the saved variables back, if the state has been loaded. Only a `final` call moves iterators."""
         if self._components is None:
             return None
         held = self._components.held()
         restorer = GraphRestorer(self, Viewer(self._nest.own, names_by_id(held)), held, final=final)
         restorer.restore(self._scopes(frame))
-        if not self._has_put:
-            self._has_put = True
+        if not self._has_restored_variables:
+            self._has_restored_variables = True
             self._check_set_up(frame, restorer.overridden)
         return restorer
 
@@ -421,15 +420,15 @@ class Reentry:
         host = self._host
         host.passes.before_read = None
         host.passes.end_serving()
-        self._put(frame)
-        restorer = self._put(frame, final=True)
+        self._restore_variables(frame)
+        restorer = self._restore_variables(frame, final=True)
         assert restorer is not None
         self._check_layers(restorer)
 
         idle = self._state.loaded["idle"]
         loaders = {name: restorer.value_of(int(name)) for name in idle["named"]}
         host.passes.restore_idle(idle, {name: loader for name, loader in loaders.items() if loader is not MISSING})
-        self._put(frame, final=True)  # reading batches again may have changed values
+        self._restore_variables(frame, final=True)  # reading batches again may have changed values
         self._components.undo_prologue(self._loaded)
         rng.apply(self._generators)
         self._compare(frame)

@@ -106,11 +106,10 @@ def follow(own: OwnCode, scopes: list[Scope], route: Route) -> Any:
         if value is MISSING or atoms.encode(value) is not MISSING:
             return MISSING
         view = viewer.view(value)
-        value = (
-            dict(enumerate(view.items)).get(step, MISSING)
-            if type(step) is int
-            else view.members.get(str(step), MISSING)
-        )
+        if type(step) is int:
+            value = dict(enumerate(view.items)).get(step, MISSING)
+        else:
+            value = view.members.get(str(step), MISSING)
     return value
 
 
@@ -164,12 +163,14 @@ class LoopComponents(TrainState):
     def _tensors(self, *, buffers: bool) -> dict[str, torch.Tensor]:
         tensors: dict[str, torch.Tensor] = {**self.parameters(), **(self._buffers() if buffers else {})}
         for name, optimizer in with_nested(self.optimizers).items():
-            for number, parameter in enumerate(
-                parameter for group in optimizer.param_groups for parameter in group["params"]
-            ):
+            parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
+            for number, parameter in enumerate(parameters):
                 entry = optimizer.state.get(parameter)
-                for key, value in entry.items() if isinstance(entry, Mapping) else ():
-                    tensors |= {f"{name}/{number}/{key}/{at}": one for at, one in enumerate(tensors_in(value))}
+                if not isinstance(entry, Mapping):
+                    continue
+                for key, value in entry.items():
+                    for position, tensor in enumerate(tensors_in(value)):
+                        tensors[f"{name}/{number}/{key}/{position}"] = tensor
         return tensors
 
     def _buffers(self) -> dict[str, torch.Tensor]:

@@ -53,9 +53,11 @@ class Logs:
         """Enter the logs in the ledger, and return their sizes. Of too many, those that were emptied come first."""
         writers = open_files()
         logs = {*self._appended, *writers.values()}
-        for path in logs - self._known if len(self._known) < _MAX_LOGS else ():
-            self._known.add(path)
-            self._tracker.ledger.append(LOG, path=path)
+        if len(self._known) < _MAX_LOGS:
+            for path in logs - self._known:
+                self._known.add(path)
+                self._tracker.ledger.append(LOG, path=path)
+
         measured = sorted(logs, key=lambda path: (path not in self._tracker.appends.emptied, path))[:_MAX_MEASURED]
         for buffer, path in writers.items():
             if path in measured:

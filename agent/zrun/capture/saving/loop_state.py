@@ -161,8 +161,9 @@ class LoopState:
 
         feeding = self._feeding(frame)
         held = names_by_id(self.held())
-        inner = [header for number, header in self._nest.headers.items() if number]
-        survey = GraphSurvey(self.history, held, {name for one in inner for name in one.variables | one.attributes})
+        inner_headers = [header for number, header in self._nest.headers.items() if number > 0]
+        watched_names = {name for header in inner_headers for name in header.variables | header.attributes}
+        survey = GraphSurvey(self.history, held, watched_names)
         scopes = [*self._nest.scopes(frame, only_live=True), *scope_of_loaders(feeding), *feeders.scopes()]
         graph = survey.run(scopes)
         self._check_headers(survey.watched)
@@ -217,14 +218,16 @@ class LoopState:
         changed = [place for place, fingerprint in now.items() if before and before.get(place) != fingerprint]
 
         for number, header in self._nest.headers.items():
+            if number == 0:  # a resume evaluates the outermost header before it restores any variable
+                continue
             where = self._nest.levels[number].place
             models = [
                 place.path for place, fingerprint in now.items() if fingerprint is MODEL and place.name in header.used
             ]
-            if number and models:
+            if models:
                 raise RefusalError(f"the header of the loop at {where} uses {models[0]}, whose weights change")
             is_same_run = marks[:number] == self.marks[:number]
-            for place in changed if number else ():
+            for place in changed:
                 is_named = place.name in (header.variables if place.is_variable else header.attributes)
                 is_of_outer_loop = place.is_late and place.name not in header.shared and not is_same_run
                 if is_named and not is_of_outer_loop:

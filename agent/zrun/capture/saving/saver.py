@@ -61,7 +61,7 @@ class LoopSaver(Saver, DiskPolicy):
         self._id = ""
         self._has_arrived = False
         """All ranks are at the top of the step loop."""
-        self._affordable: EverySeconds | None = None
+        self._snapshot_delay: EverySeconds | None = None
         """Holds snapshots back until their time budget covers the digests of large data, which it cannot foresee."""
         self._began = time.monotonic(), self._training.step
 
@@ -86,7 +86,7 @@ class LoopSaver(Saver, DiskPolicy):
         (cost_s,) = self._ranks.largest([self._state.history.large.cost_s])
         wait_s = cadence.time_to_earn(cost_s)
         if wait_s and self._rank.settings.memory_every == "auto":
-            self._affordable = EverySeconds(wait_s, self._ranks.broadcast_from_rank_zero)
+            self._snapshot_delay = EverySeconds(wait_s, self._ranks.broadcast_from_rank_zero)
 
         self._training.add_saver(self, first=True)
         sigterm.hold_handler(self._rank)
@@ -99,17 +99,17 @@ class LoopSaver(Saver, DiskPolicy):
         if self._training.pending_request() is not StopKind.NONE:
             return True
 
-        if self._affordable is not None and self._affordable.due(step):
-            self._affordable = None
+        if self._snapshot_delay is not None and self._snapshot_delay.due(step):
+            self._snapshot_delay = None
 
         if self._look_for_saves.due(step):
             self._look_for_saves.saved()
             count = self._ranks.broadcast_from_rank_zero(self._tracker.finished_saves.count)
-            self._follows_save |= count > self._seen_saves and self._affordable is None
+            self._follows_save |= count > self._seen_saves and self._snapshot_delay is None
             self._seen_saves = count
 
         is_wanted = self._saver.save_is_due() or self._precedes_failure() or self._follows_save
-        return is_wanted or (self._affordable is None and self._saver.snapshot_is_due())
+        return is_wanted or (self._snapshot_delay is None and self._saver.snapshot_is_due())
 
     def _precedes_failure(self) -> bool:
         """Return whether this is one of the last two steps before an earlier attempt's exception.
@@ -148,7 +148,7 @@ class LoopSaver(Saver, DiskPolicy):
     def snapshot(self, *, last: bool) -> None:
         if not self._has_arrived or self._training.stop_step is not None:
             return
-        if self._affordable is None:
+        if self._snapshot_delay is None:
             self._saver.snapshot(last=last)
         if self._follows_save:
             self._follows_save = False

@@ -48,7 +48,8 @@ def find_nest(
         loops = [(frame, loop) for frame, loop in loops if (id(frame), loop) in around_backward]
     if not loops:
         return None
-    reading = (one for one in loops if reads_loader(one[0].f_code, syntax.header_lines(one[1])))
+
+    reading = ((frame, loop) for frame, loop in loops if reads_loader(frame.f_code, syntax.header_lines(loop)))
     step_frame, step_loop = next(reading, loops[-1])
     own = OwnCode(frames.module_of(step_frame).partition(".")[0])
     stack = own.frames(step_frame)
@@ -111,17 +112,18 @@ def _find_obstacle(nest: Nest, number: int, frame: FrameType) -> str | None:
     header = nest.headers[number]
     assigned = syntax.stored_names(loop.body)
     targets = syntax.stored_names([loop.target])
-    if number + 1 < len(nest.levels) and (reused := targets & assigned):
+    is_outer = number + 1 < len(nest.levels)
+    if is_outer and (reused := targets & assigned):
         return f"assigns its own variable {min(reused)} again"
 
     stored = (node for node in ast.walk(loop) if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store))
     changed = (header.variables & (assigned | targets)) | (header.attributes & {node.attr for node in stored})
-    if number and changed:
+    if number > 0 and changed:
         return f"changes {min(changed)}, on which its header depends"
-    is_outer = number + 1 < len(nest.levels)
+
     if is_outer and header.generators and header.calls.isdisjoint({"enumerate", "zip"}):
         return f"draws from {min(header.generators)}(); assign that to a variable, and use enumerate()"
-    return header.obstacle(is_outermost=not number)
+    return header.obstacle(is_outermost=number == 0)
 
 
 def keys_of(loops: Iterable[tuple[FrameType, syntax.Loop]]) -> set[LoopKey]:

@@ -74,7 +74,8 @@ def read_header(source: SourceFile, loop: ast.For, texts: Mapping[str, str], *, 
     followed: set[str] = set()
     for _ in range(_CALL_DEPTH):
         names = variables | {node.attr for node in nodes if isinstance(node, ast.Attribute)}
-        names |= {"__len__"} if "len" in names else set()
+        if "len" in names:
+            names.add("__len__")
         for function in find_functions(names - followed, texts):
             inside = _evaluated_once(function)
             arguments = {node.arg for node in ast.walk(function.args) if isinstance(node, ast.arg)}
@@ -177,8 +178,10 @@ def layers_of(iterable: Any) -> list[Any]:
         elif type(layer) is GeneratorType and layer.__qualname__.startswith("tqdm") and layer.gi_frame is not None:
             layers.append(layer.gi_frame.f_locals["self"])
         elif type(layer) in _PASSING_ON:
-            held = [one for part in gc.get_referents(layer) for one in (part if type(part) is tuple else (part,))]
-            layers += [one for one in held if hasattr(type(one), "__next__")]
+            # No attribute leads to the inner iterators. zip and map keep theirs in a tuple.
+            for referent in gc.get_referents(layer):
+                candidates = referent if type(referent) is tuple else (referent,)
+                layers += [candidate for candidate in candidates if hasattr(type(candidate), "__next__")]
     return layers
 
 

@@ -73,14 +73,35 @@ def _computes_state(item: ast.withitem, texts: Mapping[str, str]) -> bool:
     """Whether it makes one of the script's own managers, which computes a value other than a time when entered."""
     if not isinstance(item.context_expr, ast.Call):
         return False
+
     name = headers.name_of_call(item.context_expr)
-    entering: list[ast.AST] = []
+    entering = list(_nodes_before_yield(name, texts))
+    if item.optional_vars is None:
+        entering += _nodes_of_entering_methods(name, texts)
+
+    for node in entering:
+        if isinstance(node, (ast.Assign, ast.AnnAssign)) and node.value is not None:
+            is_computed = not isinstance(node.value, (ast.Name, ast.Constant))
+            if is_computed and not _CLOCK.search(ast.unparse(node.value)):
+                return True
+    return False
+
+
+def _nodes_before_yield(name: str, texts: Mapping[str, str]) -> Iterator[ast.AST]:
+    """Yield the statements before the first `yield` in the script's generator functions of this name."""
     for function in filter(headers.yields, headers.find_functions({name}, texts)):
-        first = min(one.lineno for one in ast.walk(function) if isinstance(one, (ast.Yield, ast.YieldFrom)))
-        entering += [one for one in ast.walk(function) if isinstance(one, ast.stmt) and one.lineno < first]
-    for file in (file for file, text in texts.items() if f"class {name}" in text and item.optional_vars is None):
-        kinds = (one for one in ast.walk(syntax.source_of(file).tree) if isinstance(one, ast.ClassDef))
-        methods = (one for kind in kinds if kind.name == name for one in kind.body if isinstance(one, ast.FunctionDef))
-        entering += [one for method in methods if method.name in {"__init__", "__enter__"} for one in ast.walk(method)]
-    values = (one.value for one in entering if isinstance(one, (ast.Assign, ast.AnnAssign)) and one.value is not None)
-    return any(not isinstance(one, (ast.Name, ast.Constant)) and not _CLOCK.search(ast.unparse(one)) for one in values)
+        first_yield = min(node.lineno for node in ast.walk(function) if isinstance(node, (ast.Yield, ast.YieldFrom)))
+        yield from (node for node in ast.walk(function) if isinstance(node, ast.stmt) and node.lineno < first_yield)
+
+
+def _nodes_of_entering_methods(name: str, texts: Mapping[str, str]) -> Iterator[ast.AST]:
+    """Yield the nodes of `__init__` and `__enter__` in the script's classes of this name."""
+    for file, text in texts.items():
+        if f"class {name}" not in text:
+            continue
+        for node in ast.walk(syntax.source_of(file).tree):
+            if not isinstance(node, ast.ClassDef) or node.name != name:
+                continue
+            for method in node.body:
+                if isinstance(method, ast.FunctionDef) and method.name in {"__init__", "__enter__"}:
+                    yield from ast.walk(method)

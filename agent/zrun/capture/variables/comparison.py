@@ -65,11 +65,15 @@ class GraphComparison:
             is_equal = graph.is_clock(reference) or reference is value or atoms.is_same(reference, atoms.encode(value))
             if not is_equal:
                 self.differences.append((path, "could not be restored"))
-        elif reference[0] not in self._values and self._is_free(reference[0], value):
-            self._values[reference[0]] = value
-            self._nodes[id(value)] = reference[0]
-            self._waiting.append(reference[0])
-        elif self._values.get(reference[0], MISSING) is not value and not self._is_like(reference[0], value):
+        else:
+            self._match_node(reference[0], value, path)
+
+    def _match_node(self, index: int, value: Any, path: str) -> None:
+        if index not in self._values and self._is_free(index, value):
+            self._values[index] = value
+            self._nodes[id(value)] = index
+            self._waiting.append(index)
+        elif self._values.get(index, MISSING) is not value and not self._is_like(index, value):
             self.differences.append((path, "is not the object that it was"))
 
     def _is_free(self, index: int, value: Any) -> bool:
@@ -101,11 +105,9 @@ class GraphComparison:
         if view.data is not None:
             self._addresses[id(value)] = view.data.data_ptr()
             saved = self._graph.bytes_of(node)
-            return (
-                bulk.digest(view.data) == content["digest"]
-                if saved is None
-                else torch.equal(view.data.cpu(), saved.cpu())
-            )
+            if saved is None:
+                return bool(bulk.digest(view.data) == content["digest"])
+            return torch.equal(view.data.cpu(), saved.cpu())
 
         if view.kind is Kind.TEXT:
             return bool(content == (value.hex() if isinstance(value, bytes) else value))
@@ -131,9 +133,9 @@ class GraphComparison:
         keys = node.get("keys")
         items = node.get("items", [])
         if keys is not None and view.keys is not None and len(keys) != len(view.keys):
-            kept = [
-                pair for pair in zip(keys, items, strict=True) if not graph.is_left(pair[1]) or pair[0] in view.keys
-            ]
+            # An item that is left to the script need not exist.
+            pairs = zip(keys, items, strict=True)
+            kept = [(key, item) for key, item in pairs if not graph.is_left(item) or key in view.keys]
             keys = [key for key, _ in kept]
             items = [item for _, item in kept]
         if len(items) != len(view.items):

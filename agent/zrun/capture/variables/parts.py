@@ -54,13 +54,21 @@ def _reaches(level: list[Any], wanted: Mapping[int, int]) -> bool:
 
     It looks at one depth after the other. For plain rows, that takes hardly any Python code.
     """
-    while kinds := (all_kinds := set(map(type, level))) - SCALARS:
+    while True:
+        all_kinds = set(map(type, level))
+        kinds = all_kinds - SCALARS
+        if not kinds:
+            return False
+
         if kinds != all_kinds:
-            level = [one for one in level if type(one) not in SCALARS]
+            level = [value for value in level if type(value) not in SCALARS]
         if not wanted.keys().isdisjoint(map(id, level)):
             return True
-        level = gc.get_referents(*level) if kinds <= _BUILT_IN else [part for one in level for part in _parts_of(one)]
-    return False
+
+        if kinds <= _BUILT_IN:
+            level = gc.get_referents(*level)
+        else:
+            level = [part for holder in level for part in _parts_of(holder)]
 
 
 def _collect(value: Any, route: list[int], wanted: dict[int, int], matches: list[list[Any]]) -> None:

@@ -79,7 +79,11 @@ def names_in_signal_handlers(own: OwnCode) -> set[str]:
             raised_in_handlers += _raised_in(
                 "\n".join(texts[code.co_filename].splitlines()[code.co_firstlineno - 1 : last])
             )
-    return names - set(_raised_in("\n".join(texts.values())) - raised_in_handlers) if names else names
+    if not names:
+        return names
+
+    raised_elsewhere = _raised_in("\n".join(texts.values())) - raised_in_handlers
+    return names - set(raised_elsewhere)
 
 
 def _raised_in(text: str) -> Counter[str]:

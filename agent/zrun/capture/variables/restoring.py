@@ -97,7 +97,8 @@ class GraphRestorer:
 
     def restore(self, scopes: list[Scope]) -> None:
         """Restore those of the graph's scopes that are among `scopes`."""
-        roots = [(self._resume.graph.scopes[one.name], one) for one in scopes if one.name in self._resume.graph.scopes]
+        indexes = self._resume.graph.scopes
+        roots = [(indexes[scope.name], scope) for scope in scopes if scope.name in indexes]
 
         # What the TrainState holds is known by name, wherever it is.
         for index, node in enumerate(self._nodes):
@@ -237,12 +238,9 @@ class GraphRestorer:
         if kind in _WITH_MEMORY:
             return self._with_memory(node, live, view)
         if kind not in {*_IMMUTABLE, Kind.TENSOR, Kind.SHARDED, Kind.PASS}:
-            is_stale = view is not None and type(live) is frozenset and kind == Kind.SET
-            return (
-                building.build(node)
-                if live is MISSING or (is_stale and view and view.content != node["content"])
-                else live
-            )
+            is_frozen = type(live) is frozenset and kind == Kind.SET  # it cannot be changed in place
+            is_stale = is_frozen and view is not None and view.content != node["content"]
+            return building.build(node) if live is MISSING or is_stale else live
 
         # The remaining kinds are made from their items.
         if (items := self._resolve_items(node, view)) is None:
@@ -266,8 +264,11 @@ class GraphRestorer:
 
     def _with_memory(self, node: Node, live: Any, view: View | None) -> Any:
         """Return a storage, array or buffer with the saved bytes. The live one is overwritten if it owns its memory."""
-        if "within" in node and (owner := self.value_of(node["within"][0])) is not MISSING:
-            return self._within(node, live, view, owner)
+        if "within" in node:
+            owner_index, _ = node["within"]
+            if (owner := self.value_of(owner_index)) is not MISSING:
+                return self._within(node, live, view, owner)
+
         saved = self._resume.graph.bytes_of(node)
         if saved is None:
             return live
@@ -283,7 +284,8 @@ class GraphRestorer:
 
         replacement: Any
         if node["kind"] == Kind.STORAGE:
-            replacement = torch.UntypedStorage(node["shape"][0], device=node["shape"][1])  # type: ignore[no-untyped-call]
+            size, device = node["shape"]
+            replacement = torch.UntypedStorage(size, device=device)  # type: ignore[no-untyped-call]
         elif node["kind"] == Kind.ARRAY:
             dtype, shape, strides = node["shape"]
             replacement = sys.modules["numpy"].ndarray(shape, dtype, strides=strides)
@@ -311,7 +313,8 @@ class GraphRestorer:
     def _tensor(self, node: Node, live: Any, storage: torch.UntypedStorage) -> Any:
         """Return the node's tensor, as a view of its restored `storage`."""
         name, dtype, size, stride, offset, is_attached = node["shape"]
-        is_part_of_model = self._nodes[node["items"][0][0]]["kind"] == Kind.HELD
+        (storage_index,) = node["items"][0]
+        is_part_of_model = self._nodes[storage_index]["kind"] == Kind.HELD
         if live is not MISSING and live.untyped_storage() is storage and (is_part_of_model or not is_attached):
             return live
 
@@ -388,7 +391,8 @@ class GraphRestorer:
             elif not graph.is_left(node["items"][position]):
                 return
 
-        if not (_are_same(view.keys, [key for key, _ in pairs]) and _are_same(view.items, [one for _, one in pairs])):
+        has_keys = _are_same(view.keys, [key for key, _ in pairs])
+        if not (has_keys and _are_same(view.items, [item for _, item in pairs])):
             base: Any = OrderedDict if isinstance(value, OrderedDict) else dict
             base.clear(value)
             for key, item in pairs:

@@ -123,7 +123,8 @@ class GraphSurvey(Walker):
         for scope in scopes:
             is_new = history.has_baseline and scope.name not in history.scopes
             for name, value in self._add_scope(scope).items():
-                (late if is_new or name in scope.late else early).append((f"{scope.name}.{name}", value))
+                roots = late if is_new or name in scope.late else early
+                roots.append((f"{scope.name}.{name}", value))
 
         self._follow(early)
         self._is_late = True
@@ -271,8 +272,11 @@ class GraphSurvey(Walker):
                     raise refuse_value(entry.path, "has keys that look like addresses, which differ in a restart")
                 reference = self._named(node, key, item, None) if type(key) is str else self._reference(item)
                 node["items"].append(reference)
-                items += [(key if view.kind is Kind.DICT else position, item)] if graph.is_node(reference) else []
-                items += [(f"key {position}", key)] if graph.is_node(node["keys"][position]) else []
+                if graph.is_node(reference):
+                    label = key if view.kind is Kind.DICT else position
+                    items.append((label, item))
+                if graph.is_node(node["keys"][position]):
+                    items.append((f"key {position}", key))
         elif view.items and PLAIN.issuperset(map(type, view.items)):
             node["items"] = list(view.items)
         elif view.items:

@@ -405,7 +405,8 @@ def _of_cache(cache: Any) -> View:
     has_draws = any(map(headers.DRAWS.fullmatch, names))
     drawn = sum(atoms.encode(result) is not MISSING for result in results) if has_draws else 0
     members = _attributes(cache) | {"[function]": cache.__wrapped__}
-    return View(Kind.CACHE, [*name_of(cache), drawn], None, [call for call, _ in entries], results, members)
+    calls = [call for call, _ in entries]
+    return View(Kind.CACHE, [*name_of(cache), drawn], keys=calls, items=results, members=members)
 
 
 def _of_container(value: Any) -> View:
@@ -416,7 +417,8 @@ def _of_container(value: Any) -> View:
         pairs = list((OrderedDict if isinstance(value, OrderedDict) else dict).items(value))
         if isinstance(value, defaultdict):
             members["default_factory"] = value.default_factory
-        return View(Kind.DICT, name_of(kind), None, [key for key, _ in pairs], [item for _, item in pairs], members)
+        keys = [key for key, _ in pairs]
+        return View(Kind.DICT, name_of(kind), keys=keys, items=[item for _, item in pairs], members=members)
 
     base: Any = next(candidate for candidate in (list, tuple, deque) if issubclass(kind, candidate))
     shape = [*name_of(kind), value.maxlen if base is deque else None]
@@ -492,8 +494,10 @@ def _of_iterator(value: Any) -> View:
         _, (numbers,), start = value.__reduce__()
         left = numbers[start:]
         return View(Kind.ITERATOR, "range", [left.start, left.stop, left.step]) if left else View(Kind.ITERATOR, ENDED)
-    if kind is itertools.count and all(part.strip(" -").isdigit() for part in repr(value)[6:-1].split(",")):
-        return View(Kind.ITERATOR, "count", [int(part) for part in repr(value)[6:-1].split(",")])
+    if kind is itertools.count:
+        arguments = repr(value).removeprefix("count(").removesuffix(")").split(",")
+        if all(argument.strip(" -").isdigit() for argument in arguments):
+            return View(Kind.ITERATOR, "count", [int(argument) for argument in arguments])
 
     if kind is enumerate:
         inner, index = value.__reduce__()[1]
@@ -514,7 +518,11 @@ def _of_file(value: Any) -> View:
         return View(Kind.FIXED, "stream")
     is_for_writing = value.writable() and "r" not in str(getattr(value, "mode", ""))
     if is_for_writing or not value.readable():
-        return View(Kind.LOG, "+" * value.readable() + "b" * (not isinstance(value, io.TextIOBase)), name)
+        # The shape is what follows "a" in the mode with which a resume opens the file again.
+        mode = "+" if value.readable() else ""
+        if not isinstance(value, io.TextIOBase):
+            mode += "b"
+        return View(Kind.LOG, mode, name)
     try:
         return View(Kind.INPUT, name, value.tell())
     except OSError:
