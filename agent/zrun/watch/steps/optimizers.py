@@ -51,13 +51,18 @@ class OptimizerSteps:
         self.ignore_steps = False
         """Ignore optimizer steps, because they are not training."""
         self.guard = Guard("step counter", rank.warn)
+
         self._resume: ResumeStatus | None = None
         self._rank = rank
         self._training = training_of(rank)
+
         self._tried: weakref.WeakSet[Any] = weakref.WeakSet()
+        """The optimizers whose first step has been checked for being empty."""
         self._empty = False
         self._inside: list[weakref.ref[Any]] = []
+        """The optimizers whose `step` is running, the outermost first."""
         self._round: weakref.WeakSet[Any] = weakref.WeakSet()
+        """The optimizers that have stepped in the current round."""
         self._marked = 0
         """The step to which the script's output belongs."""
         self._batch_read = False
@@ -129,6 +134,7 @@ class OptimizerSteps:
         if self._empty:
             self._empty = False
             return
+
         source = self._training.source
         if source is StepSource.SESSION:
             self._round.add(optimizer)  # to know which model is in training
@@ -147,14 +153,15 @@ class OptimizerSteps:
         if not self._is_source or optimizer in self._tried:
             return False
         self._tried.add(optimizer)
+
         with contextlib.suppress(Exception):  # an unusual optimizer or tensor
             if is_capturing():
                 return False
             groups = optimizer.param_groups
-            gradients = [one.grad for group in groups for one in group["params"] if one.grad is not None]
+            gradients = [weight.grad for group in groups for weight in group["params"] if weight.grad is not None]
             awaits_load = self._resume is not None and self._resume.awaits_load()
             if awaits_load or (gradients and not any(group["lr"] for group in groups)):
-                return not any(getattr(one, "_local_tensor", one).any() for one in gradients)
+                return not any(getattr(gradient, "_local_tensor", gradient).any() for gradient in gradients)
         return False
 
     def continue_from(self, done: int, *, after_warm_up: bool = False) -> None:
@@ -207,10 +214,12 @@ class OptimizerSteps:
             return
         if len(self._round) != 1:
             self._round = weakref.WeakSet([optimizer])  # atomic: the watcher checks whether it is empty
+
         self._training.count_step(self._training.step + 1)
         if not self._batch_read:  # no batch read will mark the start of the next step
             self._begin_next()
             return
+
         self._batch_read = False
         step = self._training.step
         if self._marked < step:
