@@ -318,9 +318,8 @@ class Capture:
         if any(wrapper._join_config.enable for wrapper in wrappers):  # noqa: SLF001 - it has no public name
             raise RefusalError("the ranks may take different numbers of steps under Join")
         trained = (parameter for group in optimizer_steps_of(self.rank).optimized() for parameter in group)
-        if not wrappers and not any(
-            is_sharded(parameter) and parameter.device_mesh.size() == size for parameter in trained
-        ):
+        mesh_sizes = (parameter.device_mesh.size() for parameter in trained if is_sharded(parameter))
+        if not wrappers and size not in mesh_sizes:
             raise RefusalError("neither DDP nor fully_shard makes all ranks step together")
 
     def _adopt(self, frame: FrameType) -> None:

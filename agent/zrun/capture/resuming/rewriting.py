@@ -96,7 +96,7 @@ def replace_functions(source: SourceFile, levels: Mapping[int, int]) -> None:
             continue
         code = function.__code__
         scope = source.scope_of(code)
-        if isinstance(scope, syntax.FUNCTIONS) and any(
-            scope.lineno < line <= syntax.last_line(scope) for line in levels
-        ):
+        if not isinstance(scope, syntax.FUNCTIONS):
+            continue
+        if any(scope.lineno < line <= syntax.last_line(scope) for line in levels):
             function.__code__ = edited[code.co_name, code.co_firstlineno]

@@ -125,9 +125,8 @@ class LoopComponents(TrainState):
 
     def __init__(self, rank: RankContext, models: list[nn.Module], optimizers: list[Optimizer], variables: Any) -> None:
         in_models = {id(parameter) for model in models for parameter in model.parameters()}
-        trained = (
-            parameter for optimizer in optimizers for group in optimizer.param_groups for parameter in group["params"]
-        )
+        groups = (group for optimizer in optimizers for group in optimizer.param_groups)
+        trained = (parameter for group in groups for parameter in group["params"])
         # Tensors that are trained outside any model get a module of their own, so that they are saved like weights.
         if loose := [parameter for parameter in trained if id(parameter) not in in_models]:
             holder = nn.Module()
@@ -147,9 +146,8 @@ class LoopComponents(TrainState):
         """Return the modules, optimizers, tensors and storages that it saves, by names that a restart has too."""
         objects: dict[str, Any] = {}
         for component, index in self._named().items():
-            objects |= {
-                f"module {component}/{name}": module for name, module in (index.modules | index.wrappers).items()
-            }
+            for name, module in (index.modules | index.wrappers).items():
+                objects[f"module {component}/{name}"] = module
         objects |= {f"optimizer {name}": optimizer for name, optimizer in with_nested(self.optimizers).items()}
         for name, tensor in self._tensors(buffers=True).items():
             objects[name] = tensor

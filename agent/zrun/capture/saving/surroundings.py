@@ -40,9 +40,8 @@ def describe(own: OwnCode, inherited: Mapping[str, str]) -> dict[str, Any]:
     for name in sorted(changed):
         if any(f'"{name}"' in text or f"'{name}'" in text for text in texts):
             holds_secret = hide_in_state(now.get(name, "")) != now.get(name, "")
-            description[f"the environment variable {name}"] = (
-                _SECRET if holds_secret else crc32(repr(now.get(name)).encode())
-            )
+            digest = _SECRET if holds_secret else crc32(repr(now.get(name)).encode())
+            description[f"the environment variable {name}"] = digest
     return description
 
 

@@ -160,12 +160,8 @@ def live_at(code: CodeType, file: str, line: int, top_of: syntax.Loop | None = N
     live = {*code.co_cellvars, *code.co_freevars}
     live.update(*(flow.live[statement] for statement in current))
     live |= reads(*map(syntax.header_of, syntax.loops_at(scope, line)))
-    managers = [
-        item
-        for statement in syntax.statements_at(scope, line)
-        if isinstance(statement, ast.With)
-        for item in statement.items
-    ]
+    blocks = (statement for statement in syntax.statements_at(scope, line) if isinstance(statement, ast.With))
+    managers = [item for block in blocks for item in block.items]
     live |= reads(*(item.context_expr for item in managers)) | _bound(item.optional_vars for item in managers)
     if scope is source.tree:
         live |= source.globals_of_functions

@@ -25,9 +25,8 @@ def entries_of(cache: Any) -> list[tuple[Call, Any]]:
         if not (type(referent) is type and referent.__name__ in _OF_CACHE)
     ]
     if cache.cache_info().maxsize is None:
-        pairs = list(
-            next(referent for referent in referents if type(referent) is dict and referent is not vars(cache)).items()
-        )
+        table = next(referent for referent in referents if type(referent) is dict and referent is not vars(cache))
+        pairs = list(table.items())
     else:
         listed = referents[: 2 * cache.cache_info().currsize]
         pairs = list(zip(listed[::2], listed[1::2], strict=True))

@@ -72,13 +72,11 @@ def names_in_signal_handlers(own: OwnCode) -> set[str]:
     raised_in_handlers: Counter[str] = Counter()
     for code in codes:
         if code is not None and code.co_filename in texts:
-            names.update(
-                code.co_names, code.co_freevars, (constant for constant in code.co_consts if isinstance(constant, str))
-            )
+            strings = (constant for constant in code.co_consts if isinstance(constant, str))
+            names.update(code.co_names, code.co_freevars, strings)
             last = max(line or 0 for _, _, line in code.co_lines())
-            raised_in_handlers += _raised_in(
-                "\n".join(texts[code.co_filename].splitlines()[code.co_firstlineno - 1 : last])
-            )
+            handler_lines = texts[code.co_filename].splitlines()[code.co_firstlineno - 1 : last]
+            raised_in_handlers += _raised_in("\n".join(handler_lines))
     if not names:
         return names
 

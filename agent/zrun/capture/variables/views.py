@@ -207,9 +207,8 @@ class Viewer:
         bits = getattr(value, "bit_generator", value)
         seed = getattr(getattr(bits, "seed_seq", None), "state", None)
         if seed is not None and (seed["n_children_spawned"] or "spawn" in self._own.words):
-            content.append(
-                json.loads(json.dumps(seed, default=lambda numbers: numbers.tolist()))
-            )  # NumPy spawns from it
+            # NumPy spawns further generators from the seed sequence, so that is state too.
+            content.append(json.loads(json.dumps(seed, default=lambda numbers: numbers.tolist())))
         shape = [*name_of(type(value)), type(bits).__name__, str(getattr(value, "device", ""))]
         return View(Kind.RANDOM, shape, content, members=_attributes(value))
 

@@ -100,9 +100,8 @@ class Recorder:
                 if collective is not None:
                     with guard:
                         # An operator returns its Work alone, or after its outputs.
-                        self._on_return(
-                            collective, result[-1] if isinstance(result, tuple | list) and result else result
-                        )
+                        work = result[-1] if isinstance(result, tuple | list) and result else result
+                        self._on_return(collective, work)
             return result
 
         return kernel

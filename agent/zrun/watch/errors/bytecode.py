@@ -210,9 +210,8 @@ class Function(NamedTuple):
 @lru_cache(maxsize=64)
 def disassemble(code: CodeType) -> Function:
     instructions = [instruction for instruction in dis.get_instructions(code) if instruction.opname not in _NO_OPS]
-    return Function(
-        instructions, [instruction.offset for instruction in instructions], dis.Bytecode(code).exception_entries
-    )  # type: ignore[attr-defined]
+    offsets = [instruction.offset for instruction in instructions]
+    return Function(instructions, offsets, dis.Bytecode(code).exception_entries)  # type: ignore[attr-defined]
 
 
 class FlowAnalysis:

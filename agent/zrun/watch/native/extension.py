@@ -59,9 +59,8 @@ def build() -> str:
     try:
         process = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
         if process.returncode:
-            first_error = next(
-                (line for line in process.stderr.splitlines() if "error" in line), process.stderr.strip()[-200:]
-            )
+            error_lines = (line for line in process.stderr.splitlines() if "error" in line)
+            first_error = next(error_lines, process.stderr.strip()[-200:])
             return f"{compiler} exited with code {process.returncode}: {first_error}"
         library.chmod(0o700)
         library.rename(path)

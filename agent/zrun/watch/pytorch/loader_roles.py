@@ -198,9 +198,8 @@ class LoaderRoles:
         if self._work() or current.reads >= _USUAL_LEAD or not record.in_training_thread:
             return False
         others = [loader for loader in self._loaders if loader.dataset is not batches._dataset]
-        alone_shuffles = _shuffles(batches._index_sampler) and not any(
-            _shuffles(loader._index_sampler) for loader in others
-        )
+        other_samplers = (loader._index_sampler for loader in others)
+        alone_shuffles = _shuffles(batches._index_sampler) and not any(map(_shuffles, other_samplers))
         return alone_shuffles or not others
 
 

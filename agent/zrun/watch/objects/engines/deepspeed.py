@@ -158,9 +158,8 @@ def _stage1_and_2(zero: Any) -> list[list[Partition]]:
     padding = getattr(zero, "round_robin_bit16_padding", [()] * len(groups))
     partitions = []
     for index, tensor in enumerate(zero.single_partition_of_fp32_groups):
-        in_memory = _concatenated(
-            tensor, groups[index], dist.get_rank(zero.real_dp_process_group[index]), padding[index]
-        )
+        rank = dist.get_rank(zero.real_dp_process_group[index])
+        in_memory = _concatenated(tensor, groups[index], rank, padding[index])
         segments = {id(segment.parameter): segment for segment in in_memory.segments}
         partitions.append([Partition(tensor, [segments[id(parameter)] for parameter in zero.bit16_groups[index]])])
     return partitions
